@@ -23,7 +23,7 @@ from tests.support.gluster.gfapi import in_child, require_posix_in_process
 from tests.support.gluster.real_gluster import Missing, require_gluster
 from tests.support.gluster.volfiles import Option, volume
 from volgraph.graph import Seams
-from volgraph.graph.pool import Pool
+from volgraph.graph.runtime.seams import Pool
 from volgraph.translators import Afr, Posix
 
 EAGER_BOUND = 10.0

@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from volgraph.graph.disk import Disk
+from volgraph.graph.runtime.syscalls import Disk
 
 
 class TimedDisk(Disk):

@@ -24,8 +24,8 @@ import volgraph
 from benchmarks.measure import Scale
 from benchmarks.tables import Row, Table
 from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Graph, Loc, Seams
-from volgraph.graph.disk import Disk
-from volgraph.graph.pool import Pool
+from volgraph.graph.runtime.seams import Pool
+from volgraph.graph.runtime.syscalls import Disk
 from volgraph.translators import Posix
 
 ROOT = Path(__file__).parents[1]

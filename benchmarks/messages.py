@@ -16,10 +16,10 @@ from benchmarks.stacks import BLOCK
 from volgraph.graph import ROOT_GFID, Call, EntryLockCommand, Fd, Flock, Gfid, Loc, LockCommand, LockType, XattropKind
 from volgraph.translators import Afr, Distribute
 from volgraph.translators.cluster.afr.changelog import Kind
-from volgraph.translators.cluster.afr.locks.child_locks import InodeLock
-from volgraph.translators.cluster.distribute.children import OF_ANY
-from volgraph.translators.cluster.distribute.finding import hashed_child
-from volgraph.translators.cluster.distribute.locking import LAYOUT_DOMAIN, NAME_DOMAIN
+from volgraph.translators.cluster.afr.locks.internal import InodeLock
+from volgraph.translators.cluster.distribute.locks import LAYOUT_DOMAIN, NAME_DOMAIN
+from volgraph.translators.cluster.distribute.lookup import hashed_child
+from volgraph.translators.cluster.distribute.members import OF_ANY
 
 SHARING_A_LOOKUP = 4
 """Sixteen callers share the lookup of the folder: about one in four sends it."""

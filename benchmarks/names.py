@@ -24,9 +24,9 @@ from tests.support.gluster.gfapi import in_child, require_posix_in_process
 from tests.support.gluster.real_gluster import Missing, require_gluster
 from tests.support.gluster.volfiles import volume
 from volgraph.graph import ROOT_GFID, Loc
-from volgraph.graph.disk import Disk
+from volgraph.graph.runtime.syscalls import Disk
 from volgraph.translators import Posix
-from volgraph.translators.storage.posix.metadata import trusted_allowed
+from volgraph.translators.storage.posix.disk.metadata import trusted_allowed
 
 BOUND = 1.0
 TURNS = 6

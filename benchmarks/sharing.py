@@ -18,8 +18,8 @@ from benchmarks.stacks import BLOCK
 from benchmarks.tables import Row, Table, at_most
 from benchmarks.trees import fill, mirror
 from tests.support.scenarios.serving import Served
-from volgraph.attaching.taking import owned
 from volgraph.graph import Graph
+from volgraph.sharing.acquire import owned
 from volgraph.translators import Client
 
 DOOR_BOUND = 1.1

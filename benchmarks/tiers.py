@@ -20,7 +20,7 @@ from benchmarks.measure import Scale
 from benchmarks.tables import Row, Table
 from volgraph.graph import FOPS, Translator
 from volgraph.testing import SimNetwork, run, simulated
-from volgraph.testing.time.loop import now
+from volgraph.testing.runtime.loop import now
 from volgraph.translators import Afr, Client, Memory, Server
 
 SHAPES = ("flat", "tree")

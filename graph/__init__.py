@@ -35,15 +35,12 @@ import sys
 if sys.platform not in ("linux", "android") or not hasattr(errno, "EUCLEAN"):
     raise OSError(errno.ENOSYS, "volgraph requires Linux")
 
-from .answers import Answers, Fop, Outcome, fan_out, wind
-from .capabilities import EVERYTHING, Capability
-from .checks import all_capabilities
 from .errors import ProtocolError, fail, is_outcome_unknown, outcome_unknown
+from .fanout import Answers, Fop, Outcome, fan_out, wind
 from .fops import FOPS, FopKind, fop
-from .futures import ReadyReply, ReplyFuture
 from .graph import Graph, children_first, copies_below
-from .inodes import Inodes
-from .link import all_that_is_wrong, link
+from .helpers import Inodes
+from .link import all_capabilities, all_that_is_wrong, link
 from .options import Option, Share, option, options_of
 from .registry import Types, load_class
 from .replies import (
@@ -67,9 +64,12 @@ from .replies import (
     Written,
     Xattrs,
 )
-from .seams import Seams
-from .tasks import started
+from .runtime.futures import ReadyReply, ReplyFuture
+from .runtime.seams import Seams
+from .runtime.tasks import started
 from .translator import (
+    EVERYTHING,
+    Capability,
     ChangesWanted,
     ChildChanged,
     ChildDown,

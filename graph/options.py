@@ -18,8 +18,8 @@ from typing import Any
 
 import attrs
 
-from .class_mistakes import refuse_undecorated
-from .lazy_attrs import frozen
+from ._attrs import frozen
+from .class_checks import refuse_undecorated
 from .translator import Translator, as_node
 
 METADATA_KEY = "volgraph.option"

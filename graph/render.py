@@ -10,8 +10,8 @@ from typing import Any, TypeVar
 
 import attrs
 
+from ._attrs import frozen
 from .graph import children_first
-from .lazy_attrs import frozen
 from .options import REDACTED, options_of
 from .translator import Translator
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from .lazy_attrs import define
+from ._attrs import define
 from .types import Buffer, Flock, Gfid, Iatt, Xdata
 
 

@@ -11,21 +11,34 @@ from typing import Any, ClassVar, Protocol, Self
 
 import attrs
 
-from .capabilities import Capability
-from .class_mistakes import refuse_hidden_names, refuse_undecorated
+from ._attrs import define
+from .class_checks import refuse_hidden_names, refuse_undecorated, remember_source, warn_of_misspelt_fops
+from .features import NO_OBJECT as NO_OBJECT
+from .features import Paths, Seen, Way, look_along, withdraw_shortcuts
 from .fops import FOPS, Fops
-from .futures import ReadyReply
-from .glances import NO_OBJECT as NO_OBJECT
-from .glances import Paths, Seen
-from .lazy_attrs import define
-from .misspelt_fops import warn_of_misspelt_fops
-from .origins import remember_source
 from .replies import LookedUp
-from .seams import Seams
-from .shortcuts import withdraw_shortcuts
-from .tasks import Tasks
+from .runtime.futures import ReadyReply
+from .runtime.seams import Seams
+from .runtime.tasks import Tasks
 from .types import Call, Fd, Gfid, Iatt, Loc
-from .ways import Way, look_along
+
+# --- capabilities -----------------------------------------------------------------------------------------------------
+# What a node can do for its parent. `checks` refuses a graph in which a child lacks what its parent needs.
+
+
+class Capability(Enum):
+    PARTIAL_WRITES = "writes at any offset"
+    XATTRS = "extended attributes"
+    XATTROP = "atomic counters in extended attributes"
+    HARD_LINKS = "hard links"
+    LOCKS = "inodelk and entrylk"
+    ATOMIC_RENAME = "atomic rename"
+
+
+EVERYTHING = frozenset(Capability)
+
+
+# --- translator (main) ------------------------------------------------------------------------------------------------
 
 IN_SPEC = "in the spec"
 """How a `way_back` says where a person corrects something. The commands put the name of the spec in its place."""

@@ -12,7 +12,7 @@ from typing import Any, Protocol, TypeAlias
 
 import attrs
 
-from .lazy_attrs import define, field
+from ._attrs import define, field
 
 Buffer: TypeAlias = bytes | bytearray | memoryview
 """Contents of a file on their way to or from a brick. Translators pass them on without a copy."""

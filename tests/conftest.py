@@ -11,7 +11,7 @@ import pytest
 from hypothesis import HealthCheck, find, settings, strategies
 
 from volgraph.graph import redaction
-from volgraph.graph.disk import Disk
+from volgraph.graph.runtime.syscalls import Disk
 
 pytest.register_assert_rewrite("tests.support")
 

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from . import graph, testing, translators, volspec
+    from .admin.health import Health
     from .connecting import connect, connect_sync, open_sync
     from .graph import (
         Call,
@@ -32,13 +33,12 @@ if TYPE_CHECKING:
         link,
         option,
     )
-    from .health import Health
+    from .graph.status import NodeStatus
     from .opening import open
-    from .status import NodeStatus
-    from .translators.cluster.afr.healing.report import HealItem, HealReport
+    from .sync.volume import VolumeSync
+    from .translators.cluster.afr.report import HealItem, HealReport
     from .volspec import Spec, SpecError, load, parse
     from .volume import Volume
-    from .volume_sync import VolumeSync
 
     __version__: str
 
@@ -49,11 +49,11 @@ _HOMES = {
     **dict.fromkeys(("connect", "connect_sync", "open_sync"), ".connecting"),
     "open": ".opening",
     **dict.fromkeys(("Spec", "SpecError", "load", "parse"), ".volspec"),
-    **dict.fromkeys(("HealItem", "HealReport"), ".translators.cluster.afr.healing.report"),
-    "Health": ".health",
-    "NodeStatus": ".status",
+    **dict.fromkeys(("HealItem", "HealReport"), ".translators.cluster.afr.report"),
+    "Health": ".admin.health",
+    "NodeStatus": ".graph.status",
     "Volume": ".volume",
-    "VolumeSync": ".volume_sync",
+    "VolumeSync": ".sync.volume",
 }
 
 __all__ = [

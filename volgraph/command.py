@@ -34,11 +34,11 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _run(argv: Sequence[str] | None) -> int:
-    from .commands import collector
-    from .commands.streams import open_streams
+    from .cli import startup
+    from .cli.startup import open_streams
 
     if argv is None:
-        collector.pause()
+        startup.pause()
     open_streams()
     words = list(sys.argv[1:] if argv is None else argv)
     if words[:1] == ["help"]:
@@ -57,8 +57,8 @@ def _run(argv: Sequence[str] | None) -> int:
 
 def _parser(argv: Sequence[str]) -> argparse.ArgumentParser:
     """Build the parser. Import only the requested command's module, since importing all takes 0.2 s."""
-    from .commands import COMMANDS, OTHER_NAMES
-    from .commands.parser import CommandParser, OneLineParser, ShowVersion, close_to
+    from .cli import COMMANDS, OTHER_NAMES
+    from .cli.parser import CommandParser, OneLineParser, ShowVersion, close_to
 
     parser = OneLineParser(prog="volgraph", description=ABOUT, epilog=EPILOG)
     parser.add_argument("--version", action=ShowVersion, nargs=0, help="show the version and exit")
@@ -71,7 +71,7 @@ def _parser(argv: Sequence[str]) -> argparse.ArgumentParser:
             import_module("volgraph.graph")
         except OSError as error:  # not on Linux
             parser.exit(1, f"{error.strerror}\n")
-        import_module(f"{__package__}.commands.{COMMANDS[name].module}").register(commands)
+        import_module(f"{__package__}.cli.{COMMANDS[name].module}").register(commands)
     elif name and not name.startswith("-"):
         parser.error(f"there is no command '{name}'{close_to(name, (*COMMANDS, *OTHER_NAMES))}")
     else:
@@ -84,13 +84,11 @@ def _parser(argv: Sequence[str]) -> argparse.ArgumentParser:
 
 def _failed(error: Exception) -> int:
     """Print an error that the user can fix, and return the exit status. Any other error is a bug, and is raised."""
-    from volgraph.graph.faults import WrongReply
+    from volgraph.graph.reply_checks import WrongReply
     from volgraph.volspec import SpecError
     from volgraph.volspec.errors import printable
 
-    from .commands.arguments import Usage
-    from .commands.running import EndedBySignal
-    from .commands.screen import complain
+    from .cli.common import EndedBySignal, Usage, complain
 
     if isinstance(error, EndedBySignal):
         return 128 + int(error.args[0])

@@ -2,25 +2,226 @@
 
 from __future__ import annotations
 
+import asyncio
 import atexit
+import errno
 import logging
-from collections.abc import Callable
+import os
+import threading
+from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
-from typing import TYPE_CHECKING, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn, TypeAlias
 from weakref import WeakSet
 
-from .keeper import Keeper, graph_in_use, stop_threads
-from .loop_thread import LoopThread
-from .opening import Source, Types, linked, seconds
+import anyio
+
+from volgraph.graph import Graph, ReplyFuture, Translator
+from volgraph.graph._attrs import define, field
+from volgraph.graph.render import options_set
+from volgraph.graph.runtime.futures import running_loop
+
+from .errors import CLOSED
+from .opening import Source, Types, linked, seconds, started
+from .sharing.fingerprint import Setting, settings_of, warn_of_uncompared
+from .sync.volume import VolumeSync
+from .vfs.file_ops import VolumeFiles
+from .vfs.portal import LoopThread
 from .volume import Volume
-from .volume_sync import VolumeSync
 
 if TYPE_CHECKING:
     from volgraph.graph import Seams
     from volgraph.volspec import Dialect, Params
 
+# --- keeper -----------------------------------------------------------------------------------------------------------
+# Keepers: tasks that hold a graph open for volumes that are opened and closed in different tasks.
+#
+# Only the task that opened a graph may close it. And a local brick belongs to one graph at a time, so connecting to the
+# same bricks again, as a rerun notebook cell does, returns a volume on the graph that is already open.
 
 log = logging.getLogger("volgraph")
+
+Use: TypeAlias = list[tuple[type[Translator], str, dict[str, Any], Mapping[str, Setting], list[str]]]
+"""A graph's fingerprint: each node's class, name, options, settings and children, children first."""
+
+_keepers: list[Keeper] = []
+_lock = threading.Lock()
+"""Guards finding or creating a keeper."""
+
+
+@define(eq=False)
+class Keeper:
+    """Opens a graph, holds it open while any volume uses it, and then closes it."""
+
+    graph: Graph
+    wait: float
+    loop: object
+    """The event loop that the graph runs on."""
+    thread: LoopThread | None
+    """The thread of that loop, if it was started for this graph."""
+    disks: Use | None
+    """The key for sharing the graph. None if it has no local bricks or must not be shared."""
+    _running: Graph = field(init=False)
+    """The graph that volumes use. It differs from `graph` if another process owns the bricks."""
+    _volumes: WeakSet[VolumeFiles] = field(init=False, factory=WeakSet)
+    _coming: int = field(init=False, default=0)
+    """The number of callers waiting for a volume."""
+    _opening: anyio.CancelScope | None = field(init=False, default=None)
+    _task: asyncio.Task[None] | None = field(init=False, default=None)
+    _opened: ReplyFuture[None] = field(init=False, factory=ReplyFuture)
+    _unused: ReplyFuture[None] = field(init=False, factory=ReplyFuture)
+    _ended: ReplyFuture[None] = field(init=False, factory=ReplyFuture)
+
+    @classmethod
+    def of(cls, graph: Graph, wait: float, *, shared: bool, thread: LoopThread | None = None) -> Keeper:
+        """Return the keeper of this graph or of an identical one on the same local bricks, or create one.
+
+        With `thread`, any keeper that has a thread qualifies, and a new one uses `thread`. Without it, the keeper must
+        be on the running loop.
+        """
+        loop = _running_loop() if thread is None else thread.loop
+        disks = disks_of(graph) if shared else None
+        with _lock:
+            for keeper in _keepers:
+                here = keeper.loop is loop if thread is None else keeper.thread is not None
+                if here and (keeper.graph is graph or (disks is not None and keeper.disks == disks)):
+                    if keeper.graph is not graph:
+                        warn_of_uncompared(graph.nodes)
+                    return keeper
+            _keepers.append(cls(graph, wait, loop, thread, disks))
+            return _keepers[-1]
+
+    async def volume(self) -> Volume | None:
+        """Return a new volume once the graph is open. If it is closing, wait for that and return None."""
+        if self._unused.settled or self.over:
+            await self._end_awaited()
+            return None
+        if self._opening is None:
+            self._opening = anyio.CancelScope()
+            self._begin()
+        self._coming += 1
+        try:
+            await self._opened
+            volume = Volume(self._running)
+            self._volumes.add(volume)
+        finally:
+            self._coming -= 1
+            self._close_if_unused()
+        volume._leave = self._left
+        return volume
+
+    @property
+    def over(self) -> bool:
+        return self._ended.settled
+
+    def stop_thread(self) -> None:
+        """Stop the thread, if the graph is closed."""
+        if self.over and self.thread is not None:
+            self.thread.stop()
+
+    async def _left(self, volume: VolumeFiles) -> None:
+        """Unregister a closed volume. If it was the last, wait for the graph to close."""
+        self._volumes.discard(volume)
+        self._close_if_unused()
+        if self._unused.settled:
+            await self._ended
+
+    async def _end_awaited(self) -> None:
+        try:
+            await self._ended
+        except Exception:
+            return  # the error was raised where the last volume was closed
+
+    def _close_if_unused(self) -> None:
+        if self._coming or self._volumes:
+            return
+        if self._opened.settled:
+            self._unused.resolve(None)
+        elif self._opening is not None:
+            self._opening.cancel()
+
+    def _begin(self) -> None:
+        """Start the task that opens and closes the graph. It belongs to the loop, not to the caller."""
+        loop = running_loop()
+        if loop is not None:
+            self._task = loop.create_task(self._hold())
+            return
+        import trio  # imported late: asyncio users need no trio
+
+        trio.lowlevel.spawn_system_task(self._hold)
+
+    async def _hold(self) -> None:
+        assert self._opening is not None
+        failed: Exception = OSError(errno.ENOTCONN, CLOSED)
+        try:
+            with self._opening:
+                async with started(self.graph, self.wait) as self._running:
+                    self._opened.resolve(None)
+                    try:
+                        await self._unused
+                    finally:
+                        for volume in self._volumes:
+                            volume.close()
+            self._ended.resolve(None)
+        except Exception as error:
+            failed = error
+            if self._opened.settled and not self._unused.settled:
+                log.exception("%s was closed by an error", self.graph.top.name)
+        finally:
+            with _lock:
+                _keepers.remove(self)
+            for volume in self._volumes:
+                volume._caller.end(CLOSED)
+            self._opened.reject(failed)
+            self._ended.reject(failed)
+
+
+def graph_in_use(source: Source) -> Graph | None:
+    """Return the open graph whose top is this very translator, if any. It cannot be linked again."""
+    return next((keeper.graph for keeper in list(_keepers) if keeper.graph.top is source), None)
+
+
+def stop_threads() -> None:
+    """Stop every thread that was started for a graph. That closes the graph."""
+    for keeper in list(_keepers):
+        if keeper.thread is not None:
+            keeper.thread.stop()
+
+
+def disks_of(graph: Graph) -> Use | None:
+    """Return a graph's fingerprint, or None if it has no local bricks."""
+    from volgraph.translators.storage.posix import Posix
+
+    if not graph.find(Posix):
+        return None
+    return [
+        (type(node), node.name, options_set(node), settings_of(node), [child.name for child in node.children])
+        for node in graph.nodes
+    ]
+
+
+def _running_loop() -> object:
+    """Return asyncio's running loop, or trio's token."""
+    loop = running_loop()
+    if loop is not None:
+        return loop
+    import trio  # imported late: asyncio users need no trio
+
+    return trio.lowlevel.current_trio_token()
+
+
+def _in_forked_child() -> None:
+    """Disown the parent's graphs, but keep references: collecting their tasks would run their cleanup here."""
+    global _lock
+    _lock = threading.Lock()
+    _inherited.extend(_keepers)
+    _keepers.clear()
+
+
+_inherited: list[Keeper] = []
+os.register_at_fork(after_in_child=_in_forked_child)
+
+
+# --- connecting (main) ------------------------------------------------------------------------------------------------
 
 
 async def connect(

@@ -11,26 +11,114 @@ from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, ExitStack, asynccontextmanager
 from functools import wraps
 from types import TracebackType
-from typing import TYPE_CHECKING, NoReturn, ParamSpec, TypeAlias
+from typing import NoReturn, ParamSpec, TypeAlias
 
-from volgraph.graph import Graph, Seams, State, Translator, all_that_is_wrong, link
-from volgraph.graph.checks import check
-from volgraph.volspec import Dialect, Spec, SpecError, load, parse
+from volgraph.graph import Graph, Seams, State, Translator, all_that_is_wrong, fail, link
+from volgraph.graph.link import check
+from volgraph.volspec import Dialect, Option, Params, Spec, SpecError, Word, load, parse
+from volgraph.volspec import Volume as VolumeSpec
+from volgraph.volspec.reading import SCHEME as SCHEME
 
-from .attaching import owner_of
-from .errors import CLOSED, StrPath
-from .fetching import SCHEME, fetched, fetched_when_started
-from .loop_thread import loop_options as loop_options
-from .overlaps import bricks_of
+from .admin.health import DownNode, why_down
+from .errors import CLOSED, StrPath, at_path
+from .sharing import owner_of
+from .vfs.bricks import bricks_of
+from .vfs.portal import loop_options as loop_options
 from .volume import Volume
-from .why_down import DownNode, why_down
+
+# --- fetching ---------------------------------------------------------------------------------------------------------
+# Fetching a spec from a server, or from glusterd: `gluster://HOST[:PORT]/ID`.
+
+URL = re.compile(r"gluster://(\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9._-]+)(?::([0-9]{1,5}))?/(.+?)/*", re.DOTALL)
+PORT = 24007
+AGAIN_SECONDS = 0.2
+"""The interval between attempts to reach a server that has not started yet."""
+
+
+def address_of(url: str) -> tuple[str, int, str]:
+    """Parse a URL into host, port and volfile id. Raise EINVAL if it is malformed."""
+    volume, has_path, _ = url.removeprefix(SCHEME).partition(":/")
+    if has_path and "/" in volume:
+        raise OSError(errno.EINVAL, f"This is a path in a volume. For the volume write {SCHEME}{volume}", url)
+    found = URL.fullmatch(url)
+    if found is None or not 0 < int(found[2] or PORT) < 65536:
+        raise OSError(errno.EINVAL, "Not the address of a spec: write gluster://HOST[:PORT]/ID", url)
+    return found[1].strip("[]"), int(found[2] or PORT), found[3]
+
+
+async def fetched(
+    url: str,
+    wait: float,
+    params: Params | None = None,
+    types: Mapping[str, type[Translator]] | None = None,
+    dialect: Dialect = "modern",
+    seams: Seams | None = None,
+) -> Spec:
+    """Fetch a spec within `wait` seconds.
+
+    Raise EINVAL for a malformed URL, ENOENT for an unknown id, and ETIMEDOUT or another network error if the server is
+    unreachable. Raise `SpecError` if the spec is invalid or uses a type that fetched specs may not use.
+    """
+    from volgraph.translators.protocol.client.handshake import fetch_spec
+    from volgraph.translators.protocol.spec_watch import complete, refuse_local_types
+
+    host, port, key = address_of(url)
+    try:
+        handed_out = await fetch_spec((seams or Seams()).network, host, key, port, wait)
+    except OSError as error:
+        if error.errno is None:  # a failed name lookup has no errno
+            error = fail(errno.EHOSTUNREACH)
+        if error.errno == errno.ECONNREFUSED:
+            error.strerror = f"Connection refused: neither glusterd nor volgraph serve listens at port {port} there"
+        raise at_path(error, url) from None
+    try:
+        spec = parse(handed_out.text, url, dialect=dialect, params=params)
+    except SpecError as error:
+        raise all_that_is_wrong(error, types) from None
+    refuse_local_types(spec, url)
+    if handed_out.by_glusterd:
+        complete(spec, host)
+        _watch(spec, host, port, key)
+    return spec
+
+
+async def fetched_when_started(
+    url: str,
+    wait: float,
+    params: Params | None = None,
+    types: Mapping[str, type[Translator]] | None = None,
+    dialect: Dialect = "modern",
+    seams: Seams | None = None,
+) -> Spec:
+    """Like `fetched`, but retry while the server refuses connections."""
+    clock = (seams or Seams()).clock
+    until = clock.monotonic() + wait
+    while True:
+        try:
+            return await fetched(url, until - clock.monotonic(), params, types, dialect, seams)
+        except ConnectionRefusedError:
+            if clock.monotonic() + AGAIN_SECONDS >= until:
+                raise
+        await clock.sleep(AGAIN_SECONDS)
+
+
+def _watch(spec: Spec, host: str, port: int, key: str) -> None:
+    """Add a top node that watches for new bricks."""
+    from volgraph.translators.protocol.spec_watch import bricks_of
+
+    name = f"{spec.top}-watched"
+    said = {"remote-host": host, "remote-port": str(port), "volfile-id": key, "bricks": ",".join(bricks_of(spec))}
+    options = tuple(Option(Word(option), Word(value)) for option, value in said.items())
+    spec.volumes[name] = VolumeSpec(Word(name), Word("protocol/spec-watch"), options, (Word(spec.top),))
+    spec.top = name
+
+
+# --- opening (main) ---------------------------------------------------------------------------------------------------
 
 P = ParamSpec("P")
 
 log = logging.getLogger("volgraph")
 
-if TYPE_CHECKING:
-    from volgraph.volspec import Params
 
 Source: TypeAlias = StrPath | Spec | Translator
 """What a volume is opened from: a spec's path or text, `gluster://HOST[:PORT]/ID`, a `Spec`, or a top translator."""
@@ -185,7 +273,7 @@ async def entered(graph: Graph, wait: float, brief: bool = False) -> AsyncIterat
     graph.brief = brief
     async with AsyncExitStack() as stack:
         if bricks_of(graph):
-            from .attaching.taking import entered_or_attached
+            from .sharing.acquire import entered_or_attached
 
             graph = await entered_or_attached(stack, graph, wait, brief)
         else:
@@ -232,8 +320,8 @@ async def warn_of_missing_copies(graph: Graph) -> None:
 
 def _spelled_out(advice: str, graph: Graph) -> str:
     """Write out the commands in the advice in full, if the spec is a file."""
-    from .next_command import spelled_out
-    from .shell_words import spec_file, spec_words
+    from .admin.health import spelled_out
+    from .text import spec_file, spec_words
 
     return spelled_out(advice, spec_words(graph)) if spec_file(graph) else advice
 
@@ -274,7 +362,7 @@ def _left_out(graph: Graph) -> list[str]:
 
 async def _may_be_unmounted(node: Translator, child: Translator, why: str) -> str:
     """Return the note of `_may_be_old` for a quarantined replica that may be just an empty mount point."""
-    from volgraph.translators.cluster.afr.children.identities import UNKNOWN
+    from volgraph.translators.cluster.afr.membership.identity import UNKNOWN
 
     note = await _may_be_old(node, child) if why.startswith(UNKNOWN) else ""
     return note and f"; {note}"
@@ -291,10 +379,10 @@ async def _may_be_old(node: Translator, missing: Translator) -> str:
         return _may_be_old_above(node)
     if node.copies.quorum.overlaps:
         return ""
-    from volgraph.translators.cluster.afr.children.advice import only_empty_ones, were_never_filled
-    from volgraph.translators.cluster.afr.children.used_alone import has_missed_something, last_change
+    from volgraph.translators.cluster.afr.membership.outdated import has_missed_something, last_change
+    from volgraph.translators.cluster.afr.membership.reconfigure import only_empty_ones, were_never_filled
 
-    from .health import if_used_alone
+    from .admin.health import if_used_alone
 
     here = [child.name for child in node.copies.children_up()]
     try:

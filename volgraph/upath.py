@@ -7,8 +7,7 @@ from typing import Any
 from fsspec import get_filesystem_class
 from upath import UPath
 
-from .fsspec_options import usable
-from .fsspec_paths import url_of
+from .fsspec.urls import url_of, usable
 
 get_filesystem_class("volgraph")  # upath uses a file system's URL rules only once its class is loaded
 

@@ -11,24 +11,26 @@ import math
 import os
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
+from stat import S_ISLNK
 from typing import TYPE_CHECKING
 
 from volgraph.graph import Graph, State
-from volgraph.graph.futures import running_loop
+from volgraph.graph.runtime.futures import running_loop
 
-from . import copying
-from .attaching import owner_of
+from . import copy as copying
 from .errors import StrPath, retry_stale
-from .volume_files import VolumeFiles
+from .sharing import owner_of
+from .vfs.entry_ops import NO_OBJECT
+from .vfs.file_ops import VolumeFiles
 
 if TYPE_CHECKING:
-    from volgraph.translators.cluster.afr.healing.report import HealReport
-    from volgraph.translators.cluster.afr.healing.waiting import Waiting
+    from volgraph.graph.status import NodeStatus, Probe
+    from volgraph.translators.cluster.afr.heal.pending import Waiting
+    from volgraph.translators.cluster.afr.report import HealReport
 
-    from . import healing
-    from .copying import Choose, CopyCount, OnError, Progress
-    from .health import Health
-    from .status import NodeStatus, Probe
+    from . import admin
+    from .admin.health import Health
+    from .copy import Choose, CopyCount, OnError, Progress
 
 
 class Volume(VolumeFiles):
@@ -120,7 +122,7 @@ class Volume(VolumeFiles):
         """
         if running_loop() is None:
             raise OSError(errno.EOPNOTSUPP, "a volume can be mounted on asyncio only, and not on trio")
-        from .mounting.mount import mounted
+        from .fuse.mount import mounted
 
         place, spec = os.fsdecode(directory), self._caller.label or self.graph.top.name
         async with mounted(
@@ -140,7 +142,7 @@ class Volume(VolumeFiles):
         verify: bool = False,
         discard: bool = False,
         join: bool = False,
-        progress: healing.Progress | None = None,
+        progress: admin.Progress | None = None,
         rate: float | None = None,
     ) -> HealReport:
         """Heal everything pending at or below `path`, in every mirror, and return a report.
@@ -171,19 +173,17 @@ class Volume(VolumeFiles):
         if (owner := owner_of(self.graph)) is not None:
             how = {"verify": verify or full, "resolve": resolve, "accept": accept, "discard": discard, "join": join}
             return await owner.heal(path, progress, rate=rate, **how)
-        from . import healing
+        from . import admin
 
-        decided = healing.decisions(self.graph, resolve, discard)
-        old: Sequence[healing.OldNames] = ()
+        decided = admin.decisions(self.graph, resolve, discard)
+        old: Sequence[admin.OldNames] = ()
         if accept is not None:
-            old = await healing.names_only_on(self.graph, accept)
-            await healing.accept(self.graph, accept, join)
-        report = await healing.heal(
-            self, path, verify or full or accept is not None, decided, progress, rate or math.inf
-        )
+            old = await admin.names_only_on(self.graph, accept)
+            await admin.accept(self.graph, accept, join)
+        report = await admin.heal(self, path, verify or full or accept is not None, decided, progress, rate or math.inf)
         if old:
-            await healing.add_those_that_came_back(self.graph, old, report)
-        self._waiting = await healing.waiting(self.graph.nodes)
+            await admin.add_those_that_came_back(self.graph, old, report)
+        self._waiting = await admin.waiting(self.graph.nodes)
         return report
 
     async def pending(self, path: StrPath = "/") -> HealReport:
@@ -193,16 +193,16 @@ class Volume(VolumeFiles):
         """
         if (owner := owner_of(self.graph)) is not None:
             return await owner.pending(path)
-        from . import healing
+        from . import admin
 
         await self._require(path)
-        reports = await healing.pending(self.graph)
-        self._waiting = await healing.waiting(self.graph.nodes)
-        return healing.narrowed(await healing.explained(self.graph, reports), path)
+        reports = await admin.pending(self.graph)
+        self._waiting = await admin.waiting(self.graph.nodes)
+        return admin.narrowed(await admin.explained(self.graph, reports), path)
 
     @retry_stale
     async def _require(self, path: StrPath) -> None:
-        from .healing import require_path
+        from .admin import require_path
 
         await require_path(self.graph, path)
 
@@ -214,7 +214,7 @@ class Volume(VolumeFiles):
         if (owner := owner_of(self.graph)) is not None:
             self._told = await owner.status()
             return self._told
-        from .probing import probe
+        from .admin.probe import probe
 
         self._probes = await probe(self.graph.nodes)
         return self.status()
@@ -227,7 +227,7 @@ class Volume(VolumeFiles):
         """
         if self._told is not None and self.graph.top.state is State.UP:
             return self._told
-        from .status import status_of
+        from volgraph.graph.status import status_of
 
         return status_of(self.graph.top, self._waiting, self._probes)
 
@@ -236,7 +236,25 @@ class Volume(VolumeFiles):
 
         `spec` is the name to use for the spec in the suggested commands. It defaults to the label or the spec's file.
         """
-        from .health import health_of
-        from .shell_words import spec_words
+        from .admin.health import health_of
+        from .text import spec_words
 
         return await health_of(self.graph, spec or self._caller.label or spec_words(self.graph).name)
+
+
+# --- lossy_moves ------------------------------------------------------------------------------------------------------
+# A check for a move that rename(2) allows but mv(1) refuses, because it would lose a file.
+
+
+async def refuse_link_onto_its_file(volume: Volume, old: StrPath, new: StrPath) -> None:
+    """Raise EINVAL if a symlink would replace the file that it points to."""
+    try:
+        if not S_ISLNK((await volume.lstat(old)).st_mode):
+            return
+        is_its_file = os.path.samestat(await volume.stat(old), await volume.lstat(new))
+    except OSError as error:
+        if error.errno in NO_OBJECT:
+            return
+        raise
+    if is_its_file:
+        raise OSError(errno.EINVAL, "Is a symlink to the file that it would replace", str(old), None, str(new))

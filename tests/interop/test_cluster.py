@@ -21,7 +21,7 @@ from tests.support.waiting import wait_until
 from volgraph.command import main
 from volgraph.graph import ROOT_GFID, Gfid
 from volgraph.translators import Afr
-from volgraph.translators.cluster.afr.healing.crawl import Crawler
+from volgraph.translators.cluster.afr.heal.daemon import Crawler
 from volgraph.volspec import parse
 
 

@@ -19,9 +19,8 @@ from tests.support.waiting import wait_until
 from volgraph.command import main
 from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Loc
 from volgraph.translators import Distribute
-from volgraph.translators.cluster.distribute.layouts import LAYOUT_KEY
-from volgraph.translators.cluster.distribute.link_files import LINKTO_KEY
-from volgraph.translators.cluster.distribute.names import child_for_new
+from volgraph.translators.cluster.distribute.entry_ops import child_for_new
+from volgraph.translators.cluster.distribute.layout import LAYOUT_KEY, LINKTO_KEY
 
 
 @pytest.fixture(scope="module")

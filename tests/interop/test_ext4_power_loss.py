@@ -14,12 +14,9 @@ import pytest
 
 from tests.support.gluster.disk_images import mounted
 from tests.support.kit import recipes
-from volgraph.testing.disks.ext4 import Ext4Log
-from volgraph.testing.disks.folder import contents_of_folder, contents_of_image, differences
-from volgraph.testing.disks.losses import losses
-from volgraph.testing.disks.model import ROOT, Born, Image
-from volgraph.testing.disks.stand_ins import standing_in
-from volgraph.testing.disks.watch import Watch
+from volgraph.testing.crash.images import contents_of_folder, contents_of_image, differences
+from volgraph.testing.crash.interception import Watch, standing_in
+from volgraph.testing.crash.model import ROOT, Born, Ext4Log, Image, losses
 
 
 class OnADisk(Watch):

@@ -29,7 +29,7 @@ from tests.support.gluster.mounts import (
     shell,
 )
 from tests.support.waiting import wait_until
-from volgraph.translators.storage import acl
+from volgraph.translators.storage import permissions
 
 YEAR_1950 = -631152000
 
@@ -203,19 +203,25 @@ def access_lists(where: Path) -> object:
     path, folder = where / "f", where / "d"
     path.write_text("text")
     path.chmod(0o600)
-    found: list[object] = [seen_by_another(path), failed(os.getxattr, path, acl.ACCESS)]
-    entries = [(acl.USER_OBJ, 6), (acl.USER, 4, 65534), (acl.GROUP_OBJ, 0), (acl.MASK, 4), (acl.OTHER, 0)]
-    value = acl.packed([acl.AclEntry(*each) for each in entries])
-    os.setxattr(path, acl.ACCESS, value)
+    found: list[object] = [seen_by_another(path), failed(os.getxattr, path, permissions.ACCESS)]
+    entries = [
+        (permissions.USER_OBJ, 6),
+        (permissions.USER, 4, 65534),
+        (permissions.GROUP_OBJ, 0),
+        (permissions.MASK, 4),
+        (permissions.OTHER, 0),
+    ]
+    value = permissions.packed([permissions.AclEntry(*each) for each in entries])
+    os.setxattr(path, permissions.ACCESS, value)
     found += [seen_by_another(path), path.stat().st_mode, subprocess.run(["ls", "-l", where]).returncode, lists(path)]
     folder.mkdir()
-    os.setxattr(folder, acl.DEFAULT, value)
+    os.setxattr(folder, permissions.DEFAULT, value)
     (folder / "new").write_text("text")
     (folder / "sub").mkdir()
     found += [lists(folder / each) for each in (".", "new", "sub")]
     found += [(folder / each).stat().st_mode for each in ("new", "sub")]
     path.chmod(0o640)
-    os.removexattr(path, acl.ACCESS)
+    os.removexattr(path, permissions.ACCESS)
     return found, lists(path), path.stat().st_mode, seen_by_another(path)
 
 

@@ -260,7 +260,7 @@ async def test_a_mount_on_the_event_loop_of_a_program(folder: Path) -> None:
 IMPATIENT_STATUS = """
 import sys
 from volgraph.command import main
-from volgraph.mounting import health
+from volgraph.fuse import status as health
 
 health.ANSWER_SECONDS = 1.0
 sys.exit(main(["status", sys.argv[1]]))

@@ -15,11 +15,11 @@ import pytest
 import volgraph
 from tests.support.gluster.mounts import abort, failed, need_fuse, prepared, wait_for_lock_request
 from tests.support.waiting import HANG_SECONDS, POLL_SECONDS
-from volgraph.mounting.device import Device
-from volgraph.mounting.kernel import Request
-from volgraph.mounting.nodes import Nodes
-from volgraph.mounting.outdated import Outdated
-from volgraph.volume_sync import VolumeSync
+from volgraph.fuse.abi import Request
+from volgraph.fuse.channel import Device
+from volgraph.fuse.mount import Outdated
+from volgraph.fuse.session import Nodes
+from volgraph.sync.volume import VolumeSync
 
 OBSERVE_SECONDS = 1.0
 """How long to watch for an event that must not happen. A slow machine cannot make it happen."""

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from functools import partial
 
 from volgraph.graph import Outcome, ReadyReply, Translator
-from volgraph.graph.chains import Step
+from volgraph.graph.fanout import Step
 
 
 def chaining(children: Sequence[Translator]) -> Sequence[Translator]:

@@ -22,10 +22,10 @@ import anyio
 import attrs
 
 from volgraph.graph import ROOT_GFID, Call, Fd, Flock, Graph, Loc, LockCommand, LockType
-from volgraph.testing.playing.cluster import Cluster
-from volgraph.testing.playing.tree import Tree
-from volgraph.testing.time.loop import run
-from volgraph.testing.time.transcript import note
+from volgraph.testing.runtime.loop import run
+from volgraph.testing.runtime.transcript import note
+from volgraph.testing.simulation.cluster import Cluster
+from volgraph.testing.simulation.plan import Tree
 from volgraph.translators.cluster.afr import Afr
 
 BYTES = 6

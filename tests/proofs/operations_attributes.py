@@ -6,8 +6,8 @@ import errno
 from collections.abc import Awaitable, Callable
 
 from volgraph.graph import Fd, NewAttributes, Translator, XattropKind
-from volgraph.testing.sweeping.invariants import Value
-from volgraph.testing.sweeping.operations import (
+from volgraph.testing.sweeps.invariants import Value
+from volgraph.testing.sweeps.operations import (
     CALL,
     FILE,
     OLD,

@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 
 from volgraph.graph import ROOT_GFID, Fd, Gfid, Loc, Translator
-from volgraph.testing.sweeping.invariants import Value
-from volgraph.testing.sweeping.operations import CALL, NEW, OLD, Operation
+from volgraph.testing.sweeps.invariants import Value
+from volgraph.testing.sweeps.operations import CALL, NEW, OLD, Operation
 
 FILES = {b"file-%d" % number: Gfid(bytes([number] * 16)) for number in (1, 2, 3)}
 

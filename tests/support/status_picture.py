@@ -6,10 +6,10 @@ from xml.sax.saxutils import escape
 
 from tests.support.paths import ROOT
 from volgraph import NodeStatus
-from volgraph.commands.health_lines import lines_of
+from volgraph.admin.health import judged
+from volgraph.admin.render import lines_of
 from volgraph.graph.render import Strokes
-from volgraph.health import judged
-from volgraph.shell_words import SpecWords
+from volgraph.text import SpecWords
 
 PICTURE = ROOT / "docs/status.svg"
 COMMAND = "volgraph status mirror.vol"

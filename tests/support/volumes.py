@@ -10,7 +10,7 @@ import pytest
 import volgraph
 from tests.support.mirrors import memory_mirror
 from volgraph import Graph, Seams, Translator
-from volgraph.testing.time.network import SimNetwork
+from volgraph.testing.runtime.network import SimNetwork
 from volgraph.translators import Client, Memory, Posix, Server, Unify
 
 PORT = 24007

@@ -14,7 +14,7 @@ import pytest
 
 import volgraph
 from volgraph import Call, Fd, Gfid, Loc, Translator, Volume, fail
-from volgraph.copying import Copy, VolumeTree
+from volgraph.copy import Copy, VolumeTree
 from volgraph.graph import NULL_GFID, ROOT_GFID, Data, Entries, Made, Xattrs
 from volgraph.translators import Memory, Posix
 

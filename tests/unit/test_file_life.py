@@ -15,10 +15,10 @@ import pytest
 import volgraph
 from tests.support.clock import virtual_asyncio
 from volgraph import Graph, Seams, Translator, Volume
-from volgraph.files import File
 from volgraph.graph import Call, Loc
-from volgraph.testing.time.network import SimNetwork
+from volgraph.testing.runtime.network import SimNetwork
 from volgraph.translators import Afr, Client, Memory, Server, Unify
+from volgraph.vfs.file import File
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 

@@ -6,7 +6,7 @@ import threading
 
 import pytest
 
-from volgraph.loop_thread import LoopThread
+from volgraph.vfs.portal import LoopThread
 
 
 @pytest.mark.parametrize("kind", [TimeoutError, InterruptedError, RuntimeError, LookupError])

@@ -19,8 +19,9 @@ from tests.support.storage.ordinary_user import in_a_process_of_its_own, users_f
 from volgraph import Graph, Translator, testing
 from volgraph.graph import ROOT_GFID, Call, Iatt, Loc
 from volgraph.graph.translator import NO_OBJECT
+from volgraph.testing.runtime.loop import call_later
 from volgraph.translators import Afr, Client, Memory, Posix, ReadOnly, Server, Unify
-from volgraph.translators.storage.posix.times import KEY, Stamp, Times
+from volgraph.translators.storage.posix.fops.times import KEY, Stamp, Times
 
 DEEP = "/1/2/3/4/5/6"
 
@@ -221,7 +222,7 @@ class Checked(Afr):
 
 @pytest.mark.parametrize("seed", range(6))
 def test_many_tasks_of_which_some_are_cancelled(seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("volgraph.caller.FOPS_BEFORE_YIELD", 1)
+    monkeypatch.setattr("volgraph.vfs.client.FOPS_BEFORE_YIELD", 1)
     before = Checked.answers
     paths = [f"/{a}{b}" for a in ("", "d/", "e/", "d/f/") for b in ("x", "y", "f")]
     a, b = copies(tmp_path)
@@ -233,7 +234,7 @@ def test_many_tasks_of_which_some_are_cancelled(seed: int, tmp_path: Path, monke
             call = rng.choice((vol.stat, vol.stat, vol.read_bytes, vol.unlink, vol.mkdir, vol.rmdir, None, vol.rename))
             with suppress(OSError), anyio.CancelScope() as scope:
                 if rng.random() < 0.3:
-                    testing.time.loop.call_later(0, scope.cancel)
+                    call_later(0, scope.cancel)
                 if call is None:
                     await vol.write_bytes(one, b"x" * rng.randrange(9))
                 else:

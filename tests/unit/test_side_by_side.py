@@ -10,9 +10,10 @@ import pytest
 import volgraph
 from tests.support.protocol.distance import FarHosts
 from tests.support.protocol.round_trips import rounds
-from volgraph import side_by_side, testing
+from volgraph import testing
 from volgraph.graph import Graph, Translator, fail
 from volgraph.translators import Client, DelayGen, Memory, Server, Unify
+from volgraph.vfs import client as side_by_side
 
 FILES = {f"{number:02}": b"%d" % number * 100 for number in range(48)}
 

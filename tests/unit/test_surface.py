@@ -13,9 +13,9 @@ import pytest
 
 import volgraph
 from volgraph import NodeStatus, Volume
-from volgraph.files import File
+from volgraph.sync.volume import FileSync, VolumeSync
 from volgraph.translators import Afr, Memory, Posix
-from volgraph.volume_sync import FileSync, VolumeSync
+from volgraph.vfs.file import File
 
 Do = Callable[..., Awaitable[Any]]
 """Calls a method of a volume or a file: `await do(vol.stat, path)`."""

@@ -8,8 +8,8 @@ import pytest
 
 import volgraph
 from volgraph import Volume
-from volgraph.files import IO_BYTES_MAX, Mode
 from volgraph.translators import Afr, Memory
+from volgraph.vfs.file import IO_BYTES_MAX, Mode
 
 pytestmark = pytest.mark.anyio
 

@@ -305,7 +305,7 @@ class GoesWhileListing(Translator):
 async def test_a_listing_whose_copy_goes_is_begun_again_on_another(
     anyio_backend: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("volgraph.graph.at_once.LISTING_BYTES", 300)
+    monkeypatch.setattr("volgraph.graph.helpers.LISTING_BYTES", 300)
     gone: list[str] = []
     children = [GoesWhileListing(f"goes-{name}", (Memory(name),), gone=gone) for name in "abc"]
     async with volgraph.open(Afr("mirror", children)) as vol:
@@ -321,7 +321,7 @@ async def test_a_listing_whose_copy_goes_is_begun_again_on_another(
 async def test_a_listing_that_no_copy_is_left_for_is_an_error_with_the_path(
     anyio_backend: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("volgraph.graph.at_once.LISTING_BYTES", 300)
+    monkeypatch.setattr("volgraph.graph.helpers.LISTING_BYTES", 300)
     async with volgraph.open(GoesWhileListing("goes", (Memory("m"),))) as vol:
         for number in range(20):
             await vol.write_bytes(f"/{number}", b"")

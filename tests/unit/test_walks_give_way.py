@@ -10,8 +10,8 @@ import pytest
 
 import volgraph
 from volgraph import Volume
+from volgraph.admin.report import paths_of
 from volgraph.graph import Gfid
-from volgraph.healing.copies import paths_of
 from volgraph.translators import Afr, Memory
 
 DIRECTORIES = 200

@@ -5,7 +5,7 @@ from contextlib import closing
 import pytest
 
 from tests.support.attaching.scene import write_mirror_spec
-from volgraph.fsspec import VolumeFileSystem
+from volgraph.fsspec.filesystem import VolumeFileSystem
 
 
 @pytest.fixture

@@ -11,7 +11,7 @@ import pytest
 import volgraph
 from volgraph.command import main
 from volgraph.graph import ROOT_GFID, Call, Gfid, Loc, Translator
-from volgraph.graph.whole_files import ATTRIBUTES_KEY, CONTENTS_KEY, WHOLE_MAX, WholeFile
+from volgraph.graph.features import ATTRIBUTES_KEY, CONTENTS_KEY, WHOLE_MAX, WholeFile
 from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.cluster.unify import Unify
 from volgraph.translators.performance.pass_through import PassThrough

@@ -9,7 +9,7 @@ import attrs
 from volgraph.graph import Translator, children_first, option
 from volgraph.graph import options as kinds
 
-from ..storage.leaf import Leaf
+from ..storage.base import Leaf
 
 
 @attrs.define(eq=False)

@@ -10,8 +10,8 @@ from typing import Any
 import attrs
 
 from volgraph.graph import FOPS, Acknowledged, Call, Changed, Fd, Loc, NewAttributes, Translator, option
+from volgraph.graph.fops import Stamp, stamp_of, stamped
 from volgraph.graph.options import boolean
-from volgraph.graph.stamps import Stamp, stamp_of, stamped
 
 
 @attrs.define(eq=False)

@@ -1,4 +1,4 @@
-"""Drift detection for both bricks: when a file is stamped, and what its stamp proves (see `graph/drift.py`).
+"""Drift detection for both bricks: when a file is stamped, and what its stamp proves (see `graph/xdata.py`).
 
 A stamp records the size and mtime that a change through a mirror left on a file. That statement stays true, so a stamp
 that is lost, stale or never written can only withhold the answer `UNCHANGED`. Stamps are therefore never synced, and an
@@ -16,9 +16,9 @@ from contextlib import contextmanager, suppress
 from typing import Generic, NamedTuple, Protocol, TypeVar
 
 from volgraph.graph import Call, Gfid
-from volgraph.graph.drift import BYPASS_KEY, CHANGED, OUT_OF_BAND, UNCHANGED
+from volgraph.graph.xdata import BYPASS_KEY, CHANGED, OUT_OF_BAND, UNCHANGED
 
-from .heal_index import AFR_PREFIX
+from .changelog import AFR_PREFIX
 
 WINDOW_NS = 100_000_000
 """How long the stamp of an open file also covers further writes, so that streaming writes cost no extra system call."""

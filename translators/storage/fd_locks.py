@@ -10,10 +10,9 @@ import math
 from collections.abc import Iterator
 
 from volgraph.graph import Call, Fd, Flock, Gfid, LockType
-from volgraph.graph.lazy_attrs import define, field
+from volgraph.graph._attrs import define, field
 
-from .lock_queue import END, Lock, Ranges, Tally
-from .lock_requests import as_flock, byte_range, flock_of
+from .locks import END, Lock, Ranges, Tally, as_flock, byte_range, flock_of
 
 
 @define(eq=False)

@@ -29,20 +29,20 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from .broken import Broken
-    from .contracts.check import check
-    from .directory.runs import like_a_directory
-    from .disks.survives import Survived, survives
+    from ._common import Broken
+    from .conformance.check import check
+    from .crash.survives import Survived, survives
+    from .model.runner import like_a_directory
     from .payloads import payload
-    from .playing.history import History, assert_invariants, violations
-    from .playing.hunt import Hunted, hunt
-    from .playing.play import Story, play
-    from .playing.shrinking import assert_or_shrink, shrink
-    from .playing.simulate import simulate
-    from .playing.strategies import faults, scenes, trees, workloads
-    from .playing.tree import Tree, afr, brick, node, served, unify
-    from .playing.workload import Fault, draw_delays, draw_faults, draw_workload
-    from .sweeping.fated import (
+    from .runtime.loop import run
+    from .runtime.network import SimNetwork, simulated
+    from .runtime.transcript import SimDeadlock, SimLivelock
+    from .simulation.history import History, assert_invariants, violations
+    from .simulation.hunt import Hunted, Story, hunt, play
+    from .simulation.plan import Fault, Tree, afr, brick, draw_delays, draw_faults, draw_workload, node, served, unify
+    from .simulation.simulate import assert_or_shrink, shrink, simulate
+    from .simulation.strategies import faults, scenes, trees, workloads
+    from .sweeps.injection import (
         LATE,
         OK,
         REPLY_LATE,
@@ -56,40 +56,33 @@ if TYPE_CHECKING:
         failing_late,
         short,
     )
-    from .sweeping.operations import APPEND, WRITEV
-    from .sweeping.operations_names import CREATE
-    from .sweeping.sweep import SweepReport, sweep, sweep_heal
-    from .time.loop import run
-    from .time.network import SimNetwork
-    from .time.seams import simulated
-    from .time.transcript import SimDeadlock, SimLivelock
+    from .sweeps.operations import APPEND, CREATE, WRITEV
+    from .sweeps.sweep import SweepReport, sweep, sweep_heal
 
-_MODULES = frozenset(
-    ("conformance", "contracts", "directory", "disks", "linearizable", "playing", "sweeping", "time", "workload")
-)
+_MODULES = frozenset(("conformance", "linearizable", "workload"))
 _HOMES = {
-    "check": ".contracts.check",
-    "Broken": ".broken",
-    **dict.fromkeys(("Survived", "survives"), ".disks.survives"),
-    **dict.fromkeys(("Hunted", "hunt"), ".playing.hunt"),
-    **dict.fromkeys(("Story", "play"), ".playing.play"),
-    **dict.fromkeys(("History", "assert_invariants", "violations"), ".playing.history"),
-    **dict.fromkeys(("assert_or_shrink", "shrink"), ".playing.shrinking"),
-    "simulate": ".playing.simulate",
-    **dict.fromkeys(("Tree", "afr", "brick", "node", "served", "unify"), ".playing.tree"),
-    **dict.fromkeys(("Fault", "draw_delays", "draw_faults", "draw_workload"), ".playing.workload"),
-    **dict.fromkeys(("OK", "REQUEST_LOST", "REPLY_LOST", "LATE", "REPLY_LATE"), ".sweeping.fated"),
-    **dict.fromkeys(("Fate", "Fated", "Phase", "Where", "failing", "failing_late", "short"), ".sweeping.fated"),
+    "check": ".conformance.check",
+    "Broken": "._common",
+    **dict.fromkeys(("Survived", "survives"), ".crash.survives"),
+    **dict.fromkeys(("Hunted", "hunt"), ".simulation.hunt"),
+    **dict.fromkeys(("Story", "play"), ".simulation.hunt"),
+    **dict.fromkeys(("History", "assert_invariants", "violations"), ".simulation.history"),
+    **dict.fromkeys(("assert_or_shrink", "shrink"), ".simulation.simulate"),
+    "simulate": ".simulation.simulate",
+    **dict.fromkeys(("Tree", "afr", "brick", "node", "served", "unify"), ".simulation.plan"),
+    **dict.fromkeys(("Fault", "draw_delays", "draw_faults", "draw_workload"), ".simulation.plan"),
+    **dict.fromkeys(("OK", "REQUEST_LOST", "REPLY_LOST", "LATE", "REPLY_LATE"), ".sweeps.injection"),
+    **dict.fromkeys(("Fate", "Fated", "Phase", "Where", "failing", "failing_late", "short"), ".sweeps.injection"),
     "payload": ".payloads",
-    **dict.fromkeys(("APPEND", "WRITEV"), ".sweeping.operations"),
-    "CREATE": ".sweeping.operations_names",
-    **dict.fromkeys(("SweepReport", "sweep", "sweep_heal"), ".sweeping.sweep"),
-    "run": ".time.loop",
-    "SimNetwork": ".time.network",
-    "simulated": ".time.seams",
-    **dict.fromkeys(("SimDeadlock", "SimLivelock"), ".time.transcript"),
-    "like_a_directory": ".directory.runs",
-    **dict.fromkeys(("faults", "scenes", "trees", "workloads"), ".playing.strategies"),
+    **dict.fromkeys(("APPEND", "WRITEV"), ".sweeps.operations"),
+    "CREATE": ".sweeps.operations",
+    **dict.fromkeys(("SweepReport", "sweep", "sweep_heal"), ".sweeps.sweep"),
+    "run": ".runtime.loop",
+    "SimNetwork": ".runtime.network",
+    "simulated": ".runtime.network",
+    **dict.fromkeys(("SimDeadlock", "SimLivelock"), ".runtime.transcript"),
+    "like_a_directory": ".model.runner",
+    **dict.fromkeys(("faults", "scenes", "trees", "workloads"), ".simulation.strategies"),
 }
 
 __all__ = [

@@ -1,3 +1,3 @@
 """Public import path of the linearizability checker."""
 
-from .playing.linearizable import *  # noqa: F403
+from .simulation.linearizability import *  # noqa: F403

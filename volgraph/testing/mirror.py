@@ -6,11 +6,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from volgraph.connecting import open_sync
+from volgraph.sync.volume import VolumeSync
 from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.storage.memory import Memory
-from volgraph.volume_sync import VolumeSync
 
-from .sweeping.fated import Fated
+from .sweeps.injection import Fated
 
 DISKS = ("a", "b")
 

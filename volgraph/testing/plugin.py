@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from . import asked
+from . import _common
 
 if TYPE_CHECKING:
-    from volgraph.volume_sync import VolumeSync
+    from volgraph.sync.volume import VolumeSync
 
     from .mirror import Mirror
 
@@ -34,9 +34,9 @@ def pytest_configure(config: pytest.Config) -> None:
     if scenes is not None and scenes < 1:
         raise pytest.UsageError(f"--volgraph-scenes={scenes} would try nothing: choose 1 or more")
     if replay or seed is not None or scenes is not None:
-        asked.replay, asked.seed, asked.scenes = replay, seed, scenes
+        _common.replay, _common.seed, _common.scenes = replay, seed, scenes
         if of_search := re.match(r"search (\d+): ", replay):
-            asked.replay, asked.of_search = replay[of_search.end() :], int(of_search[1])
+            _common.replay, _common.of_search = replay[of_search.end() :], int(of_search[1])
 
 
 @pytest.fixture
@@ -64,13 +64,13 @@ def pytest_runtest_makereport(item: Any, call: Any) -> Generator[None, Any, None
     report = (yield).get_result()
     error = call.excinfo and call.excinfo.value
     if hasattr(error, "story") and hasattr(error, "replay") and item.config.getoption("tbstyle") == "auto":
-        case = f"search {asked.begun}: {error.replay}" if asked.begun > 1 else error.replay
+        case = f"search {_common.begun}: {error.replay}" if _common.begun > 1 else error.replay
         replay = f"pytest {shlex.quote(_from_here(item))} --volgraph-replay={shlex.quote(case)}"
         report.longrepr = f"{error.story}\n\nto see it again:\n{replay}"
-    elif report.failed and asked.found is not None:  # the values of an `assert` show only the beginning of it
-        report.sections.append(("what volgraph has found", str(asked.found)))
+    elif report.failed and _common.found is not None:  # the values of an `assert` show only the beginning of it
+        report.sections.append(("what volgraph has found", str(_common.found)))
     if call.when == "teardown":
-        asked.begun, asked.found = 0, None
+        _common.begun, _common.found = 0, None
 
 
 def _from_here(item: pytest.Item) -> str:

@@ -1,3 +1,3 @@
 """Public import path of workloads and faults."""
 
-from .playing.workload import *  # noqa: F403
+from .simulation.plan import *  # noqa: F403

@@ -20,7 +20,7 @@ import volgraph
 from tests.support.mirrors import disk_mirror
 from tests.support.waiting import HANG_SECONDS
 from volgraph import SpecError
-from volgraph.keeper import _keepers
+from volgraph.connecting import _keepers
 from volgraph.translators import Afr, Client, Memory, Posix
 
 pytestmark = pytest.mark.anyio

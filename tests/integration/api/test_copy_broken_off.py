@@ -15,7 +15,7 @@ import volgraph
 from tests.support.commands import interrupted_command
 from volgraph import Translator, Volume
 from volgraph.command import main
-from volgraph.fsspec import VolumeFileSystem
+from volgraph.fsspec.filesystem import VolumeFileSystem
 from volgraph.graph import ChildDown
 from volgraph.translators import Afr, DelayGen, Memory
 
@@ -62,7 +62,7 @@ async def test_a_file_of_the_volume_that_stood_there_is_left_and_the_error_says_
         os.truncate(tmp_path / "long", 9 * MEBI)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("volgraph.copying.copy.PROGRESS_BYTES", 1)
+        patch.setattr("volgraph.copy.copy.PROGRESS_BYTES", 1)
         error = await breaks_off(lambda: small.copy_in(tmp_path / "long", "/old", progress=grow))
 
     assert error.errno == errno.ENOSPC
@@ -188,7 +188,7 @@ async def test_links_that_lead_to_the_goal_are_left_and_the_error_says_so(
 
     big = tmp_path / "big"
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("volgraph.copying.copy.PROGRESS_BYTES", 1)
+        patch.setattr("volgraph.copy.copy.PROGRESS_BYTES", 1)
         error = await breaks_off(lambda: small.copy_out("/f", tmp_path / goal, progress=gone))
 
     assert error.__notes__ == [f"{tmp_path}/{goal} is left incomplete"]
@@ -347,7 +347,7 @@ async def test_a_copy_that_is_typed_again_and_broken_off_leaves_a_whole_file_who
     def stop(path: str, size: int) -> None:
         raise OSError(errno.EIO, "broken off")
 
-    monkeypatch.setattr("volgraph.copying.copy.PROGRESS_BYTES", 1)
+    monkeypatch.setattr("volgraph.copy.copy.PROGRESS_BYTES", 1)
     new = b"x" * (3 * MEBI)
     old = new if same else new[:-1] + b"y"
     (tmp_path / "f").write_bytes(new if way == "in" else old)

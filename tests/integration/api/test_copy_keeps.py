@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 import volgraph
 from volgraph import Translator, Volume
-from volgraph.copying.attributes import kept, mode_of
+from volgraph.copy.trees import kept, mode_of
 from volgraph.translators import Memory, Posix
 
 pytestmark = pytest.mark.anyio
@@ -116,7 +116,7 @@ async def test_copying_again_changes_nothing(vol: Volume, tmp_path: Path) -> Non
 
 
 async def test_a_copy_from_volume_to_volume_keeps_the_same(vol: Volume, tmp_path: Path, anyio_backend: str) -> None:
-    from volgraph.copying import Copy, VolumeTree
+    from volgraph.copy import Copy, VolumeTree
 
     source, target = tmp_path / "source", tmp_path / "target"
     source.mkdir()

@@ -25,7 +25,7 @@ import volgraph
 from tests.support.mirrors import memory_mirror
 from tests.support.waiting import HANG_SECONDS
 from volgraph import VolumeSync
-from volgraph.file_sync import BUFFER_BYTES, LINE_BYTES
+from volgraph.sync.file import BUFFER_BYTES, LINE_BYTES
 
 ROWS = [["name", "size"], ["ä", "1"], ["two\nlines", "2"]]
 

@@ -41,8 +41,8 @@ import volgraph
 from tests.support.scenarios.serving import Served
 from tests.support.volumes import MIRROR
 from tests.support.waiting import until, wait_until
-from volgraph.fsspec import Info, VolumeFileSystem, _volumes
-from volgraph.fsspec_files import Held
+from volgraph.fsspec.files import Held
+from volgraph.fsspec.filesystem import Info, VolumeFileSystem, _volumes
 from volgraph.translators import DelayGen
 
 MEMORY = """

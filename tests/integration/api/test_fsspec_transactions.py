@@ -26,8 +26,8 @@ import pytest
 import zarr
 
 from volgraph import Volume
-from volgraph.fsspec import VolumeFileSystem
-from volgraph.fsspec_files import Held
+from volgraph.fsspec.files import Held
+from volgraph.fsspec.filesystem import VolumeFileSystem
 
 MEMORY = "volume a\n  type storage/memory\nend-volume\n"
 UNSURE = """

@@ -15,7 +15,7 @@ import pytest
 
 import volgraph
 from volgraph import VolumeSync
-from volgraph.fsspec import VolumeFileSystem
+from volgraph.fsspec.filesystem import VolumeFileSystem
 
 pytestmark = [
     # An interrupt between `open` and `with` leaves the file open, as it does with Python's own files.

@@ -24,7 +24,7 @@ import zarr.storage
 from tests.support.docs import code_blocks
 from tests.support.paths import ROOT
 from tests.support.scenarios.serving import Served, mirror_of
-from volgraph.fsspec import _volumes
+from volgraph.fsspec.filesystem import _volumes
 
 FRAME = pandas.DataFrame({"name": [f"n{number}" for number in range(1000)], "size": range(1000)})
 

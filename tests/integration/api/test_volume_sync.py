@@ -13,9 +13,9 @@ from typing import Any
 import pytest
 
 import volgraph
-from volgraph.files import File
+from volgraph.sync.volume import FileSync, VolumeSync
 from volgraph.translators import Memory
-from volgraph.volume_sync import FileSync, VolumeSync
+from volgraph.vfs.file import File
 
 INNER = {"drop", "pread_buffer", "set_attributes", "set_xattrs", "xattrs"}
 """Methods of File that only volgraph itself uses."""

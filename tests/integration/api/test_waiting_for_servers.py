@@ -11,10 +11,9 @@ import volgraph
 from tests.support.protocol.simulated import PORT, both_backends, serving
 from tests.support.waiting import HANG_SECONDS
 from volgraph.command import main
-from volgraph.graph.sockets import Sockets
-from volgraph.testing.time.loop import run
-from volgraph.testing.time.network import SimNetwork
-from volgraph.testing.time.seams import simulated
+from volgraph.graph.net.asyncio import Sockets
+from volgraph.testing.runtime.loop import run
+from volgraph.testing.runtime.network import SimNetwork, simulated
 from volgraph.translators import Afr, Client, Memory, Server
 
 STARTS_AFTER = 5.0

@@ -6,12 +6,11 @@ import functools
 import anyio
 import pytest
 
-from volgraph.attaching import outliving
-from volgraph.attaching.attached import Attached
-from volgraph.attaching.outliving import Outliving
 from volgraph.graph import ROOT_LOC, Call, ChildDown, ChildUp, Graph, Loc
+from volgraph.sharing import client
+from volgraph.sharing.client import Attached, Outliving
 from volgraph.testing import run
-from volgraph.translators.protocol.calls import Calls
+from volgraph.translators.protocol.client.connection import Calls
 
 
 def on_the_virtual_clock(test):
@@ -36,7 +35,7 @@ def attached() -> Outliving:
 
 @on_the_virtual_clock
 async def test_an_owner_that_ends_as_soon_as_it_has_come_is_waited_for_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(outliving, "OWNER_SECONDS", 0.1)
+    monkeypatch.setattr(client, "OWNER_SECONDS", 0.1)
     node = attached()
     async with Graph(node):
         node.notify(ChildDown(node.client))
@@ -51,8 +50,8 @@ async def test_an_owner_that_ends_as_soon_as_it_has_come_is_waited_for_again(mon
 @on_the_virtual_clock
 async def test_an_owner_that_is_about_to_come_is_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
     """On a busy machine `volgraph keep` needs many seconds to load."""
-    monkeypatch.setattr(outliving, "OWNER_SECONDS", 0.1)
-    monkeypatch.setattr(outliving, "LOOK_SECONDS", 0.05)
+    monkeypatch.setattr(client, "OWNER_SECONDS", 0.1)
+    monkeypatch.setattr(client, "LOOK_SECONDS", 0.05)
     node, looks = attached(), [False, *[True] * 9]
 
     class Starting(WithDisks):
@@ -69,8 +68,8 @@ async def test_an_owner_that_is_about_to_come_is_waited_for(monkeypatch: pytest.
 
 @on_the_virtual_clock
 async def test_a_next_owner_that_cannot_start_is_not_tried_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(outliving, "OWNER_SECONDS", 1.0)
-    monkeypatch.setattr(outliving, "LOOK_SECONDS", 0.01)
+    monkeypatch.setattr(client, "OWNER_SECONDS", 1.0)
+    monkeypatch.setattr(client, "LOOK_SECONDS", 0.01)
     node, started = attached(), list[bool]()
 
     class Failing(WithDisks):
@@ -84,7 +83,7 @@ async def test_a_next_owner_that_cannot_start_is_not_tried_for_ever(monkeypatch:
     async with Graph(node):
         with pytest.raises(OSError, match="open the volume again"), anyio.fail_after(20):
             await node.lookup(Call(), ROOT_LOC)
-    assert started.count(False) == outliving.STARTS_MAX
+    assert started.count(False) == client.STARTS_MAX
 
 
 @on_the_virtual_clock
@@ -112,7 +111,7 @@ async def test_an_answer_counts_though_the_owner_has_ended_since(monkeypatch: py
 async def test_a_call_that_waits_for_an_owner_ends_with_the_volume(monkeypatch: pytest.MonkeyPatch) -> None:
     """Else a program that gets Ctrl-C meanwhile waits for it, half a minute long."""
     node = attached()
-    monkeypatch.setattr(outliving, "OWNER_SECONDS", 100.0)
+    monkeypatch.setattr(client, "OWNER_SECONDS", 100.0)
     with anyio.fail_after(10):
         async with Graph(node) as graph:
             node.notify(ChildUp(node.client))
@@ -138,5 +137,5 @@ async def test_a_disk_that_returns_just_as_the_volume_goes_down_is_used(monkeypa
     node._successor = Successor()
     async with Graph(node):
         node.notify(ChildDown(node.client))
-        await anyio.sleep(outliving.OWNER_SECONDS_MAX + 10 * outliving.DISK_SECONDS)
+        await anyio.sleep(client.OWNER_SECONDS_MAX + 10 * client.DISK_SECONDS)
     assert any(starts_with_a_disk)

@@ -14,17 +14,17 @@ from tests.support.attaching.scene import STRANGER, Program, program, write_mirr
 from tests.support.commands import command
 from tests.support.gluster.glusterd import lives
 from tests.support.waiting import HANG_SECONDS, wait_until
-from volgraph.attaching import next_owner, outliving
 from volgraph.graph import State
+from volgraph.sharing import acquire, client
 
 
 @pytest.fixture(autouse=True)
 def _no_keeper(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Here the next owner is a program of the test, but for the tests of `volgraph keep`."""
-    monkeypatch.setattr(next_owner, "IDLE_SECONDS", 1)
+    monkeypatch.setattr(acquire, "IDLE_SECONDS", 1)
     if not request.function.__name__.startswith("test_volgraph_keep"):
-        monkeypatch.setattr(next_owner.Successor, "start", lambda self: None)
-        monkeypatch.setattr(outliving, "OWNER_SECONDS", HANG_SECONDS)
+        monkeypatch.setattr(acquire.Successor, "start", lambda self: None)
+        monkeypatch.setattr(client, "OWNER_SECONDS", HANG_SECONDS)
 
 
 @pytest.fixture
@@ -82,7 +82,7 @@ def test_calls_wait_for_the_next_owner_and_files_stay_open(spec: str, killed: bo
 
 
 HEALS_LATE = """
-from volgraph.translators.cluster.afr.healing.crawl import Crawler
+from volgraph.translators.cluster.afr.heal.daemon import Crawler
 Crawler.wake = lambda self: None
 """
 
@@ -113,7 +113,7 @@ Afr.statfs = statfs
 def test_a_call_that_the_ending_owner_refuses_waits_for_the_next_one(
     spec: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(outliving, "LOOK_SECONDS", HANG_SECONDS)  # the time that the owner has to exit
+    monkeypatch.setattr(client, "LOOK_SECONDS", HANG_SECONDS)  # the time that the owner has to exit
     with following(spec) as second, program(spec, ENDING) as first, volgraph.open_sync(spec) as vol:
         second.after(first)
         assert vol.statvfs("/").f_blocks > 0
@@ -121,7 +121,7 @@ def test_a_call_that_the_ending_owner_refuses_waits_for_the_next_one(
 
 @pytest.mark.parametrize("noticed", [True, False])
 def test_volgraph_keep_takes_disks_that_come_back_after_the_owner_has_ended(spec, tmp_path, monkeypatch, noticed):
-    monkeypatch.setattr(outliving, "OWNER_SECONDS", 0.5)
+    monkeypatch.setattr(client, "OWNER_SECONDS", 0.5)
     checked = f"storage/posix\n  option health-check-interval {0.2 if noticed else 600}"
     Path(spec).write_text(Path(spec).read_text().replace("storage/posix", checked))
     with program(spec) as first, volgraph.open_sync(spec) as vol:
@@ -155,8 +155,8 @@ def test_volgraph_keep_takes_over_until_nobody_uses_the_volume(spec: str, tmp_pa
 
 
 def test_a_program_that_closes_the_volume_starts_no_next_owner(spec: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    started = list[next_owner.Successor]()
-    monkeypatch.setattr(next_owner.Successor, "start", started.append)
+    started = list[acquire.Successor]()
+    monkeypatch.setattr(acquire.Successor, "start", started.append)
     with program(spec):
         with volgraph.open_sync(spec) as vol:
             assert vol.listdir("/") == ["hello"]
@@ -164,7 +164,7 @@ def test_a_program_that_closes_the_volume_starts_no_next_owner(spec: str, monkey
 
 
 def test_without_a_next_owner_the_error_says_what_to_do(spec: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(outliving, "OWNER_SECONDS", 0.5)
+    monkeypatch.setattr(client, "OWNER_SECONDS", 0.5)
     with following(spec) as second, program(spec) as first, volgraph.open_sync(spec) as vol:
         first.kill()
         with pytest.raises(OSError, match="open the volume again") as caught:
@@ -190,7 +190,7 @@ def test_a_file_that_was_made_read_only_meanwhile_stays_open(spec: str) -> None:
 
 DIES_AFTER = """
 import os
-from volgraph.translators.protocol.serving import Serving
+from volgraph.translators.protocol.server.dispatch import Serving
 succeed = Serving._succeed
 def succeed_or_die(self, xid, procedure, args, answer):
     if procedure.fop == "{fop}":

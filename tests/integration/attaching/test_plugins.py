@@ -12,8 +12,8 @@ import pytest
 
 import volgraph
 from volgraph import Translator, option
-from volgraph.attaching.description import described, difference
 from volgraph.graph.options import size, text
+from volgraph.sharing.fingerprint import described, difference
 from volgraph.translators import Memory, Posix
 
 

@@ -15,12 +15,12 @@ import volgraph
 from tests.support.attaching.scene import SPEC, Program, program, write_mirror_spec
 from tests.support.waiting import HANG_SECONDS
 from volgraph import HealItem, HealReport
-from volgraph.attaching import owners_process
-from volgraph.attaching.report_json import report_as_json, report_from_json
 from volgraph.graph import Gfid
-from volgraph.translators.cluster.afr.healing.report import Conflict, NameChange, Version
+from volgraph.sharing.rpc import report_as_json, report_from_json
+from volgraph.translators.cluster.afr.report import Conflict, NameChange, Version
+from volgraph.vfs import bricks
 
-SMALL_PARTS = "from volgraph.attaching import serving; serving.PART_BYTES = 7"
+SMALL_PARTS = "from volgraph.sharing import server; server.PART_BYTES = 7"
 
 
 @pytest.fixture
@@ -104,5 +104,5 @@ def test_an_answer_that_makes_no_sense_is_an_error(told: object) -> None:
 
 @pytest.mark.parametrize(("line", "stopped"), [(b"", False), (b"7 (a) T) S 1", False), (b"7 (a) T 1", True)])
 def test_an_owner_counts_as_stopped_only_if_proc_reports_that_state(line: bytes, stopped: bool) -> None:
-    with mock.patch.object(owners_process, "open", mock.mock_open(read_data=line), create=True):
-        assert owners_process.is_stopped(7) is stopped
+    with mock.patch.object(bricks, "open", mock.mock_open(read_data=line), create=True):
+        assert bricks.is_stopped(7) is stopped

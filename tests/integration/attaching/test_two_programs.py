@@ -21,9 +21,9 @@ import volgraph
 from tests.support.attaching.scene import SPEC, STRANGER, Program, program, write_mirror_spec
 from tests.support.commands import command, command_process
 from tests.support.waiting import until, wait_until
-from volgraph.attaching import attached, door, taking
-from volgraph.attaching.description import described
-from volgraph.graph.own_folder import folder_of
+from volgraph.graph.runtime.syscalls import folder_of
+from volgraph.sharing import acquire, client, rpc
+from volgraph.sharing.fingerprint import described
 from volgraph.translators import Posix
 
 
@@ -148,13 +148,13 @@ def test_a_door_that_opens_late_is_waited_for(spec: str, tmp_path: Path, monkeyp
     (tmp_path / "mirror.vol").write_text(
         SPEC.replace("  option directory", "  option io-mode worker\n  option directory")
     )
-    attach, tries = taking.attach, list[float]()
+    attach, tries = acquire.attach, list[float]()
 
     async def late(graph: Any, busy: Any, seconds: float) -> Any:
         tries.append(seconds)
         return await attach(graph, busy, seconds) if len(tries) > 2 else None
 
-    monkeypatch.setattr(taking, "attach", late)
+    monkeypatch.setattr(acquire, "attach", late)
     with program(spec), volgraph.open_sync(spec) as vol:
         vol.write_bytes("/from here", b"x")
         assert len(tries) > 2
@@ -169,7 +169,7 @@ def test_a_mirror_whose_disks_may_hang_or_take_no_sockets_is_shared(spec: str, t
         assert not list(tmp_path.glob("*/.glusterfs/*.sock"))
         with volgraph.open_sync(spec) as vol:
             assert vol.read_bytes("/hello") == b"hello"
-        mine = {Path(door.path_elsewhere(str(tmp_path / name), os.geteuid())) for name in "ab"}
+        mine = {Path(rpc.path_elsewhere(str(tmp_path / name), os.geteuid())) for name in "ab"}
         assert mine <= set(doors.iterdir())
     assert not mine & set(doors.iterdir())
 
@@ -183,7 +183,7 @@ def test_a_disk_that_may_hang_is_not_touched_when_volumes_are_compared(
         raise AssertionError("this would hang")
 
     brick = Posix("a", directory=str(tmp_path))
-    monkeypatch.setattr(door, "may_hang", lambda disk, directory: True)
+    monkeypatch.setattr(rpc, "may_hang", lambda disk, directory: True)
     monkeypatch.setattr(os, "stat", hangs)
     monkeypatch.setattr(os, "lstat", hangs)
     assert described(brick)[0]["folder"] == [str(tmp_path), 0, 0]
@@ -376,7 +376,7 @@ def test_an_owner_that_does_not_answer_is_named_with_what_helps(
         async with volgraph.open(spec, wait=0.5):
             pass
 
-    monkeypatch.setattr(attached, "SILENT_SECONDS", 0.05)
+    monkeypatch.setattr(client, "SILENT_SECONDS", 0.05)
     with program(spec, COMPUTES) as owner, volgraph.open_sync(spec) as vol, ThreadPoolExecutor() as threads:
         with silent(owner, tmp_path) as why:
             listed = threads.submit(vol.listdir, "/")
@@ -455,7 +455,7 @@ async def main():
 
 DOWN = """
 import anyio, sys
-from volgraph.attaching.taking import owned
+from volgraph.sharing.acquire import owned
 from volgraph.opening import linked
 async def main():
     graph = await linked(sys.argv[1])

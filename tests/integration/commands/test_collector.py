@@ -10,7 +10,7 @@ PROGRAM = """
 import gc, sys
 import anyio
 from volgraph import command
-from volgraph.commands import collector, files
+from volgraph.cli import files, startup as collector
 
 async def look(args, volume, where):
     await anyio.sleep(0.01)  # a timer that is due sooner runs first

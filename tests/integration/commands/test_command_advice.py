@@ -13,9 +13,9 @@ import pytest
 from tests.support.commands import Runner, interrupted_command, runner
 from tests.support.storage.bricks import AS_ROOT
 from tests.support.storage.ordinary_user import USER, in_a_process_of_its_own
+from volgraph.cli import heal
+from volgraph.cli.common import ByFolder
 from volgraph.command import main
-from volgraph.commands import heal
-from volgraph.commands.summaries import ByFolder
 from volgraph.graph import fail
 from volgraph.translators import Afr
 

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from tests.support.commands import Runner, runner
+from volgraph.cli.common import NOT_MADE_ABOVE
 from volgraph.command import main
-from volgraph.commands.missing_paths import NOT_MADE_ABOVE
 
 
 @pytest.fixture

@@ -15,10 +15,10 @@ import pytest
 from tests.support.commands import Runner, runner, shell
 from tests.support.paths import ROOT
 from volgraph import HealItem, HealReport, Volume
-from volgraph.commands.files import when
-from volgraph.commands.heal_progress import NowAndThen, ProgressLine
+from volgraph.cli.files import when
+from volgraph.cli.heal_output import NowAndThen, ProgressLine
 from volgraph.graph import ROOT_GFID
-from volgraph.status import HealProgress
+from volgraph.graph.status import HealProgress
 
 
 @pytest.fixture
@@ -272,7 +272,7 @@ def test_a_path_that_is_not_there_is_no_clean_bill(run: Runner) -> None:
 def test_a_terminal_shows_the_progress_of_a_heal(
     run: Runner, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr("volgraph.commands.screen.watched", lambda: True)
+    monkeypatch.setattr("volgraph.cli.common.watched", lambda: True)
     monkeypatch.setenv("FORCE_COLOR", "1")
     put(tmp_path, {"a/x": "text"})
     status, _, error = run("heal", "--verify", "m.vol")
@@ -549,7 +549,7 @@ WITH_A_FAULT = """
 import sys
 from volgraph.command import main
 from volgraph.translators.cluster.afr.changelog import Kind
-from volgraph.translators.cluster.afr.healing import one_object
+from volgraph.translators.cluster.afr.heal import inode as one_object
 
 async def fails(*args):
     raise KeyError(0)

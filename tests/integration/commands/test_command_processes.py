@@ -341,7 +341,8 @@ def test_an_interrupted_tree_demo_cleans_up(tmp_path: Path, number: int, after: 
 
 BROKEN_INNER_NODES = """
 import sys
-from volgraph import command, demo_tree
+from volgraph import command
+from volgraph.demo import tree as demo_tree
 demo_tree.MIRROR = demo_tree.MIRROR.replace("cluster/afr", "cluster/unknown")
 sys.exit(command.main(sys.argv[1:]))
 """
@@ -389,7 +390,7 @@ sys.exit(main(["status", "m.vol"]))
 """
 
 
-@pytest.mark.parametrize("module", ["argparse", "volgraph.commands", "volgraph.graph.types"])
+@pytest.mark.parametrize("module", ["argparse", "volgraph.cli", "volgraph.graph.types"])
 def test_ctrl_c_while_a_command_is_loaded_ends_it_quietly(module: str, tmp_path: Path) -> None:
     program = [sys.executable, "-c", INTERRUPTED_AT_IMPORT, module]
     done = subprocess.run(program, cwd=tmp_path, capture_output=True, text=True)

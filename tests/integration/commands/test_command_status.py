@@ -20,12 +20,11 @@ from tests.support.commands import Runner, runner
 from tests.support.status_picture import PICTURE, drawn
 from tests.support.waiting import HANG_SECONDS
 from volgraph import NodeStatus, Volume
-from volgraph.commands.health_lines import line_of
-from volgraph.health import judged
-from volgraph.probing import SUSPECT_KEY
-from volgraph.shell_words import SpecWords
+from volgraph.admin.health import judged
+from volgraph.admin.probe import SUSPECT_KEY
+from volgraph.admin.render import line_of
+from volgraph.text import SpecWords, human
 from volgraph.translators import Afr, Memory, Posix
-from volgraph.units import human
 
 NEW = "volgraph: m.vol: a new mirror begins: if yours is not new, mount its disks first\n"
 
@@ -218,7 +217,7 @@ async def test_a_brick_that_is_suspect_or_full_says_so_here_and_behind_a_server(
 @pytest.mark.both_loops
 @pytest.mark.anyio
 async def test_a_silent_brick_delays_no_other_answer(anyio_backend: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("volgraph.probing.PROBE_SECONDS", 0.05)
+    monkeypatch.setattr("volgraph.admin.probe.PROBE_SECONDS", 0.05)
     slow, quick = Memory("slow"), Memory("quick")
 
     async def never(*args: Any) -> None:
@@ -416,8 +415,8 @@ def test_watch_tells_a_copy_that_is_away_once_though_the_next_look_knows_another
         judged(NodeStatus("m", "cluster/afr", "up", is_mirror=True, children=(a, b)), spec)
         for b in (gone, missing, attrs.evolve(a, name="b"))
     ]
-    monkeypatch.setattr("volgraph.commands.status._health", AsyncMock(side_effect=[*looks, KeyboardInterrupt]))
-    monkeypatch.setattr("volgraph.commands.status.WATCH_SECONDS", 0)
+    monkeypatch.setattr("volgraph.cli.status._health", AsyncMock(side_effect=[*looks, KeyboardInterrupt]))
+    monkeypatch.setattr("volgraph.cli.status.WATCH_SECONDS", 0)
 
     _, out, _ = run("status", "--watch", "m.vol")
 

@@ -11,7 +11,7 @@ import pytest
 import volgraph
 from tests.support.mirrors import disk_mirror
 from volgraph import HealItem, HealReport, Volume
-from volgraph.health import health_of
+from volgraph.admin.health import health_of
 from volgraph.translators import Afr, Memory
 
 pytestmark = pytest.mark.anyio

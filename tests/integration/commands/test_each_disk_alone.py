@@ -12,10 +12,10 @@ import pytest
 
 import volgraph
 from tests.support.attaching.scene import write_mirror_spec
+from volgraph.admin.membership import eject
 from volgraph.command import main
 from volgraph.graph import ROOT_GFID, Call, Loc
-from volgraph.healing.ejecting import eject
-from volgraph.translators.cluster.afr.healing import keeping
+from volgraph.translators.cluster.afr.heal import conflict_copies
 
 
 @pytest.fixture
@@ -319,7 +319,7 @@ def test_a_decision_that_finds_no_room_names_the_disk_and_is_typed_again(spec, a
     resolve = ["heal", "--resolve", "source=a", f"{spec}:/file"]
 
     with monkeypatch.context() as patch:
-        patch.setattr(keeping, "_copy", full)
+        patch.setattr(conflict_copies, "_copy", full)
         assert main(resolve) == 1
 
     assert re.search("^b has no room: .*; then type this again$", capsys.readouterr().out, re.MULTILINE)

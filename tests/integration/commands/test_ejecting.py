@@ -12,8 +12,8 @@ from tests.support.attaching.scene import program, write_mirror_spec
 from tests.support.commands import command
 from tests.support.mirrors import memory_mirror
 from tests.support.waiting import wait_until
+from volgraph.admin import eject
 from volgraph.graph import Graph
-from volgraph.healing import eject
 from volgraph.translators import Afr, Posix
 
 pytestmark = pytest.mark.anyio

@@ -11,10 +11,10 @@ from anyio.from_thread import start_blocking_portal
 import volgraph
 from tests.support.waiting import HANG_SECONDS
 from volgraph import Graph, Seams, SpecError
+from volgraph.cli.common import VolumePath, any_path
 from volgraph.command import main
-from volgraph.commands.arguments import VolumePath, any_path
-from volgraph.fetching import address_of
-from volgraph.testing.time.network import SimNetwork
+from volgraph.opening import address_of
+from volgraph.testing.runtime.network import SimNetwork
 from volgraph.translators import Memory, Server
 
 CLIENT = """volume far

@@ -8,9 +8,9 @@ import pytest
 
 from tests.support.cluster.bench import Bench, afr_of
 from tests.support.cluster.identity_bench import disks, mirror_of_stores
+from volgraph.admin import accept, forget
+from volgraph.admin.health import health_of
 from volgraph.graph import State, fail
-from volgraph.healing import accept, forget
-from volgraph.health import health_of
 
 pytestmark = pytest.mark.anyio
 

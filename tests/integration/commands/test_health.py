@@ -11,23 +11,20 @@ import pytest
 import volgraph
 from tests.support.mirrors import disk_mirror
 from volgraph import Graph, Seams
-from volgraph.commands.health_lines import lines_of
+from volgraph.admin.health import Health, NextCommand, duration, health_of, judged, moment
+from volgraph.admin.render import lines_of
 from volgraph.graph.render import Strokes
+from volgraph.graph.status import HealProgress, NodeStatus
 from volgraph.graph.translator import ELSEWHERE, MAKE_WRITABLE
-from volgraph.health import Health, duration, health_of, judged, moment
-from volgraph.next_command import NextCommand
-from volgraph.shell_words import SpecWords
-from volgraph.status import HealProgress, NodeStatus
 from volgraph.testing import Fated
-from volgraph.testing.time.network import SimNetwork
+from volgraph.testing.runtime.network import SimNetwork
+from volgraph.text import SpecWords
 from volgraph.translators import Afr, Client, Memory, Server
-from volgraph.translators.cluster.afr.children.identities import FORGOTTEN, UNKNOWN
-from volgraph.translators.cluster.afr.children.identities import REPLACED as REPLACED_SINCE
-from volgraph.translators.cluster.afr.children.next_step import next_step
-from volgraph.translators.storage.posix.ejected import EJECTED
-from volgraph.translators.storage.posix.health import REPLACED
-from volgraph.translators.storage.posix.missing import EMPTY_DISK
-from volgraph.translators.storage.posix.unmounted import NO_COPY
+from volgraph.translators.cluster.afr.membership.identity import FORGOTTEN, UNKNOWN, next_step
+from volgraph.translators.cluster.afr.membership.identity import REPLACED as REPLACED_SINCE
+from volgraph.translators.storage.posix.disk.diagnose import EMPTY_DISK, NO_COPY
+from volgraph.translators.storage.posix.disk.health import REPLACED
+from volgraph.translators.storage.posix.disk.lockfile import EJECTED
 
 SPEC = SpecWords("my photos.vol", ["--set", "dir=/mnt/it's"])
 
@@ -171,7 +168,7 @@ async def test_a_file_against_a_folder_is_one_conflict_with_all_that_is_in_the_f
 @pytest.mark.both_loops
 @pytest.mark.anyio
 async def test_a_client_sees_the_copies_behind_its_server(anyio_backend: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("volgraph.translators.protocol.served_status.FRESH_SECONDS", 0)
+    monkeypatch.setattr("volgraph.translators.protocol.server.extensions.FRESH_SECONDS", 0)
     network, disks = SimNetwork(seed=1, delay=(0.0, 0.0)), [Fated(name, [Memory(f"{name}-disk")]) for name in "ab"]
     server = Server("server", (Afr("mirror", disks),), listen_port=1, auth={"mirror": "*"})
     far = Client("far", remote_host="server", remote_port=1, remote_subvolume="mirror")
@@ -552,7 +549,7 @@ async def test_a_large_number_is_estimated_from_a_part(
         for number in range(60):
             await vol.write_bytes(f"/d/{number}", b"text")
         exact = (await vol.health()).tree
-        monkeypatch.setattr("volgraph.translators.cluster.afr.healing.waiting.LOOKED_AT_MAX", 10)
+        monkeypatch.setattr("volgraph.translators.cluster.afr.heal.pending.LOOKED_AT_MAX", 10)
         estimated = (await vol.health()).tree
 
     assert exact.pending == estimated.pending == 61  # with the directory

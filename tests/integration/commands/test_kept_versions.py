@@ -16,15 +16,14 @@ import volgraph
 from tests.support.commands import command
 from tests.support.mirrors import disk_mirror, memory_mirror, mirror_volfile
 from volgraph import Volume
+from volgraph.admin import accept
+from volgraph.admin.health import judged
 from volgraph.graph import ROOT_LOC, Call, Translator, fail
-from volgraph.healing import accept
-from volgraph.health import judged
-from volgraph.shell_words import SpecWords
-from volgraph.status import NodeStatus
-from volgraph.status_json import node_as_json, node_from_json
+from volgraph.graph.status import NodeStatus, node_as_json, node_from_json
+from volgraph.text import SpecWords
 from volgraph.translators import Afr, Memory, Posix, Unify
-from volgraph.translators.cluster.afr.healing import versions
-from volgraph.translators.cluster.file_names import file_of, is_kept_version, version_of
+from volgraph.translators.cluster.afr.heal import conflict_copies
+from volgraph.translators.common.cluster import file_of, is_kept_version, version_of
 
 pytestmark = pytest.mark.anyio
 KEY = "trusted.afr.mirror.versions.volgraph-id"
@@ -149,7 +148,7 @@ async def test_the_folder_is_on_record_before_the_version_has_its_name(tmp_path:
         async def rename(self, call: Call, old: Any, new: Any) -> Any:
             if is_kept_version(new.name):
                 found = (await self.child.getxattr(call, ROOT_LOC, None)).values
-                known.append(versions._unpacked(found.get(KEY, b"")) == [(new.parent, new.name)])
+                known.append(conflict_copies._unpacked(found.get(KEY, b"")) == [(new.parent, new.name)])
             return await self.child.rename(call, old, new)
 
     for name in "ab":
@@ -189,10 +188,10 @@ async def test_a_list_that_is_too_long_names_folders_and_all_versions_there_are_
             gfid = (await vol._find(folder, follow=False)).gfid
             for name in names[: 100 if folder == "/one" else 2]:
                 await vol.write_bytes(f"{folder}/{name}", b"")
-                await versions.remember_versions(afr, gfid, [name.encode()])
+                await conflict_copies.remember_versions(afr, gfid, [name.encode()])
         for child in afr.children:
             stored = (await child.getxattr(Call(), ROOT_LOC, KEY)).values[KEY]
-            assert len(stored) <= versions.LIST_BYTES_MAX
+            assert len(stored) <= conflict_copies.LIST_BYTES_MAX
         assert (await vol.health("m.vol")).tree.versions == 102
         await vol.rmtree("/one")
 
@@ -211,7 +210,7 @@ async def test_a_heal_takes_off_the_list_what_was_removed(disks: Path) -> None:
 
 @pytest.mark.parametrize("raw", [b"", b"short", bytes(16), bytes(17) + b"more", bytes(16) + b"\xffshort"])
 def test_a_list_that_is_damaged_ends_where_it_makes_no_sense(raw: bytes) -> None:
-    assert len(versions._unpacked(raw)) == (len(raw) >= 17 and not raw[16])
+    assert len(conflict_copies._unpacked(raw)) == (len(raw) >= 17 and not raw[16])
 
 
 async def test_a_disk_that_takes_no_list_ends_no_heal(tmp_path: Path, anyio_backend: str) -> None:

@@ -15,7 +15,7 @@ from tests.support.cluster.bench import Switch
 from tests.support.waiting import HANG_SECONDS, until
 from volgraph.graph import State
 from volgraph.translators import Afr, Memory, Posix
-from volgraph.translators.storage.posix import health
+from volgraph.translators.storage.posix.disk import health
 
 pytestmark = pytest.mark.anyio
 
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.anyio
 def _one_check_on_demand(monkeypatch: pytest.MonkeyPatch) -> None:
     """A call waits for its health check however long that takes, and gets no second one until `bring_back`."""
     monkeypatch.setattr(health, "LOOK_SECONDS", HANG_SECONDS)
-    monkeypatch.setattr("volgraph.caller.SECONDS_BEFORE_YIELD", -1)  # a call looks for disks only when it yields
+    monkeypatch.setattr("volgraph.vfs.client.SECONDS_BEFORE_YIELD", -1)  # a call looks for disks only when it yields
 
 
 async def test_the_log_has_one_line_for_each_change(caplog: pytest.LogCaptureFixture) -> None:

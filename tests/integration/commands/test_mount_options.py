@@ -4,8 +4,8 @@ import argparse
 
 import pytest
 
-from volgraph.commands import mount
-from volgraph.commands.mount_options import apply_options, parse_options
+from volgraph.cli import mount
+from volgraph.cli.mount import apply_options, parse_options
 
 
 def parsed(*words: str) -> argparse.Namespace:

@@ -20,7 +20,7 @@ from volgraph.command import main
 from volgraph.graph import link
 from volgraph.graph.options import text, uuid
 from volgraph.graph.redaction import redacted
-from volgraph.shell_words import SpecWords
+from volgraph.text import SpecWords
 from volgraph.translators import Memory
 from volgraph.volspec import SpecError, parse
 

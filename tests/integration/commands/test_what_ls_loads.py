@@ -16,10 +16,16 @@ print(status, *sorted(sys.modules))
 """
 NOT_NEEDED = [
     *("yaml", "importlib.metadata", "email", "trio", "rich", "hypothesis", "pytest"),
-    *("volgraph.testing", "volgraph.demo", "volgraph.copying.copy", "volgraph.volspec.yaml_form"),
+    *("volgraph.testing", "volgraph.demo.mirror", "volgraph.copy.copy", "volgraph.volspec.yaml_form"),
     *("volgraph.translators.protocol", "volgraph.translators.debug", "volgraph.translators.features"),
-    *("volgraph.translators.storage.memory", "volgraph.translators.cluster.unify", "volgraph.commands.heal"),
-    *("volgraph.graph.trio_sockets", "volgraph.volume_sync", "volgraph.healing", "volgraph.status", "volgraph.probing"),
+    *("volgraph.translators.storage.memory", "volgraph.translators.cluster.unify", "volgraph.cli.heal"),
+    *(
+        "volgraph.graph.net.trio",
+        "volgraph.sync.volume",
+        "volgraph.admin",
+        "volgraph.graph.status",
+        "volgraph.admin.probe",
+    ),
     *("difflib", "json", "uuid", "tempfile"),
 ]
 

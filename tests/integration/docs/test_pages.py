@@ -6,8 +6,8 @@ import pytest
 
 from tests.support.paths import ROOT
 from volgraph import Translator, link, parse
+from volgraph.cli.pages import by_class, example_of, pages
 from volgraph.command import main
-from volgraph.commands.pages import by_class, example_of, pages
 from volgraph.graph import Types, options_of
 
 FOLDER = ROOT / "docs/translators"
@@ -17,7 +17,7 @@ CLASSES = {cls: names for cls, names in by_class(Types()).items() if cls.__modul
 def test_the_pages_are_those_that_the_code_makes() -> None:
     committed = {path.name: path.read_text() for path in FOLDER.iterdir()}
 
-    assert committed == pages(), "run: python -m volgraph.commands.pages docs/translators"
+    assert committed == pages(), "run: python -m volgraph.cli.pages docs/translators"
 
 
 def test_every_type_has_a_page_and_every_page_is_in_the_index() -> None:

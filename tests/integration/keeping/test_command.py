@@ -16,8 +16,8 @@ from pathlib import Path
 import pytest
 
 from tests.support.volumes import MIRROR
+from volgraph.cli.serve import unsaid_warnings
 from volgraph.command import main
-from volgraph.commands.serve import unsaid_warnings
 from volgraph.graph import link
 from volgraph.volspec import parse
 

@@ -19,14 +19,14 @@ from tests.support.keeping.scene import PLAN, Program, Scene, program, scene
 from tests.support.mirrors import disk_mirror
 from tests.support.waiting import HANG_SECONDS, until
 from volgraph import Graph, Volume
+from volgraph.admin.health import health_of
+from volgraph.daemon.daemon import kept
+from volgraph.daemon.events import facts_of, logging_to_stderr
+from volgraph.daemon.web import metrics
 from volgraph.graph import ROOT_GFID, Call, Gfid, Loc, State, fail
-from volgraph.health import health_of
-from volgraph.keeping.events import facts_of, logging_to_stderr
-from volgraph.keeping.keep import kept
-from volgraph.keeping.metrics import metrics
 from volgraph.testing import run
 from volgraph.translators import Afr, Posix, Unify
-from volgraph.translators.cluster.afr.healing import crawl
+from volgraph.translators.cluster.afr.heal import daemon
 
 Act = Callable[[Scene, Program], Awaitable[None]]
 Told = Callable[[Act], list[str]]
@@ -95,7 +95,7 @@ def test_of_many_files_three_are_named_and_removed_ones_are_counted(told: Told) 
 
 
 def test_a_long_heal_keeps_no_long_list_and_counts_everything(told: Told, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(crawl, "HEALED_LISTED", 2)
+    monkeypatch.setattr(daemon, "HEALED_LISTED", 2)
 
     async def act(here: Scene, keeper: Program) -> None:
         for each in (keeper, here.user):
@@ -119,13 +119,13 @@ def test_what_a_copy_missed_in_another_program_is_healed_while_both_stay_up(told
 def test_what_a_copy_missed_is_healed_soon_each_time_also_if_bricks_answer_slowly(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    marked = crawl.Crawler.marked
+    marked = daemon.Crawler.marked
 
-    async def slowly(self: crawl.Crawler, *indices: Any, **options: Any) -> set[Gfid] | None:
+    async def slowly(self: daemon.Crawler, *indices: Any, **options: Any) -> set[Gfid] | None:
         await anyio.sleep(0.9)
         return await marked(self, *indices, **options)
 
-    monkeypatch.setattr(crawl.Crawler, "marked", slowly)
+    monkeypatch.setattr(daemon.Crawler, "marked", slowly)
 
     async def main() -> list[bool]:
         healed = list[bool]()

@@ -23,11 +23,11 @@ from tests.support.keeping.browser import CHROMIUM, browser
 from tests.support.keeping.scene import PLAN
 from tests.support.waiting import HANG_SECONDS
 from volgraph import Graph, Volume
+from volgraph.daemon.daemon import kept
+from volgraph.daemon.web import CONNECTION_SECONDS, CONNECTIONS_MAX, HEAD_BYTES_MAX
 from volgraph.graph import ROOT_GFID, Call, Fd, Loc
-from volgraph.graph.drift import OUT_OF_BAND
-from volgraph.graph.seams import Clock
-from volgraph.keeping.http import CONNECTION_SECONDS, CONNECTIONS_MAX, HEAD_BYTES_MAX
-from volgraph.keeping.keep import kept
+from volgraph.graph.runtime.seams import Clock
+from volgraph.graph.xdata import OUT_OF_BAND
 from volgraph.testing import SimNetwork, run, simulated
 from volgraph.translators import Afr, Memory
 

@@ -12,12 +12,12 @@ import attrs
 import pytest
 
 from tests.support.keeping.scene import PLAN, Scene, program, scene
+from volgraph.daemon.events import facts_of
 from volgraph.graph import ROOT_GFID, Call, Fd, Loc, fail
-from volgraph.graph.drift import OUT_OF_BAND
-from volgraph.keeping.events import facts_of
+from volgraph.graph.xdata import OUT_OF_BAND
 from volgraph.testing import run
 from volgraph.translators import Afr, Memory
-from volgraph.translators.cluster.afr.healing.pace import Pace
+from volgraph.translators.cluster.afr.heal.throttle import Pace
 from volgraph.translators.cluster.afr.replica_set import ReplicaSet
 
 EVERY = 600.0

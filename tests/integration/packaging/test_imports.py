@@ -20,7 +20,7 @@ from tests.support.paths import ROOT
 
 FOLDERS = ("volspec", "graph", "translators", "volgraph")
 """The top-level folders, the lowest first."""
-WITHOUT_CIRCLE = ("graph", "volspec", "translators/cluster/afr", "translators/cluster/unify", "translators/protocol")
+WITHOUT_CIRCLE = ("graph", "volspec", "translators", "volgraph/testing")
 
 
 class Import(NamedTuple):

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from tests.support.paths import ROOT
-from volgraph.graph.built_in import BUILT_IN
+from volgraph.graph.registry import BUILT_IN
 
 PYPROJECT: dict[str, Any] = tomllib.loads((ROOT / "pyproject.toml").read_text())
 PACKAGE_DIR: dict[str, str] = PYPROJECT["tool"]["setuptools"]["package-dir"]

@@ -7,7 +7,7 @@ import sys
 import pytest
 
 import volgraph
-from volgraph.commands import COMMANDS
+from volgraph.cli import COMMANDS
 
 # These run as `sitecustomize`, before any other code. They remove what the system lacks.
 NOT_LINUX = """

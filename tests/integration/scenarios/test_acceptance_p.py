@@ -24,11 +24,10 @@ from volgraph.graph import (
     State,
     fail,
 )
-from volgraph.graph.drift import OUT_OF_BAND
-from volgraph.testing.playing.simulate import simulate
-from volgraph.testing.playing.tree import afr, brick
-from volgraph.testing.playing.workload import Do, Fault, Go, Step
-from volgraph.testing.time.loop import run
+from volgraph.graph.xdata import OUT_OF_BAND
+from volgraph.testing.runtime.loop import run
+from volgraph.testing.simulation.plan import Do, Fault, Go, Step, afr, brick
+from volgraph.testing.simulation.simulate import simulate
 
 in_both_loops = pytest.mark.anyio
 

@@ -12,9 +12,9 @@ import volgraph
 from tests.proofs.power_loss.failing_disk import HangingDisk, SickDisk
 from tests.support.scenarios.damaged_disk import DamagedDisk
 from tests.support.storage.sick import seams_with
+from volgraph.admin import look_over
 from volgraph.command import main
 from volgraph.graph import Space
-from volgraph.healing import look_over
 
 NAMES = [f"/d/e/f{number}" for number in range(4)]
 POOL = """volume pool

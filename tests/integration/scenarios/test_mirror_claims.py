@@ -15,14 +15,14 @@ from tests.support.mirrors import disk_mirror
 from tests.support.scenarios.brick_contents import contents, differences
 from tests.support.scenarios.serving import Served, client, client_mirror, until_state
 from tests.support.waiting import HANG_SECONDS, until
+from volgraph.admin import without_self_heal
+from volgraph.admin.health import health_of
 from volgraph.graph import ROOT_GFID, State, Translator
-from volgraph.healing import without_self_heal
-from volgraph.health import health_of
 from volgraph.opening import graph_of, volume_on
 from volgraph.translators import Afr, Posix, Unify
-from volgraph.translators.cluster.afr.children import healed_by_others
-from volgraph.translators.cluster.afr.healing.crawl import Crawler
-from volgraph.translators.protocol.silent_servers import QUICK_SECONDS
+from volgraph.translators.cluster.afr.heal.daemon import Crawler
+from volgraph.translators.cluster.afr.membership import outdated
+from volgraph.translators.protocol.client.handshake import QUICK_SECONDS
 
 pytestmark = pytest.mark.anyio
 
@@ -168,7 +168,7 @@ async def test_a_change_outlives_the_second_server_after_another_program_has_hea
 ) -> None:
     """The program has seen that the first copy was blamed, and must not remember that."""
     monkeypatch.setattr(Crawler, "wake", lambda self: None)
-    monkeypatch.setattr(healed_by_others, "ASK_SECONDS", 0.02)
+    monkeypatch.setattr(outdated, "ASK_SECONDS", 0.02)
     one, two = serve("one"), serve("two")
     async with volgraph.open(client_mirror(one, two)) as volume:
         one.kill()

@@ -10,11 +10,10 @@ import pytest
 
 from tests.proofs.mutants.stage import Person, stage
 from volgraph.graph import Fd, Translator, link
-from volgraph.testing.sweeping.invariants import Majority
-from volgraph.testing.sweeping.operations import WRITEV
-from volgraph.testing.sweeping.operations_names import CREATE
-from volgraph.testing.sweeping.sweep import sweep
-from volgraph.testing.time.loop import run
+from volgraph.testing.runtime.loop import run
+from volgraph.testing.sweeps.invariants import Majority
+from volgraph.testing.sweeps.operations import CREATE, WRITEV
+from volgraph.testing.sweeps.sweep import sweep
 from volgraph.translators.cluster.afr import Afr
 from volgraph.volspec import parse
 

@@ -15,12 +15,12 @@ import volgraph
 from tests.proofs.power_loss.failing_disk import HangingDisk
 from tests.support.scenarios.file_clock import advance_file_clock
 from tests.support.storage.sick import seams_with, told
+from volgraph.admin import drain, look_over
+from volgraph.admin.health import health_of
 from volgraph.graph import ROOT_GFID, Call, Loc, State
-from volgraph.healing import drain, look_over
-from volgraph.health import health_of
 from volgraph.translators import Afr, Posix, Unify
 from volgraph.translators.cluster.unify.intents import Intent, declare
-from volgraph.translators.storage.posix.read_only_disk import CHANGING_CALLS, CHANGING_FLAGS
+from volgraph.translators.storage.posix.disk.diagnose import CHANGING_CALLS, CHANGING_FLAGS
 
 FILES = {f"/d/{number}": b"%d" % number * 3000 for number in range(6)}
 

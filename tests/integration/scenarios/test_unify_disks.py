@@ -11,8 +11,8 @@ import pytest
 
 import volgraph
 from tests.support.commands import Run, command
+from volgraph.admin import drain, look_over
 from volgraph.command import main
-from volgraph.healing import drain, look_over
 from volgraph.translators import Afr, Posix, Unify
 
 

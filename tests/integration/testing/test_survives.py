@@ -23,8 +23,8 @@ import pytest
 from tests.support.kit import programs, recipes
 from tests.support.paths import ROOT
 from volgraph.testing import Broken, survives
-from volgraph.testing.disks import stand_ins
-from volgraph.testing.disks.calls import WATCHED
+from volgraph.testing.crash import interception
+from volgraph.testing.crash.calls import WATCHED
 
 
 def broken(work, check, **options):
@@ -676,14 +676,14 @@ def test_all_is_put_back(error):
 
 def test_all_is_put_back_if_ctrl_c_comes_meanwhile(monkeypatch):
     before = stood_in()
-    exchange, rounds = stand_ins._exchange, itertools.count(1)
+    exchange, rounds = interception._exchange, itertools.count(1)
 
     def interrupted(others):
         if next(rounds) == 2:
             raise KeyboardInterrupt
         exchange(others)
 
-    monkeypatch.setattr(stand_ins, "_exchange", interrupted)
+    monkeypatch.setattr(interception, "_exchange", interrupted)
     with pytest.raises(KeyboardInterrupt):
         survives(save, nothing)
 

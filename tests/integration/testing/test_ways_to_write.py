@@ -11,10 +11,9 @@ import pytest
 
 from tests.support.kit import ways
 from volgraph.testing import survives
-from volgraph.testing.disks.folder import contents_of_folder, contents_of_image, differences
-from volgraph.testing.disks.model import ROOT, Born, Image, Log
-from volgraph.testing.disks.stand_ins import standing_in
-from volgraph.testing.disks.watch import Watch
+from volgraph.testing.crash.images import contents_of_folder, contents_of_image, differences
+from volgraph.testing.crash.interception import Watch, standing_in
+from volgraph.testing.crash.model import ROOT, Born, Image, Log
 
 
 class Mortal(Watch):

@@ -12,8 +12,8 @@ from tests.support.protocol.wired import wired
 from tests.support.storage.ordinary_user import IN_MEMORY, in_a_process_of_its_own, users_folder
 from volgraph.graph import Translator
 from volgraph.testing import check
-from volgraph.testing.contracts.conformance import contracts
-from volgraph.testing.contracts.contract import Contract
+from volgraph.testing.conformance.catalog import contracts
+from volgraph.testing.conformance.harness import Contract
 from volgraph.translators import Index, Locks, Memory, Posix, Trace
 
 Say = Callable[[str, object], None]

@@ -11,10 +11,9 @@ import pytest
 
 from tests.support.paths import ROOT
 from tests.support.storage.bricks import in_both_modes, running
-from volgraph.graph.disk import Disk
-from volgraph.translators.storage.posix import missing
-from volgraph.translators.storage.posix.inner_copy import check_no_copy_inside
-from volgraph.translators.storage.posix.missing import make_on_empty_disk, way_back_of
+from volgraph.graph.runtime.syscalls import Disk
+from volgraph.translators.storage.posix.disk import diagnose
+from volgraph.translators.storage.posix.disk.diagnose import check_no_copy_inside, make_on_empty_disk, way_back_of
 
 
 class WithMounts(Disk):
@@ -62,7 +61,7 @@ def test_a_symlink_that_leads_to_a_disk(usb: Path) -> None:
     ],
 )
 def test_a_desktop_makes_the_mount_point(directory: str, point: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(missing.pwd, "getpwnam", {"anna": 1}.__getitem__)
+    monkeypatch.setattr(diagnose.pwd, "getpwnam", {"anna": 1}.__getitem__)
     told = way_back_of(WithMounts(), directory)
 
     assert not point or told.startswith(f"mount the disk that holds the folder {os.path.relpath(directory, point)} at")

@@ -13,15 +13,16 @@ import pytest
 
 import volgraph
 from tests.support.storage.ordinary_user import in_a_process_of_its_own, users_folder
-from volgraph.graph import Call, Loc, c_library
+from volgraph.graph import Call, Loc
+from volgraph.graph.runtime import syscalls
 from volgraph.translators import Posix
-from volgraph.translators.storage.posix import move_watch, watched_paths  # noqa: F401 (before the user changes)
+from volgraph.translators.storage.posix.disk import paths
 
 pytestmark = pytest.mark.anyio
 
 
 async def use_often(vol, path):
-    for _ in range(watched_paths.USES_MIN + 2):
+    for _ in range(paths.USES_MIN + 2):
         await vol.stat(path)
 
 
@@ -78,7 +79,7 @@ def test_a_mount_on_the_way_hides_what_is_below(tmp_path):
     async def main():
         async with in_use(brick := tmp_path / "brick") as vol:
             await anyio.run_process(["mount", "-t", "tmpfs", "none", brick / "a/b"])
-            for _ in range(2 * watched_paths.USES_MIN):
+            for _ in range(2 * paths.USES_MIN):
                 assert not await vol.exists("/a/b/c/x")
 
     try:
@@ -106,7 +107,7 @@ async def test_the_answers_are_the_same_if_the_limits_of_inotify_are_used_up(tmp
     def refuse(*args):
         raise OSError(code, os.strerror(code))
 
-    monkeypatch.setattr(c_library, call, refuse)
+    monkeypatch.setattr(syscalls, call, refuse)
     async with in_use(brick := tmp_path / "brick") as vol:
         assert not watches(vol)
         moved(brick / "a")
@@ -119,8 +120,8 @@ def watches_in_the_kernel():
 
 
 async def test_the_watches_are_limited_and_end_with_the_brick(tmp_path, monkeypatch):
-    monkeypatch.setattr(watched_paths, "USES_MIN", 1)
-    monkeypatch.setattr(watched_paths, "WATCHED_MAX", 30)
+    monkeypatch.setattr(paths, "USES_MIN", 1)
+    monkeypatch.setattr(paths, "WATCHED_MAX", 30)
     before = watches_in_the_kernel()
     async with in_use(tmp_path / "brick") as vol:
         for number in range(60):

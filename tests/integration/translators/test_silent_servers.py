@@ -11,7 +11,7 @@ import pytest
 from tests.support.waiting import HANG_SECONDS
 from volgraph.graph import Graph
 from volgraph.translators import Client
-from volgraph.translators.protocol.silent_servers import NOTED_SECONDS, is_silent, note
+from volgraph.translators.protocol.client.handshake import NOTED_SECONDS, is_silent, note
 
 FAR = """volume far
   type protocol/client

@@ -13,16 +13,14 @@ import anyio
 
 from tests.proofs.mutants.hunts import Mutant, by_scenario, must
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Entries, Fd, Flock, Graph, Loc, LockCommand, LockType, ReadyReply
-from volgraph.testing.time.network import SimNetwork
-from volgraph.testing.time.seams import simulated
-from volgraph.translators.protocol.calls import Calls
-from volgraph.translators.protocol.client import Client
-from volgraph.translators.protocol.server import Server
-from volgraph.translators.storage.leaf import Leaf
+from volgraph.testing.runtime.network import SimNetwork, simulated
+from volgraph.translators.protocol.client.client import Client
+from volgraph.translators.protocol.client.connection import Calls
+from volgraph.translators.protocol.server.server import Server
+from volgraph.translators.storage.base import RESERVED_IN_ROOT, Leaf
 from volgraph.translators.storage.memory import Memory
-from volgraph.translators.storage.name_rules import RESERVED_IN_ROOT
 from volgraph.translators.storage.posix import Posix
-from volgraph.translators.storage.posix.listing import ListingFops
+from volgraph.translators.storage.posix.fops.readdir import ListingFops
 
 PORT = 24007
 PING_SECONDS = 10

@@ -15,27 +15,27 @@ import anyio
 from tests.proofs.mutants.hunts import Mutant, by_scenario, must, refused, without_stamps
 from tests.proofs.mutants.stage import Person, stage
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Fd, Gfid, Graph, Loc
-from volgraph.graph.drift import OUT_OF_BAND
-from volgraph.testing.sweeping.fated import Fate, FateKind
-from volgraph.testing.time.seams import simulated
+from volgraph.graph.xdata import OUT_OF_BAND
+from volgraph.testing.runtime.network import simulated
+from volgraph.testing.sweeps.injection import Fate, FateKind
 from volgraph.translators.cluster.afr import Afr
-from volgraph.translators.cluster.afr.changes import transaction
-from volgraph.translators.cluster.afr.changes.names import NameChange
-from volgraph.translators.cluster.afr.children import known_children
-from volgraph.translators.cluster.afr.children.known_children import KnownChildren
-from volgraph.translators.cluster.afr.children.milestones import Milestones
-from volgraph.translators.cluster.afr.children.older_disks import LastUse
-from volgraph.translators.cluster.afr.copies import Copies
-from volgraph.translators.cluster.afr.healing import comparing
-from volgraph.translators.cluster.afr.healing import contents as healing_contents
-from volgraph.translators.cluster.afr.healing.healing import Healing
-from volgraph.translators.cluster.afr.healing.judging_names import Judge
-from volgraph.translators.cluster.afr.healing.places import Places
-from volgraph.translators.cluster.afr.healing.resolving import Policy
-from volgraph.translators.cluster.afr.reads.joined_listing import JoinedListing
-from volgraph.translators.cluster.afr.reads.listing import ASIDE
+from volgraph.translators.cluster.afr.heal import compare as comparing
+from volgraph.translators.cluster.afr.heal import data as healing_contents
+from volgraph.translators.cluster.afr.heal.context import Healing
+from volgraph.translators.cluster.afr.heal.entry_actions import Places
+from volgraph.translators.cluster.afr.listing import ASIDE
+from volgraph.translators.cluster.afr.membership import monitor
+from volgraph.translators.cluster.afr.membership.generations import Milestones
+from volgraph.translators.cluster.afr.membership.monitor import KnownChildren
+from volgraph.translators.cluster.afr.membership.outdated import LastUse
+from volgraph.translators.cluster.afr.membership.state import Copies
+from volgraph.translators.cluster.afr.read.readdir import JoinedListing
+from volgraph.translators.cluster.afr.reconcile.entry import Judge
+from volgraph.translators.cluster.afr.reconcile.policy import Policy
+from volgraph.translators.cluster.afr.txn import transaction
+from volgraph.translators.cluster.afr.txn.dir_write import NameChange
 from volgraph.translators.storage.memory import Memory, MemoryStore
-from volgraph.translators.storage.memory import names as memory_names
+from volgraph.translators.storage.memory import entry_ops as memory_names
 
 BY_HAND = b"what a person wrote"
 
@@ -246,7 +246,7 @@ def a_file_that_is_still_being_copied_is_a_version() -> AbstractContextManager[o
         found = await compare(*arguments)
         return found if found.alike else comparing.Compared(found.groups, frozenset())
 
-    return mock.patch("volgraph.translators.cluster.afr.healing.examining.compare_bytes", compared)
+    return mock.patch("volgraph.translators.cluster.afr.reconcile.inode.compare_bytes", compared)
 
 
 async def a_file_of_which_one_copy_is_shorter() -> None:
@@ -295,7 +295,7 @@ async def a_copy_that_is_left_out() -> None:
 
 
 def what_is_said_of_a_copy_goes_with_its_name() -> AbstractContextManager[object]:
-    return mock.patch.object(known_children, "known_keys", lambda children, stored: tuple(children))
+    return mock.patch.object(monitor, "known_keys", lambda children, stored: tuple(children))
 
 
 async def a_copy_with_a_new_name() -> None:

@@ -25,15 +25,14 @@ from tests.proofs.mutants.hunts import (
 from tests.proofs.mutants.stage import stage
 from tests.proofs.operations_attributes import SETATTR
 from volgraph.graph import ROOT_GFID
-from volgraph.testing.sweeping.fated import OK, REPLY_LOST, REQUEST_LOST, Phase, failing
-from volgraph.testing.sweeping.operations import APPEND, WRITEV
-from volgraph.testing.sweeping.operations_names import CREATE, MKDIR
-from volgraph.translators.cluster.afr import verdict
+from volgraph.testing.sweeps.injection import OK, REPLY_LOST, REQUEST_LOST, Phase, failing
+from volgraph.testing.sweeps.operations import APPEND, CREATE, MKDIR, WRITEV
+from volgraph.translators.cluster.afr import quorum as verdict
 from volgraph.translators.cluster.afr.changelog import Keys, Kind, packed
-from volgraph.translators.cluster.afr.changes import change as change_module
-from volgraph.translators.cluster.afr.changes.change import Change
-from volgraph.translators.cluster.afr.changes.transaction import Transaction
-from volgraph.translators.cluster.afr.verdict import Quorum
+from volgraph.translators.cluster.afr.quorum import Quorum
+from volgraph.translators.cluster.afr.txn import change as change_module
+from volgraph.translators.cluster.afr.txn.change import Change
+from volgraph.translators.cluster.afr.txn.transaction import Transaction
 
 # --- quorum ----------------------------------------------------------------------------------------------------------
 

@@ -10,8 +10,8 @@ import anyio
 from tests.proofs.mutants.hunts import Mutant, by_scenario, must
 from tests.proofs.mutants.stage import Person, stage
 from volgraph.graph import Call, Fd, Loc, NewAttributes
-from volgraph.translators.cluster.afr.healing import edits
-from volgraph.translators.cluster.afr.healing.counted_edits import MANY, CountedEdits
+from volgraph.translators.cluster.afr.heal.context import MANY, CountedEdits
+from volgraph.translators.cluster.afr.reconcile import inode
 
 
 async def edited(one: Person, child: int, fd: Fd, data: bytes) -> None:
@@ -37,10 +37,10 @@ async def a_folder_is_encrypted_on_one_disk() -> None:
 
 
 def whatever_a_brick_remembers_counts() -> AbstractContextManager[object]:
-    def rows(states: dict[int, edits.CopyState]) -> dict[int, edits.Equality]:
+    def rows(states: dict[int, inode.CopyState]) -> dict[int, inode.Equality]:
         return {child: state.last for child, state in states.items() if state.last is not None}
 
-    return mock.patch.object(edits, "_rows_of_one_time", rows)
+    return mock.patch.object(inode, "_rows_of_one_time", rows)
 
 
 async def a_disk_is_put_back_together_with_what_it_remembers() -> None:
@@ -65,7 +65,7 @@ async def a_disk_is_put_back_together_with_what_it_remembers() -> None:
 
 
 def nobody_writes_for_long() -> AbstractContextManager[object]:
-    return mock.patch.object(edits, "_has_rested", mock.AsyncMock(return_value=True))
+    return mock.patch.object(inode, "_has_rested", mock.AsyncMock(return_value=True))
 
 
 async def a_file_is_copied_to_one_disk_for_a_while() -> None:

@@ -8,8 +8,8 @@ from tests.proofs.mutants.hunts import Mutant, by_scenario, must
 from tests.proofs.mutants.stage import stage
 from volgraph.graph import ROOT_GFID, Call
 from volgraph.translators.cluster.afr.changelog import Kind, packed
-from volgraph.translators.cluster.afr.changes.transaction import Transaction
-from volgraph.translators.cluster.afr.healing.crawl import Crawler
+from volgraph.translators.cluster.afr.heal.daemon import Crawler
+from volgraph.translators.cluster.afr.txn.transaction import Transaction
 
 
 async def a_rename_after_half_a_rename(looks_first):

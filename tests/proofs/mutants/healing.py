@@ -14,15 +14,15 @@ from tests.proofs.mutants.hunts import Mutant, by_scenario, by_sweep_of_heal, mi
 from tests.proofs.mutants.stage import Person, stage
 from tests.proofs.operations_many_files import WRITE_THREE
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Graph, Loc, NewAttributes, State
-from volgraph.testing.sweeping.fated import OK, Fated, failing, short
-from volgraph.testing.time.seams import simulated
-from volgraph.translators.cluster.afr import Afr, verdict
+from volgraph.testing.runtime.network import simulated
+from volgraph.testing.sweeps.injection import OK, Fated, failing, short
+from volgraph.translators.cluster.afr import Afr, quorum
 from volgraph.translators.cluster.afr.changelog import Kind, Record, taken_back
-from volgraph.translators.cluster.afr.children import accepting, older_disks
-from volgraph.translators.cluster.afr.children.filling import Filling
-from volgraph.translators.cluster.afr.healing import healing, names, small_files
-from volgraph.translators.cluster.afr.healing.healing import Healing
-from volgraph.translators.cluster.afr.reads.inspecting import look
+from volgraph.translators.cluster.afr.heal import batch, context, entry
+from volgraph.translators.cluster.afr.heal.context import Healing
+from volgraph.translators.cluster.afr.membership import outdated, reconfigure
+from volgraph.translators.cluster.afr.membership.outdated import Filling
+from volgraph.translators.cluster.afr.read.inspection import look
 from volgraph.translators.storage.memory import Memory, MemoryStore
 
 
@@ -60,12 +60,12 @@ async def a_heal_while_one_is_away() -> None:
 
 @contextmanager
 def only_one_copy_blames_the_new_one() -> Iterator[None]:
-    owing = accepting.owe_everything
+    owing = reconfigure.owe_everything
 
     async def owe(afr: Any, child: int, witnesses: Collection[int], **how: bool) -> None:
         await owing(afr, child, {min(witnesses)}, **how)
 
-    with mock.patch.object(accepting, "owe_everything", owe):
+    with mock.patch.object(reconfigure, "owe_everything", owe):
         yield
 
 
@@ -91,12 +91,12 @@ async def a_new_disk_whose_only_accuser_goes_away() -> None:
 def who_blames_nobody_is_not_believed() -> AbstractContextManager[object]:
     """Two blame each other; the third, whom nobody blames, has nothing to say against them: so nobody is right."""
 
-    def direction(copies: Any, kind: Kind, majority: int | None) -> verdict.Direction:
-        found = verdict.direction(copies, kind, majority)
+    def direction(copies: Any, kind: Kind, majority: int | None) -> quorum.Direction:
+        found = quorum.direction(copies, kind, majority)
         accuse = any(copies[one].record.pending[other][kind] for one in found.sources for other in found.sinks)
         return found if accuse or not found.sinks else attrs.evolve(found, split=True)
 
-    return mock.patch.object(healing, "direction", direction)
+    return mock.patch.object(context, "direction", direction)
 
 
 async def two_that_blame_each_other_and_one_that_blames_nobody() -> None:
@@ -111,7 +111,7 @@ async def two_that_blame_each_other_and_one_that_blames_nobody() -> None:
 
 
 def half_written_files_count_as_whole() -> AbstractContextManager[object]:
-    return mock.patch.object(small_files, "wrote_all", return_value=True)
+    return mock.patch.object(batch, "wrote_all", return_value=True)
 
 
 def a_disk_that_is_being_filled_does_not_say_so() -> AbstractContextManager[object]:
@@ -155,7 +155,7 @@ async def a_full_disk_that_is_left_alone() -> None:
 
 
 def what_was_said_of_another_disk_is_believed() -> AbstractContextManager[object]:
-    return mock.patch.object(older_disks, "forget", mock.AsyncMock())
+    return mock.patch.object(outdated, "forget", mock.AsyncMock())
 
 
 async def a_disk_that_is_back_after_another_one_had_its_place() -> None:
@@ -183,7 +183,7 @@ async def a_disk_that_is_back_after_another_one_had_its_place() -> None:
 
 
 def what_was_missed_in_a_removed_directory_stays_on_record() -> AbstractContextManager[object]:
-    return mock.patch.object(names, "forget_removed_directories", mock.AsyncMock())
+    return mock.patch.object(entry, "forget_removed_directories", mock.AsyncMock())
 
 
 async def a_disk_that_brings_back_a_directory_removed_before_its_successor_came() -> None:

@@ -12,13 +12,13 @@ import anyio
 import attrs
 
 from volgraph.graph import Translator
-from volgraph.testing.sweeping.bench import Replicate
-from volgraph.testing.sweeping.meanings import MEANINGS
-from volgraph.testing.sweeping.operations import Operation
-from volgraph.testing.sweeping.sweep import SweepReport, sweep, sweep_heal
-from volgraph.testing.time.loop import run
-from volgraph.testing.time.transcript import SimDeadlock
-from volgraph.translators.cluster.afr import Afr, on_record
+from volgraph.testing.runtime.loop import run
+from volgraph.testing.runtime.transcript import SimDeadlock
+from volgraph.testing.sweeps.harness import Replicate
+from volgraph.testing.sweeps.invariants import MEANINGS
+from volgraph.testing.sweeps.operations import Operation
+from volgraph.testing.sweeps.sweep import SweepReport, sweep, sweep_heal
+from volgraph.translators.cluster.afr import Afr, journal
 
 Hunt = Callable[[], str]
 """Returns what is broken, with the id of the invariant first; "" if nothing is."""
@@ -92,7 +92,7 @@ def without_stamps(hunt: Hunt) -> Hunt:
     """Hunt as on bricks of an older release, for a bug whose effect a stamp would hide."""
 
     def unstamped() -> str:
-        with mock.patch.object(on_record, "stamp_rules_out_edit", return_value=False):
+        with mock.patch.object(journal, "stamp_rules_out_edit", return_value=False):
             return hunt()
 
     return unstamped

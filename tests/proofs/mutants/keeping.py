@@ -10,18 +10,18 @@ from unittest import mock
 from tests.proofs.mutants.hunts import Mutant, by_scenario, by_sweep_of_heal, mirror, must
 from tests.proofs.mutants.stage import stage
 from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Graph, Loc
-from volgraph.testing.sweeping.operations import WRITEV
-from volgraph.testing.time.seams import simulated
-from volgraph.translators.cluster.afr import Afr, verdict
+from volgraph.testing.runtime.network import simulated
+from volgraph.testing.sweeps.operations import WRITEV
+from volgraph.translators.cluster.afr import Afr, quorum
 from volgraph.translators.cluster.afr.changelog import Kind
-from volgraph.translators.cluster.afr.changes.contents import ContentChanges
-from volgraph.translators.cluster.afr.changes.open_transactions import OpenTransactions
-from volgraph.translators.cluster.afr.changes.transaction import Transaction
-from volgraph.translators.cluster.afr.children.known_children import KnownChildren
-from volgraph.translators.cluster.afr.healing import contents as healing_contents
-from volgraph.translators.cluster.afr.healing import healing
-from volgraph.translators.cluster.afr.healing.healing import Healing
-from volgraph.translators.cluster.afr.verdict import Quorum
+from volgraph.translators.cluster.afr.heal import context
+from volgraph.translators.cluster.afr.heal import data as healing_contents
+from volgraph.translators.cluster.afr.heal.context import Healing
+from volgraph.translators.cluster.afr.membership.monitor import KnownChildren
+from volgraph.translators.cluster.afr.quorum import Quorum
+from volgraph.translators.cluster.afr.txn.eager_lock import OpenTransactions
+from volgraph.translators.cluster.afr.txn.inode_write import ContentChanges
+from volgraph.translators.cluster.afr.txn.transaction import Transaction
 from volgraph.translators.storage.memory import Memory, MemoryStore
 
 # --- what is kept ----------------------------------------------------------------------------------------------------
@@ -144,10 +144,10 @@ def takes_back_the_blame_of_copies_not_healed() -> Iterator[None]:
 
 
 def one_accuser_is_enough() -> AbstractContextManager[object]:
-    def direction(copies: Any, kind: Kind, majority: int | None) -> verdict.Direction:
-        return verdict.direction(copies, kind, None)
+    def direction(copies: Any, kind: Kind, majority: int | None) -> quorum.Direction:
+        return quorum.direction(copies, kind, None)
 
-    return mock.patch.object(healing, "direction", direction)
+    return mock.patch.object(context, "direction", direction)
 
 
 async def two_copies_against_one() -> None:

@@ -12,12 +12,12 @@ import anyio
 from tests.proofs.mutants.hunts import Mutant, by_scenario, by_sweep, impatient, must, refused
 from tests.proofs.mutants.stage import stage
 from volgraph.graph import Answers, Call, Fd, Flock, LockCommand, LockType
-from volgraph.testing.sweeping.operations import WRITE_AND_LEAVE, WRITEV
-from volgraph.testing.sweeping.sweep import LATE_TOO
-from volgraph.translators.cluster.afr.changes.transaction import Transaction
-from volgraph.translators.cluster.afr.children.laggards import Laggards
-from volgraph.translators.cluster.afr.locks.application_locks import ApplicationLocks
-from volgraph.translators.cluster.afr.locks.child_locks import Lock
+from volgraph.testing.sweeps.operations import WRITE_AND_LEAVE, WRITEV
+from volgraph.testing.sweeps.sweep import LATE_TOO
+from volgraph.translators.cluster.afr.locks.internal import Lock
+from volgraph.translators.cluster.afr.locks.posix import ApplicationLocks
+from volgraph.translators.cluster.afr.membership.fencing import Laggards
+from volgraph.translators.cluster.afr.txn.transaction import Transaction
 
 LATE_SECONDS = 30.0
 

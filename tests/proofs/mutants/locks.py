@@ -14,19 +14,18 @@ from tests.proofs.lock_histories import ROUGH, lock_history
 from tests.proofs.mutants.hunts import Mutant, by_scenario, must, refused
 from tests.proofs.mutants.stage import stage
 from volgraph.graph import Call, Event, Fd, Flock, Gfid, Graph, Loc, LockCommand, LockType, NewAttributes
-from volgraph.testing.playing.tree import brick
-from volgraph.testing.sweeping.fated import REQUEST_LOST, Fated, failing
-from volgraph.testing.time.seams import simulated
+from volgraph.testing.runtime.network import simulated
+from volgraph.testing.simulation.plan import brick
+from volgraph.testing.sweeps.injection import REQUEST_LOST, Fated, failing
 from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.cluster.afr.assembly import Assembly
-from volgraph.translators.cluster.afr.changes.names import SomeNames
-from volgraph.translators.cluster.afr.changes.open_transaction import OpenTransaction
-from volgraph.translators.cluster.afr.changes.open_transactions import OpenTransactions
-from volgraph.translators.cluster.afr.changes.transaction import Transaction
-from volgraph.translators.cluster.afr.copies import Copies
-from volgraph.translators.cluster.afr.locks.application_locks import ApplicationLocks
-from volgraph.translators.cluster.afr.locks.child_locks import EntryLock
-from volgraph.translators.protocol.opened import OpenFds
+from volgraph.translators.cluster.afr.locks.internal import EntryLock
+from volgraph.translators.cluster.afr.locks.posix import ApplicationLocks
+from volgraph.translators.cluster.afr.membership.state import Copies
+from volgraph.translators.cluster.afr.txn.dir_write import SomeNames
+from volgraph.translators.cluster.afr.txn.eager_lock import OpenTransaction, OpenTransactions
+from volgraph.translators.cluster.afr.txn.transaction import Transaction
+from volgraph.translators.protocol.client.fds import OpenFds
 from volgraph.translators.storage.memory import Memory, MemoryStore
 
 # --- locks that stay -------------------------------------------------------------------------------------------------

@@ -10,16 +10,16 @@ from unittest import mock
 from tests.proofs.mutants.hunts import Mutant, by_scenario, must, refused, without_stamps
 from tests.proofs.mutants.stage import Connection, Person, stage
 from volgraph.graph import ROOT_GFID, Acknowledged, Call, Fd, Graph, Loc, LookedUp, Translator
-from volgraph.graph.missed import Stood
-from volgraph.testing.sweeping.fated import failing
-from volgraph.testing.time.seams import simulated
+from volgraph.testing.runtime.network import simulated
+from volgraph.testing.sweeps.injection import failing
 from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.cluster.afr import afr as afr_module
-from volgraph.translators.cluster.afr.children.accepting import owe_everything
-from volgraph.translators.cluster.afr.children.suspects import Suspects
-from volgraph.translators.cluster.afr.healing import crawl, power_loss
-from volgraph.translators.cluster.afr.healing.healing import Healing
-from volgraph.translators.cluster.unify import Unify, suspicion
+from volgraph.translators.cluster.afr.heal import daemon, resync
+from volgraph.translators.cluster.afr.heal.context import Healing
+from volgraph.translators.cluster.afr.membership.reconfigure import owe_everything
+from volgraph.translators.cluster.afr.membership.state import Suspects
+from volgraph.translators.cluster.unify import Unify, under_afr
+from volgraph.translators.common.missed_changes import Stood
 from volgraph.translators.storage.memory import Memory
 
 WAIT_SECONDS = 5.0
@@ -83,7 +83,7 @@ def a_unify_says_nothing_of_its_nodes() -> AbstractContextManager[object]:
     async def shown(members: object, call: Call, entry: LookedUp) -> LookedUp:
         return entry
 
-    return mock.patch.object(suspicion, "shown", shown)
+    return mock.patch.object(under_afr, "shown", shown)
 
 
 Above = Callable[[Sequence[Translator], Sequence[Translator]], Translator]
@@ -131,7 +131,7 @@ async def what_a_pair_below_a_unify_has_lost() -> None:
 def trusts_whom_it_is_told_to() -> AbstractContextManager[object]:
     async def trusted(afr: Afr, *_: object) -> Acknowledged:
         for child in sorted(afr.suspects.children):
-            await power_loss._trust(afr, child)
+            await resync._trust(afr, child)
         return Acknowledged()
 
     return mock.patch.object(afr_module, "trusted_from_above", trusted)
@@ -192,14 +192,14 @@ async def a_file_that_was_removed_while_its_last_bytes_were_lost() -> None:
 @contextmanager
 def blames_suspects_on_record() -> Iterator[None]:
     """Everything is owed to them, in marks on those above suspicion, before a heal fills them."""
-    before = power_loss.before_full_heal
+    before = resync.before_full_heal
 
     async def owing(afr: Afr) -> None:
         await before(afr)
         for child in sorted(afr.suspects.being_refilled):
             await owe_everything(afr, child, afr.copies.up - afr.suspects.children)
 
-    with mock.patch.object(crawl, "before_full_heal", owing):
+    with mock.patch.object(daemon, "before_full_heal", owing):
         yield
 
 

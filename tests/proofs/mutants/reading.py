@@ -12,13 +12,13 @@ from unittest import mock
 from tests.proofs.mutants.hunts import Mutant, by_scenario, must, refused
 from tests.proofs.mutants.stage import Person, stage
 from volgraph.graph import ROOT_GFID, Acknowledged, Call, Entries, Fd, Gfid, Loc, Outcome, Renamed, Translator, fail
-from volgraph.testing.sweeping.fated import failing
-from volgraph.translators.cluster.afr import Afr, verdict
+from volgraph.testing.sweeps.injection import failing
+from volgraph.translators.cluster.afr import Afr, quorum
 from volgraph.translators.cluster.afr.changelog import Kind, packed
-from volgraph.translators.cluster.afr.children import suspects
-from volgraph.translators.cluster.afr.copies import Copies, Inspection
-from volgraph.translators.cluster.afr.locks.open_files import OpenFiles
-from volgraph.translators.cluster.afr.reads import inspecting, lookup, reading
+from volgraph.translators.cluster.afr.locks.open_fds import OpenFiles
+from volgraph.translators.cluster.afr.membership import state as suspects
+from volgraph.translators.cluster.afr.membership.state import Copies, Inspection
+from volgraph.translators.cluster.afr.read import inode_read, inspection, lookup
 from volgraph.translators.cluster.afr.replica_set import ReplicaSet
 
 
@@ -62,7 +62,7 @@ async def a_name_that_one_copy_missed() -> None:
 
 
 def split_brain_is_no_error() -> AbstractContextManager[object]:
-    return mock.patch.object(inspecting, "none_is_good", lambda afr, gfid: frozenset(afr.copies.up))
+    return mock.patch.object(inspection, "none_is_good", lambda afr, gfid: frozenset(afr.copies.up))
 
 
 async def opening_what_is_split() -> None:
@@ -76,7 +76,7 @@ def blame_for_attributes_does_not_count() -> AbstractContextManager[object]:
     def readable(copies: Any) -> frozenset[int]:
         clean = set(copies)
         for copy in copies.values():
-            clean -= {child for child in clean if copy.record.blames(child, verdict.contents_of(copy.iatt)[:1])}
+            clean -= {child for child in clean if copy.record.blames(child, quorum.contents_of(copy.iatt)[:1])}
         return frozenset(clean)
 
     return mock.patch.object(suspects, "readable", readable)
@@ -93,7 +93,7 @@ async def reading_what_is_split_in_attributes() -> None:
 
 @contextmanager
 def one_sick_disk_fails_all() -> Iterator[None]:
-    copies_of = inspecting.copies_of
+    copies_of = inspection.copies_of
 
     def strict(keys: Any, outcomes: dict[int, Outcome[Any]]) -> Any:
         if any(outcome.errno == errno.EIO for outcome in outcomes.values()):
@@ -131,7 +131,7 @@ async def a_write_that_failed_is_looked_up() -> None:
 
 
 def what_was_certain_stays_so() -> AbstractContextManager[object]:
-    return mock.patch.object(reading, "was_certain", return_value=True)
+    return mock.patch.object(inode_read, "was_certain", return_value=True)
 
 
 async def a_write_that_fails_while_a_read_is_on_its_way() -> None:
@@ -190,7 +190,7 @@ async def a_stale_copy_that_is_renamed() -> None:
 
 @contextmanager
 def who_cannot_be_asked_is_never_good_again() -> Iterator[None]:
-    inspect = inspecting.inspect
+    inspect = inspection.inspect
 
     async def once(afr: ReplicaSet, call: Call, gfid: Gfid) -> Inspection:
         try:
@@ -200,7 +200,7 @@ def who_cannot_be_asked_is_never_good_again() -> Iterator[None]:
             state.generation, state.readable = afr.copies.generation, frozenset()
             raise
 
-    with mock.patch.object(inspecting, "inspect", once):
+    with mock.patch.object(inspection, "inspect", once):
         yield
 
 
@@ -239,9 +239,9 @@ async def a_copy_that_missed_an_extension() -> None:
 
 def a_file_is_found_by_its_name_alone() -> AbstractContextManager[object]:
     async def readable_for(afr: ReplicaSet, call: Call, target: Any, fresh: bool = False) -> frozenset[int]:
-        return await inspecting.readable_copies(afr, call, target.gfid, fresh)
+        return await inspection.readable_copies(afr, call, target.gfid, fresh)
 
-    return mock.patch.object(reading, "readable_for", readable_for)
+    return mock.patch.object(inode_read, "readable_for", readable_for)
 
 
 async def a_file_unlinked_while_open() -> None:
@@ -257,7 +257,7 @@ def any_copy_goes_on_with_a_listing() -> AbstractContextManager[object]:
     async def listed(
         self: Afr, call: Call, fd: Fd, size: int, offset: int, ask: Callable[[Translator, int], Awaitable[Entries]]
     ) -> Entries:
-        return await reading.read(self, call, fd, lambda child: ask(child, offset))
+        return await inode_read.read(self, call, fd, lambda child: ask(child, offset))
 
     return mock.patch.object(Afr, "_list", listed)
 

@@ -18,8 +18,8 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 import attrs
 
 from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Graph, Iatt, Loc, Translator
-from volgraph.testing.sweeping.fated import OK, Fate, Fated, Moment
-from volgraph.testing.time.seams import simulated
+from volgraph.testing.runtime.network import simulated
+from volgraph.testing.sweeps.injection import OK, Fate, Fated, Moment
 from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.storage.memory import Memory
 

@@ -9,14 +9,14 @@ from unittest import mock
 
 from tests.proofs.mutants.hunts import Mutant, by_scenario, must, refused
 from tests.proofs.mutants.stage import stage
-from volgraph.translators.cluster.afr import verdict
+from volgraph.translators.cluster.afr import quorum
 from volgraph.translators.cluster.afr.changelog import Kind
-from volgraph.translators.cluster.afr.healing import crawl, number_of_copies
-from volgraph.translators.cluster.afr.verdict import Copy
+from volgraph.translators.cluster.afr.heal import daemon, replica_count
+from volgraph.translators.cluster.afr.quorum import Copy
 
 
 def an_arbiter_is_a_copy_like_others() -> AbstractContextManager[object]:
-    return mock.patch.object(verdict, "stand_ins", return_value=frozenset())
+    return mock.patch.object(quorum, "stand_ins", return_value=frozenset())
 
 
 async def reading_beside_an_arbiter() -> None:
@@ -27,13 +27,13 @@ async def reading_beside_an_arbiter() -> None:
 
 
 def only_who_has_the_bytes_can_blame() -> AbstractContextManager[object]:
-    unblamed = verdict.unblamed
+    unblamed = quorum.unblamed
 
     def by_equals(copies: Mapping[int, Copy], kinds: Sequence[Kind] = ()) -> frozenset[int]:
         said = {child: copy for child, copy in copies.items() if child not in copy.record.stand_ins}
         return unblamed(said, kinds) | (copies.keys() - said.keys())
 
-    return mock.patch.object(verdict, "unblamed", by_equals)
+    return mock.patch.object(quorum, "unblamed", by_equals)
 
 
 async def an_old_copy_beside_a_stand_in() -> None:
@@ -49,15 +49,15 @@ def a_surplus_copy_goes_though_the_others_differ() -> AbstractContextManager[obj
     async def alike(healing: Any) -> bool:
         return True
 
-    return mock.patch.object(number_of_copies, "contents_seem_alike", alike)
+    return mock.patch.object(replica_count, "contents_seem_alike", alike)
 
 
 async def the_only_good_copy_is_surplus() -> None:
     async with stage(3) as (one,):
         fd = await one.make(b"f", b"text")
         await one.bricks[0].ftruncate(one.call, fd, 0)  # a person, or the disk
-        with suppress(crawl.NotNow):
-            await crawl.remove_surplus(one.afr, fd.gfid, 1)
+        with suppress(daemon.NotNow):
+            await daemon.remove_surplus(one.afr, fd.gfid, 1)
         must(one.on_disk(1, b"f") == b"text", "I01", "the last copy with the bytes was removed")
 
 

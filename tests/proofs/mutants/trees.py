@@ -15,14 +15,14 @@ from unittest import mock
 from tests.proofs.mutants.hunts import Hunt, Mutant
 from tests.support.simulation import tiered_scenarios as scenarios
 from volgraph.graph import Fd, Outcome, Translator
-from volgraph.translators.cluster.afr import afr, on_record, verdict
+from volgraph.translators.cluster.afr import afr, journal, quorum
 from volgraph.translators.cluster.afr.assembly import Assembly
-from volgraph.translators.cluster.afr.changes import counters, names, transaction
-from volgraph.translators.cluster.afr.children import accepting
-from volgraph.translators.cluster.afr.children.suspects import Suspects
-from volgraph.translators.cluster.afr.healing import contents, power_loss
-from volgraph.translators.cluster.afr.reads import lookup
-from volgraph.translators.cluster.afr.reads.indices import JoinedIndices
+from volgraph.translators.cluster.afr.heal import data, resync
+from volgraph.translators.cluster.afr.membership import reconfigure
+from volgraph.translators.cluster.afr.membership.state import Suspects
+from volgraph.translators.cluster.afr.read import lookup
+from volgraph.translators.cluster.afr.scan import JoinedIndices
+from volgraph.translators.cluster.afr.txn import dir_write, inode_write, transaction
 
 Plant = Callable[[], AbstractContextManager[object]]
 
@@ -56,16 +56,16 @@ def stamp_never_counts(*_: object) -> bool:
 
 
 def any_stamp_counts(drift: object, *facts: Any) -> bool:
-    return verdict.stamp_rules_out_edit(b"no" if drift else None, *facts)
+    return quorum.stamp_rules_out_edit(b"no" if drift else None, *facts)
 
 
 def stamp_counts_after_a_rollback(drift: object, *facts: Any) -> bool:
-    return verdict.stamp_rules_out_edit(drift, *facts[:-1], False)
+    return quorum.stamp_rules_out_edit(drift, *facts[:-1], False)
 
 
 async def first_success_counts(mirror: Any, call: Any, target: Any, values: Any) -> Any:
-    outcomes: list[Outcome[Any]] = await counters.fan_out(
-        mirror.children, counters._fop(target), call, target, counters.ADD, values
+    outcomes: list[Outcome[Any]] = await inode_write.fan_out(
+        mirror.children, inode_write._fop(target), call, target, inode_write.ADD, values
     )
     return next(each.reply for each in outcomes if each.ok)
 
@@ -84,25 +84,25 @@ TREES = (
     Mutant(
         "L66",
         "an inner mirror replaces the caller's expectation with its own",
-        replacing(names, "expected_by", lambda _: None),
+        replacing(dir_write, "expected_by", lambda _: None),
         by_test("I06", scenarios.a_subtree_that_missed_a_replacement_does_not_move_the_old_file),
     ),
     Mutant(
         "L67",
         "a write that a server executed late is taken for an out-of-band edit",
-        replacing(on_record, "stamp_rules_out_edit", stamp_never_counts),
+        replacing(journal, "stamp_rules_out_edit", stamp_never_counts),
         by_test("I06", scenarios.a_server_that_was_slow_once_brings_nothing_back, 1, scenarios.remove),
     ),
     Mutant(
         "L68",
         "a stamp that reports drift counts as proof, too",
-        replacing(on_record, "stamp_rules_out_edit", any_stamp_counts),
+        replacing(journal, "stamp_rules_out_edit", any_stamp_counts),
         by_test("I06", scenarios.an_edit_on_an_offline_replica_survives_the_removal),
     ),
     Mutant(
         "L69",
         "the journal of a rolled-back brick overwrites a later stamped write",
-        replacing(on_record, "stamp_rules_out_edit", stamp_counts_after_a_rollback),
+        replacing(journal, "stamp_rules_out_edit", stamp_counts_after_a_rollback),
         by_test("I06", scenarios.a_stamped_write_that_is_newer_than_its_accuser_is_kept),
     ),
     Mutant(
@@ -114,7 +114,7 @@ TREES = (
     Mutant(
         "L71",
         "a replica that misses a dirty flag from above is not blamed",
-        replacing(counters, "_change_flags", first_success_counts),
+        replacing(inode_write, "_change_flags", first_success_counts),
         by_test("I06", scenarios.a_replica_that_misses_a_change_of_a_flag_is_healed, 1),
     ),
     Mutant(
@@ -144,13 +144,13 @@ TREES = (
     Mutant(
         "L76",
         "suspect subtrees are compared before their own replicas are equal",
-        replacing(power_loss, "UNRECONCILED", None),
+        replacing(resync, "UNRECONCILED", None),
         by_test("I06", scenarios.served_mirrors_that_all_lost_power_are_compared_only_after_each_has_healed_itself),
     ),
     Mutant(
         "L77",
         "a split-brain below loses the generation numbers of the mirror above",
-        replacing(contents, "keep_keys_from_above", do_nothing),
+        replacing(data, "keep_keys_from_above", do_nothing),
         by_test("I07", scenarios.a_pair_whose_replicas_were_each_used_alone_does_not_look_restored, True, 0),
     ),
     Mutant(
@@ -164,7 +164,7 @@ TREES = (
     Mutant(
         "L79",
         "an inner mirror that gives up its only current replica stays trusted",
-        replacing(accepting, "report_possible_loss", lambda *_, on: do_nothing()),
+        replacing(reconfigure, "report_possible_loss", lambda *_, on: do_nothing()),
         by_test("I06", scenarios.changes_that_only_a_lost_leaf_had_are_restored_from_another_site, "auto", "accept"),
     ),
 )

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, TypeVar
 
-from volgraph.graph.disk import Disk
+from volgraph.graph.runtime.syscalls import Disk
 
 R = TypeVar("R")
 

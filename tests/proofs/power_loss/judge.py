@@ -12,7 +12,7 @@ import attrs
 from tests.proofs.power_loss.session import Step
 from tests.proofs.power_loss.view import Place, Seen, View
 from volgraph.graph import ROOT_GFID, Gfid
-from volgraph.translators.storage.heal_index import XATTROP, marked
+from volgraph.translators.storage.changelog import XATTROP, marked
 
 Names = Mapping[Place, Gfid]
 

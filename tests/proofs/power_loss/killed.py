@@ -29,7 +29,7 @@ from tests.proofs.power_loss.states import Report, Violation, faults
 from tests.proofs.power_loss.view import view
 from tests.support.waiting import HANG_SECONDS
 from volgraph.graph import ROOT_GFID
-from volgraph.graph.disk import Disk
+from volgraph.graph.runtime.syscalls import Disk
 
 FOPS_MAX = 400
 """How many fops a worker plays before it waits to be killed."""

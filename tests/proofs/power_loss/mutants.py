@@ -21,17 +21,18 @@ from tests.proofs.power_loss.session import Recorded
 from tests.proofs.power_loss.states import Report, explore, scratch_folder
 from tests.proofs.power_loss.workloads import recordings, starts
 from volgraph.graph import Acknowledged, Gfid, Iatt
-from volgraph.graph.disk import Disk
-from volgraph.translators.storage.posix import Posix, contents, opening, sweeping, trash
-from volgraph.translators.storage.posix.handles import handle_name
-from volgraph.translators.storage.posix.making import Making
-from volgraph.translators.storage.posix.marks import Marks
-from volgraph.translators.storage.posix.metadata import InodeMetadata
-from volgraph.translators.storage.posix.names import NameFops
-from volgraph.translators.storage.posix.owner import Owner
-from volgraph.translators.storage.posix.places import Found, Place, Where
-from volgraph.translators.storage.posix.sidecar import SidecarMetadata
-from volgraph.translators.storage.posix.unsynced_handles import HandlesToSync
+from volgraph.graph.runtime.syscalls import Disk
+from volgraph.translators.storage.posix import Posix
+from volgraph.translators.storage.posix.disk import create, open, recovery
+from volgraph.translators.storage.posix.disk.create import Making
+from volgraph.translators.storage.posix.disk.handles import HandlesToSync, handle_name
+from volgraph.translators.storage.posix.disk.index import Marks
+from volgraph.translators.storage.posix.disk.lockfile import Owner
+from volgraph.translators.storage.posix.disk.metadata import InodeMetadata
+from volgraph.translators.storage.posix.disk.paths import Found, Place, Where
+from volgraph.translators.storage.posix.disk.sidecar import SidecarMetadata
+from volgraph.translators.storage.posix.fops import file_ops
+from volgraph.translators.storage.posix.fops.entry_ops import NameFops
 
 
 @attrs.frozen
@@ -70,7 +71,7 @@ class Hunted:
 
 
 def _fsyncdir_does_nothing() -> AbstractContextManager[object]:
-    return mock.patch.object(contents, "_sync_names", return_value=Acknowledged())
+    return mock.patch.object(file_ops, "_sync_names", return_value=Acknowledged())
 
 
 def _fsyncdir_leaves_the_handles() -> AbstractContextManager[object]:
@@ -78,14 +79,14 @@ def _fsyncdir_leaves_the_handles() -> AbstractContextManager[object]:
 
 
 def _fsync_of_data_alone() -> AbstractContextManager[object]:
-    sync = contents._sync
+    sync = file_ops._sync
 
     def less(
         descriptor: int, disk: Disk, beside: InodeMetadata, gfid: Any, hidden: int, datasync: int, more: bool
     ) -> Any:
         return sync(descriptor, disk, beside, gfid, hidden, 1, more)
 
-    return mock.patch.object(contents, "_sync", less)
+    return mock.patch.object(file_ops, "_sync", less)
 
 
 def _sidecar_is_not_synced() -> AbstractContextManager[object]:
@@ -154,13 +155,13 @@ def _owner_is_not_synced() -> AbstractContextManager[object]:
 
 
 def _mode_file_is_not_synced() -> AbstractContextManager[object]:
-    record = opening._record_mode
+    record = open._record_mode
 
     def unsynced(disk: Disk, fd: int, mode: str) -> None:
         with mock.patch.object(type(disk), "fsync", return_value=None):
             record(disk, fd, mode)
 
-    return mock.patch.object(opening, "_record_mode", unsynced)
+    return mock.patch.object(open, "_record_mode", unsynced)
 
 
 def _begins_unsynced() -> AbstractContextManager[object]:
@@ -168,17 +169,17 @@ def _begins_unsynced() -> AbstractContextManager[object]:
 
 
 def _trees_go_piecemeal() -> AbstractContextManager[object]:
-    empty_trash = trash.empty_trash
+    empty_trash = create.empty_trash
 
     def unsynced(brick: Any) -> None:
         with mock.patch.object(type(brick.disk), "fsync", return_value=None):
             empty_trash(brick)
 
-    return mock.patch.object(trash, "empty_trash", unsynced)
+    return mock.patch.object(create, "empty_trash", unsynced)
 
 
 def _nothing_is_swept() -> AbstractContextManager[object]:
-    return mock.patch.object(sweeping, "_check", return_value=None)
+    return mock.patch.object(recovery, "_check", return_value=None)
 
 
 def _marks_are_not_listed() -> AbstractContextManager[object]:

@@ -13,13 +13,13 @@ import attrs
 
 from tests.proofs.power_loss.view import View, done, view
 from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Loc, Seams, XattropKind
-from volgraph.graph.disk import Disk
-from volgraph.graph.whole_files import WholeFile
-from volgraph.testing.disks.model import Image, Log
-from volgraph.testing.disks.rebuild import rebuild
-from volgraph.testing.disks.recorder import RecordingDisk, recording
-from volgraph.testing.sweeping.by_hand import opened_by_hand
-from volgraph.testing.time.seams import simulated
+from volgraph.graph.features import WholeFile
+from volgraph.graph.runtime.syscalls import Disk
+from volgraph.testing.crash.images import rebuild
+from volgraph.testing.crash.model import Image, Log
+from volgraph.testing.crash.recorder import RecordingDisk, recording
+from volgraph.testing.runtime.network import simulated
+from volgraph.testing.sweeps.harness import opened_by_hand
 from volgraph.translators.storage.posix import Posix
 
 BOOT = "first boot"

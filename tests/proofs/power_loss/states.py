@@ -26,12 +26,12 @@ from tests.proofs.power_loss.judge import Expected
 from tests.proofs.power_loss.session import BOOT, Recorded, opened
 from tests.proofs.power_loss.view import View, listed, view
 from volgraph.graph import ROOT_GFID, Gfid
-from volgraph.graph.disk import Disk
-from volgraph.testing.disks.model import Image, Log
-from volgraph.testing.disks.rebuild import rebuild
-from volgraph.testing.disks.recorder import RecordingDisk
+from volgraph.graph.runtime.syscalls import Disk
+from volgraph.testing.crash.images import rebuild
+from volgraph.testing.crash.model import Image, Log
+from volgraph.testing.crash.recorder import RecordingDisk
 from volgraph.translators.storage.posix import Posix
-from volgraph.translators.storage.posix.sweeping import sweep
+from volgraph.translators.storage.posix.disk.recovery import sweep
 
 NEXT_BOOT = "next boot"
 LAST_BOOT = "the boot after"

@@ -8,8 +8,8 @@ from typing import Any, TypeAlias
 import attrs
 
 from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Loc
-from volgraph.testing.sweeping.by_hand import answer, by_hand
-from volgraph.translators.storage.heal_index import XATTROP_INDEX_GFID
+from volgraph.testing.sweeps.harness import answer, by_hand
+from volgraph.translators.storage.changelog import XATTROP_INDEX_GFID
 from volgraph.translators.storage.posix import Posix
 
 Place: TypeAlias = tuple[Gfid, bytes]

@@ -22,9 +22,9 @@ from tests.proofs.power_loss.session import (
 )
 from tests.proofs.power_loss.view import view
 from volgraph.graph import ROOT_GFID
-from volgraph.testing.disks.model import Log
-from volgraph.testing.disks.rebuild import rebuild
-from volgraph.testing.disks.recorder import RecordingDisk, recording
+from volgraph.testing.crash.images import rebuild
+from volgraph.testing.crash.model import Log
+from volgraph.testing.crash.recorder import RecordingDisk, recording
 
 
 def _refuse(call: str, make: Workload = lambda session: session.create("n", "nnn", b"new")) -> Workload:

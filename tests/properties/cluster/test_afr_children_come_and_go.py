@@ -16,7 +16,7 @@ from tests.support.cluster.bench import Bench, afr_of, healed
 from tests.support.cluster.identity_bench import disks, mirror_of_stores
 from tests.support.storage.memory_stores import copied
 from volgraph.graph import NewAttributes, fail
-from volgraph.translators.cluster.afr.healing import contents, simple_files, small_files
+from volgraph.translators.cluster.afr.heal import batch, data
 from volgraph.translators.storage.memory import MemoryStore
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
@@ -29,9 +29,9 @@ EVERY = 23
 
 @pytest.fixture(autouse=True)
 def short_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(contents, "BLOCK_BYTES", PIECE)
-    monkeypatch.setattr(contents, "LOCKED_SECONDS", -1.0)
-    for module in (simple_files, small_files):
+    monkeypatch.setattr(data, "BLOCK_BYTES", PIECE)
+    monkeypatch.setattr(data, "LOCKED_SECONDS", -1.0)
+    for module in (batch, batch):
         monkeypatch.setattr(module, "BYTES_MAX", PIECE)
 
 

@@ -15,12 +15,12 @@ from tests.proofs.power_loss.failing_disk import SHORT, FailingDisk, SickDisk
 from tests.support.storage.bricks import MODES
 from tests.support.storage.ordinary_user import in_a_process_of_its_own, users_folder
 from volgraph.graph import ROOT_GFID, Call, Flock, Loc, LockCommand, LockType, Seams
-from volgraph.graph.keys import GATHERED_SYNC_KEY, MARKS_FIRST_KEY
-from volgraph.graph.pool import Pool
+from volgraph.graph.runtime.seams import Pool
+from volgraph.graph.xdata import GATHERED_SYNC_KEY, MARKS_FIRST_KEY
 from volgraph.translators import Afr, Posix
-from volgraph.translators.cluster.afr.healing import disk_to_disk
-from volgraph.translators.cluster.afr.healing.disk_to_disk import DiskToDisk
-from volgraph.translators.storage.posix import stored_files
+from volgraph.translators.cluster.afr.heal import batch
+from volgraph.translators.cluster.afr.heal.batch import DiskToDisk
+from volgraph.translators.storage.posix.disk import create
 
 pytestmark = pytest.mark.anyio
 each_mode = pytest.mark.parametrize("mode", MODES)
@@ -37,9 +37,9 @@ def anyio_backend():
 @pytest.fixture(autouse=True)
 def named(monkeypatch):
     """The names that were made from brick to brick. However few they are, that way is taken."""
-    names, give_name = [], stored_files.give_name
-    monkeypatch.setattr(disk_to_disk, "SYNCED_MIN", 1)
-    monkeypatch.setattr(stored_files, "give_name", lambda *args: (give_name(*args), names.append(args[1].name)))
+    names, give_name = [], create.give_name
+    monkeypatch.setattr(batch, "SYNCED_MIN", 1)
+    monkeypatch.setattr(create, "give_name", lambda *args: (give_name(*args), names.append(args[1].name)))
     return names
 
 

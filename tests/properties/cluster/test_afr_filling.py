@@ -15,7 +15,7 @@ from tests.support.cluster.identity_bench import disks, mirror_of_stores, used
 from tests.support.storage.memory_stores import copied
 from volgraph.graph import ROOT_GFID, ROOT_LOC, ChildDown, ChildUp, Graph, State, fail
 from volgraph.translators.cluster.afr import Afr
-from volgraph.translators.cluster.afr.children.advice import advice
+from volgraph.translators.cluster.afr.membership.reconfigure import advice
 from volgraph.translators.cluster.unify import Unify
 from volgraph.translators.storage.memory import Memory, MemoryStore
 

@@ -27,10 +27,11 @@ from tests.support.cluster.bench import (
 from tests.support.cluster.identity_bench import disks, mirror_of_stores
 from tests.support.cluster.lock_play import in_virtual_time
 from volgraph.graph import ROOT_GFID, Call, Fd, Flock, Loc, LockCommand, NewAttributes, fail
-from volgraph.graph.drift import OUT_OF_BAND
-from volgraph.graph.seams import Clock
+from volgraph.graph.runtime.seams import Clock
+from volgraph.graph.xdata import OUT_OF_BAND
 from volgraph.translators.cluster.afr.changelog import Kind
-from volgraph.translators.cluster.afr.healing import crawl, unbroken
+from volgraph.translators.cluster.afr.heal import daemon
+from volgraph.translators.cluster.afr.heal import data as unbroken
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
@@ -371,7 +372,7 @@ async def test_files_that_find_no_room_stay_blamed() -> None:
 
 
 async def test_a_file_that_another_healer_has_is_left_to_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(crawl, "OTHERS_SECONDS", (0.01, 0.01))
+    monkeypatch.setattr(daemon, "OTHERS_SECONDS", (0.01, 0.01))
     async with mirror() as bench:
         await behind(bench)
         busy, lock = Loc((await bench.find("f0")).gfid), ("mirror:self-heal", LockCommand.SET, Flock())

@@ -18,15 +18,16 @@ from tests.support.cluster.identity_bench import disks, mirror_of_stores
 from tests.support.storage.memory_stores import copied
 from volgraph import Seams
 from volgraph.graph import ROOT_GFID, Buffer, Call, Fd, Graph, Loc, NewAttributes, State, fail
-from volgraph.graph.disk import Disk
-from volgraph.graph.drift import OUT_OF_BAND
-from volgraph.graph.pool import Pool
+from volgraph.graph.runtime.seams import Pool
+from volgraph.graph.runtime.syscalls import Disk
+from volgraph.graph.xdata import OUT_OF_BAND
 from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.cluster.afr.changelog import COUNTERS
-from volgraph.translators.cluster.afr.healing import contents, simple_files, small_files
-from volgraph.translators.cluster.afr.healing.healing import Healing
-from volgraph.translators.cluster.afr.healing.report import NOWHERE_WHOLE
-from volgraph.translators.cluster.afr.healing.resolving import Policy
+from volgraph.translators.cluster.afr.heal import batch
+from volgraph.translators.cluster.afr.heal import data as contents
+from volgraph.translators.cluster.afr.heal.context import Healing
+from volgraph.translators.cluster.afr.reconcile.policy import Policy
+from volgraph.translators.cluster.afr.report import NOWHERE_WHOLE
 from volgraph.translators.storage.memory import Memory, MemoryStore
 from volgraph.translators.storage.posix import Posix
 
@@ -51,7 +52,7 @@ NEW = {
 @pytest.fixture(autouse=True)
 def short_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(contents, "BLOCK_BYTES", PIECE)
-    for module in (simple_files, small_files):
+    for module in (batch, batch):
         monkeypatch.setattr(module, "BYTES_MAX", PIECE)
 
 

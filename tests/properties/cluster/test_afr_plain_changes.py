@@ -14,10 +14,10 @@ import pytest
 import volgraph
 from tests.support.cluster.bench import Bench, Gate, afr_of, healed, locks_left, mirror
 from volgraph.graph import ROOT_GFID, Call, Loc, fail
-from volgraph.graph.missed import STOOD_KEY
 from volgraph.translators import Afr, Memory, Posix
-from volgraph.translators.cluster.afr.changes import names
-from volgraph.translators.cluster.afr.changes.open_transaction import OpenTransaction
+from volgraph.translators.cluster.afr.txn import dir_write
+from volgraph.translators.cluster.afr.txn.eager_lock import OpenTransaction
+from volgraph.translators.common.missed_changes import STOOD_KEY
 
 pytestmark = pytest.mark.anyio
 
@@ -70,8 +70,8 @@ async def opened_when_used(gate: Gate) -> None:
 @pytest.mark.parametrize("copies", [2, 3])
 async def test_each_answer_of_the_copies_ends_as_on_the_long_way(fop, copies, monkeypatch: pytest.MonkeyPatch) -> None:
     winds: list[str] = []
-    wind = names.replies_at_once
-    monkeypatch.setattr(names, "replies_at_once", lambda *args: winds.append(args[1]) or wind(*args))
+    wind = dir_write.replies_at_once
+    monkeypatch.setattr(dir_write, "replies_at_once", lambda *args: winds.append(args[1]) or wind(*args))
     for fates in [(one, two, *["does it"] * (copies - 2)) for one in FATES for two in FATES]:
         winds.clear()
         short = await outcome(fop, fates)

@@ -20,8 +20,8 @@ from tests.support.cases import soak
 from tests.support.cluster.bench import Switch
 from tests.support.cluster.by_path import Paths
 from volgraph.graph import Fd, Graph, Loc, NewAttributes
-from volgraph.testing.time.loop import run
-from volgraph.testing.time.seams import simulated
+from volgraph.testing.runtime.loop import run
+from volgraph.testing.runtime.network import simulated
 from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.storage.memory import Memory
 from volgraph.translators.storage.posix import Posix

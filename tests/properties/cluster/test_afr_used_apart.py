@@ -21,11 +21,11 @@ import pytest
 from tests.support.cluster.bench import Switch
 from tests.support.cluster.by_path import Paths
 from volgraph.graph import Graph, fail
-from volgraph.testing.time.loop import run
-from volgraph.testing.time.seams import simulated
+from volgraph.testing.runtime.loop import run
+from volgraph.testing.runtime.network import simulated
 from volgraph.translators.cluster.afr import Afr
-from volgraph.translators.cluster.afr.healing.report import MOVED_ELSEWHERE, HealReport
-from volgraph.translators.cluster.afr.healing.resolving import Policy
+from volgraph.translators.cluster.afr.reconcile.policy import Policy
+from volgraph.translators.cluster.afr.report import MOVED_ELSEWHERE, HealReport
 from volgraph.translators.storage.memory import Memory
 from volgraph.translators.storage.posix import Posix
 

@@ -10,7 +10,7 @@ import pytest
 from tests.support.cluster.distribute_bench import Bench, Disks, breaches, distributed, over_mirrors, whole
 from tests.support.cluster.unify_bench import Plan, error_of
 from tests.support.storage.memory_stores import copied
-from volgraph.translators.cluster.distribute.link_files import LINKTO_KEY
+from volgraph.translators.cluster.distribute.layout import LINKTO_KEY
 from volgraph.translators.storage.memory import MemoryStore
 
 pytestmark = pytest.mark.anyio

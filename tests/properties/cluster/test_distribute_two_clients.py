@@ -15,7 +15,7 @@ from tests.support.cluster.distribute_bench import breaches, step
 from tests.support.cluster.unify_bench import Gate, error_of
 from volgraph.graph import Call, Graph, Loc, Removed, Translator
 from volgraph.translators import Distribute, Memory
-from volgraph.translators.cluster.distribute.names import child_for_new
+from volgraph.translators.cluster.distribute.entry_ops import child_for_new
 from volgraph.translators.storage.memory import MemoryStore
 
 pytestmark = pytest.mark.anyio

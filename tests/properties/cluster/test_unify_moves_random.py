@@ -12,8 +12,8 @@ import pytest
 from tests.support.cases import soak
 from tests.support.cluster.unify_bench import Bench, Disks, breaches, clients, unified
 from volgraph.graph import Fd, Loc
-from volgraph.testing.time.loop import run
-from volgraph.testing.time.seams import SimClock, simulated
+from volgraph.testing.runtime.loop import run
+from volgraph.testing.runtime.network import SimClock, simulated
 
 STEPS = 60
 FOLDERS = ("", "x/", "y/")

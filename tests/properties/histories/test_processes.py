@@ -21,7 +21,7 @@ from tests.support.histories.runner import KINDS, PING_TIMEOUT, RECONNECT_INTERV
 from tests.support.histories.stacks import STACKS
 from tests.support.scenarios.serving import Served
 from volgraph.testing import Tree
-from volgraph.testing.playing.simulate import innermost
+from volgraph.testing.simulation.simulate import innermost
 
 
 def block(name: str, kind: str, options: dict[str, object], *children: str) -> str:

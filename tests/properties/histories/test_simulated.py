@@ -10,7 +10,7 @@ from tests.support.histories.model import Mismatch, Op
 from tests.support.histories.plans import Freeze, Heal, Kill, Restart, draw_plan
 from tests.support.histories.simulated import run_simulated, shrink
 from tests.support.histories.stacks import STACKS
-from volgraph.translators.cluster.afr import on_record
+from volgraph.translators.cluster.afr import journal
 
 
 def check(stack: str, seed: int, rounds: int) -> Counter[str]:
@@ -55,7 +55,7 @@ def test_a_second_fault_in_one_mirror_is_skipped_until_it_is_healed() -> None:
 
 
 def test_histories_detect_a_heal_that_ignores_stamps(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(on_record, "stamp_rules_out_edit", lambda *_: False)
+    monkeypatch.setattr(journal, "stamp_rules_out_edit", lambda *_: False)
     tree = STACKS["two"]
 
     with pytest.raises(Mismatch, match="conflict-") as caught:
@@ -66,7 +66,7 @@ def test_histories_detect_a_heal_that_ignores_stamps(monkeypatch: pytest.MonkeyP
 
 
 def test_a_failure_is_shrunk_to_the_steps_that_cause_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(on_record, "stamp_rules_out_edit", lambda *_: False)
+    monkeypatch.setattr(journal, "stamp_rules_out_edit", lambda *_: False)
     write = Op("pwrite", "log", size=5, tag=1)
     needed = [Op("open", "/f", "log"), write, Freeze("a", 4.5), write, Op("unlink", "/f")]
 

@@ -8,7 +8,7 @@ from tests.support.cases import soak
 from tests.support.models.stacks import STACKS, Bricks, Falling, as_user
 from tests.support.storage.ordinary_user import users_folder
 from volgraph import testing
-from volgraph.testing.directory.steps import Step
+from volgraph.testing.model.steps import Step
 from volgraph.translators import Afr, Memory
 
 LONG = b"long" * 64

@@ -23,7 +23,7 @@ from tests.support.storage.bricks import AS_ROOT
 from tests.support.storage.ordinary_user import IN_MEMORY, USER, users_folder
 from volgraph import testing
 from volgraph.graph import ROOT_GFID, Call, Loc, Removed, ReplyFuture, Translator
-from volgraph.testing.directory.machine import Tally
+from volgraph.testing.model.runner import Tally
 from volgraph.translators import Afr, Memory, Posix
 
 STEPS = 320
@@ -132,7 +132,7 @@ def test_a_translator_that_never_answers_is_a_difference(tmp_path: Path, monkeyp
         def statfs(self, call: Call, loc: Any) -> Any:
             return ReplyFuture()
 
-    monkeypatch.setattr("volgraph.testing.directory.runs.SECONDS_MAX", 0.05)
+    monkeypatch.setattr("volgraph.testing.model.runner.SECONDS_MAX", 0.05)
     with pytest.raises(AssertionError, match="no end after"):
         testing.like_a_directory(lambda brick: Stuck("b", [brick]), folder=tmp_path, replay=[("statvfs", b"")])
 

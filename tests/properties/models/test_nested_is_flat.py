@@ -15,8 +15,8 @@ from hypothesis import strategies as st
 from tests.support.cases import soak
 from tests.support.cluster.bench import Bench, Switch
 from volgraph.graph import Graph, Loc, NewAttributes, State, Translator
-from volgraph.testing.time.loop import run
-from volgraph.testing.time.seams import simulated
+from volgraph.testing.runtime.loop import run
+from volgraph.testing.runtime.network import simulated
 from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.storage.memory import Memory
 

@@ -28,10 +28,10 @@ import volgraph
 from tests.support.cases import soak
 from tests.support.models.killed_client import Life, Mortal
 from volgraph import Volume
+from volgraph.admin import accept, kept_out
 from volgraph.graph import Graph
-from volgraph.healing import accept, kept_out
 from volgraph.translators import Afr, Posix
-from volgraph.translators.cluster.afr.healing import edits
+from volgraph.translators.cluster.afr.reconcile import inode
 
 PLACES = ["x", "y", "d/x", "d/y", "e/x"]
 FOLDERS = ["d", "e"]
@@ -352,7 +352,7 @@ async def play(copies: str, steps: list[tuple[Any, ...]]) -> None:
 
 @pytest.mark.parametrize(("copies", "examples"), [("ab", 50), ("abc", 20), soak("ab", 500), soak("abc", 500)])
 def test_no_version_is_lost(copies: str, examples: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(edits, "REST_NS", 0)  # no edit is made while a heal is at work
+    monkeypatch.setattr(inode, "REST_NS", 0)  # no edit is made while a heal is at work
 
     @settings(max_examples=examples)
     @given(steps_over(copies))

@@ -9,8 +9,8 @@ import pytest
 
 from tests.support.cases import soak_except
 from tests.support.models.by_hand import Step, play
-from volgraph.graph.disk import Disk
-from volgraph.translators.cluster.afr.reads import glancing
+from volgraph.graph.runtime.syscalls import Disk
+from volgraph.translators.cluster.afr.read import fast_path
 
 BEGIN: list[Step] = [
     ("makedirs", "/d/e/f"),
@@ -94,7 +94,7 @@ def open_folders_are_anywhere(path: bytes, **more: int) -> bytes:
 
 
 FAULTS: dict[str, tuple[object, str, object, str, str]] = {
-    "sizes are not compared": (glancing, "alike", lambda one, other: one.gfid == other.gfid, "edited", "stat"),
+    "sizes are not compared": (fast_path, "alike", lambda one, other: one.gfid == other.gfid, "edited", "stat"),
     "a folder made anew counts as the old one": (
         *(Disk, "readlink", staticmethod(open_folders_are_anywhere)),
         *("folder made anew", "unlink"),

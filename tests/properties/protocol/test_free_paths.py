@@ -15,9 +15,9 @@ from tests.support.protocol.path_hints import A, record_messages, served, with_f
 from tests.support.protocol.simulated import CALL, both_backends, fails, in_a_world
 from volgraph import testing
 from volgraph.graph import ROOT_GFID, Graph, Loc, Translator
-from volgraph.graph.free_paths import FREE_PATH_KEY
-from volgraph.paths import Paths
+from volgraph.graph.features import FREE_PATH_KEY
 from volgraph.translators import Afr, Client, Memory, Posix, Server
+from volgraph.vfs.resolver import Paths
 
 
 async def by_open(mode, vol, path):

@@ -13,13 +13,13 @@ import pytest
 from tests.support.protocol.simulated import fails
 from tests.support.protocol.trees import Site, client, new_site
 from volgraph import Volume
+from volgraph.admin import subtrees
+from volgraph.admin.heal import PASSES_MAX
 from volgraph.graph import FOPS, ROOT_GFID, ROOT_LOC, Call, Fd, Loc, Translator
-from volgraph.graph.keys import HEAL_KEY
-from volgraph.healing import subtrees
-from volgraph.healing.rounds import PASSES_MAX
+from volgraph.graph.xdata import HEAL_KEY
 from volgraph.testing import Fated, run
 from volgraph.translators import Afr, Memory
-from volgraph.translators.cluster.afr.reads.listing import list_directory
+from volgraph.translators.cluster.afr.listing import list_directory
 from volgraph.translators.protocol.wire.handshake import Limits
 
 ROOT = Call(pid=-1)

@@ -15,9 +15,8 @@ import volgraph
 from tests.support.cases import soak_except
 from tests.support.protocol.simulated import PORT, serving
 from volgraph import Volume
-from volgraph.testing.time.loop import BACKENDS, run
-from volgraph.testing.time.network import SimNetwork
-from volgraph.testing.time.seams import simulated
+from volgraph.testing.runtime.loop import BACKENDS, run
+from volgraph.testing.runtime.network import SimNetwork, simulated
 from volgraph.translators import Afr, Client, Memory
 
 CHANGES = 8

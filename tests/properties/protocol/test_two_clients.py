@@ -11,9 +11,8 @@ import pytest
 import volgraph
 from tests.support.protocol.simulated import PORT, both_backends, serving
 from volgraph import Volume
-from volgraph.testing.time.loop import run
-from volgraph.testing.time.network import SimNetwork
-from volgraph.testing.time.seams import simulated
+from volgraph.testing.runtime.loop import run
+from volgraph.testing.runtime.network import SimNetwork, simulated
 from volgraph.translators import Afr, Client, Memory
 
 NAMES = ("/folder/a", "/folder/b", "/folder/c", "/folder/c/d")

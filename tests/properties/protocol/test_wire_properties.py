@@ -13,12 +13,10 @@ from hypothesis import strategies as st
 from tests.support.protocol.golden import RECORDS, record
 from tests.support.protocol.messages import answer, argument, plain, xdata
 from volgraph.graph import Call, Fd, Gfid, Iatt, ProtocolError, Stat, Translator
-from volgraph.translators.protocol.wire import dicts, handshake, rpc
-from volgraph.translators.protocol.wire.kinds import flags_from_wire, flags_to_wire
-from volgraph.translators.protocol.wire.procedures import BY_FOP, PROCEDURES, Procedure
-from volgraph.translators.protocol.wire.records import FRAGMENTS_MAX, LAST, Records
-from volgraph.translators.protocol.wire.table import ROWS
-from volgraph.translators.protocol.wire.xdr import WORD, Reader, opaque
+from volgraph.translators.protocol.wire import codecs, handshake, rpc
+from volgraph.translators.protocol.wire.fields import flags_from_wire, flags_to_wire
+from volgraph.translators.protocol.wire.procedures import BY_FOP, PROCEDURES, ROWS, Procedure
+from volgraph.translators.protocol.wire.xdr import FRAGMENTS_MAX, LAST, WORD, Reader, Records, opaque
 
 FOPS = [row.fop for row in ROWS if row.fop and not row.fop.startswith("release")]
 ANSWERS = {row.fop: row.reply_class for row in ROWS}
@@ -230,36 +228,36 @@ def read_any_reply(name: str, reader: Reader) -> None:
 
 @given(xdata)
 def test_a_dict_says_its_own_size(values: dict[str, Any] | None) -> None:
-    raw = dicts.encode(values)
+    raw = codecs.encode(values)
 
     assert int.from_bytes(raw[:4], "big") == len(raw) - 12
     reader = Reader(raw + b"payload")
-    assert plain(dicts.decode(reader)) == plain(values)
+    assert plain(codecs.decode(reader)) == plain(values)
     assert bytes(reader.rest()) == b"payload"
 
 
 def test_a_dict_belongs_to_the_message_that_brought_it() -> None:
     """Equal bytes are decoded once. Still, what one caller changes, no other caller sees."""
-    raw = dicts.encode({"counter": 1, "attributes": Iatt(Gfid(b"1" * 16), Stat())})
-    for short in (raw, dicts.encode({"counter": 1})):
-        first, second = (dicts.decode(Reader(short)) for _ in range(2))
+    raw = codecs.encode({"counter": 1, "attributes": Iatt(Gfid(b"1" * 16), Stat())})
+    for short in (raw, codecs.encode({"counter": 1})):
+        first, second = (codecs.decode(Reader(short)) for _ in range(2))
         assert first is not None
         assert second is not None
         for value in first.values():
             if isinstance(value, Iatt):
                 value.gfid = Gfid(b"2" * 16)
         first["more"] = 2
-        assert plain(second) == plain(dicts.decode(Reader(short)))
-        assert dicts.encode(second) == short
+        assert plain(second) == plain(codecs.decode(Reader(short)))
+        assert codecs.encode(second) == short
 
 
 @given(
     st.dictionaries(st.text("abc-.", min_size=1, max_size=9), st.text("abc ", max_size=9) | st.integers(), max_size=5)
 )
 def test_an_old_dict_is_text(values: dict[str, str | int]) -> None:
-    read = dicts.decode_old(dicts.encode_old(values))
+    read = codecs.decode_old(codecs.encode_old(values))
 
-    assert {key: dicts.old_text(read, key) for key in read} == {key: str(value) for key, value in values.items()}
+    assert {key: codecs.old_text(read, key) for key in read} == {key: str(value) for key, value in values.items()}
 
 
 @given(
@@ -304,21 +302,21 @@ PAIR = opaque(b"key\0") + WORD.pack(2) + bytes(8)
 @pytest.mark.parametrize(
     "raw",
     [
-        dicts.HEAD.pack(len(PAIR) + 1, 1, 1) + PAIR + b"x",
-        dicts.HEAD.pack(len(PAIR) - 1, 1, 1) + PAIR,
-        dicts.HEAD.pack(len(PAIR), 2, 1) + PAIR,
-        dicts.HEAD.pack(len(PAIR), 1, 2) + PAIR,
-        dicts.HEAD.pack(8, 0, 0) + bytes(8),
-        dicts.HEAD.pack(0, 5, 0),
-        dicts.HEAD.pack(20, 1, 1) + opaque(b"key\0") + WORD.pack(10) + bytes(8),  # no such type
-        dicts.HEAD.pack(20, 1, 1) + opaque(b"keys") + WORD.pack(2) + bytes(8),  # no NUL at its end
-        dicts.HEAD.pack(20, 1, 1) + opaque(b"k\0y\0") + WORD.pack(2) + bytes(8),  # one too many
-        dicts.HEAD.pack(len(PAIR) * 8193, 8193, 8193) + PAIR * 8193,
+        codecs.HEAD.pack(len(PAIR) + 1, 1, 1) + PAIR + b"x",
+        codecs.HEAD.pack(len(PAIR) - 1, 1, 1) + PAIR,
+        codecs.HEAD.pack(len(PAIR), 2, 1) + PAIR,
+        codecs.HEAD.pack(len(PAIR), 1, 2) + PAIR,
+        codecs.HEAD.pack(8, 0, 0) + bytes(8),
+        codecs.HEAD.pack(0, 5, 0),
+        codecs.HEAD.pack(20, 1, 1) + opaque(b"key\0") + WORD.pack(10) + bytes(8),  # no such type
+        codecs.HEAD.pack(20, 1, 1) + opaque(b"keys") + WORD.pack(2) + bytes(8),  # no NUL at its end
+        codecs.HEAD.pack(20, 1, 1) + opaque(b"k\0y\0") + WORD.pack(2) + bytes(8),  # one too many
+        codecs.HEAD.pack(len(PAIR) * 8193, 8193, 8193) + PAIR * 8193,
     ],
 )
 def test_a_dict_that_contradicts_itself_is_refused(raw: bytes) -> None:
     with pytest.raises(ProtocolError):
-        dicts.decode(Reader(raw))
+        codecs.decode(Reader(raw))
 
 
 @pytest.mark.parametrize(
@@ -327,14 +325,14 @@ def test_a_dict_that_contradicts_itself_is_refused(raw: bytes) -> None:
         b"\0\0\0\1",
         b"\0\1\0\0",
         bytes(5),
-        WORD.pack(1) + dicts.PAIR.pack(-1, 4) + bytes(9),
-        WORD.pack(1) + dicts.PAIR.pack(1, -4) + bytes(9),
-        WORD.pack(1) + dicts.PAIR.pack(1, 2) + b"kXvv",
+        WORD.pack(1) + codecs.PAIR.pack(-1, 4) + bytes(9),
+        WORD.pack(1) + codecs.PAIR.pack(1, -4) + bytes(9),
+        WORD.pack(1) + codecs.PAIR.pack(1, 2) + b"kXvv",
     ],
 )
 def test_an_old_dict_that_contradicts_itself_is_refused(raw: bytes) -> None:
     with pytest.raises(ProtocolError):
-        dicts.decode_old(raw)
+        codecs.decode_old(raw)
 
 
 def test_of_more_groups_than_fit_the_first_are_sent() -> None:
@@ -353,6 +351,6 @@ def test_every_fop_that_can_travel_is_in_the_table() -> None:
 
 
 def test_no_dict_costs_a_constant() -> None:
-    assert dicts.encode(None) is dicts.NULL_DICT
-    assert dicts.decode(Reader(dicts.NULL_DICT)) is None
+    assert codecs.encode(None) is codecs.NULL_DICT
+    assert codecs.decode(Reader(codecs.NULL_DICT)) is None
     assert Gfid(bytes(16)) == bytes(16)

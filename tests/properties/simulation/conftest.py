@@ -5,8 +5,8 @@ from collections.abc import Callable
 import pytest
 
 from tests.support.simulation.sweeps import Verify, nothing_broken
-from volgraph.testing.sweeping.sweep import SweepReport
-from volgraph.translators.cluster.afr.children.milestones import Milestones
+from volgraph.testing.sweeps.sweep import SweepReport
+from volgraph.translators.cluster.afr.membership.generations import Milestones
 
 
 @pytest.fixture

@@ -18,10 +18,9 @@ from tests.support.simulation.sweeps import (
     sweeps,
 )
 from volgraph.graph import Translator
-from volgraph.testing.sweeping.invariants import Majority
-from volgraph.testing.sweeping.operations import WRITEV, Operation
-from volgraph.testing.sweeping.operations_names import CREATE
-from volgraph.testing.sweeping.sweep import sweep
+from volgraph.testing.sweeps.invariants import Majority
+from volgraph.testing.sweeps.operations import CREATE, WRITEV, Operation
+from volgraph.testing.sweeps.sweep import sweep
 
 FATES = AN_UNLOCK_IS_NEVER_REFUSED
 

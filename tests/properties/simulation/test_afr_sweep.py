@@ -30,12 +30,11 @@ from tests.support.simulation.sweeps import (
     sweeps,
 )
 from volgraph.graph import Translator
-from volgraph.testing.sweeping.bench import Replicate
-from volgraph.testing.sweeping.fated import OK, REPLY_LATE, REQUEST_LOST, Fate, Phase
-from volgraph.testing.sweeping.invariants import INVARIANTS, Majority, any_child
-from volgraph.testing.sweeping.operations import WRITE_AND_LEAVE, WRITEV, Operation
-from volgraph.testing.sweeping.operations_names import CREATE, RENAMES_ELSEWHERE, SYMLINK
-from volgraph.testing.sweeping.sweep import LATE_TOO, SweepReport, sweep, sweep_heal
+from volgraph.testing.sweeps.harness import Replicate
+from volgraph.testing.sweeps.injection import OK, REPLY_LATE, REQUEST_LOST, Fate, Phase
+from volgraph.testing.sweeps.invariants import INVARIANTS, Majority, any_child
+from volgraph.testing.sweeps.operations import CREATE, RENAMES_ELSEWHERE, SYMLINK, WRITE_AND_LEAVE, WRITEV, Operation
+from volgraph.testing.sweeps.sweep import LATE_TOO, SweepReport, sweep, sweep_heal
 from volgraph.translators.cluster.afr import Afr
 
 MOVE_DIRECTORY = RENAMES_ELSEWHERE[2]

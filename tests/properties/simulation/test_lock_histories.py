@@ -7,8 +7,8 @@ import pytest
 
 from tests.proofs.lock_histories import NONE, ROLLING, ROUGH, Claim, LockHistory, lock_history
 from tests.support.cases import soak, soak_except
-from volgraph.testing.playing.tree import Tree, afr, brick
-from volgraph.testing.time.loop import BACKENDS
+from volgraph.testing.runtime.loop import BACKENDS
+from volgraph.testing.simulation.plan import Tree, afr, brick
 
 ONE = brick("a")
 TWO = afr("mirror", brick("a"), brick("b"))

@@ -8,13 +8,12 @@ from collections.abc import Callable
 import attrs
 import pytest
 
-from volgraph.testing.playing.history import History, assert_invariants
-from volgraph.testing.playing.sharing import OneMachine, draw_owners
-from volgraph.testing.playing.simulate import simulate
-from volgraph.testing.playing.tree import afr, brick
-from volgraph.testing.playing.workload import draw_workload
-from volgraph.testing.time.loop import BACKENDS
-from volgraph.translators.cluster.afr.healing.crawl import Crawler
+from volgraph.testing.runtime.loop import BACKENDS
+from volgraph.testing.simulation.cluster import OneMachine, draw_owners
+from volgraph.testing.simulation.history import History, assert_invariants
+from volgraph.testing.simulation.plan import afr, brick, draw_workload
+from volgraph.testing.simulation.simulate import simulate
+from volgraph.translators.cluster.afr.heal.daemon import Crawler
 
 MIRROR = afr("mirror", brick("a"), brick("b"))
 PAUSE_SECONDS = 0.05

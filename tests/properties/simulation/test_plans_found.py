@@ -3,7 +3,7 @@
 import pytest
 
 from volgraph.testing import History, Tree, afr, assert_invariants, brick, simulate, unify
-from volgraph.testing.playing.workload import Do, Fault, Go, Step
+from volgraph.testing.simulation.plan import Do, Fault, Go, Step
 
 PAIRS = afr("top", afr("left", brick("a"), brick("b")), afr("right", brick("c"), brick("d")))
 POOL = unify(

@@ -13,9 +13,9 @@ import pytest
 from tests.support.cases import soak
 from tests.support.cluster.by_path import Paths
 from volgraph.graph import Call, Graph, State
-from volgraph.testing.playing.cluster import Cluster
-from volgraph.testing.playing.tree import afr, brick
-from volgraph.testing.time.loop import run
+from volgraph.testing.runtime.loop import run
+from volgraph.testing.simulation.cluster import Cluster
+from volgraph.testing.simulation.plan import afr, brick
 
 CALLS = ("new", "new", "append", "overwrite", "move", "replace", "link", "remove", "read", "save")
 

@@ -9,7 +9,7 @@ import pytest
 from tests.proofs.operations_attributes import FSETATTR_WITH_SIZE
 from tests.support.simulation.sweeps import late, nothing_broken
 from volgraph.testing import OK, REPLY_LOST, REQUEST_LOST, Fate, failing
-from volgraph.testing.sweeping.fated import Phase
+from volgraph.testing.sweeps.injection import Phase
 
 
 @pytest.mark.parametrize("fate", [REQUEST_LOST, REPLY_LOST, failing(errno.EIO)], ids=str)

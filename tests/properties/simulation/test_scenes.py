@@ -14,9 +14,8 @@ from tests.support.cases import soak
 from tests.support.paths import ROOT
 from tests.support.simulation.quorum import Quorum, broken
 from tests.support.whole_seconds import whole_seconds
-from volgraph.testing import Broken, SimLivelock, asked, hunt, play, scenes
-from volgraph.testing.playing.register import Done, wrong
-from volgraph.testing.playing.scene import read, text_of
+from volgraph.testing import Broken, SimLivelock, _common, hunt, play, scenes
+from volgraph.testing.simulation.scene import Done, read, text_of, wrong
 from volgraph.translators import Afr
 
 PAGE = ROOT / "docs/hunt.md"
@@ -130,8 +129,8 @@ class AcknowledgesEarly(Quorum):
     "store", [broken("fsync of the name"), broken("most of the disks"), AcknowledgesOneCopy, AcknowledgesEarly]
 )
 def test_the_first_scenes_show_the_best_known_faults(store, monkeypatch):
-    monkeypatch.setattr("volgraph.testing.playing.hunt.PLAYS_MAX", 0)
-    monkeypatch.setattr("volgraph.testing.playing.hunt.draw", lambda *_: pytest.fail("it needs a drawn scene"))
+    monkeypatch.setattr("volgraph.testing.simulation.hunt.PLAYS_MAX", 0)
+    monkeypatch.setattr("volgraph.testing.simulation.hunt.draw", lambda *_: pytest.fail("it needs a drawn scene"))
 
     with pytest.raises(Broken, match=r"read (nothing|[xy]1) at .* though 'put [xy][123]' was acknowledged"):
         hunt(store=store, copies=3)
@@ -234,13 +233,13 @@ def test_hypothesis_finds_a_scene_that_breaks_a_promise():
 
 
 def test_a_replay_from_the_command_line_is_played_alone(monkeypatch):
-    monkeypatch.setattr(asked, "replay", "0 one put x")
+    monkeypatch.setattr(_common, "replay", "0 one put x")
 
     assert hunt(no_quorum).scenes == 0
 
 
 def test_a_search_that_the_command_line_cuts_short_says_so(monkeypatch):
-    monkeypatch.setattr(asked, "scenes", 2)
+    monkeypatch.setattr(_common, "scenes", 2)
 
     with pytest.warns(UserWarning, match="--volgraph-scenes=2 has cut hunt"):
         assert hunt(store=Quorum, copies=3).scenes == 2
@@ -395,7 +394,7 @@ def test_a_store_that_tries_again_without_a_pause_is_stopped(monkeypatch, scene)
                 with suppress(OSError):
                     return await super().put(key, value)
 
-    monkeypatch.setattr("volgraph.testing.playing.play.STEPS_MAX", (200, 5000))
+    monkeypatch.setattr("volgraph.testing.simulation.hunt.STEPS_MAX", (200, 5000))
     with pytest.raises(SimLivelock, match="let it wait between two tries") as caught:
         play(scene, store=Hurries, copies=1)
 
@@ -416,7 +415,7 @@ def test_a_store_that_never_acknowledges_anything_proves_nothing():
 
 
 def test_a_wrong_replay_is_shown_at_the_hunt_and_not_inside_of_it(monkeypatch):
-    monkeypatch.setattr(asked, "replay", "power 3 without 3")
+    monkeypatch.setattr(_common, "replay", "power 3 without 3")
 
     with pytest.raises(ValueError, match="begin with the seconds") as caught:
         hunt(store=Kept)

@@ -19,8 +19,8 @@ from volgraph.testing import (
     served,
     simulate,
 )
-from volgraph.testing.playing.shrinking import tree_code
-from volgraph.testing.playing.workload import DELAYS, OF_DISKS, Do, Go, Step
+from volgraph.testing.simulation.plan import DELAYS, OF_DISKS, Do, Go, Step
+from volgraph.testing.simulation.simulate import tree_code
 
 
 def tiered(depth: int, full: bool = True, name: str = "n") -> Tree:

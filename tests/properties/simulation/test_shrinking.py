@@ -6,10 +6,9 @@ import pytest
 
 from tests.support.kit.stale_cache import Remembers
 from volgraph.testing import History, simulate
-from volgraph.testing.playing.cluster import Cluster
-from volgraph.testing.playing.shrinking import assert_or_shrink, broken, code, shrink
-from volgraph.testing.playing.tree import afr, brick, node, unify
-from volgraph.testing.playing.workload import Do, Fault, Go, Step, draw_faults, draw_workload
+from volgraph.testing.simulation.cluster import Cluster
+from volgraph.testing.simulation.plan import Do, Fault, Go, Step, afr, brick, draw_faults, draw_workload, node, unify
+from volgraph.testing.simulation.simulate import assert_or_shrink, broken, code, shrink
 
 MIRROR = afr("mirror", brick("a"), brick("b"), quorum="none")
 CREATE, WRITE = Step(0.0, Do.CREATE, b"x"), Step(100.0, Do.WRITE, b"x")
@@ -74,7 +73,7 @@ def test_no_more_runs_are_made_than_were_asked_for(monkeypatch: pytest.MonkeyPat
         tried.append(plan)
         return simulate(*plan)
 
-    monkeypatch.setattr("volgraph.testing.playing.shrinking.simulate", counted)
+    monkeypatch.setattr("volgraph.testing.simulation.simulate.simulate", counted)
 
     shrink(whole, runs_max=3)
 

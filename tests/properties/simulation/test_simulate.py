@@ -15,16 +15,26 @@ from hypothesis import strategies as st
 
 from tests.support.cases import soak, soak_except
 from tests.support.simulation.clusters import TREES, drawn
-from volgraph.testing.playing.history import KILLED, History, assert_invariants, registers
-from volgraph.testing.playing.linearizable import SEARCH_MAX, search, zones
-from volgraph.testing.playing.shrinking import assert_or_shrink
-from volgraph.testing.playing.simulate import simulate
-from volgraph.testing.playing.strategies import faults, trees, workloads
-from volgraph.testing.playing.tree import Tree, afr, brick
-from volgraph.testing.playing.workload import CRASHES, DELAYS, Do, Fault, Go, Step, draw_faults, draw_workload
-from volgraph.testing.time.loop import BACKENDS
+from volgraph.testing.runtime.loop import BACKENDS
+from volgraph.testing.simulation.history import KILLED, History, assert_invariants, registers
+from volgraph.testing.simulation.linearizability import SEARCH_MAX, search, zones
+from volgraph.testing.simulation.plan import (
+    CRASHES,
+    DELAYS,
+    Do,
+    Fault,
+    Go,
+    Step,
+    Tree,
+    afr,
+    brick,
+    draw_faults,
+    draw_workload,
+)
+from volgraph.testing.simulation.simulate import assert_or_shrink, simulate
+from volgraph.testing.simulation.strategies import faults, trees, workloads
 from volgraph.translators import Afr
-from volgraph.translators.cluster.afr.healing.crawl import Crawler
+from volgraph.translators.cluster.afr.heal.daemon import Crawler
 from volgraph.translators.storage.memory import Keep
 
 FOR_LONG = TREES | {

@@ -10,11 +10,11 @@ import pytest
 
 from tests.support.storage.memory_stores import opened
 from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Loc, XattropKind
-from volgraph.testing.contracts.fop_bench import FopBench, at
+from volgraph.testing.conformance.harness import FopBench, at
 from volgraph.translators.storage.memory import Item, Keep, Memory, MemoryStore
-from volgraph.translators.storage.memory import journal as journal_module
+from volgraph.translators.storage.memory import store as journal_module
 from volgraph.translators.storage.memory.inode import Inode
-from volgraph.translators.storage.memory.journal import Journal
+from volgraph.translators.storage.memory.store import Journal
 
 pytestmark = pytest.mark.anyio
 

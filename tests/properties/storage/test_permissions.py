@@ -31,10 +31,10 @@ from tests.support.storage.permission_table import (
     kernel_verdicts,
 )
 from volgraph.graph import NOW_NS, Call, Fd, Gfid, Graph, Loc, NewAttributes, Translator
-from volgraph.testing.contracts.fop_bench import FopBench, at
+from volgraph.testing.conformance.harness import FopBench, at
 from volgraph.translators import Memory, Posix
-from volgraph.translators.storage import acl as acls
-from volgraph.translators.storage import permission
+from volgraph.translators.storage import permissions
+from volgraph.translators.storage import permissions as acls
 
 pytestmark = pytest.mark.anyio
 
@@ -280,20 +280,20 @@ def maskless(acl: acls.Acl) -> acls.Acl:
 
 
 DEFECTS: dict[str, tuple[object, str, Callable[..., object]]] = {
-    "access is not checked": (permission, "check_access", nothing),
-    "open is not checked": (permission, "check_open", nothing),
-    "directories may be searched by all": (permission, "check_search", nothing),
-    "names are made by all": (permission, "check_make", nothing),
-    "names are removed by all": (permission, "check_remove", nothing),
-    "names are moved by all": (permission, "check_rename", nothing),
-    "links are made by all": (permission, "check_link", nothing),
-    "xattrs are read by all": (permission, "check_get_xattr", nothing),
-    "xattrs are set by all": (permission, "check_set_xattr", nothing),
-    "attributes are changed by all": (permission, "check_attributes", lambda call, subject, new, *_: new),
-    "supplementary groups are forgotten": (permission, "in_group", lambda call, gid: call.gid == gid),
+    "access is not checked": (permissions, "check_access", nothing),
+    "open is not checked": (permissions, "check_open", nothing),
+    "directories may be searched by all": (permissions, "check_search", nothing),
+    "names are made by all": (permissions, "check_make", nothing),
+    "names are removed by all": (permissions, "check_remove", nothing),
+    "names are moved by all": (permissions, "check_rename", nothing),
+    "links are made by all": (permissions, "check_link", nothing),
+    "xattrs are read by all": (permissions, "check_get_xattr", nothing),
+    "xattrs are set by all": (permissions, "check_set_xattr", nothing),
+    "attributes are changed by all": (permissions, "check_attributes", lambda call, subject, new, *_: new),
+    "supplementary groups are forgotten": (permissions, "in_group", lambda call, gid: call.gid == gid),
     "lists are not looked at": (acls, "permitted", lambda *_: False),
     "the mask is forgotten": (acls, "permitted", lambda acl, *args: permitted(maskless(acl), *args)),
-    "programs stay programs": (permission, "mode_after_write", lambda call, st: st.st_mode),
+    "programs stay programs": (permissions, "mode_after_write", lambda call, st: st.st_mode),
     "any sticky directory is like another": (stat, "S_ISVTX", lambda: None),
 }
 

@@ -36,8 +36,8 @@ from volgraph.graph import (
     State,
 )
 from volgraph.translators import Afr, Memory, Posix
-from volgraph.translators.storage.posix.making import Making
-from volgraph.translators.storage.posix.sidecar import SidecarMetadata
+from volgraph.translators.storage.posix.disk.create import Making
+from volgraph.translators.storage.posix.disk.sidecar import SidecarMetadata
 
 CALLS_MAX = 200
 """More calls than any fop here makes."""

@@ -19,12 +19,12 @@ from tests.support.storage.crashes import Watched, killed, seams_on
 from tests.support.storage.ordinary_user import IN_MEMORY, in_a_process_of_its_own, users_folder
 from tests.support.waiting import until
 from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Loc, Xdata
-from volgraph.graph.disk import Disk
-from volgraph.graph.keys import ITSELF_KEY
-from volgraph.translators.storage.heal_index import XATTROP_INDEX_GFID
-from volgraph.translators.storage.posix import unsynced_handles
-from volgraph.translators.storage.posix.sweeping import sweep
-from volgraph.translators.storage.posix.unsynced_handles import UnsyncedHandles
+from volgraph.graph.runtime.syscalls import Disk
+from volgraph.graph.xdata import ITSELF_KEY
+from volgraph.translators.storage.changelog import XATTROP_INDEX_GFID
+from volgraph.translators.storage.posix.disk import handles
+from volgraph.translators.storage.posix.disk.handles import UnsyncedHandles
+from volgraph.translators.storage.posix.disk.recovery import sweep
 
 ONE = b"\0\0\0\1" * 3
 
@@ -304,7 +304,7 @@ def test_what_is_named_while_a_sync_is_under_way_is_left_to_the_next() -> None:
 
 
 def test_beyond_the_limit_nothing_is_remembered_and_everything_is_synced_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(unsynced_handles, "NAMES_MAX", 10)
+    monkeypatch.setattr(handles, "UNSYNCED_MAX", 10)
     disk, unsynced = Watched(), UnsyncedHandles()
     for number in range(1, 12):
         unsynced.named(gfid(number % 2 + 1), gfid(number))

@@ -24,8 +24,8 @@ from tests.support.storage.bricks import AS_ROOT, MODES, Hand, running
 from tests.support.storage.canary import CANARY, DANCES, EXCHANGES, exchange, make_canary, picture, swapping
 from tests.support.storage.ordinary_user import IN_MEMORY, users_folder
 from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Loc, NewAttributes, Seams, XattropKind
-from volgraph.graph.disk import Disk
-from volgraph.graph.pool import Pool
+from volgraph.graph.runtime.seams import Pool
+from volgraph.graph.runtime.syscalls import Disk
 from volgraph.translators import Posix
 
 # --- a swap before any one system call -------------------------------------------------------------------------------

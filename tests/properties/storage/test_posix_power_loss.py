@@ -13,7 +13,7 @@ from tests.proofs.power_loss.workloads import recordings, starts, words
 from tests.support.cases import soak
 from tests.support.storage.bricks import MODES, in_both_modes
 from tests.support.storage.ordinary_user import IN_MEMORY, in_a_process_of_its_own, users_folder
-from volgraph.testing.disks.model import ROOT, Born, Image, Log
+from volgraph.testing.crash.model import ROOT, Born, Image, Log
 
 FILE, FOLDER = Born(mode_bits.S_IFREG | 0o600), Born(mode_bits.S_IFDIR | 0o755)
 SEED = 1

@@ -95,7 +95,7 @@ def program(spec: str, before: str = "") -> Iterator[Program]:
 
 
 STRANGER = """
-from volgraph.graph import sockets
-from volgraph.graph.peers import Peer
+from volgraph.graph.net import asyncio as sockets
+from volgraph.graph.net.base import Peer
 sockets.peer_of = lambda connection: Peer(1, 4321, 4321)
 """

@@ -29,7 +29,7 @@ from volgraph.graph import (
     Translator,
     fail,
 )
-from volgraph.graph.keys import MARKS_FIRST_KEY
+from volgraph.graph.xdata import MARKS_FIRST_KEY
 from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.storage.memory import Memory
 

@@ -8,7 +8,7 @@ import stat
 import attrs
 
 from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Graph, Iatt, Loc, NewAttributes, Translator
-from volgraph.graph.whole_files import WholeFile
+from volgraph.graph.features import WholeFile
 
 LISTING_BYTES = 1 << 16
 

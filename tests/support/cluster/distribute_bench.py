@@ -15,10 +15,9 @@ from tests.support.cluster.by_path import Paths
 from tests.support.cluster.unify_bench import Gate, Plan, error_of
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Fd, Graph
 from volgraph.translators import Afr, Distribute, Memory
-from volgraph.translators.cluster.distribute.children import MDS_KEY
-from volgraph.translators.cluster.distribute.directories import layout_of
-from volgraph.translators.cluster.distribute.layouts import LAYOUT_KEY, Range, child_for, is_complete
-from volgraph.translators.cluster.distribute.link_files import LINKTO_KEY
+from volgraph.translators.cluster.distribute.dir_heal import layout_of
+from volgraph.translators.cluster.distribute.layout import LAYOUT_KEY, LINKTO_KEY, Range, child_for, is_complete
+from volgraph.translators.cluster.distribute.members import MDS_KEY
 from volgraph.translators.storage.memory import MemoryStore
 
 

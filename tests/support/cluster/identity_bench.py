@@ -12,7 +12,7 @@ from volgraph.graph import (
     Graph,
 )
 from volgraph.translators.cluster.afr import Afr
-from volgraph.translators.cluster.afr.children.identities import Identity
+from volgraph.translators.cluster.afr.membership.identity import Identity
 from volgraph.translators.storage.memory import Memory, MemoryStore
 
 KEY = "trusted.afr.mirror.volgraph-id"

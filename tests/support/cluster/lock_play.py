@@ -11,7 +11,7 @@ import pytest
 
 from tests.proofs.mutants.stage import Person
 from volgraph.graph import Fd, Flock, LockCommand, LockType, NewAttributes, ReplyFuture
-from volgraph.testing.time.loop import BACKENDS, run
+from volgraph.testing.runtime.loop import BACKENDS, run
 
 SET, WAIT, GET = LockCommand.SET, LockCommand.WAIT, LockCommand.GET
 WHOLE = Flock(LockType.WRITE)

@@ -19,8 +19,8 @@ from volgraph.graph import (
     ReadyReply,
     Translator,
 )
-from volgraph.graph.keys import SUSPECT_KEY
-from volgraph.translators.cluster.afr.healing.power_loss import TRUSTED
+from volgraph.graph.xdata import SUSPECT_KEY
+from volgraph.translators.cluster.afr.heal.resync import TRUSTED
 
 
 def lose_power(bench: Bench, *losers: int) -> None:

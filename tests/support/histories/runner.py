@@ -26,9 +26,9 @@ from tests.support.histories.model import (
 )
 from tests.support.histories.plans import Freeze, Heal, Kill, Pause, Restart, Step, is_applicable, siblings
 from volgraph import Volume
-from volgraph.files import File
-from volgraph.health import with_served
+from volgraph.admin.health import with_served
 from volgraph.testing import Tree
+from volgraph.vfs.file import File
 
 PING_TIMEOUT = 3.0
 """Freezes last 0.5 to 5 seconds, so some end in a late reply and others in a lost connection."""

@@ -13,9 +13,8 @@ from tests.support.histories.plans import Heal, Step
 from tests.support.histories.runner import PING_TIMEOUT, RECONNECT_INTERVAL, Runner
 from volgraph import Volume
 from volgraph.testing import Tree, run
-from volgraph.testing.playing.cluster import Cluster, to_brick
-from volgraph.testing.playing.shrinking import spare
-from volgraph.testing.playing.simulate import innermost
+from volgraph.testing.simulation.cluster import Cluster, to_brick
+from volgraph.testing.simulation.simulate import innermost, spare
 
 CLIENT = "client"
 LATENCIES = (0.0, 0.0, 0.001, 0.005)

@@ -9,9 +9,9 @@ import attrs
 
 from tests.support.cluster.bench import Switch
 from volgraph import Graph, Volume
-from volgraph.keeping.keep import Plan, kept
-from volgraph.shell_words import SpecWords
+from volgraph.daemon.daemon import Plan, kept
 from volgraph.testing import SimNetwork, simulated
+from volgraph.text import SpecWords
 from volgraph.translators import Afr, Client, Memory, Server
 
 PORT = 24007

@@ -19,7 +19,7 @@ from tests.support.storage.bricks import MODES
 from tests.support.storage.ordinary_user import in_a_process_of_its_own
 from volgraph import testing
 from volgraph.graph import ChildDown, Translator, fail
-from volgraph.testing.directory.machine import Tally
+from volgraph.testing.model.runner import Tally
 from volgraph.translators import Afr, Index, Locks, Memory, Posix, Trace, Unify
 
 on_both = pytest.mark.parametrize("backend", ["asyncio", "trio"])

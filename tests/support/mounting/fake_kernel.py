@@ -10,11 +10,11 @@ import anyio
 import attrs
 
 from tests.support.waiting import HANG_SECONDS
+from volgraph.fuse import abi
+from volgraph.fuse.abi import Request
+from volgraph.fuse.channel import Device
+from volgraph.fuse.session import Session
 from volgraph.graph import Graph, Translator
-from volgraph.mounting import kernel
-from volgraph.mounting.device import Device
-from volgraph.mounting.kernel import Request
-from volgraph.mounting.session import Session
 
 
 class Refused(Exception):
@@ -27,41 +27,41 @@ class FakeKernel:
     socket: socket.socket
     numbers: int = 0
 
-    async def ask(self, kind: Request, body: bytes = b"", node: int = kernel.ROOT, uid: int = 0) -> bytes:
+    async def ask(self, kind: Request, body: bytes = b"", node: int = abi.ROOT, uid: int = 0) -> bytes:
         return await self.answer(self.send(kind, body, node, uid))
 
-    def send(self, kind: Request, body: bytes = b"", node: int = kernel.ROOT, uid: int = 0) -> int:
+    def send(self, kind: Request, body: bytes = b"", node: int = abi.ROOT, uid: int = 0) -> int:
         """Without waiting for the answer. Returns the number of the request."""
         self.numbers += 1
-        length = kernel.REQUEST.size + len(body)
-        self.socket.send(kernel.REQUEST.pack(length, kind, self.numbers, node, uid, uid, 0, 0, 0) + body)
+        length = abi.REQUEST.size + len(body)
+        self.socket.send(abi.REQUEST.pack(length, kind, self.numbers, node, uid, uid, 0, 0, 0) + body)
         return self.numbers
 
     async def answer(self, number: int) -> bytes:
         with anyio.fail_after(HANG_SECONDS):
             await anyio.wait_readable(self.socket)
         message = self.socket.recv(1 << 20)
-        length, code, answered = kernel.ANSWER.unpack_from(message)
+        length, code, answered = abi.ANSWER.unpack_from(message)
         assert (length, answered) == (len(message), number)
         if code:
             raise Refused(errno.errorcode[-code])
-        return message[kernel.ANSWER.size :]
+        return message[abi.ANSWER.size :]
 
     # --- what most tests need ----------------------------------------------------------------------------------------
 
     async def made(self, name: str) -> tuple[int, int]:
         """The node and the open file of a new file."""
-        how = kernel.CREATE.pack(os.O_RDWR, 0o100644, 0, 0)
+        how = abi.CREATE.pack(os.O_RDWR, 0o100644, 0, 0)
         answer = await self.ask(Request.CREATE, how + name.encode() + b"\0")
-        return kernel.ENTRY.unpack_from(answer)[0], kernel.OPENED.unpack_from(answer, kernel.ENTRY.size)[0]
+        return abi.ENTRY.unpack_from(answer)[0], abi.OPENED.unpack_from(answer, abi.ENTRY.size)[0]
 
     async def write(self, file: int, data: bytes, offset: int = 0, flags: int = 0) -> int:
-        how = kernel.IO.pack(file, offset, len(data), 0, 0, flags, 0)
-        count, _ = kernel.WRITTEN.unpack(await self.ask(Request.WRITE, how + data))
+        how = abi.IO.pack(file, offset, len(data), 0, 0, flags, 0)
+        count, _ = abi.WRITTEN.unpack(await self.ask(Request.WRITE, how + data))
         return int(count)
 
     async def read(self, file: int, size: int, offset: int = 0) -> bytes:
-        return await self.ask(Request.READ, kernel.IO.pack(file, offset, size, 0, 0, 0, 0))
+        return await self.ask(Request.READ, abi.IO.pack(file, offset, size, 0, 0, 0, 0))
 
 
 @asynccontextmanager

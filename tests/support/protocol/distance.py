@@ -7,8 +7,8 @@ from collections.abc import Callable, Sequence
 import attrs
 
 from volgraph.graph import Buffer, fail
-from volgraph.graph.network import Connection, Listener, Receiver
-from volgraph.testing.time.loop import call_later
+from volgraph.graph.net.base import Connection, Listener, Receiver
+from volgraph.testing.runtime.loop import call_later
 
 ONE_WAY_SECONDS = 0.5
 

@@ -6,11 +6,10 @@ from collections.abc import Callable
 import attrs
 
 from volgraph.graph import Buffer
-from volgraph.graph.network import Connection
+from volgraph.graph.net.base import Connection
 from volgraph.translators.protocol.wire import handshake, rpc
 from volgraph.translators.protocol.wire.handshake import Program
-from volgraph.translators.protocol.wire.records import Records
-from volgraph.translators.protocol.wire.xdr import Reader
+from volgraph.translators.protocol.wire.xdr import Reader, Records
 
 ATTACHED = handshake.setvolume_reply(0, 0, {"ERROR": "Success", "child_up": 1})
 Answer = Callable[["Liar", rpc.CallHeader, Reader], bytes | None]

@@ -11,12 +11,11 @@ import volgraph
 from tests.support.protocol.simulated import CALL
 from volgraph import testing
 from volgraph.graph import ROOT_GFID, Call, Gfid, Graph, Loc
-from volgraph.graph.ways import Way
+from volgraph.graph.features import Way
 from volgraph.translators import Afr, Client, Memory, Server
-from volgraph.translators.protocol.calls import Calls
-from volgraph.translators.protocol.wire.glances import GLANCES, read_paths
+from volgraph.translators.protocol.client.connection import Calls
+from volgraph.translators.protocol.wire.extensions import GLANCES, WAY_KEY, read_paths
 from volgraph.translators.protocol.wire.procedures import PROCEDURES
-from volgraph.translators.protocol.wire.ways import WAY_KEY
 from volgraph.translators.protocol.wire.xdr import Reader
 
 A, B, OTHER = (Gfid(bytes([number] * 16)) for number in (ord("/"), 2, 3))

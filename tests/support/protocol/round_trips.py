@@ -7,7 +7,7 @@ import anyio
 
 from tests.support.protocol.distance import FarHosts
 from volgraph.graph import ROOT_GFID, Call, Graph, Loc, Seams
-from volgraph.testing.time.seams import simulated
+from volgraph.testing.runtime.network import simulated
 from volgraph.translators import Afr, Client, Memory, Server
 
 CALL = Call(lk_owner=b"application")

@@ -10,15 +10,13 @@ import attrs
 import pytest
 
 from volgraph.graph import ROOT_GFID, Buffer, Call, Fd, Graph, Loc, ReplyFuture, Translator
-from volgraph.graph.network import Connection
-from volgraph.testing.time.loop import BACKENDS, run
-from volgraph.testing.time.network import SimNetwork
-from volgraph.testing.time.seams import simulated
+from volgraph.graph.net.base import Connection
+from volgraph.testing.runtime.loop import BACKENDS, run
+from volgraph.testing.runtime.network import SimNetwork, simulated
 from volgraph.translators import Client, Memory, Server
 from volgraph.translators.protocol.wire import handshake, rpc
 from volgraph.translators.protocol.wire.procedures import BY_FOP, RESULT
-from volgraph.translators.protocol.wire.records import Records
-from volgraph.translators.protocol.wire.xdr import Reader
+from volgraph.translators.protocol.wire.xdr import Reader, Records
 
 both_backends = pytest.mark.parametrize("backend", BACKENDS)
 PORT = 24007

@@ -6,7 +6,7 @@ from typing import Any, ClassVar, Concatenate, ParamSpec, TypeVar
 import attrs
 
 from volgraph.graph import Call, ChildDown, ChildUp, Event, LookedUp, Translator
-from volgraph.graph.ways import Way
+from volgraph.graph.features import Way
 from volgraph.translators import Client, Server
 
 R = TypeVar("R")

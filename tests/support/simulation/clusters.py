@@ -1,9 +1,8 @@
 """Simulated clusters, and seeded runs of them."""
 
-from volgraph.testing.playing.history import History
-from volgraph.testing.playing.simulate import simulate
-from volgraph.testing.playing.tree import Tree, afr, brick, unify
-from volgraph.testing.playing.workload import draw_faults, draw_workload
+from volgraph.testing.simulation.history import History
+from volgraph.testing.simulation.plan import Tree, afr, brick, draw_faults, draw_workload, unify
+from volgraph.testing.simulation.simulate import simulate
 
 TREES = {
     "mirror of two": afr("mirror", brick("a"), brick("b")),

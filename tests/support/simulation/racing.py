@@ -5,7 +5,7 @@ from typing import Any
 
 import anyio
 
-from volgraph.testing.time.transcript import note
+from volgraph.testing.runtime.transcript import note
 
 
 def racing(order: list[int]) -> Callable[[], Coroutine[Any, Any, None]]:

@@ -9,11 +9,19 @@ import pytest
 from tests.proofs.mutants.hunts import impatient
 from tests.proofs.operations_attributes import CHANGES_OF_ATTRIBUTES, SETATTR
 from tests.support.cases import soak_except
-from volgraph.testing.sweeping.fated import OK, REPLY_LOST, REQUEST_LOST, Fate, Phase
-from volgraph.testing.sweeping.invariants import INVARIANTS, Majority, any_child
-from volgraph.testing.sweeping.operations import CHANGES_OF_CONTENTS, WRITEV, Operation
-from volgraph.testing.sweeping.operations_names import CHANGES_OF_NAMES, CREATE, MKDIR, RENAMES_WITHIN, UNLINK
-from volgraph.testing.sweeping.sweep import EVERYWHERE, LATE_TOO, SweepReport, sweep
+from volgraph.testing.sweeps.injection import OK, REPLY_LOST, REQUEST_LOST, Fate, Phase
+from volgraph.testing.sweeps.invariants import INVARIANTS, Majority, any_child
+from volgraph.testing.sweeps.operations import (
+    CHANGES_OF_CONTENTS,
+    CHANGES_OF_NAMES,
+    CREATE,
+    MKDIR,
+    RENAMES_WITHIN,
+    UNLINK,
+    WRITEV,
+    Operation,
+)
+from volgraph.testing.sweeps.sweep import EVERYWHERE, LATE_TOO, SweepReport, sweep
 
 CHANGES = (*CHANGES_OF_CONTENTS, *CHANGES_OF_ATTRIBUTES, *CHANGES_OF_NAMES)
 ONE_TRANSACTION = tuple(change for change in CHANGES if not change.twice)

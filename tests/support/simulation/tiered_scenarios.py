@@ -15,12 +15,12 @@ import volgraph
 from tests.support.cluster.bench import Switch
 from tests.support.cluster.served_tree import PORT, contents_of_bricks, empty_tree, put, served_tree
 from volgraph.graph import ROOT_GFID, Call, Fd, Loc, XattropKind, fail
-from volgraph.graph.drift import DRIFT_KEY, UNCHANGED
+from volgraph.graph.xdata import DRIFT_KEY, UNCHANGED
 from volgraph.testing import run, simulated
 from volgraph.translators import Afr, Memory, Server
+from volgraph.translators.cluster.afr import scan
 from volgraph.translators.cluster.afr.changelog import Kind, packed, unpacked
-from volgraph.translators.cluster.afr.reads import indices
-from volgraph.translators.protocol.served_chain import ServedChain
+from volgraph.translators.protocol.server.extensions import ServedChain
 from volgraph.translators.storage.drift import OUT_OF_BAND
 
 
@@ -177,7 +177,7 @@ def a_subtree_that_missed_a_replacement_does_not_move_the_old_file():
     run(main, seed=1)
 
 
-@mock.patch.object(indices, "ENTRY_BYTES", 50_000)  # several pages
+@mock.patch.object(scan, "ENTRY_BYTES", 50_000)  # several pages
 def a_heal_finds_missed_writes_through_the_index_of_a_served_mirror():
     async def main():
         async with served_tree(2, self_heal_daemon=False) as tree:

@@ -29,7 +29,7 @@ from volgraph.graph import (
     fail,
     fan_out,
 )
-from volgraph.testing.sweeping.invariants import Majority
+from volgraph.testing.sweeps.invariants import Majority
 
 COUNTERS = struct.Struct(">3I")
 DIRTY = "trusted.afr.dirty"

@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 
 from volgraph.graph import ROOT_GFID, Call, Entry, Fd, Gfid, Graph, Loc, Made, Seams
-from volgraph.graph.disk import Disk
+from volgraph.graph.runtime.syscalls import Disk
 from volgraph.translators.storage.posix import Posix
-from volgraph.translators.storage.posix.metadata import trusted_allowed
+from volgraph.translators.storage.posix.disk.metadata import trusted_allowed
 
 
 def _trusted_works() -> bool:

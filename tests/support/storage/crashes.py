@@ -6,8 +6,8 @@ from pathlib import Path
 from typing import Any
 
 from volgraph.graph import Seams
-from volgraph.graph.disk import Disk
-from volgraph.graph.pool import Pool
+from volgraph.graph.runtime.seams import Pool
+from volgraph.graph.runtime.syscalls import Disk
 
 
 class Watched(Disk):

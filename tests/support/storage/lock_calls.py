@@ -15,7 +15,7 @@ from volgraph.graph import (
     ReadyReply,
     ReplyFuture,
 )
-from volgraph.translators.storage.lock_table import LockTable
+from volgraph.translators.storage.locks import LockTable
 
 FILE = Gfid(b"file".ljust(16, b"\0"))
 DIRECTORY = Gfid(b"directory".ljust(16, b"\0"))

@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager
 from typing import TypeVar
 
 from volgraph.graph import Graph
-from volgraph.testing.contracts.fop_bench import FopBench
+from volgraph.testing.conformance.harness import FopBench
 from volgraph.translators.storage.memory import Memory, MemoryStore
 
 T = TypeVar("T")

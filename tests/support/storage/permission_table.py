@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from volgraph.translators.storage import acl as acls
+from volgraph.translators.storage import permissions as acls
 
 CALLER, STRANGER = 1001, 1009
 GROUP, SECOND_GROUP, FOREIGN_GROUP = 2001, 2002, 2009

@@ -23,10 +23,19 @@ from volgraph.graph import (
     NewAttributes,
     XattropKind,
 )
-from volgraph.graph.missed import MISSED_KEY, STOOD_KEY, UNKNOWN, Missed, copy_tag, pack, page_of, part_of
 from volgraph.translators import Posix
-from volgraph.translators.storage.heal_index import XATTROP_INDEX_GFID
-from volgraph.translators.storage.posix.sidecar import SidecarMetadata
+from volgraph.translators.common.missed_changes import (
+    MISSED_KEY,
+    STOOD_KEY,
+    UNKNOWN,
+    Missed,
+    copy_tag,
+    pack,
+    page_of,
+    part_of,
+)
+from volgraph.translators.storage.changelog import XATTROP_INDEX_GFID
+from volgraph.translators.storage.posix.disk.sidecar import SidecarMetadata
 
 ONE, MINUS = b"\0\0\0\1" + bytes(8), b"\xff\xff\xff\xff" + bytes(8)
 MARK = "trusted.afr.other"

@@ -13,8 +13,8 @@ from tests.support.clock import jump
 from tests.support.waiting import HANG_SECONDS
 from tests.support.waiting import until as until
 from volgraph.graph import ReplyFuture, Seams, State, Translator
-from volgraph.graph.disk import Disk
-from volgraph.graph.pool import Pool
+from volgraph.graph.runtime.seams import Pool
+from volgraph.graph.runtime.syscalls import Disk
 
 R = TypeVar("R")
 

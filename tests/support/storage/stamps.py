@@ -3,8 +3,8 @@
 import os
 
 from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Loc, NewAttributes, Translator
-from volgraph.graph.drift import DRIFT_KEY
-from volgraph.translators.storage.posix.space import INLINE_MAX
+from volgraph.graph.xdata import DRIFT_KEY
+from volgraph.translators.storage.posix.fops.attr_ops import INLINE_MAX
 
 MIRROR = Call(client="mirror")
 OTHER = Call(client="other")

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from volgraph.graph import c_library
-from volgraph.graph.disk import Disk
+from volgraph.graph.runtime import syscalls
+from volgraph.graph.runtime.syscalls import Disk
 
 AS_CONDAS_PYTHON = """
 import asyncio, os, sys
@@ -46,10 +46,10 @@ def test_the_package_works_in_a_python_that_was_built_for_old_systems(tmp_path: 
 def test_a_range_is_copied_by_the_c_library(tmp_path: Path) -> None:
     (tmp_path / "old").write_bytes(b"0123456789")
     with open(tmp_path / "old", "rb") as old, open(tmp_path / "new", "wb") as new:
-        assert c_library.copy_file_range(old.fileno(), new.fileno(), 4, 3, 1) == 4
-        assert c_library.copy_file_range(old.fileno(), new.fileno(), 100, 8) == 2  # on from where `new` stands
+        assert syscalls.copy_file_range(old.fileno(), new.fileno(), 4, 3, 1) == 4
+        assert syscalls.copy_file_range(old.fileno(), new.fileno(), 100, 8) == 2  # on from where `new` stands
         with pytest.raises(OSError) as refused:
-            c_library.copy_file_range(old.fileno(), -1, 4)
+            syscalls.copy_file_range(old.fileno(), -1, 4)
     assert refused.value.errno == errno.EBADF
     assert (tmp_path / "new").read_bytes() == b"89456"
 
@@ -65,9 +65,9 @@ def test_an_fallocate_that_is_interrupted_goes_on(monkeypatch: pytest.MonkeyPatc
             return -1 if code else 0
 
     monkeypatch.setattr(ctypes, "CDLL", lambda *_, **__: Library)
-    c_library._library.cache_clear()
+    syscalls._library.cache_clear()
     try:
         Disk().fallocate(0, 0, 0, 1)
     finally:
-        c_library._library.cache_clear()
+        syscalls._library.cache_clear()
     assert codes == []

@@ -7,7 +7,7 @@ import pytest
 
 from tests.support.leaf import Leaf
 from volgraph.graph import Capability, Graph, Translator, all_capabilities, link
-from volgraph.graph.checks import check
+from volgraph.graph.link import check
 from volgraph.volspec import SpecError, build
 
 

@@ -4,7 +4,7 @@ import attrs
 import pytest
 
 from volgraph import SpecError, Translator, link, option, parse
-from volgraph.commands.specs import type_name
+from volgraph.cli.common import type_name
 from volgraph.graph import ReadyReply, ReplyFuture
 from volgraph.graph.options import integer, text
 from volgraph.translators import Memory

@@ -8,7 +8,7 @@ import pytest
 
 from volgraph.graph import FOPS, FopKind, Translator
 from volgraph.translators import Afr, Memory, Posix, Unify
-from volgraph.translators.protocol.wire import table
+from volgraph.translators.protocol.wire import procedures
 
 LEFT_OUT = {"put", "compound", "lease", "icreate", "namelink", "getactivelk", "setactivelk"}
 """Fops of GlusterFS that volgraph does not need."""
@@ -54,4 +54,4 @@ def test_afr_overrides_every_fop_that_changes_something() -> None:
 
 
 def test_the_wire_knows_every_fop_but_those_it_has_no_procedure_for() -> None:
-    assert set(FOPS) - {row.fop for row in table.ROWS} == {"getspec"}
+    assert set(FOPS) - {row.fop for row in procedures.ROWS} == {"getspec"}

@@ -6,9 +6,9 @@ import pytest
 
 from volgraph import Graph, Translator
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Fd, Loc, NewAttributes, ObjectsChanged, XattropKind
-from volgraph.graph.hearing import hear_changes, hear_no_more
-from volgraph.graph.missed import MISSED_KEY, NOTHING, Missed, copy_tag, pack
+from volgraph.graph.helpers import hear_changes, hear_no_more
 from volgraph.translators import Afr, Memory, ReadOnly, Unify
+from volgraph.translators.common.missed_changes import MISSED_KEY, NOTHING, Missed, copy_tag, pack
 
 
 def bricks(names: str) -> list[Translator]:

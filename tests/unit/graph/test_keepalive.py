@@ -9,8 +9,8 @@ import anyio
 import pytest
 
 from tests.support.waiting import HANG_SECONDS
-from volgraph.graph.keepalive import keep_alive
-from volgraph.graph.sockets import Sockets
+from volgraph.graph.net.asyncio import Sockets
+from volgraph.graph.net.sockopts import keep_alive
 
 pytestmark = [pytest.mark.anyio, pytest.mark.both_loops]
 

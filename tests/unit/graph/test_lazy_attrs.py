@@ -14,8 +14,8 @@ import attrs
 import pytest
 
 import volgraph
-from volgraph.graph import Call, Entry, Fd, Iatt, Loc, NewAttributes, Stat, Written, lazy_attrs
-from volgraph.graph.lazy_attrs import FIRST_OBJECTS, define, field, frozen
+from volgraph.graph import Call, Entry, Fd, Iatt, Loc, NewAttributes, Stat, Written, _attrs
+from volgraph.graph._attrs import FIRST_OBJECTS, define, field, frozen
 
 
 class Greeting:
@@ -134,7 +134,7 @@ def test_whatever_is_used_first_works(first, fresh):
 def test_attrs_writes_no_method_before_it_is_needed(fresh, monkeypatch):
     made = []
     real = attrs.define
-    monkeypatch.setattr(lazy_attrs.attrs, "define", lambda cls, **how: made.append(how) or real(cls, **how))
+    monkeypatch.setattr(_attrs.attrs, "define", lambda cls, **how: made.append(how) or real(cls, **how))
 
     assert fresh.__slots__ == ("x", "y", "__weakref__")
     assert made == []
@@ -174,7 +174,7 @@ def outcome(cls, args, named):
 @pytest.mark.parametrize("named", [{}, {"x": 5}, {"y": 6}, {"_y": 6}, {"only": "z"}, {"count": 7}, {"instance": 1}])
 @pytest.mark.parametrize("kind", ["define", "frozen"])
 def test_a_first_object_is_made_or_refused_as_attrs_does_it(kind, args, named):
-    ours, theirs = mixed(getattr(lazy_attrs, kind), field), mixed(getattr(attrs, kind), attrs.field)
+    ours, theirs = mixed(getattr(_attrs, kind), field), mixed(getattr(attrs, kind), attrs.field)
 
     assert outcome(ours, args, named) == outcome(theirs, args, named)
 

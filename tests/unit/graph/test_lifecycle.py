@@ -17,7 +17,7 @@ from tests.support.leaf import Both, Leaf
 from tests.support.waiting import HANG_SECONDS
 from volgraph.graph import ROOT_LOC, Call, ChildDown, ChildUp, Event, Graph, ReplyFuture, State, Translator
 from volgraph.graph.graph import DEPTH_MAX
-from volgraph.graph.tasks import DRAIN_SECONDS
+from volgraph.graph.runtime.tasks import DRAIN_SECONDS
 from volgraph.translators.storage.posix import Posix
 
 pytestmark = [pytest.mark.anyio, pytest.mark.both_loops]

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from volgraph.graph import Graph, link
-from volgraph.graph.disk import Disk
+from volgraph.graph.runtime.syscalls import Disk
 from volgraph.translators import Afr, Posix
 from volgraph.volspec import parse
 

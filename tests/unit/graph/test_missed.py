@@ -6,8 +6,18 @@ from types import SimpleNamespace
 import pytest
 
 from volgraph.graph import NULL_GFID, Gfid, Iatt
-from volgraph.graph.missed import EVERY_COPY, MOVED, NOTHING, UNKNOWN, Missed, Stood, pack, pack_standing, unpack
 from volgraph.graph.types import Stat
+from volgraph.translators.common.missed_changes import (
+    EVERY_COPY,
+    MOVED,
+    NOTHING,
+    UNKNOWN,
+    Missed,
+    Stood,
+    pack,
+    pack_standing,
+    unpack,
+)
 
 GFID = Gfid(b"\xfb\xff" * 8)
 FILE = Stat(stat.S_IFREG | 0o644, st_size=4097, st_mtime_ns=1_700_000_000_123_000_000)

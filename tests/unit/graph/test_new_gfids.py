@@ -4,7 +4,7 @@ import random
 from uuid import UUID
 
 from volgraph.graph import Gfid, Seams
-from volgraph.graph.seams import NEAR_MAX
+from volgraph.graph.runtime.seams import NEAR_MAX
 
 
 def made(count: int, seed: int = 1) -> list[Gfid]:

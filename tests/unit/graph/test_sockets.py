@@ -15,9 +15,8 @@ import pytest
 
 from tests.support.waiting import HANG_SECONDS
 from volgraph.graph import Buffer, ReplyFuture
-from volgraph.graph.network import Connection
-from volgraph.graph.peers import Peer
-from volgraph.graph.sockets import Sockets, _errno_of
+from volgraph.graph.net.asyncio import Sockets, _errno_of
+from volgraph.graph.net.base import Connection, Peer
 
 pytestmark = [pytest.mark.anyio, pytest.mark.both_loops]
 
@@ -151,7 +150,7 @@ async def test_each_side_hears_once_that_the_other_has_closed() -> None:
 
 
 async def test_a_peer_that_does_not_read_is_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in ("volgraph.graph.sockets", "volgraph.graph.trio_sockets"):
+    for name in ("volgraph.graph.net.asyncio", "volgraph.graph.net.trio"):
         __import__(name)
         monkeypatch.setattr(sys.modules[name], "SEND_BUFFER_BYTES_MAX", 1 << 20)
     take = Taker()

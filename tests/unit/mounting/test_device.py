@@ -18,10 +18,10 @@ from tests.support.cluster.unify_bench import Gate
 from tests.support.mirrors import memory_mirror
 from tests.support.mounting.fake_kernel import FakeKernel, Refused, fake_kernel
 from volgraph import Translator
+from volgraph.fuse import abi
+from volgraph.fuse.abi import Request
+from volgraph.fuse.channel import Buffers
 from volgraph.graph import ROOT_GFID, Buffer, Loc, LockType, ReplyFuture, Written
-from volgraph.mounting import kernel
-from volgraph.mounting.device import Buffers
-from volgraph.mounting.kernel import Request
 from volgraph.translators import Afr, Memory, Posix, Unify
 
 
@@ -38,15 +38,15 @@ async def mount() -> AsyncIterator[FakeKernel]:
 
 
 def lock(file: int, owner: int, kind: int = 1) -> bytes:
-    return kernel.LOCK.pack(file, owner, 0, kernel.OFFSET_MAX, kind, 0, 0, 0)
+    return abi.LOCK.pack(file, owner, 0, abi.OFFSET_MAX, kind, 0, 0, 0)
 
 
 @pytest.mark.anyio
 async def test_the_greeting_takes_only_features_that_the_kernel_offers(mount: FakeKernel) -> None:
-    answer = await mount.ask(Request.INIT, kernel.INIT.pack(7, 31, 131072, kernel.POSIX_LOCKS | kernel.HANDLE_KILLPRIV))
-    major, minor, ahead, features, *_ = kernel.INIT_ANSWER.unpack(answer)
+    answer = await mount.ask(Request.INIT, abi.INIT.pack(7, 31, 131072, abi.POSIX_LOCKS | abi.HANDLE_KILLPRIV))
+    major, minor, ahead, features, *_ = abi.INIT_ANSWER.unpack(answer)
     assert (major, minor, ahead) == (7, 31, 131072)
-    assert features == kernel.POSIX_LOCKS | kernel.HANDLE_KILLPRIV
+    assert features == abi.POSIX_LOCKS | abi.HANDLE_KILLPRIV
     assert mount.device.ready.settled
 
 
@@ -55,7 +55,7 @@ async def test_a_file_is_made_written_found_and_read(mount: FakeKernel) -> None:
     node, file = await mount.made("f")
     assert await mount.write(file, b"contents") == 8
     assert await mount.read(file, 100) == b"contents"
-    found = kernel.ENTRY.unpack(await mount.ask(Request.LOOKUP, b"f\0"))
+    found = abi.ENTRY.unpack(await mount.ask(Request.LOOKUP, b"f\0"))
     assert (found[0], found[7], stat.filemode(found[15])) == (node, 8, "-rw-r--r--")
 
 
@@ -73,21 +73,21 @@ async def test_a_file_without_a_name_is_reached_through_its_open_fd(mount: FakeK
     node, file = await mount.made("f")
     await mount.write(file, b"contents")
     await mount.ask(Request.UNLINK, b"f\0")
-    found = kernel.ATTRIBUTES.unpack(await mount.ask(Request.GETATTR, kernel.GETATTR.pack(0, 0, 0), node))
+    found = abi.ATTRIBUTES.unpack(await mount.ask(Request.GETATTR, abi.GETATTR.pack(0, 0, 0), node))
     assert found[4] == 8
-    again, _, _ = kernel.OPENED.unpack(await mount.ask(Request.OPEN, kernel.OPEN.pack(os.O_RDONLY, 0), node))
-    await mount.ask(Request.RELEASE, kernel.RELEASE.pack(file, 0, 0, 0), node)
+    again, _, _ = abi.OPENED.unpack(await mount.ask(Request.OPEN, abi.OPEN.pack(os.O_RDONLY, 0), node))
+    await mount.ask(Request.RELEASE, abi.RELEASE.pack(file, 0, 0, 0), node)
     assert await mount.read(again, 100) == b"contents"
 
 
 @pytest.mark.anyio
 async def test_a_file_is_still_found_when_the_directory_of_its_last_hard_link_is_forgotten(mount: FakeKernel) -> None:
     node, file = await mount.made("f")
-    await mount.ask(Request.RELEASE, kernel.RELEASE.pack(file, 0, 0, 0), node)
-    folder = kernel.ENTRY.unpack(await mount.ask(Request.MKDIR, kernel.MKDIR.pack(0o755, 0) + b"d\0"))[0]
-    await mount.ask(Request.LINK, kernel.NODE.pack(node) + b"g\0", folder)
-    mount.send(Request.FORGET, kernel.FORGET.pack(1), folder)
-    found = kernel.ATTRIBUTES.unpack(await mount.ask(Request.GETATTR, kernel.GETATTR.pack(0, 0, 0), node))
+    await mount.ask(Request.RELEASE, abi.RELEASE.pack(file, 0, 0, 0), node)
+    folder = abi.ENTRY.unpack(await mount.ask(Request.MKDIR, abi.MKDIR.pack(0o755, 0) + b"d\0"))[0]
+    await mount.ask(Request.LINK, abi.NODE.pack(node) + b"g\0", folder)
+    mount.send(Request.FORGET, abi.FORGET.pack(1), folder)
+    found = abi.ATTRIBUTES.unpack(await mount.ask(Request.GETATTR, abi.GETATTR.pack(0, 0, 0), node))
     assert found[13] == 2
 
 
@@ -107,8 +107,8 @@ async def test_the_log_says_once_that_the_copies_of_a_file_differ(
         await mount.device.session.graph.up(10)
         for _ in range(2):
             with pytest.raises(Refused, match="EIO"):
-                node = kernel.ENTRY.unpack(await mount.ask(Request.LOOKUP, b"f\0"))[0]
-                file, _, _ = kernel.OPENED.unpack(await mount.ask(Request.OPEN, kernel.OPEN.pack(0, 0), node))
+                node = abi.ENTRY.unpack(await mount.ask(Request.LOOKUP, b"f\0"))[0]
+                file, _, _ = abi.OPENED.unpack(await mount.ask(Request.OPEN, abi.OPEN.pack(0, 0), node))
                 await mount.read(file, 100)
 
     told = [record.getMessage() for record in caplog.records if record.name == "volgraph.mount"]
@@ -118,7 +118,7 @@ async def test_the_log_says_once_that_the_copies_of_a_file_differ(
 @pytest.mark.anyio
 async def test_an_old_handle_is_refused(mount: FakeKernel) -> None:
     node, file = await mount.made("f")
-    await mount.ask(Request.RELEASE, kernel.RELEASE.pack(file, 0, 0, 0), node)
+    await mount.ask(Request.RELEASE, abi.RELEASE.pack(file, 0, 0, 0), node)
     _, other = await mount.made("g")
     assert other != file
     with pytest.raises(Refused, match="EBADF"):
@@ -129,15 +129,15 @@ async def test_an_old_handle_is_refused(mount: FakeKernel) -> None:
 async def test_a_listing_has_every_name_once_and_ends(mount: FakeKernel) -> None:
     for number in range(40):
         await mount.made(f"{number:02}")
-    file, _, _ = kernel.OPENED.unpack(await mount.ask(Request.OPENDIR, kernel.OPEN.pack(0, 0)))
-    for kind, before in ((Request.READDIR, 0), (Request.READDIRPLUS, kernel.ENTRY.size)):
+    file, _, _ = abi.OPENED.unpack(await mount.ask(Request.OPENDIR, abi.OPEN.pack(0, 0)))
+    for kind, before in ((Request.READDIR, 0), (Request.READDIRPLUS, abi.ENTRY.size)):
         for room in (200, 700, 4096, 100000):  # in the least one, `.` and `..` may have no room beside a name
             names, offset = list[str](), 0
-            while page := await mount.ask(kind, kernel.IO.pack(file, offset, room + 2 * before, 0, 0, 0, 0)):
+            while page := await mount.ask(kind, abi.IO.pack(file, offset, room + 2 * before, 0, 0, 0, 0)):
                 assert len(page) <= room + 2 * before
                 while page:
-                    number, offset, length, _ = kernel.DIRENT.unpack_from(page, before)
-                    start = before + kernel.DIRENT.size
+                    number, offset, length, _ = abi.DIRENT.unpack_from(page, before)
+                    start = before + abi.DIRENT.size
                     names.append(page[start : start + length].decode())
                     assert number
                     page = page[start + length + -length % 8 :]
@@ -150,7 +150,7 @@ async def test_other_requests_do_not_wait_for_a_lock_and_it_can_be_interrupted(m
     await mount.ask(Request.SETLK, lock(file, 1), node)
     waiting = mount.send(Request.SETLKW, lock(file, 2), node)
     assert await mount.write(file, b"meanwhile") == 9
-    mount.send(Request.INTERRUPT, kernel.INTERRUPT.pack(waiting))
+    mount.send(Request.INTERRUPT, abi.INTERRUPT.pack(waiting))
     with pytest.raises(Refused, match="EINTR"):
         await mount.answer(waiting)
     await mount.ask(Request.SETLK, lock(file, 1, 2), node)
@@ -168,7 +168,7 @@ async def test_an_interrupted_program_keeps_the_locks_that_it_had(top: Callable[
             await mount.ask(Request.SETLK, lock(file, owner, read), node)
         waiting = mount.send(Request.SETLKW, lock(file, 1, write), node)
         await anyio.sleep(0.01)
-        mount.send(Request.INTERRUPT, kernel.INTERRUPT.pack(waiting))
+        mount.send(Request.INTERRUPT, abi.INTERRUPT.pack(waiting))
         with pytest.raises(Refused, match="EINTR"):
             await mount.answer(waiting)
         await mount.ask(Request.SETLK, lock(file, 2, unlock), node)
@@ -192,7 +192,7 @@ async def test_a_lock_that_is_taken_right_after_an_interruption_stays() -> None:
         await mount.ask(Request.SETLK, lock(file, 1), node)
         waiting = mount.send(Request.SETLKW, lock(file, 2), node)
         await anyio.sleep(0.01)
-        mount.send(Request.INTERRUPT, kernel.INTERRUPT.pack(waiting))
+        mount.send(Request.INTERRUPT, abi.INTERRUPT.pack(waiting))
         with pytest.raises(Refused, match="EINTR"):
             await mount.answer(waiting)
         await mount.ask(Request.SETLK, lock(file, 1, 2), node)
@@ -206,10 +206,10 @@ async def test_a_lock_that_is_taken_right_after_an_interruption_stays() -> None:
 async def test_what_a_mount_does_not_know(mount: FakeKernel) -> None:
     with pytest.raises(Refused, match="ENOSYS"):
         mount.numbers += 1
-        mount.socket.send(kernel.REQUEST.pack(kernel.REQUEST.size, 39, mount.numbers, 1, 0, 0, 0, 0, 0))
+        mount.socket.send(abi.REQUEST.pack(abi.REQUEST.size, 39, mount.numbers, 1, 0, 0, 0, 0, 0))
         await mount.answer(mount.numbers)
     with pytest.raises(Refused, match="ESTALE"):
-        await mount.ask(Request.GETATTR, kernel.GETATTR.pack(0, 0, 0), 12345)
+        await mount.ask(Request.GETATTR, abi.GETATTR.pack(0, 0, 0), 12345)
 
 
 class Faulty(Translator):
@@ -223,10 +223,10 @@ class Faulty(Translator):
 async def test_a_bug_in_a_translator_is_an_error_for_one_program(caplog: pytest.LogCaptureFixture) -> None:
     async with fake_kernel(Faulty("faulty", [Memory("brick")])) as mount:
         with caplog.at_level(logging.ERROR), pytest.raises(Refused, match="EIO"):
-            await mount.ask(Request.MKDIR, kernel.MKDIR.pack(0o755, 0) + b"d\0")
+            await mount.ask(Request.MKDIR, abi.MKDIR.pack(0o755, 0) + b"d\0")
         assert "MKDIR" in caplog.text
         with pytest.raises(Refused, match="ENOTSUP"):  # the kernel would take ENOSYS for ever
-            await mount.ask(Request.MKDIR, kernel.MKDIR.pack(0o755, 0) + b"unknown\0")
+            await mount.ask(Request.MKDIR, abi.MKDIR.pack(0o755, 0) + b"unknown\0")
         await mount.made("f")
 
 
@@ -281,13 +281,13 @@ async def test_a_new_file_has_no_capabilities_until_someone_sets_them() -> None:
     async with fake_kernel(Questions("asked", [Memory("brick")])) as mount:
         node, _ = await mount.made("f")
         with pytest.raises(Refused, match="ENOTSUP"):  # after ENODATA `ls -l` would ask for that of each file
-            await mount.ask(Request.GETXATTR, kernel.GETXATTR.pack(100, 0) + b"security.selinux\0", node)
-        question = kernel.GETXATTR.pack(100, 0) + b"security.capability\0"
+            await mount.ask(Request.GETXATTR, abi.GETXATTR.pack(100, 0) + b"security.selinux\0", node)
+        question = abi.GETXATTR.pack(100, 0) + b"security.capability\0"
         with pytest.raises(Refused, match="ENODATA"):
             await mount.ask(Request.GETXATTR, question, node)
         assert mount.device.session.top.asked == 0
         value = bytes(20)
-        how = kernel.SETXATTR.pack(len(value), 0) + b"security.capability\0" + value
+        how = abi.SETXATTR.pack(len(value), 0) + b"security.capability\0" + value
         await mount.ask(Request.SETXATTR, how, node)
         assert await mount.ask(Request.GETXATTR, question, node) == value
 
@@ -298,15 +298,15 @@ async def test_a_close_waits_for_the_volume_only_if_there_is_something_to_tell()
 
         async def asked_by_flush() -> int:
             before = mount.device.session.top.asked
-            await mount.ask(Request.FLUSH, kernel.FLUSH.pack(file, 0, 0, 1), node)
+            await mount.ask(Request.FLUSH, abi.FLUSH.pack(file, 0, 0, 1), node)
             return mount.device.session.top.asked - before
 
         node, file = await mount.made("f")
         assert await asked_by_flush() == 0
         await mount.write(file, b"text")
         assert [await asked_by_flush(), await asked_by_flush()] == [1, 1]
-        await mount.ask(Request.RELEASE, kernel.RELEASE.pack(file, 0, 0, 0), node)
-        file, _, _ = kernel.OPENED.unpack(await mount.ask(Request.OPEN, kernel.OPEN.pack(os.O_RDWR, 0), node))
+        await mount.ask(Request.RELEASE, abi.RELEASE.pack(file, 0, 0, 0), node)
+        file, _, _ = abi.OPENED.unpack(await mount.ask(Request.OPEN, abi.OPEN.pack(os.O_RDWR, 0), node))
         assert await asked_by_flush() == 0
         await mount.ask(Request.SETLK, lock(file, 1), node)
         assert await asked_by_flush() == 1
@@ -327,7 +327,7 @@ async def test_the_directory_itself_stays_while_no_copy_can_be_reached() -> None
     async with fake_kernel(Switch("switch", [Memory("brick")])) as mount:
         switch = mount.device.session.top
         assert isinstance(switch, Switch)
-        asked = kernel.GETATTR.pack(0, 0, 0)
+        asked = abi.GETATTR.pack(0, 0, 0)
         before = await mount.ask(Request.GETATTR, asked)
         switch.turn(False)
         assert await mount.ask(Request.GETATTR, asked) == before
@@ -342,9 +342,9 @@ async def test_a_file_whose_disk_is_away_is_moved_but_replaces_nothing() -> None
     async with fake_kernel(Unify("pool", [disk, Memory("b")], namespace=Memory("names"), scheduler="rr")) as mount:
         for name in ("1", "2"):  # one on each disk
             node, file = await mount.made(name)
-            await mount.ask(Request.RELEASE, kernel.RELEASE.pack(file, 0, 0, 0), node)
+            await mount.ask(Request.RELEASE, abi.RELEASE.pack(file, 0, 0, 0), node)
         disk.turn(False)
-        how = kernel.RENAME2.pack(kernel.ROOT, kernel.RENAME_NOREPLACE, 0)
+        how = abi.RENAME2.pack(abi.ROOT, abi.RENAME_NOREPLACE, 0)
         for old, new in ((b"1", b"2"), (b"2", b"1")):
             with pytest.raises(Refused, match="EEXIST"):
                 await mount.ask(Request.RENAME2, how + old + b"\0" + new + b"\0")
@@ -359,16 +359,16 @@ async def test_a_file_is_moved_to_a_folder_that_is_whole_only_on_a_copy_without_
     copies = [Switch(name, (Memory(f"disk-{name}"),)) for name in "ab"]
     async with fake_kernel(Afr("mirror", copies, self_heal_daemon=False)) as mount:
 
-        async def folder(name: bytes, above: int = kernel.ROOT) -> int:
-            return kernel.ENTRY.unpack(await mount.ask(Request.MKDIR, kernel.MKDIR.pack(0o755, 0) + name, above))[0]
+        async def folder(name: bytes, above: int = abi.ROOT) -> int:
+            return abi.ENTRY.unpack(await mount.ask(Request.MKDIR, abi.MKDIR.pack(0o755, 0) + name, above))[0]
 
         one, two = await folder(b"one\0"), await folder(b"two\0")
         for copy, above in zip(copies, (two, one), strict=True):
             copy.refuse = lambda fop, _: OSError(errno.ENOSPC, "full") if fop in ("create", "mknod") else None
-            await mount.ask(Request.CREATE, kernel.CREATE.pack(os.O_RDWR, 0o100644, 0, 0) + b"f\0", above)
+            await mount.ask(Request.CREATE, abi.CREATE.pack(os.O_RDWR, 0o100644, 0, 0) + b"f\0", above)
             copy.refuse = lambda *_: None
 
-        await mount.ask(Request.RENAME2, kernel.RENAME2.pack(two, kernel.RENAME_NOREPLACE, 0) + b"f\0moved\0", one)
+        await mount.ask(Request.RENAME2, abi.RENAME2.pack(two, abi.RENAME_NOREPLACE, 0) + b"f\0moved\0", one)
 
         await mount.ask(Request.LOOKUP, b"moved\0", two)
 
@@ -386,7 +386,7 @@ async def test_a_file_that_another_client_takes_during_a_move_keeps_one_name(mea
     brick = Memory("brick")
     async with fake_kernel(Overtaken("overtaken", [brick])) as mount:
         await mount.made("job")
-        how = kernel.RENAME2.pack(kernel.ROOT, kernel.RENAME_NOREPLACE, 0)
+        how = abi.RENAME2.pack(abi.ROOT, abi.RENAME_NOREPLACE, 0)
         with pytest.raises(Refused, match="ENOENT"):
             await mount.ask(Request.RENAME2, how + b"job\0ours\0")
         assert brick.image().keys() - {"/"} == left

@@ -5,8 +5,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from volgraph.mounting import lingering
-from volgraph.mounting.lingering import MISSES_MAX, TRY_AGAIN, Lingering
+from volgraph.fuse import channel
+from volgraph.fuse.channel import MISSES_MAX, TRY_AGAIN, Lingering
 
 
 @pytest.fixture
@@ -26,12 +26,12 @@ class Time:
 
     def monotonic(self) -> float:
         self.looks += 1
-        return self.looks * lingering.SECONDS / 3
+        return self.looks * channel.SECONDS / 3
 
 
 @pytest.fixture
 def time(monkeypatch: pytest.MonkeyPatch) -> Time:
-    monkeypatch.setattr(lingering, "time", time := Time())
+    monkeypatch.setattr(channel, "time", time := Time())
     return time
 
 

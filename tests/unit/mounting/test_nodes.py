@@ -2,9 +2,9 @@
 
 import pytest
 
+from volgraph.fuse import abi
+from volgraph.fuse.session import Nodes
 from volgraph.graph import NULL_GFID, ROOT_GFID, Fd, Gfid, Iatt, Stat
-from volgraph.mounting import kernel
-from volgraph.mounting.nodes import Nodes
 
 
 def iatt(low: int, high: int = 7, **st: int) -> Iatt:
@@ -22,13 +22,13 @@ def nodes(forgotten: list[Gfid]) -> Nodes:
 
 
 def test_a_node_number_is_the_low_half_of_the_gfid(nodes: Nodes) -> None:
-    assert nodes[kernel.ROOT].gfid == ROOT_GFID
+    assert nodes[abi.ROOT].gfid == ROOT_GFID
     assert nodes.found(iatt(12345), nodes.root, b"f").number == 12345
 
 
 def test_two_objects_never_share_a_number(nodes: Nodes) -> None:
     found = [nodes.found(iatt(low, high), nodes.root, b"%d-%d" % (low, high)) for low in (0, 1, 9) for high in (5, 6)]
-    assert len({node.number for node in found} | {kernel.ROOT}) == 7
+    assert len({node.number for node in found} | {abi.ROOT}) == 7
     assert all(nodes[node.number] is node for node in found)
 
 
@@ -76,9 +76,9 @@ def test_the_ctime_moves_only_with_what_programs_can_see(nodes: Nodes) -> None:
 
 
 def test_times_before_1970_and_sizes_of_messages() -> None:
-    packed = kernel.Answers(1.5).attributes(9, iatt(9, st_mtime_ns=-1), 0)
-    seconds, ns, _, _, _, _, _, mtime, _, _, mtime_ns, *_ = kernel.ATTRIBUTES.unpack(packed)
+    packed = abi.Answers(1.5).attributes(9, iatt(9, st_mtime_ns=-1), 0)
+    seconds, ns, _, _, _, _, _, mtime, _, _, mtime_ns, *_ = abi.ATTRIBUTES.unpack(packed)
     assert (seconds, ns, mtime, mtime_ns) == (1, 500_000_000, -1, 999_999_999)
-    sizes = {kernel.REQUEST: 40, kernel.ANSWER: 16, kernel.ENTRY: 128, kernel.ATTRIBUTES: 104, kernel.SETATTR: 88}
-    sizes |= {kernel.INIT_ANSWER: 64, kernel.SPACE: 80, kernel.LOCK: 48, kernel.DIRENT: 24, kernel.IO: 40}
+    sizes = {abi.REQUEST: 40, abi.ANSWER: 16, abi.ENTRY: 128, abi.ATTRIBUTES: 104, abi.SETATTR: 88}
+    sizes |= {abi.INIT_ANSWER: 64, abi.SPACE: 80, abi.LOCK: 48, abi.DIRENT: 24, abi.IO: 40}
     assert {layout: layout.size for layout in sizes} == sizes

@@ -5,10 +5,10 @@ import pytest
 
 from tests.support.mounting.fake_kernel import one_of_several
 from tests.support.waiting import HANG_SECONDS, until
+from volgraph.fuse import abi
+from volgraph.fuse.abi import Request
+from volgraph.fuse.mount import AGAIN_SECONDS, Outdated
 from volgraph.graph import Graph, Translator
-from volgraph.mounting import kernel
-from volgraph.mounting.kernel import Request
-from volgraph.mounting.outdated import AGAIN_SECONDS, Outdated
 from volgraph.translators import Memory
 
 
@@ -26,11 +26,11 @@ async def test_no_news_comes_before_the_greeting() -> None:
         try:
             await two.made("before")
             await anyio.sleep(0.05)
-            await one.ask(Request.INIT, kernel.INIT.pack(7, 38, 0, 0))  # fails if anything else came first
+            await one.ask(Request.INIT, abi.INIT.pack(7, 38, 0, 0))  # fails if anything else came first
             await two.made("after")
             with anyio.fail_after(HANG_SECONDS):
                 await anyio.wait_readable(one.socket)
-            assert kernel.ANSWER.unpack_from(one.socket.recv(1 << 16)) == (40, kernel.INODE_OUTDATED, 0)
+            assert abi.ANSWER.unpack_from(one.socket.recv(1 << 16)) == (40, abi.INODE_OUTDATED, 0)
         finally:
             await outdated.stop()
 
@@ -58,15 +58,15 @@ async def test_an_answer_that_news_has_overtaken_is_not_cached(is_written: bool,
         _, file = await two.made("f")
         outdated = Outdated(one.device)
         try:
-            await one.ask(Request.INIT, kernel.INIT.pack(7, 38, 0, 0))
+            await one.ask(Request.INIT, abi.INIT.pack(7, 38, 0, 0))
             asked = one.send(Request.LOOKUP, b"f\0")
             await slow.found.wait()
             if is_written:
                 await two.write(file, b"text")
                 await outdated.all_told()
             slow.arrives.set()
-            assert kernel.ENTRY.unpack(await one.answer(asked))[2:4] == (seconds, seconds)
-            assert kernel.ENTRY.unpack(await one.ask(Request.LOOKUP, b"f\0"))[2:4] == (1, 1)
+            assert abi.ENTRY.unpack(await one.answer(asked))[2:4] == (seconds, seconds)
+            assert abi.ENTRY.unpack(await one.ask(Request.LOOKUP, b"f\0"))[2:4] == (1, 1)
         finally:
             await outdated.stop()
 
@@ -77,16 +77,16 @@ async def test_news_of_an_object_that_the_kernel_does_not_have_yet_is_told_again
 ) -> None:
     async with Graph(Memory("brick")) as graph, one_of_several(graph) as one, one_of_several(graph) as two:
         number, file = await two.made("f")
-        await one.ask(Request.INIT, kernel.INIT.pack(7, 38, 0, 0))
+        await one.ask(Request.INIT, abi.INIT.pack(7, 38, 0, 0))
         await one.ask(Request.LOOKUP, b"f\0")
         outdated, sent = Outdated(one.device), list[bytes]()
         monkeypatch.setattr(outdated, "_send", lambda message: bool(sent.append(message)))  # ENOENT each time
         try:
             await two.write(file, b"text")
             await outdated.all_told()
-            await until(lambda: sent.count(kernel.outdated(number)) >= 2)
+            await until(lambda: sent.count(abi.outdated(number)) >= 2)
             await anyio.sleep(2 * AGAIN_SECONDS)  # a third message would be due
             await outdated.all_told()
-            assert sent.count(kernel.outdated(number)) == 2
+            assert sent.count(abi.outdated(number)) == 2
         finally:
             await outdated.stop()

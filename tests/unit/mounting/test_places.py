@@ -8,27 +8,24 @@ from pathlib import Path
 import pytest
 
 from volgraph.command import main
+from volgraph.fuse import mountpoint
+from volgraph.fuse.mountpoint import MountPoint, mount, mounted_at, real_path, usable, users_of
+from volgraph.fuse.status import servers, sign_of_life, signs_of_life
 from volgraph.graph import Graph
-from volgraph.mounting import mount_calls
-from volgraph.mounting.mount_calls import mount
-from volgraph.mounting.mount_points import MountPoint, mounted_at, real_path
-from volgraph.mounting.signs_of_life import servers, sign_of_life, signs_of_life
-from volgraph.mounting.usable_directory import usable
-from volgraph.mounting.users import users_of
 from volgraph.translators import Posix
 
 
 @pytest.mark.parametrize("user", [0, 1000])
 def test_a_machine_without_fuse(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, user: int) -> None:
     monkeypatch.setattr(os, "geteuid", lambda: user)
-    monkeypatch.setattr(mount_calls, "DEVICE", str(tmp_path / "none"))
+    monkeypatch.setattr(mountpoint, "DEVICE", str(tmp_path / "none"))
     with pytest.raises(OSError, match=r"modprobe fuse.*--device /dev/fuse"):
         mount(str(tmp_path), "spec", set(), allow_other=False)
 
 
 def test_an_ordinary_user_without_the_program_that_mounts(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
-    monkeypatch.setattr(mount_calls, "DEVICE", str(tmp_path))
+    monkeypatch.setattr(mountpoint, "DEVICE", str(tmp_path))
     monkeypatch.setenv("PATH", str(tmp_path))
     with pytest.raises(OSError, match="apt install fuse3"):
         mount(str(tmp_path), "spec", set(), allow_other=False)

@@ -6,9 +6,9 @@ from collections.abc import AsyncIterator
 import pytest
 
 from tests.support.mounting.fake_kernel import FakeKernel, Refused, one_of_several
+from volgraph.fuse import abi
+from volgraph.fuse.abi import Request
 from volgraph.graph import Graph
-from volgraph.mounting import kernel
-from volgraph.mounting.kernel import Request
 from volgraph.translators import Afr, Memory
 
 NAMES = ["q.db-shm", "lock.mdb"]
@@ -32,13 +32,13 @@ async def mounts() -> AsyncIterator[tuple[FakeKernel, FakeKernel]]:
 
 async def opened(mount: FakeKernel, name: str, how: int) -> tuple[int, int, int]:
     """The node, the file, and what the kernel is told of it."""
-    node = kernel.ENTRY.unpack(await mount.ask(Request.LOOKUP, name.encode() + b"\0"))[0]
-    file, flags, _ = kernel.OPENED.unpack(await mount.ask(Request.OPEN, kernel.OPEN.pack(how, 0), node))
+    node = abi.ENTRY.unpack(await mount.ask(Request.LOOKUP, name.encode() + b"\0"))[0]
+    file, flags, _ = abi.OPENED.unpack(await mount.ask(Request.OPEN, abi.OPEN.pack(how, 0), node))
     return node, file, flags
 
 
 async def close(mount: FakeKernel, node: int, file: int) -> None:
-    await mount.ask(Request.RELEASE, kernel.RELEASE.pack(file, 0, 0, 0), node)
+    await mount.ask(Request.RELEASE, abi.RELEASE.pack(file, 0, 0, 0), node)
 
 
 @pytest.mark.anyio
@@ -47,13 +47,13 @@ async def test_one_mount_at_a_time_opens_it_for_writing(mounts: tuple[FakeKernel
     one, two = mounts
     node, first = await one.made(name)
     _, second, flags = await opened(one, name, os.O_RDWR)  # programs on one mount share memory
-    assert not flags & kernel.DIRECT_IO
+    assert not flags & abi.DIRECT_IO
     for file in (first, second):
         with pytest.raises(Refused, match="EBUSY"):
             await opened(two, name, os.O_RDWR)
         await close(one, node, file)
     node, file, flags = await opened(two, name, os.O_RDWR)
-    assert not flags & kernel.DIRECT_IO
+    assert not flags & abi.DIRECT_IO
     await close(two, node, file)
     await opened(one, name, os.O_RDWR)
 
@@ -64,9 +64,9 @@ async def test_a_mount_that_only_reads_it_cannot_map_it(mounts: tuple[FakeKernel
     one, two = mounts
     _, file = await one.made(name)
     await one.write(file, b"shared")
-    assert not (await opened(one, name, os.O_RDONLY))[2] & kernel.DIRECT_IO
+    assert not (await opened(one, name, os.O_RDONLY))[2] & abi.DIRECT_IO
     _, file, flags = await opened(two, name, os.O_RDONLY)
-    assert flags & kernel.DIRECT_IO
+    assert flags & abi.DIRECT_IO
     assert await two.read(file, 100) == b"shared"  # a backup program gets its bytes
 
 
@@ -74,7 +74,7 @@ async def test_a_mount_that_only_reads_it_cannot_map_it(mounts: tuple[FakeKernel
 async def test_other_files_are_open_on_all_mounts(mounts: tuple[FakeKernel, FakeKernel]) -> None:
     one, two = mounts
     await one.made("q.db")
-    assert not (await opened(two, "q.db", os.O_RDWR))[2] & kernel.DIRECT_IO
+    assert not (await opened(two, "q.db", os.O_RDWR))[2] & abi.DIRECT_IO
 
 
 @pytest.mark.anyio
@@ -83,4 +83,4 @@ async def test_a_refused_create_leaves_no_node(mounts: tuple[FakeKernel, FakeKer
     await one.made("q.db-shm")
     with pytest.raises(Refused, match="EBUSY"):
         await two.made("q.db-shm")
-    assert two.device.session.nodes.numbers == [kernel.ROOT]
+    assert two.device.session.nodes.numbers == [abi.ROOT]

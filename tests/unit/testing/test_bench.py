@@ -7,23 +7,23 @@ import pytest
 
 from tests.proofs.mutants.hunts import impatient, majority, mirror
 from volgraph.graph import Fd
-from volgraph.testing.sweeping.bench import Bench, Replicate
-from volgraph.testing.sweeping.by_hand import answer, by_hand, opened_by_hand, rest_by_hand
-from volgraph.testing.sweeping.fated import OK, REQUEST_LOST, Fate, Moment, Phase
-from volgraph.testing.sweeping.invariants import any_child
-from volgraph.testing.sweeping.operations import (
+from volgraph.testing.sweeps.harness import Bench, Replicate, answer, by_hand, opened_by_hand, rest_by_hand
+from volgraph.testing.sweeps.injection import OK, REQUEST_LOST, Fate, Moment, Phase
+from volgraph.testing.sweeps.invariants import any_child
+from volgraph.testing.sweeps.operations import (
     APPEND,
     CALL,
+    CREATE,
     NEW,
+    RENAMES_ELSEWHERE,
+    UNLINK,
     WRITE_AND_LEAVE,
     WRITE_AND_REST,
     WRITEV,
     Operation,
     a_file,
 )
-from volgraph.testing.sweeping.operations_names import CREATE, RENAMES_ELSEWHERE, UNLINK
-from volgraph.testing.sweeping.schedules import Drawn, Given
-from volgraph.testing.sweeping.sweep import EVERYWHERE, LATE_TOO
+from volgraph.testing.sweeps.sweep import EVERYWHERE, LATE_TOO, Drawn, Given
 from volgraph.translators import Afr, Memory
 
 

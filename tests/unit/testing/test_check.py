@@ -10,8 +10,8 @@ import pytest
 
 from volgraph.graph import Capability, Data, ReplyFuture, Translator, Written, fail
 from volgraph.testing import like_a_directory, sweep
-from volgraph.testing.contracts.check import check
-from volgraph.testing.contracts.conformance import contracts
+from volgraph.testing.conformance.catalog import contracts
+from volgraph.testing.conformance.check import check
 from volgraph.translators import Memory
 
 
@@ -184,7 +184,7 @@ def test_a_translator_that_does_not_come_up_or_never_answers_is_broken(monkeypat
         def statfs(self, call: Any, loc: Any) -> Any:
             return ReplyFuture()
 
-    monkeypatch.setattr("volgraph.testing.contracts.contract.SECONDS_MAX", 0.05)
+    monkeypatch.setattr("volgraph.testing.conformance.harness.SECONDS_MAX", 0.05)
     (statfs,) = (each for each in contracts() if "statfs" in each.name)
     with pytest.raises(AssertionError, match="does not come up"):
         check(lambda child: Silent("tested", [child]), only=[statfs])
@@ -220,8 +220,8 @@ class NeverReads(Translator):
     ],
 )
 def test_a_deadlock_is_told_with_its_fop_and_its_line(cls, contract, fop, method, lines_below, backend, monkeypatch):
-    monkeypatch.setattr("volgraph.testing.contracts.contract.SECONDS_MAX", 0.2)
-    monkeypatch.setattr("volgraph.graph.tasks.DRAIN_SECONDS", 0.01)
+    monkeypatch.setattr("volgraph.testing.conformance.harness.SECONDS_MAX", 0.2)
+    monkeypatch.setattr("volgraph.graph.runtime.tasks.DRAIN_SECONDS", 0.01)
     (chosen,) = (each for each in contracts() if each.name == contract)
     with pytest.raises(TimeoutError) as caught:
         anyio.run(chosen.prove, cls("mine", [Memory("brick")]), backend=backend)

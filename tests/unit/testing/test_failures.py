@@ -8,7 +8,7 @@ import attrs
 import pytest
 
 from volgraph.graph import Changed, Data, Entries, Translator, Written
-from volgraph.graph.in_full import write_in_full
+from volgraph.graph.helpers import write_in_full
 from volgraph.testing import check
 from volgraph.testing.conformance import contracts
 from volgraph.translators import Afr, Memory
@@ -95,5 +95,5 @@ class InsistsBehindAShield(Insists):
 @pytest.mark.parametrize("backend", ["asyncio", "trio"])
 @pytest.mark.parametrize("cls", [Completes, Buffers, Insists, InsistsBehindAShield])
 def test_a_translator_that_bears_the_faults_passes(cls, backend, monkeypatch):
-    monkeypatch.setattr("volgraph.testing.contracts.failing_disks.PATIENCE_SECONDS", 0.01)
+    monkeypatch.setattr("volgraph.testing.conformance.harness.PATIENCE_SECONDS", 0.01)
     check(lambda disk: cls("mine", [disk]), only=FAILURES, backend=backend)

@@ -24,8 +24,9 @@ from volgraph.graph import (
     XattropKind,
     Xattrs,
 )
-from volgraph.testing.sweeping.by_hand import Suspended, by_hand, opened_by_hand
-from volgraph.testing.sweeping.fated import (
+from volgraph.testing.runtime.network import simulated
+from volgraph.testing.sweeps.harness import Suspended, by_hand, opened_by_hand
+from volgraph.testing.sweeps.injection import (
     LATE,
     OK,
     REPLY_LATE,
@@ -40,8 +41,7 @@ from volgraph.testing.sweeping.fated import (
     failing_late,
     short,
 )
-from volgraph.testing.sweeping.operations import CALL, FILE_GFID, OLD, PATH, a_file, contents
-from volgraph.testing.time.seams import simulated
+from volgraph.testing.sweeps.operations import CALL, FILE_GFID, OLD, PATH, a_file, contents
 from volgraph.translators.storage.memory import Memory
 
 LOCK, UNLOCK = Flock(LockType.WRITE), Flock(LockType.UNLOCK)

@@ -6,10 +6,9 @@ import attrs
 import pytest
 
 from volgraph.graph import Gfid
-from volgraph.testing.playing.history import HEALER, Event, History, LeftBehind, registers, violations
-from volgraph.testing.playing.linearizable import search, zones
-from volgraph.testing.playing.tree import Tree, afr, brick, unify
-from volgraph.testing.playing.workload import Do, Fault, Go
+from volgraph.testing.simulation.history import HEALER, Event, History, LeftBehind, registers, violations
+from volgraph.testing.simulation.linearizability import search, zones
+from volgraph.testing.simulation.plan import Do, Fault, Go, Tree, afr, brick, unify
 from volgraph.translators.storage.memory import Item
 
 G, H = Gfid(b"g" * 16), Gfid(b"h" * 16)

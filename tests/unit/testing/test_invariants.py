@@ -3,7 +3,7 @@
 import errno
 
 from volgraph.graph import ROOT_GFID, Gfid
-from volgraph.testing.sweeping.invariants import Image, Marks, Trial, any_child, broken_by
+from volgraph.testing.sweeps.invariants import Image, Marks, Trial, any_child, broken_by
 from volgraph.translators.storage.memory import Item
 
 SICK = OSError(errno.EIO, "sick")

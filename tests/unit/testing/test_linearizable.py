@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from volgraph.testing.playing.linearizable import NEVER, Operation, read, search, write, zones
+from volgraph.testing.simulation.linearizability import NEVER, Operation, read, search, write, zones
 
 
 def both(*operations: Operation) -> bool:

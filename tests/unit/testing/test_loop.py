@@ -14,8 +14,8 @@ import trio
 
 from tests.support.simulation.racing import racing
 from volgraph.graph import ReplyFuture
-from volgraph.testing.time.loop import BACKENDS, SimLoop, call_later, run
-from volgraph.testing.time.transcript import SimDeadlock, SimLivelock
+from volgraph.testing.runtime.loop import BACKENDS, SimLoop, call_later, run
+from volgraph.testing.runtime.transcript import SimDeadlock, SimLivelock
 
 both_backends = pytest.mark.parametrize("backend", BACKENDS)
 

@@ -5,9 +5,8 @@ from math import inf
 
 import pytest
 
-from volgraph.testing.playing.losses import Losses, Trouble, holds, troubles
-from volgraph.testing.playing.tree import Tree, afr, brick, unify
-from volgraph.testing.playing.workload import Fault, Go
+from volgraph.testing.simulation.history import Losses, Trouble, holds, troubles
+from volgraph.testing.simulation.plan import Fault, Go, Tree, afr, brick, unify
 
 TWO = afr("two", brick("a"), brick("b"))
 THREE = afr("three", brick("a"), brick("b"), brick("c"))

@@ -8,9 +8,9 @@ import attrs
 import pytest
 
 from volgraph.graph import Buffer, ReplyFuture
-from volgraph.graph.network import Connection
-from volgraph.testing.time.loop import BACKENDS, run
-from volgraph.testing.time.network import SimNetwork
+from volgraph.graph.net.base import Connection
+from volgraph.testing.runtime.loop import BACKENDS, run
+from volgraph.testing.runtime.network import SimNetwork
 
 both_backends = pytest.mark.parametrize("backend", BACKENDS)
 

@@ -6,9 +6,8 @@ import pytest
 
 from tests.proofs.operations_attributes import CHANGES_OF_ATTRIBUTES
 from volgraph.graph import FOPS, Fd, FopKind, Translator
-from volgraph.testing.sweeping.by_hand import answer, by_hand, opened_by_hand
-from volgraph.testing.sweeping.operations import CALL, CHANGES_OF_CONTENTS, Operation, a_file
-from volgraph.testing.sweeping.operations_names import CHANGES_OF_NAMES
+from volgraph.testing.sweeps.harness import answer, by_hand, opened_by_hand
+from volgraph.testing.sweeps.operations import CALL, CHANGES_OF_CONTENTS, CHANGES_OF_NAMES, Operation, a_file
 from volgraph.translators import Afr, Memory
 
 CHANGES = (*CHANGES_OF_CONTENTS, *CHANGES_OF_ATTRIBUTES, *CHANGES_OF_NAMES)

@@ -9,7 +9,7 @@ from functools import partial
 import attrs
 import pytest
 
-from volgraph.testing.sweeping.rewind import Rewind
+from volgraph.testing.sweeps.snapshot import Rewind
 
 
 class Plain:

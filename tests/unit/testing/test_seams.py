@@ -6,9 +6,8 @@ import anyio
 import pytest
 
 from volgraph.graph import ReadyReply
-from volgraph.testing.time.loop import BACKENDS, run
-from volgraph.testing.time.network import SimNetwork
-from volgraph.testing.time.seams import START_NS, SimClock, simulated
+from volgraph.testing.runtime.loop import BACKENDS, run
+from volgraph.testing.runtime.network import START_NS, SimClock, SimNetwork, simulated
 
 both_backends = pytest.mark.parametrize("backend", BACKENDS)
 

@@ -8,8 +8,8 @@ import pytest
 from tests.support.simulation.toy_replicator import Toy
 from volgraph import testing
 from volgraph.graph import Translator
-from volgraph.testing.sweeping.bench import Replicate
-from volgraph.testing.sweeping.fated import (
+from volgraph.testing.sweeps.harness import Replicate
+from volgraph.testing.sweeps.injection import (
     LATE,
     OK,
     REPLY_LATE,
@@ -20,10 +20,9 @@ from volgraph.testing.sweeping.fated import (
     failing_late,
     short,
 )
-from volgraph.testing.sweeping.invariants import INVARIANTS, Majority
-from volgraph.testing.sweeping.operations import WRITEV
-from volgraph.testing.sweeping.schedules import Drawn, Every, Given
-from volgraph.testing.sweeping.sweep import EVERYWHERE, SweepReport, Violation, sweep
+from volgraph.testing.sweeps.invariants import INVARIANTS, Majority
+from volgraph.testing.sweeps.operations import WRITEV
+from volgraph.testing.sweeps.sweep import EVERYWHERE, Drawn, Every, Given, SweepReport, Violation, sweep
 from volgraph.translators import Afr
 
 NO_HEAL = [name for name in INVARIANTS if name != "I07"]

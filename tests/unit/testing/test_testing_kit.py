@@ -7,7 +7,7 @@ from pathlib import Path
 
 from tests.support.paths import ROOT
 from volgraph import testing
-from volgraph.testing.sweeping.meanings import MEANINGS
+from volgraph.testing.sweeps.invariants import MEANINGS
 
 ID = re.compile(r"\bI[0-9]{2}\b")
 

@@ -7,7 +7,7 @@ import pytest
 from tests.support.kit.stale_cache import Remembers
 from volgraph import testing
 from volgraph.graph import Translator, Written
-from volgraph.testing.contracts.together import together
+from volgraph.testing.conformance.concurrency import together
 
 
 class Blocks(Translator):

@@ -10,7 +10,7 @@ from tests.support.cases import soak, soak_except
 from tests.support.mirrors import memory_mirror
 from volgraph.graph import Translator
 from volgraph.testing import check
-from volgraph.testing.contracts.conformance import contracts
+from volgraph.testing.conformance.catalog import contracts
 from volgraph.translators import (
     Afr,
     DelayGen,

@@ -8,11 +8,11 @@ import pytest
 import volgraph
 from tests.support.cluster.fips import Fips
 from tests.support.mounting.fake_kernel import Refused, fake_kernel
+from volgraph.fuse import abi
 from volgraph.graph import ROOT_GFID, Call, Data, Fd, Gfid, Graph, Loc, Translator, Written, fail
-from volgraph.mounting import kernel
 from volgraph.translators import Afr, Memory, Shard, Unify
-from volgraph.translators.cluster.checksums import range_checksums
-from volgraph.translators.cluster.unify.same_files import have_same_bytes
+from volgraph.translators.cluster.unify.maintenance.migrate import have_same_bytes
+from volgraph.translators.common.cluster import range_checksums
 
 pytestmark = pytest.mark.anyio
 
@@ -157,6 +157,6 @@ async def test_a_mount_refuses_pages_from_the_cache_of_which_a_part_is_written(b
     async with fake_kernel(below("below", [Memory("disk")])) as mount:
         _, file = await mount.made("f")
         assert await mount.write(file, TEXT) == MOST  # a program sends the rest again
-        how = kernel.IO.pack(file, 0, len(TEXT), kernel.WRITE_FROM_CACHE, 0, 0, 0)
+        how = abi.IO.pack(file, 0, len(TEXT), abi.WRITE_FROM_CACHE, 0, 0, 0)
         with pytest.raises(Refused, match=error):
-            await mount.ask(kernel.Request.WRITE, how + TEXT)
+            await mount.ask(abi.Request.WRITE, how + TEXT)

@@ -131,6 +131,6 @@ healing: self-heal
 """
 
 from .afr import Afr
-from .healing.report import HealItem, HealReport
+from .report import HealItem, HealReport
 
 __all__ = ["Afr", "HealItem", "HealReport"]

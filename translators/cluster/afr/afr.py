@@ -44,37 +44,30 @@ from volgraph.graph import (
     Xattrs,
     fail,
 )
-from volgraph.graph.answers import answers_of, replies_at_once
-from volgraph.graph.drift import DRIFT_KEY
 from volgraph.graph.errors import CopiesDiffer
-from volgraph.graph.free_paths import FREE_PATH_KEY
-from volgraph.graph.keys import SETTLE_KEY, SUSPECT_KEY
-from volgraph.graph.missed import MISSED_KEY, expected_by, expecting
-from volgraph.graph.ways import Way
-from volgraph.translators.storage.heal_index import INDEX_GFID_OF_KEY
+from volgraph.graph.fanout import answers_of, replies_at_once
+from volgraph.graph.features import FREE_PATH_KEY, Way
+from volgraph.graph.xdata import DRIFT_KEY, SETTLE_KEY, SUSPECT_KEY
+from volgraph.translators.common.missed_changes import MISSED_KEY, expected_by, expecting
+from volgraph.translators.storage.changelog import INDEX_GFID_OF_KEY
 
 from .assembly import Assembly
 from .changelog import NOBODY
-from .changes.attributes import change_attributes, dated
-from .changes.contents import WHOLE, Span
-from .changes.counters import change_counters
-from .copies import QUICK_BYTES_MAX
-from .healing.power_loss import trusted_from_above
-from .locks.child_locks import EntryLock, InodeLock
-from .locks.open_files import NOT_FOR_CHILDREN, Missing, OpenFd
-from .on_record import record_of_another
-from .own_keys import hide_own, refuse_hidden, refuse_own, without_own
-from .reads.along_a_way import lookup_along
-from .reads.glances import glances, is_plain, takes_glances
-from .reads.glancing import glance
-from .reads.indices import INDEX_AT, INDICES
-from .reads.inspecting import nothing_is_marked, readable_copies
-from .reads.joined_listing import Ask, Compare, JoinedListing
-from .reads.listed_copies import compare_listed
-from .reads.listing import GLUSTERFS_OWN
-from .reads.lookup import lookup, lookup_settled, object_at
-from .reads.reading import read
-from .verdict import with_agreed_drift
+from .heal.resync import trusted_from_above
+from .journal import record_of_another
+from .listing import GLUSTERFS_OWN
+from .locks.internal import EntryLock, InodeLock
+from .locks.open_fds import NOT_FOR_CHILDREN, Missing, OpenFd
+from .membership.state import QUICK_BYTES_MAX
+from .quorum import with_agreed_drift
+from .read.fast_path import glance, glances, is_plain, takes_glances
+from .read.inode_read import read
+from .read.inspection import nothing_is_marked, readable_copies
+from .read.lookup import lookup, lookup_along, lookup_settled, object_at
+from .read.readdir import Ask, Compare, JoinedListing, compare_listed
+from .scan import INDEX_AT, INDICES
+from .superblock import hide_own, refuse_hidden, refuse_own, without_own
+from .txn.inode_write import WHOLE, Span, change_attributes, change_counters, dated
 
 R = TypeVar("R")
 P = ParamSpec("P")

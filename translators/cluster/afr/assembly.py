@@ -25,42 +25,34 @@ from volgraph.graph import (
 )
 
 from .changelog import DEFAULT_DIRTY_KEY, Field, Keys
-from .changes.contents import ContentChanges
-from .changes.names import NameChanges
-from .changes.open_transactions import OpenTransactions
-from .children.absences import Absences
-from .children.accepting import accept, older_than
-from .children.behind import Behind
-from .children.doing_without import DoingWithout
-from .children.forgetting import require_forgettable, take_out
-from .children.healed_by_others import watch
-from .children.known_children import KnownChildren
-from .children.laggards import Laggards
-from .children.left_behind import (
+from .heal.daemon import Crawler, untold
+from .heal.pending import lacks_only_damaged
+from .heal.throttle import Pace
+from .listing import NamesBeside
+from .locks.forwarded import CallerLocks
+from .locks.open_fds import OpenFiles
+from .locks.posix import ApplicationLocks
+from .membership.clients import DoingWithout, ToldBehind, require_known_to_none
+from .membership.fencing import Laggards
+from .membership.generations import Milestones
+from .membership.monitor import KnownChildren
+from .membership.outdated import (
     behind_beside_conflicts,
     blame_each_other,
     left_behind,
     may_blame_unseen_copy,
     remember_blamed_copy,
+    watch,
 )
-from .children.milestones import Milestones
-from .children.new_copies import require_known_to_none
-from .children.suspects import Suspects
-from .children.told_behind import ToldBehind
-from .clocks import Clocks
-from .copies import Copies
-from .healing.crawl import Crawler, untold
-from .healing.missing_by_damage import lacks_only_damaged
-from .healing.pace import Pace
-from .healing.report import HealItem, HealReport
-from .healing.resolving import Policy
-from .locks.application_locks import ApplicationLocks
-from .locks.caller_locks import CallerLocks
-from .locks.open_files import OpenFiles
-from .reads.choice import ReadChoice
-from .reads.indices import JoinedIndices
-from .reads.names_beside import NamesBeside
-from .replica_set import ReplicaSet
+from .membership.reconfigure import accept, older_than, require_forgettable, take_out
+from .membership.state import Absences, Behind, Clocks, Copies, Suspects
+from .reconcile.policy import Policy
+from .replica_set import ReadChoice, ReplicaSet
+from .report import HealItem, HealReport
+from .scan import JoinedIndices
+from .txn.dir_write import NameChanges
+from .txn.eager_lock import OpenTransactions
+from .txn.inode_write import ContentChanges
 
 
 @attrs.define(eq=False, repr=False)

@@ -36,10 +36,10 @@ from operator import sub
 import attrs
 
 from volgraph.graph import Iatt, Xdata
-from volgraph.graph.keys import SETTLE_KEY
-from volgraph.graph.lazy_attrs import define, frozen
-from volgraph.translators.storage.heal_index import AFR_PREFIX, DIRTY, ID_SUFFIX, MILESTONE_SUFFIX, index_of
-from volgraph.translators.storage.heal_index import STANDS_IN as STANDS_IN
+from volgraph.graph._attrs import define, frozen
+from volgraph.graph.xdata import SETTLE_KEY
+from volgraph.translators.storage.changelog import AFR_PREFIX, DIRTY, ID_SUFFIX, MILESTONE_SUFFIX, index_of
+from volgraph.translators.storage.changelog import STANDS_IN as STANDS_IN
 
 COUNTERS = struct.Struct(">3I")
 ZEROS = bytes(COUNTERS.size)

@@ -53,23 +53,14 @@ from volgraph.graph import (
     option,
 )
 from volgraph.graph import options as kinds
-from volgraph.graph.missed import MISSED_KEY
-from volgraph.graph.shortcuts import PASSING_BY
-from volgraph.graph.ways import Way
-from volgraph.translators.storage.heal_index import ENTRY_CHANGES_KEY
+from volgraph.graph.features import PASSING_BY, Way
+from volgraph.translators.common.cluster import reply_of_all, total_space
+from volgraph.translators.common.missed_changes import MISSED_KEY
+from volgraph.translators.storage.changelog import ENTRY_CHANGES_KEY
 
-from ..one_reply import reply_of_all, total_space
-from . import everywhere, moving, names
-from .along_a_way import lookup_along
-from .children import OWN_PREFIX, Children
-from .copies import ABSENT
-from .directories import child_that_counts
-from .finding import find, found_by_gfid, place_of
-from .inner_locks import InnerLocks
-from .listing import PAGE_BYTES, Listing
-from .name_hash import RSYNC_NAMES
-from .room import Room
-from .using import (
+from . import dir_ops, entry_ops
+from .dir_heal import child_that_counts
+from .file_ops import (
     change_file,
     lock_file,
     open_file,
@@ -81,6 +72,11 @@ from .using import (
     wherever,
     write,
 )
+from .layout import RSYNC_NAMES, Room
+from .locks import InnerLocks
+from .lookup import find, found_by_gfid, lookup_along, place_of
+from .members import ABSENT, OWN_PREFIX, Children
+from .readdir import PAGE_BYTES, Listing
 
 R = TypeVar("R")
 
@@ -220,32 +216,32 @@ class Distribute(Translator):
         return await lookup_along(self.dht, call, way)
 
     def create(self, call: Call, loc: Loc, flags: int, mode: int, umask: int, fd: Fd) -> Awaitable[Made]:
-        return self.tasks.start(names.create(self.dht, call, loc, flags, mode, umask, fd))
+        return self.tasks.start(entry_ops.create(self.dht, call, loc, flags, mode, umask, fd))
 
     def mknod(self, call: Call, loc: Loc, mode: int, rdev: int, umask: int) -> Awaitable[Made]:
         return self.tasks.start(
-            names.make_file(self.dht, call, loc, lambda child, call: child.mknod(call, loc, mode, rdev, umask))
+            entry_ops.make_file(self.dht, call, loc, lambda child, call: child.mknod(call, loc, mode, rdev, umask))
         )
 
     def symlink(self, call: Call, target: bytes, loc: Loc, umask: int) -> Awaitable[Made]:
         return self.tasks.start(
-            names.make_file(self.dht, call, loc, lambda child, call: child.symlink(call, target, loc, umask))
+            entry_ops.make_file(self.dht, call, loc, lambda child, call: child.symlink(call, target, loc, umask))
         )
 
     def mkdir(self, call: Call, loc: Loc, mode: int, umask: int) -> Awaitable[Made]:
-        return self.tasks.start(names.mkdir(self.dht, call, loc, mode, umask))
+        return self.tasks.start(entry_ops.mkdir(self.dht, call, loc, mode, umask))
 
     def link(self, call: Call, old: Loc, new: Loc) -> Awaitable[Made]:
-        return self.tasks.start(names.link(self.dht, call, old, new))
+        return self.tasks.start(entry_ops.link(self.dht, call, old, new))
 
     def unlink(self, call: Call, loc: Loc, xflags: int = 0) -> Awaitable[Removed]:
-        return self.tasks.start(names.unlink(self.dht, call, loc, xflags))
+        return self.tasks.start(entry_ops.unlink(self.dht, call, loc, xflags))
 
     def rmdir(self, call: Call, loc: Loc, xflags: int = 0) -> Awaitable[Removed]:
-        return self.tasks.start(names.rmdir(self.dht, call, loc, xflags))
+        return self.tasks.start(entry_ops.rmdir(self.dht, call, loc, xflags))
 
     def rename(self, call: Call, old: Loc, new: Loc) -> Awaitable[Renamed]:
-        return self.tasks.start(moving.rename(self.dht, call, old, new))
+        return self.tasks.start(entry_ops.rename(self.dht, call, old, new))
 
     # --- fops: attributes --------------------------------------------------------------------------------------------
 
@@ -254,13 +250,13 @@ class Distribute(Translator):
 
     async def stat(self, call: Call, loc: Loc) -> Attributes:
         if await self._is_dir(call, loc.gfid):
-            return await everywhere.stat(self.dht, call, loc.gfid)
+            return await dir_ops.stat(self.dht, call, loc.gfid)
         at = Loc(loc.gfid)
         return await use_file(self.dht, call, at, lambda child, call: child.stat(call, at))
 
     async def fstat(self, call: Call, fd: Fd) -> Attributes:
         if (fd.slots.get(self) is None and await self._is_dir(call, fd.gfid)) or fd.is_dir:
-            return await everywhere.stat(self.dht, call, fd.gfid)
+            return await dir_ops.stat(self.dht, call, fd.gfid)
         return await use_file(self.dht, call, fd, lambda child, call: child.fstat(call, fd))
 
     async def access(self, call: Call, loc: Loc, mask: int) -> Acknowledged:
@@ -278,7 +274,7 @@ class Distribute(Translator):
 
     async def setattr(self, call: Call, loc: Loc, new: NewAttributes) -> Changed:
         if await self._is_dir(call, loc.gfid):
-            return await self.tasks.start(everywhere.setattr(self.dht, call, loc.gfid, new))
+            return await self.tasks.start(dir_ops.setattr(self.dht, call, loc.gfid, new))
         at = Loc(loc.gfid)
         return await set_attributes(self.dht, call, at, new, lambda child, call, new: child.setattr(call, at, new))
 
@@ -405,7 +401,7 @@ class Distribute(Translator):
         if not await self._is_dir(call, loc.gfid):
             return await change_file(self.dht, call, at, lambda child, call: child.setxattr(call, at, values, flags))
         return await self.tasks.start(
-            everywhere.change_xattrs(
+            dir_ops.change_xattrs(
                 self.dht,
                 call,
                 loc.gfid,
@@ -429,7 +425,7 @@ class Distribute(Translator):
         def remove(child: Translator, call: Call) -> Awaitable[Acknowledged]:
             return child.removexattr(call, at, name)
 
-        return await self.tasks.start(everywhere.change_xattrs(self.dht, call, loc.gfid, remove, remove))
+        return await self.tasks.start(dir_ops.change_xattrs(self.dht, call, loc.gfid, remove, remove))
 
     async def fremovexattr(self, call: Call, fd: Fd, name: str) -> Acknowledged:
         if await self._is_dir(call, fd.gfid):

@@ -33,8 +33,8 @@ from volgraph.graph import (
     State,
     Translator,
 )
-from volgraph.graph.lazy_attrs import define
-from volgraph.graph.tasks import discard
+from volgraph.graph._attrs import define
+from volgraph.graph.runtime.tasks import discard
 
 R = TypeVar("R")
 

@@ -7,27 +7,144 @@ from __future__ import annotations
 
 import errno
 import itertools
-from collections import Counter
-from collections.abc import Awaitable, Callable, Collection
+from collections import Counter, deque
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from functools import cached_property
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeAlias, TypeVar
 
-from volgraph.graph import Call, Fd, Gfid, Inodes, Outcome, ReplyFuture, State, Translator, Xdata, fail, fan_out
-from volgraph.graph.graph import children_first, reached_only_through
-from volgraph.graph.lazy_attrs import define
-from volgraph.graph.seams import Clock
-from volgraph.graph.tasks import Tasks
+from volgraph.graph import (
+    Call,
+    Fd,
+    Gfid,
+    Inodes,
+    Outcome,
+    ReplyFuture,
+    State,
+    Translator,
+    Xdata,
+    children_first,
+    fail,
+    fan_out,
+)
+from volgraph.graph._attrs import define
+from volgraph.graph.graph import reached_only_through
+from volgraph.graph.runtime.seams import Clock
+from volgraph.graph.runtime.tasks import Tasks
 from volgraph.translators.storage.posix import Posix
 
-from .dead_disks import dead_as_away
-from .journal import Journal
 from .leases import Lease, Leases
-from .mirrors_below import why_maybe_old
-from .own_keys import OwnKeys
-from .own_locks import OwnLocks
+from .ondisk import Journal, OwnKeys
+
+if TYPE_CHECKING:
+    from ..afr import Afr
+
+# --- dead_disks -------------------------------------------------------------------------------------------------------
+# Treat a disk that has just failed as offline.
+#
+# A failed disk returns EIO until its next health check. Every directory is on every disk, so all changes to directories
+# would fail until then.
+
+R = TypeVar("R")
+
+
+async def dead_as_away(outcomes: list[Outcome[R]]) -> list[Outcome[R]]:
+    """Health-check each disk whose error suggests a failure. If it is then down, replace its error with ENOTCONN."""
+    for number, outcome in enumerate(outcomes):
+        disk, error = outcome.child, outcome.error
+        if error is not None and isinstance(disk, Posix) and disk.calls_for_check(error):
+            await disk.tasks.start(disk.check_now())  # the check has a timeout, so it needs its own task
+            if disk.state is not State.UP:
+                outcomes[number] = Outcome(disk, error=fail(errno.ENOTCONN, f"{disk.name}: {disk.absent}"))
+    return outcomes
+
+
+# --- mirrors_below ----------------------------------------------------------------------------------------------------
+# Safety checks for a member that is a mirror.
+#
+# A mirror replies like a single disk, even while a replica is missing or its replicas differ. So an irreversible step,
+# such as removing the old copy of a migrated file, queries the mirror first.
+
+
+def mirrors_in(member: Translator) -> list[Afr]:
+    """Return the mirrors within a member that are up, lowest first."""
+    if not member.below:
+        return []
+    from ..afr import Afr  # lazy import: many volumes have no afr
+
+    return [node for node in children_first(member) if isinstance(node, Afr) and node.state is State.UP]
+
+
+def why_maybe_old(member: Translator) -> str:
+    """Return why a member may be stale, with the next step.
+
+    The result is "" unless a mirror in the member is missing a replica that may have accepted changes on its own.
+    """
+    for mirror in mirrors_in(member):
+        copies = mirror.copies
+        wanted = {number for number in range(len(mirror.children)) if not mirror.known.is_unlisted(number)}
+        missing = sorted((wanted | copies.left_out) - copies.up)
+        if missing and not copies.quorum.overlaps:
+            name = copies.name_of(missing[0])
+            ways = f"bring it back; only if it is lost for good: heal --forget {name}"
+            return f"{mirror.name} works without {name}, which may have newer files ({ways})"
+    return ""
+
+
+async def have_copies_in_conflict(member: Translator, gfid: Gfid) -> bool:
+    """Return whether a file's replicas conflict, comparing all bytes. A read might return the corrupted replica."""
+    for mirror in mirrors_in(member):
+        if (await mirror.heal(gfid, full=True)).split_brain:
+            return True
+    return False
+
+
+# --- own_locks --------------------------------------------------------------------------------------------------------
+# In-process entry locks, used when access to the disks is exclusive.
+
+Name: TypeAlias = tuple[Gfid, bytes]
+"""The gfid of a directory, and a name in it."""
+
+
+class OwnLocks:
+    """The locked names, each with a FIFO queue of waiters."""
+
+    def __init__(self) -> None:
+        self._waiting: dict[Name, deque[ReplyFuture[None]] | None] = {}
+
+    def is_taken(self, name: Name) -> bool:
+        return name in self._waiting
+
+    def take_if_free(self, name: Name) -> bool:
+        if name in self._waiting:
+            return False
+        self._waiting[name] = None
+        return True
+
+    async def wait_for(self, name: Name) -> None:
+        """Wait for a lock that is currently held, and acquire it."""
+        waiting = self._waiting[name] = self._waiting[name] or deque()
+        turn: ReplyFuture[None] = ReplyFuture()
+        waiting.append(turn)
+        try:
+            await turn
+        except BaseException:
+            if turn.settled:  # cancelled just as the lock was granted
+                self.give(name)
+            else:
+                waiting.remove(turn)
+            raise
+
+    def give(self, name: Name) -> None:
+        """Release a lock, and pass it to the longest waiter, if any."""
+        if waiting := self._waiting[name]:
+            waiting.popleft().resolve(None)
+        else:
+            del self._waiting[name]
+
+
+# --- members (main) ---------------------------------------------------------------------------------------------------
 
 P = ParamSpec("P")
-R = TypeVar("R")
 
 OWN_PID = -6
 """The pid of a unify's internal calls. A negative pid tells bricks that the call is not from an application."""
@@ -307,3 +424,22 @@ def for_one_node(call: Call) -> Call:
     if not call.xdata or NOT_FOR_ONE_NODE.isdisjoint(call.xdata):
         return call
     return call.with_xdata({key: value for key, value in call.xdata.items() if key not in NOT_FOR_ONE_NODE})
+
+
+# --- copies_kept ------------------------------------------------------------------------------------------------------
+# The number of replicas that a child keeps of a file: one on a single disk, two on a two-way mirror.
+
+
+def copies_kept(node: Translator, name: bytes) -> int:
+    """Return the number of replicas of a file with this name. A server counts as one, as its graph is unknown."""
+    from ..afr import Afr  # lazy import: many volumes have no afr
+
+    below = [copies_kept(each, name) for each in node.below]
+    if isinstance(node, Afr):
+        return sum(below[: node.wanted_copies.of(name)])
+    return min(below, default=1)
+
+
+def has_too_few(holder: Translator, wanted_on: Sequence[Translator], name: bytes) -> bool:
+    """Return whether every child in `wanted_on` would keep more replicas of the file than `holder` does."""
+    return copies_kept(holder, name) < min(copies_kept(child, name) for child in wanted_on)

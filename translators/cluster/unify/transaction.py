@@ -11,13 +11,114 @@ import errno
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
-from volgraph.graph import Gfid, Loc, fail
+from volgraph.graph import NULL_GFID, Gfid, Loc, LookedUp, Translator, fail, fan_out
 
-from .finishing import finish
-from .intents import Intent, Unsettled, intent_on
-from .locking import locked
-from .looking import look_at_disks
+from .attrs import ABSENT, NO_ROOM, only_holder, require_sure
+from .backlog import Debt, drop_old_copy, free_names, is_at, label_of, owe, owe_for, set_label
+from .intents import Intent, Unsettled, intent_on, locked, withdraw
 from .members import Members
+from .membership import look_at_disks
+
+# --- finishing --------------------------------------------------------------------------------------------------------
+# Complete or roll back an entry operation that was interrupted by a failed step or a client crash.
+#
+# The caller holds the entry locks. The stored state decides the outcome:
+#
+# - Create, link or unlink: if the holder has the name, the name stays. Otherwise it is removed from the namespace.
+# - Rename: if the namespace has applied it, the children follow. Otherwise nothing has happened.
+# - Migration: the label says which copy is authoritative, and the other copy is removed.
+#
+# A disk that is full, or whose files are being rescued, applies a rename later, from the backlog.
+#
+# So no name and no data are lost, except those that the operation was meant to remove.
+
+
+async def finish(members: Members, gfid: Gfid, intent: Intent) -> None:
+    """Complete or roll back an operation, and remove its intent. If this raises, the intent stays."""
+    if intent.disks:
+        await _keep_one_copy(members, gfid, intent)
+    elif intent.is_move:
+        if await _gfid_at(members, members.namespace, intent.loc) == gfid:
+            await _move_on_storage(members, gfid, intent.old_loc, intent.loc, intent.replaced)
+    elif (
+        not await _is_on_storage(members, gfid, intent.loc)
+        and await _gfid_at(members, members.namespace, intent.loc) == gfid
+    ):
+        await members.namespace.unlink(members.own_call(), intent.loc)
+    await withdraw(members, gfid)
+
+
+async def undo_move(members: Members, gfid: Gfid, intent: Intent) -> None:
+    """Roll back a rename that failed on some children. Valid only if the rename replaced nothing."""
+    await _move_on_storage(members, gfid, intent.loc, intent.old_loc, NULL_GFID)
+    if await _gfid_at(members, members.namespace, intent.loc) == gfid:
+        await members.namespace.rename(members.own_call(), intent.loc, intent.old_loc)
+    await withdraw(members, gfid)
+
+
+async def _keep_one_copy(members: Members, gfid: Gfid, intent: Intent) -> None:
+    """Remove the copy that the label does not name. If either disk is offline, add a backlog entry instead."""
+    label, call = await label_of(members, gfid), members.own_call()
+    kept, useless = intent.disks if label is None or label.disk != intent.disks[1] else reversed(intent.disks)
+    holder, child = members.child_with(kept), members.child_with(useless)
+    up = members.children_up
+    if holder is None or child is None or holder not in up or child not in up:
+        await owe(members, Debt(gfid, useless, Loc(parent=intent.parent, name=intent.name)))
+    elif await is_at(members, child, gfid, intent.loc):
+        if not await is_at(members, holder, gfid, Loc(gfid)):  # the labelled copy was lost in a power failure
+            await set_label(members, gfid, child, (await child.lookup(call, Loc(gfid))).iatt)
+            return
+        await drop_old_copy(members, child, gfid, intent.loc)
+
+
+async def _is_on_storage(members: Members, gfid: Gfid, loc: Loc) -> bool:
+    """Return whether a child has this object under this name."""
+    outcomes = await members.ask_children(Translator.lookup, members.own_call(), loc)
+    if members.readers:
+        outcomes = [each for each in outcomes if each.child not in members.readers]
+        outcomes += await fan_out([*members.readers.values()], Translator.lookup, members.own_call(), loc)
+    return only_holder(gfid, outcomes) is not None
+
+
+async def _move_on_storage(members: Members, gfid: Gfid, source: Loc, target: Loc, replaced: Gfid) -> None:
+    """Rename the object on every child that has it at `source`. The other children remove the replaced object."""
+    call = members.own_call()
+    at_source = await members.ask_children(Translator.lookup, call, source)
+    at_target = await members.ask_children(Translator.lookup, call, target)
+    away = list(members.readers)
+    require_sure(each for each in (*at_source, *at_target) if each.child not in away)
+    await owe_for(members, gfid, away, source, target)
+    await owe_for(members, replaced, away if replaced != NULL_GFID else (), target)
+    for before, after in zip(at_source, at_target, strict=True):
+        here, there = _gfid_of(before.value), _gfid_of(after.value)
+        if here == gfid:
+            await free_names(members, (before.child,), target, (gfid, replaced))
+            (renamed,) = await fan_out((before.child,), Translator.rename, call, source, target)
+            if renamed.errno in NO_ROOM | ABSENT:  # a full disk may also lack the directory
+                await owe_for(members, gfid, (before.child,), source, target)
+                await owe_for(members, replaced, (before.child,) if there == replaced != NULL_GFID else (), target)
+            elif renamed.error is not None:
+                raise renamed.error
+        elif after.value is not None and there == replaced:
+            remove = after.child.rmdir if after.value.iatt.is_dir else after.child.unlink
+            await remove(call, target)
+
+
+async def _gfid_at(members: Members, node: Translator, loc: Loc) -> Gfid:
+    """Return the gfid at `loc` on this node, or the null gfid if the name is free."""
+    try:
+        return (await node.lookup(members.own_call(), loc)).iatt.gfid
+    except OSError as error:
+        if error.errno in ABSENT:
+            return NULL_GFID
+        raise
+
+
+def _gfid_of(reply: LookedUp | None) -> Gfid:
+    return NULL_GFID if reply is None else reply.iatt.gfid
+
+
+# --- transaction (main) -----------------------------------------------------------------------------------------------
 
 R = TypeVar("R")
 

@@ -47,37 +47,38 @@ from volgraph.graph import (
     option,
 )
 from volgraph.graph import options as kinds
-from volgraph.graph.keys import HOLDER_KEY, SUSPECT_KEY
-from volgraph.translators.storage.missed_record import is_meant
+from volgraph.graph.xdata import HOLDER_KEY, SUSPECT_KEY
+from volgraph.translators.common.cluster import reply_of_all, total_space, why_it_misleads
+from volgraph.translators.storage.missed_changes import is_meant
 
-from ..file_names import why_it_misleads
-from ..one_reply import reply_of_all, total_space
-from . import attributes, directory_heal, listing, moving, names, suspicion
-from .at_once import create_at_once
-from .blame import tell_what_is_remembered
-from .copies_kept import has_too_few
-from .emptying import balance, drain, undo_drain
-from .glancing import glance
-from .hidden import listed, refuse_reserved
-from .holders import Found, asks_for_truth, find, iatt_for, place_of
+from . import dir_heal, entry_ops, file_ops, readdir, under_afr
+from .attrs import merged_xdata
+from .backlog import is_at, pay
+from .entry_ops import Create, Mknod, Symlink, create_at_once
+from .file_ops import OnePlace
+from .generation import pass_milestone, pass_milestones
 from .intents import Unsettled
-from .known_disks import accept, forget, known_names, next_step, note_too_few_copies
-from .looking import look_at_disks
-from .looking_over import Finding, LookingOver, Spares
-from .members import Members
-from .milestones import pass_milestone, pass_milestones
-from .missed import place_of_record
-from .moved import Moved, Report
-from .new_files import Create, Mknod, Symlink
-from .one_place import OnePlace
-from .paying import is_at, pay
-from .policies import POLICIES, Policy, by_pattern, cases_of, group_for, near_first, policy_named, policy_names
-from .rescuing import can_be_rescued
-from .saved_anew import follow_saved_file
-from .schedulers import Scheduler
+from .locate import Found, Opened, asks_for_truth, closed, find, glance, iatt_for, opened, place_of
+from .maintenance.adopt import follow_saved_file
+from .maintenance.drain import balance, can_be_rescued, drain, undo_drain
+from .maintenance.fsck import Finding, LookingOver, Spares
+from .maintenance.migrate import Moved, Report
+from .members import Members, has_too_few
+from .membership import accept, forget, known_names, look_at_disks, next_step, note_too_few_copies
+from .ondisk import listed, refuse_reserved
+from .scheduler import (
+    POLICIES,
+    Policy,
+    Scheduler,
+    by_pattern,
+    cases_of,
+    group_for,
+    near_first,
+    policy_named,
+    policy_names,
+)
 from .transaction import change_names, read_settled
-from .using import Opened, closed, opened
-from .verdict import merged_xdata
+from .under_afr import place_of_record, tell_what_is_remembered
 
 R = TypeVar("R")
 
@@ -440,9 +441,9 @@ class Unify(OnePlace):
             return LookedUp(iatt_for(call, found), found.entry.postparent, merged_xdata(found.entry.xdata, held))
         if self.self_heal not in SELF_HEAL_OFF:
             with suppress(OSError):  # a problem on a child must not hide the directory
-                await directory_heal.compare(self.members, loc, found.entry.iatt)
+                await dir_heal.compare(self.members, loc, found.entry.iatt)
         entry = LookedUp(found.entry.iatt, found.entry.postparent, self.members.without_own(found.entry.xdata))
-        return await suspicion.shown(self.members, call, entry)
+        return await under_afr.shown(self.members, call, entry)
 
     async def _as_saved_anew(self, call: Call, loc: Loc, found: Found) -> Found:
         """Try to adopt a file that replaced `found` out of band, then look up `loc` again."""
@@ -484,7 +485,7 @@ class Unify(OnePlace):
 
     def mkdir(self, call: Call, loc: Loc, mode: int, umask: int) -> Awaitable[Made]:
         refuse_reserved(call, loc)
-        return self._change(names.mkdir(self.members, call, loc, mode, umask))
+        return self._change(entry_ops.mkdir(self.members, call, loc, mode, umask))
 
     def symlink(self, call: Call, target: bytes, loc: Loc, umask: int) -> Awaitable[Made]:
         refuse_reserved(call, loc)
@@ -493,17 +494,17 @@ class Unify(OnePlace):
 
     def link(self, call: Call, old: Loc, new: Loc) -> Awaitable[Made]:
         refuse_reserved(call, new)
-        return self._change(names.link(self.members, call, old, new))
+        return self._change(entry_ops.link(self.members, call, old, new))
 
     def unlink(self, call: Call, loc: Loc, xflags: int = 0) -> Awaitable[Removed]:
-        return self._change(names.unlink(self.members, call, loc, xflags))
+        return self._change(entry_ops.unlink(self.members, call, loc, xflags))
 
     def rmdir(self, call: Call, loc: Loc, xflags: int = 0) -> Awaitable[Removed]:
-        return self._change(names.rmdir(self.members, call, loc, xflags))
+        return self._change(entry_ops.rmdir(self.members, call, loc, xflags))
 
     def rename(self, call: Call, old: Loc, new: Loc) -> Awaitable[Renamed]:
         refuse_reserved(call, new)
-        return self._change(moving.rename(self.members, call, old, new))
+        return self._change(entry_ops.rename(self.members, call, old, new))
 
     async def getxattr(self, call: Call, loc: Loc, name: str | None) -> Xattrs:
         if name is not None and is_meant(call, loc.gfid, name):
@@ -517,25 +518,25 @@ class Unify(OnePlace):
 
     def setxattr(self, call: Call, loc: Loc, values: Mapping[str, bytes], flags: int = 0) -> Awaitable[Acknowledged]:
         if SUSPECT_KEY in values:
-            return suspicion.end(self.members, call, values)
+            return under_afr.end(self.members, call, values)
         return super().setxattr(call, loc, values, flags)
 
     # --- fops: attributes --------------------------------------------------------------------------------------------
 
     def stat(self, call: Call, loc: Loc) -> Awaitable[Attributes]:
-        return attributes.stat(self.members, call, loc)
+        return file_ops.stat(self.members, call, loc)
 
     def fstat(self, call: Call, fd: Fd) -> Awaitable[Attributes]:
-        return attributes.fstat(self.members, call, fd)
+        return file_ops.fstat(self.members, call, fd)
 
     def access(self, call: Call, loc: Loc, mask: int) -> Awaitable[Acknowledged]:
         return self.namespace.access(call, loc, mask)
 
     def setattr(self, call: Call, loc: Loc, new: NewAttributes) -> Awaitable[Changed]:
-        return self._change(attributes.setattr(self.members, call, loc, new))
+        return self._change(file_ops.setattr(self.members, call, loc, new))
 
     def fsetattr(self, call: Call, fd: Fd, new: NewAttributes) -> Awaitable[Changed]:
-        return self._change(attributes.fsetattr(self.members, call, fd, new))
+        return self._change(file_ops.fsetattr(self.members, call, fd, new))
 
     async def statfs(self, call: Call, loc: Loc) -> Space:
         """Return the sum over the children that are up or, with `HOLDER_KEY`, the space of a file's holder."""
@@ -557,7 +558,7 @@ class Unify(OnePlace):
         return listed(self.namespace, False, call, fd, size, offset)
 
     def readdirp(self, call: Call, fd: Fd, size: int, offset: int) -> Awaitable[Entries]:
-        return listing.readdirp(self.members, call, fd, size, offset)
+        return readdir.readdirp(self.members, call, fd, size, offset)
 
     async def fsyncdir(self, call: Call, fd: Fd, datasync: int = 0) -> Acknowledged:
         """Sync the directory on the namespace and all children. ENOTCONN if one of them is down."""

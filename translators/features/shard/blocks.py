@@ -20,12 +20,10 @@ from volgraph.graph import (
     Xdata,
     started,
 )
-from volgraph.graph.at_once import MESSAGE_BYTES
-from volgraph.graph.in_full import read_in_full, write_in_full
-from volgraph.graph.keys import ITSELF_KEY
-from volgraph.graph.lazy_attrs import define, field
-from volgraph.graph.stamps import stamp_of
-from volgraph.graph.whole_listing import LISTING_BYTES
+from volgraph.graph._attrs import define, field
+from volgraph.graph.fops import stamp_of
+from volgraph.graph.helpers import LISTING_BYTES, MESSAGE_BYTES, read_in_full, write_in_full
+from volgraph.graph.xdata import ITSELF_KEY
 
 R = TypeVar("R")
 

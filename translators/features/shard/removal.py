@@ -12,8 +12,8 @@ import os
 from contextlib import suppress
 
 from volgraph.graph import Call, Fd, Gfid, Loc
-from volgraph.graph.lazy_attrs import define, field
-from volgraph.graph.whole_listing import entries_of
+from volgraph.graph._attrs import define, field
+from volgraph.graph.helpers import entries_of
 
 from .blocks import GONE, REMOVED, Blocks, by_itself
 from .sizes import ASKED, SIZE_KEY, Size, block_size_in, xattrs_of

@@ -56,13 +56,11 @@ from volgraph.graph import (
     option,
 )
 from volgraph.graph import options as kinds
-from volgraph.graph.at_once import MESSAGE_BYTES
-from volgraph.graph.drift import DRIFT_KEY
-from volgraph.graph.in_full import read_in_full
-from volgraph.graph.keys import APPEND_KEY, CONTENT_KEY
-from volgraph.graph.stamps import Stamp, stamped
-from volgraph.graph.ways import Way
-from volgraph.translators.storage.ranges import check_offset
+from volgraph.graph.features import Way
+from volgraph.graph.fops import Stamp, stamped
+from volgraph.graph.helpers import MESSAGE_BYTES, read_in_full
+from volgraph.graph.xdata import APPEND_KEY, CONTENT_KEY, DRIFT_KEY
+from volgraph.translators.storage.base import check_offset
 
 from .blocks import DIRECTORY, DIRECTORY_NAME, GONE, REMOVED, Blocks, by_itself
 from .removal import Removal

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from volgraph.graph import Gfid, ReplyFuture, Xdata, fail
-from volgraph.graph.lazy_attrs import define, field, frozen
+from volgraph.graph._attrs import define, field, frozen
 
 BLOCK_SIZE_KEY = "trusted.glusterfs.shard.block-size"
 """Set when the file is created and never changed. A file without it is not sharded."""

@@ -13,10 +13,10 @@ from uuid import UUID
 import attrs
 
 from volgraph.graph import Flock, Gfid, ProtocolError, State
-from volgraph.graph.lazy_attrs import define, frozen
+from volgraph.graph._attrs import define, frozen
 
-from . import dicts
-from .kinds import LABEL_BYTES_MAX, pack_flock, unpack_flock
+from . import codecs
+from .fields import LABEL_BYTES_MAX, pack_flock, unpack_flock
 from .rpc import (
     DUMP_PROGRAM,
     DUMP_VERSION,
@@ -120,22 +120,22 @@ def read_dump_reply(reader: Reader) -> list[Program]:
 
 
 def setvolume_request(options: Mapping[str, str | int | bytes]) -> bytes:
-    return opaque(dicts.encode_old(options))
+    return opaque(codecs.encode_old(options))
 
 
 def read_setvolume_request(reader: Reader) -> dict[str, bytes]:
-    options = dicts.decode_old(reader.opaque(HANDSHAKE_BYTES_MAX))
+    options = codecs.decode_old(reader.opaque(HANDSHAKE_BYTES_MAX))
     reader.done()
     return options
 
 
 def setvolume_reply(op_ret: int, op_errno: int, options: Mapping[str, str | int | bytes]) -> bytes:
-    return RESULT.pack(op_ret, op_errno) + opaque(dicts.encode_old(options))
+    return RESULT.pack(op_ret, op_errno) + opaque(codecs.encode_old(options))
 
 
 def read_setvolume_reply(reader: Reader) -> tuple[int, int, dict[str, bytes]]:
     op_ret, op_errno = reader.fixed(RESULT)
-    options = dicts.decode_old(reader.opaque(HANDSHAKE_BYTES_MAX))
+    options = codecs.decode_old(reader.opaque(HANDSHAKE_BYTES_MAX))
     reader.done()
     return op_ret, op_errno, options
 
@@ -149,14 +149,14 @@ def state_options(state: State) -> dict[str, str | int | bytes]:
 
 
 def state_from_options(answered: Mapping[str, bytes]) -> State:
-    if dicts.old_text(answered, "child_up") != "0":
+    if codecs.old_text(answered, "child_up") != "0":
         return State.UP
-    return State.UNKNOWN if dicts.old_text(answered, COMING_UP_KEY) == "1" else State.DOWN
+    return State.UNKNOWN if codecs.old_text(answered, COMING_UP_KEY) == "1" else State.DOWN
 
 
 def lease_from_options(options: Mapping[str, bytes]) -> int:
     """Return the client's lease in seconds, or NO_LIMIT if it asked for none."""
-    return _number(dicts.old_text(options, LEASE_KEY)) or NO_LIMIT
+    return _number(codecs.old_text(options, LEASE_KEY)) or NO_LIMIT
 
 
 @frozen
@@ -176,7 +176,7 @@ class Limits:
     brief: bool = False
     """The server omits attributes that the caller does not need (see `rpc.BRIEF`)."""
     contents: bool = False
-    """A `mknod` may carry the file's contents inline (see `graph/whole_files.py`)."""
+    """A `mknod` may carry the file's contents inline (see `graph/features.py`)."""
     glances: bool = False
     """The server accepts the `glances` message (see `wire/glances.py`)."""
     flush_only_unlocks: bool = False
@@ -184,7 +184,7 @@ class Limits:
     refuses_others: bool = False
     """See `Translator.refuses_others`."""
     free_paths: bool = False
-    """The server checks the path of a new file (see `graph/free_paths.py`)."""
+    """The server checks the path of a new file (see `graph/features.py`)."""
     first_release: bool = False
     """The server runs volgraph's first release, which sends no limits and, unlike GlusterFS, no `transport-ptr`."""
     heals: bool | None = None
@@ -212,11 +212,11 @@ class Limits:
 
     @classmethod
     def from_options(cls, answered: Mapping[str, bytes]) -> Limits:
-        record_bytes, open_fds = (_number(dicts.old_text(answered, key)) for key in (RECORD_BYTES_KEY, OPEN_FDS_KEY))
+        record_bytes, open_fds = (_number(codecs.old_text(answered, key)) for key in (RECORD_BYTES_KEY, OPEN_FDS_KEY))
         extensions = (CHAIN_KEY, WAYS_KEY, BRIEF_KEY, CONTENTS_KEY, GLANCES_KEY, FLUSH_KEY, REFUSES_KEY, FREE_KEY)
-        knows = (dicts.old_text(answered, key) == "1" for key in extensions)
-        is_ours = "transport-ptr" not in answered and _is_uuid(dicts.old_text(answered, "process-uuid") or "")
-        heals = {"0": False, "1": True}.get(dicts.old_text(answered, HEALS_KEY) or "")
+        knows = (codecs.old_text(answered, key) == "1" for key in extensions)
+        is_ours = "transport-ptr" not in answered and _is_uuid(codecs.old_text(answered, "process-uuid") or "")
+        heals = {"0": False, "1": True}.get(codecs.old_text(answered, HEALS_KEY) or "")
         limits = cls(record_bytes, open_fds, *knows)
         return attrs.evolve(limits, first_release=is_ours and record_bytes == NO_LIMIT, heals=heals)
 
@@ -229,7 +229,7 @@ def _is_uuid(text: str) -> bool:
 
 
 def is_client_of_first_release(options: Mapping[str, bytes]) -> bool:
-    return dicts.old_text(options, "client-version") == "volgraph" and LATER_CLIENT_KEY not in options
+    return codecs.old_text(options, "client-version") == "volgraph" and LATER_CLIENT_KEY not in options
 
 
 def _number(value: str | None) -> int:
@@ -246,7 +246,7 @@ volgraph rejects unsupported features itself, by name, when it links the spec.
 
 
 def getspec_request(key: str, flags: int = 1) -> bytes:
-    return WORD.pack(flags) + opaque(text(key)) + opaque(dicts.encode_old(ANY_VERSION))
+    return WORD.pack(flags) + opaque(text(key)) + opaque(codecs.encode_old(ANY_VERSION))
 
 
 def read_getspec_request(reader: Reader) -> tuple[int, str]:
@@ -287,9 +287,9 @@ def read_volumes_reply(reader: Reader) -> list[str]:
     """Return the sorted volume names, which are empty if glusterd lists none."""
     reader.fixed(RESULT)
     reader.opaque(HANDSHAKE_BYTES_MAX)  # the error message
-    told = dicts.decode_old(reader.opaque(SPEC_BYTES_MAX))
+    told = codecs.decode_old(reader.opaque(SPEC_BYTES_MAX))
     reader.done()
-    return sorted(name for key in told if key != "count" and (name := dicts.old_text(told, key)))
+    return sorted(name for key in told if key != "count" and (name := codecs.old_text(told, key)))
 
 
 # --- lock version and port map ----------------------------------------------------------------------------------------

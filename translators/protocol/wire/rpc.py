@@ -7,10 +7,9 @@ from functools import lru_cache
 from struct import Struct
 
 from volgraph.graph import Call, ProtocolError
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph._attrs import define
 
-from .records import mark
-from .xdr import WORD, Reader, opaque
+from .xdr import WORD, Reader, mark, opaque
 
 CALL, REPLY = 0, 1
 RPC_VERSION = 2

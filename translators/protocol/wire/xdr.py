@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from struct import Struct
 from struct import error as StructError
+from sys import getrefcount
 from typing import Any
 
 from volgraph.graph import Buffer, ProtocolError
@@ -94,3 +95,127 @@ def text(value: str) -> bytes:
 
 def from_text(raw: bytes) -> str:
     return raw.decode("utf-8", "surrogateescape")
+
+
+# --- records ----------------------------------------------------------------------------------------------------------
+# RPC record marking: splits a byte stream into records.
+
+LAST = 0x80000000
+LENGTH = 0x7FFFFFFF
+FRAGMENTS_MAX = 64
+RECORD_BYTES_MAX = 16 * 1024 * 1024 + 64 * 1024
+"""Fits a 16 MiB write. GlusterFS clients send 1 MiB, or more only if an application makes a larger write."""
+REUSED_MIN, REUSED_MAX = 128 << 10, 2 << 20
+"""A buffer in this size range is reused for the next record once no caller references it.
+
+Otherwise the C library may return the memory to the system each time, which makes a long read three times slower.
+"""
+
+
+class Records:
+    """The record parser for one stream.
+
+    It allocates memory only for bytes that have arrived, because a peer may announce a long record and never send it.
+    """
+
+    __slots__ = ("_fragments", "_last", "_length", "_mark", "_record", "_spare", "_unheld", "_wanted", "limit")
+
+    def __init__(self, limit: int = RECORD_BYTES_MAX) -> None:
+        self.limit = limit
+        self._mark = b""
+        self._record: bytearray | None = None
+        self._length = 0
+        """The number of bytes of `_record` that are filled."""
+        self._spare = bytearray()
+        self._unheld = getrefcount(self._spare)
+        self._wanted = 0
+        self._last = False
+        self._fragments = 0
+
+    @property
+    def partial(self) -> bool:
+        """True if a record has started but is incomplete."""
+        return self._record is not None or bool(self._mark)
+
+    def feed(self, data: Buffer) -> list[Buffer]:
+        """Consume a chunk of any size and return the records that it completes.
+
+        The records are copies, so `data` may be modified after the call.
+        """
+        position, end = 0, len(data)
+        records: list[Buffer] = []
+        if self._record is None and not self._mark:
+            if 4 < end <= self.limit and WORD.unpack_from(data)[0] == LAST + end - 4:  # exactly one record
+                return [bytes(data[4:])]
+            position = self._take_whole(data, end, records)
+        while position < end:
+            if self._wanted:
+                position = self._fill(data, position, end)
+            else:
+                mark = self._mark + bytes(data[position : position + 4 - len(self._mark)])
+                position += len(mark) - len(self._mark)
+                if len(mark) < 4:
+                    self._mark = mark
+                    break
+                self._mark = b""
+                self._begin(int.from_bytes(mark, "big"))
+                if self._record is None and self._last and position + self._wanted <= end:
+                    records.append(bytes(data[position : position + self._wanted]))
+                    position += self._wanted
+                    self._wanted = self._fragments = 0
+                    continue
+                if self._record is None:
+                    self._record = self._buffer()
+            if not self._wanted and self._last and self._record is not None:
+                records.append(memoryview(self._record)[: self._length])
+                if REUSED_MIN <= len(self._record) <= REUSED_MAX:
+                    self._spare = self._record
+                self._record, self._length = None, 0
+                self._fragments = 0
+        return records
+
+    def _take_whole(self, data: Buffer, end: int, records: list[Buffer]) -> int:
+        """Fast path: append the complete records at the start of `data`, and return the position after them."""
+        position = 0
+        while position + 4 < end:
+            until = position + 4 + (WORD.unpack_from(data, position)[0] ^ LAST)
+            if until > end or until - position > self.limit:
+                break
+            records.append(bytes(data[position + 4 : until]))
+            position = until
+        return position
+
+    def _begin(self, mark: int) -> None:
+        """Start the next fragment and check the record limits."""
+        self._last = bool(mark & LAST)
+        self._wanted = mark & LENGTH
+        self._fragments += 1
+        total = self._wanted + self._length
+        if total > self.limit:
+            raise ProtocolError(f"a record of {total} bytes; {self.limit} at most")
+        if self._fragments > FRAGMENTS_MAX:
+            raise ProtocolError(f"a record in more than {FRAGMENTS_MAX} fragments")
+
+    def _buffer(self) -> bytearray:
+        """Return a buffer for a new record. A short record never gets a large one, because callers may keep many."""
+        if getrefcount(self._spare) != self._unheld or self._wanted < len(self._spare) // 2:
+            return bytearray()
+        spare, self._spare = self._spare, bytearray()
+        return spare
+
+    def _fill(self, data: Buffer, position: int, end: int) -> int:
+        assert self._record is not None
+        until = min(end, position + self._wanted)
+        start, self._length = self._length, self._length + until - position
+        if self._length <= len(self._record):
+            memoryview(self._record)[start : self._length] = memoryview(data)[position:until]
+        else:
+            del self._record[start:]
+            self._record += memoryview(data)[position:until]
+        self._wanted -= until - position
+        return until
+
+
+def mark(length: int) -> int:
+    """Return the record mark for `length` bytes that are sent as a single fragment."""
+    return LAST | length

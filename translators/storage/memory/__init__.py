@@ -1,8 +1,6 @@
 """storage/memory: a brick in memory."""
 
-from .faults import Fault, Faults
-from .journal import Keep
 from .memory import Memory
-from .store import Item, MemoryStore
+from .store import Fault, Faults, Item, Keep, MemoryStore
 
 __all__ = ["Fault", "Faults", "Item", "Keep", "Memory", "MemoryStore"]

@@ -6,11 +6,62 @@ from collections.abc import Awaitable
 
 import attrs
 
-from volgraph.graph import Call
-from volgraph.graph.glances import Paths, Seen, by_lookups
+from volgraph.graph import Acknowledged, Call, EntryLockCommand, Fd, Flock, Gfid, Loc, LockCommand, Locked, LockType
+from volgraph.graph.features import Paths, Seen, by_lookups
 
-from . import attributes, contents, listing, locking, names, xattrs
+from . import attr_ops, entry_ops, file_ops
 from .node import MemoryNode
+
+# --- locking ----------------------------------------------------------------------------------------------------------
+# The lock fops of storage/memory. They resolve the loc or fd to a gfid and call the lock table.
+
+
+def lk(self: MemoryNode, call: Call, fd: Fd, command: LockCommand, flock: Flock) -> Awaitable[Locked]:
+    gfid, slot = self._inode_of(fd).gfid, fd.slots.get(self)
+    return self._lk_through(call, fd, slot is not None, gfid, command, flock)
+
+
+def inodelk(
+    self: MemoryNode, call: Call, domain: str, loc: Loc, command: LockCommand, flock: Flock
+) -> Awaitable[Acknowledged]:
+    gfid = _to_unlock(self, loc.gfid) if flock.type == LockType.UNLOCK else self._inode_at(loc).gfid
+    return self.locks.inodelk(call, domain, gfid, command, flock)
+
+
+def finodelk(
+    self: MemoryNode, call: Call, domain: str, fd: Fd, command: LockCommand, flock: Flock
+) -> Awaitable[Acknowledged]:
+    gfid = _to_unlock(self, fd.gfid) if flock.type == LockType.UNLOCK else self._inode_of(fd).gfid
+    return self.locks.inodelk(call, domain, gfid, command, flock)
+
+
+def entrylk(
+    self: MemoryNode,
+    call: Call,
+    domain: str,
+    loc: Loc,
+    name: bytes | None,
+    command: EntryLockCommand,
+    type: LockType,
+) -> Awaitable[Acknowledged]:
+    gfid = _to_unlock(self, loc.gfid) if command == EntryLockCommand.UNLOCK else self._inode_at(loc).gfid
+    return self.locks.entrylk(call, domain, gfid, name, command, type)
+
+
+def fentrylk(
+    self: MemoryNode, call: Call, domain: str, fd: Fd, name: bytes | None, command: EntryLockCommand, type: LockType
+) -> Awaitable[Acknowledged]:
+    gfid = _to_unlock(self, fd.gfid) if command == EntryLockCommand.UNLOCK else self._inode_of(fd).gfid
+    return self.locks.entrylk(call, domain, gfid, name, command, type)
+
+
+def _to_unlock(node: MemoryNode, gfid: Gfid) -> Gfid:
+    """Return `gfid` unresolved, so that a lock can be released even if its object is gone. May raise ENOTCONN."""
+    node._check_up()
+    return gfid
+
+
+# --- memory (main) ----------------------------------------------------------------------------------------------------
 
 
 @attrs.define(eq=False)
@@ -58,60 +109,60 @@ class Memory(MemoryNode):
 
     # --- directory entries -------------------------------------------------------------------------------------------
 
-    lookup = names.lookup
-    mknod = names.mknod
-    mkdir = names.mkdir
-    symlink = names.symlink
-    create = names.create
-    link = names.link
-    unlink = names.unlink
-    rmdir = names.rmdir
-    rename = names.rename
+    lookup = entry_ops.lookup
+    mknod = entry_ops.mknod
+    mkdir = entry_ops.mkdir
+    symlink = entry_ops.symlink
+    create = entry_ops.create
+    link = entry_ops.link
+    unlink = entry_ops.unlink
+    rmdir = entry_ops.rmdir
+    rename = entry_ops.rename
 
-    opendir = listing.opendir
-    readdir = listing.readdir
-    readdirp = listing.readdirp
-    fsyncdir = listing.fsyncdir
+    opendir = entry_ops.opendir
+    readdir = entry_ops.readdir
+    readdirp = entry_ops.readdirp
+    fsyncdir = entry_ops.fsyncdir
 
     # --- contents ----------------------------------------------------------------------------------------------------
 
-    open = contents.open
-    readv = contents.readv
-    writev = contents.writev
-    truncate = contents.truncate
-    ftruncate = contents.ftruncate
-    fallocate = contents.fallocate
-    discard = contents.discard
-    zerofill = contents.zerofill
-    seek = contents.seek
-    rchecksum = contents.rchecksum
-    copy_file_range = contents.copy_file_range
-    flush = contents.flush
-    fsync = contents.fsync
+    open = file_ops.open
+    readv = file_ops.readv
+    writev = file_ops.writev
+    truncate = file_ops.truncate
+    ftruncate = file_ops.ftruncate
+    fallocate = file_ops.fallocate
+    discard = file_ops.discard
+    zerofill = file_ops.zerofill
+    seek = file_ops.seek
+    rchecksum = file_ops.rchecksum
+    copy_file_range = file_ops.copy_file_range
+    flush = file_ops.flush
+    fsync = file_ops.fsync
 
     # --- attributes --------------------------------------------------------------------------------------------------
 
-    stat = attributes.stat
-    fstat = attributes.fstat
-    access = attributes.access
-    readlink = attributes.readlink
-    setattr = attributes.setattr
-    fsetattr = attributes.fsetattr
-    statfs = attributes.statfs
+    stat = attr_ops.stat
+    fstat = attr_ops.fstat
+    access = attr_ops.access
+    readlink = attr_ops.readlink
+    setattr = attr_ops.setattr
+    fsetattr = attr_ops.fsetattr
+    statfs = attr_ops.statfs
 
-    getxattr = xattrs.getxattr
-    fgetxattr = xattrs.fgetxattr
-    setxattr = xattrs.setxattr
-    fsetxattr = xattrs.fsetxattr
-    removexattr = xattrs.removexattr
-    fremovexattr = xattrs.fremovexattr
-    xattrop = xattrs.xattrop
-    fxattrop = xattrs.fxattrop
+    getxattr = attr_ops.getxattr
+    fgetxattr = attr_ops.fgetxattr
+    setxattr = attr_ops.setxattr
+    fsetxattr = attr_ops.fsetxattr
+    removexattr = attr_ops.removexattr
+    fremovexattr = attr_ops.fremovexattr
+    xattrop = attr_ops.xattrop
+    fxattrop = attr_ops.fxattrop
 
     # --- locks -------------------------------------------------------------------------------------------------------
 
-    lk = locking.lk
-    inodelk = locking.inodelk
-    finodelk = locking.finodelk
-    entrylk = locking.entrylk
-    fentrylk = locking.fentrylk
+    lk = lk
+    inodelk = inodelk
+    finodelk = finodelk
+    entrylk = entrylk
+    fentrylk = fentrylk

@@ -31,21 +31,15 @@ from volgraph.graph import (
     fail,
     option,
 )
-from volgraph.graph.drift import DRIFT_KEY
-from volgraph.graph.keys import CONTENT_KEY, SUSPECT_KEY
-from volgraph.graph.lazy_attrs import define
+from volgraph.graph._attrs import define
 from volgraph.graph.options import size
+from volgraph.graph.xdata import CONTENT_KEY, DRIFT_KEY, SUSPECT_KEY
 
-from .. import permission
-from ..heal_index import COUNT_KEY, COUNT_VALUE, XATTROP
-from ..leaf import Leaf, is_pattern, matching
-from ..name_rules import XATTR_NAMESPACES, check_name
-from ..ranges import check_offset
-from .inode import Inode
-from .journal import Keep
-from .sparse import PAGE, SparseBytes, check_range
-from .stamp_table import StampTable
-from .store import Item, MemoryStore
+from .. import permissions
+from ..base import XATTR_NAMESPACES, Leaf, check_name, check_offset, is_pattern, matching
+from ..changelog import COUNT_KEY, COUNT_VALUE, XATTROP
+from .inode import PAGE, Inode, SparseBytes, StampTable, check_range
+from .store import Item, Keep, MemoryStore
 
 UP = State.UP
 
@@ -197,7 +191,7 @@ class MemoryNode(Leaf):
     def _check_anonymous(self, call: Call, fd: Fd, inode: Inode, flags: int) -> None:
         """Raise EACCES if the caller may not use an anonymous fd. An fd opened here was checked at the open."""
         if self not in fd.slots:
-            permission.check_anonymous(call, inode, flags)
+            permissions.check_anonymous(call, inode, flags)
 
     # --- space -------------------------------------------------------------------------------------------------------
 
@@ -267,7 +261,7 @@ class MemoryNode(Leaf):
                     found[key] = len(self.store.index[XATTROP])
             elif key == CONTENT_KEY:
                 wanted = inode.is_file and isinstance(value, int) and inode.contents.size <= value
-                if wanted and permission.allows(call, inode, permission.READ):
+                if wanted and permissions.allows(call, inode, permissions.READ):
                     found[key] = inode.contents.read(0, inode.contents.size)
             elif key.startswith("glusterfs."):
                 place = None if parent is None else (parent.gfid, name)
@@ -279,6 +273,6 @@ class MemoryNode(Leaf):
 
 def shown(call: Call, inode: Inode, xattrs: dict[str, bytes], by_name: bool = False) -> dict[str, bytes]:
     """Return the subset of `xattrs` that the caller may see."""
-    if permission.exempt(call):
+    if permissions.exempt(call):
         return xattrs
-    return {key: value for key, value in xattrs.items() if permission.shows_xattr(call, inode, key, by_name)}
+    return {key: value for key, value in xattrs.items() if permissions.shows_xattr(call, inode, key, by_name)}

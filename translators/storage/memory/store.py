@@ -9,18 +9,341 @@ import os
 import random
 import stat as mode_bits
 import struct
-from collections.abc import Callable, Iterator, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
+from typing import Any, Literal, NamedTuple, TypeAlias
 
-from volgraph.graph import ROOT_GFID, Gfid, Stat
+import attrs
 
-from ..heal_index import AFR_PREFIX, ENTRY_CHANGES, INDEX_OF_GFID, INDEXES, index_of, marked
-from .faults import Faults
-from .inode import Inode
-from .journal import Block, Contents, Journal, Keep, Names, Place
-from .last_equal import LastEqualInMemory
-from .missed_record import RecordInMemory
-from .sparse import PAGE, SparseBytes
+from volgraph.graph import FOPS, ROOT_GFID, FopKind, Gfid, Stat, fail
+from volgraph.graph._attrs import define, frozen
+from volgraph.translators.common.baseline import Equality
+
+from ..changelog import AFR_PREFIX, ENTRY_CHANGES, INDEX_OF_GFID, INDEXES, LastEqualRecord, index_of, marked
+from ..missed_changes import MissedRecord, Parts
+from .inode import PAGE, Inode, SparseBytes
+
+# --- faults -----------------------------------------------------------------------------------------------------------
+# Fault injection for storage/memory. The plan is data, so a run is reproducible.
+
+
+@frozen
+class Fault:
+    """One injected fault: the call fails with the errno `code` and has no effect.
+
+    If `done` is set, the call takes effect first, so only the reply is lost. Code 0 causes a short write, which writes
+    half of the data and returns that count.
+    """
+
+    code: int
+    done: bool = False
+
+
+@define
+class Faults:
+    """A plan of faults by call number, starting at 1.
+
+    Lock calls are not counted. The store keeps the plan and the `calls` counter across restarts of the brick.
+    """
+
+    plan: Mapping[int, Fault]
+    calls: int = 0
+
+    def detours(self, node: object) -> Mapping[str, Callable[..., Any]]:
+        """Return the node's fops, wrapped to inject these faults."""
+        counted = [name for name, kind in FOPS.items() if kind is not FopKind.LOCK and name not in ("ipc", "getspec")]
+        return {name: partial(self._call, name, getattr(node, name)) for name in counted}
+
+    def _call(self, name: str, fop: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        self.calls += 1
+        fault = self.plan.get(self.calls)
+        if fault is None:
+            return fop(*args, **kwargs)
+        if not fault.code:
+            return fop(*_halved(args), **kwargs) if name == "writev" else fop(*args, **kwargs)
+        if fault.done:
+            fop(*args, **kwargs)
+        raise fail(fault.code, f"{name}, call {self.calls}")
+
+
+def _halved(args: tuple[Any, ...]) -> tuple[Any, ...]:
+    """Return the arguments of a writev with its data cut to half, rounded up."""
+    call, fd, data, *rest = args
+    return (call, fd, data[: (len(data) + 1) // 2], *rest)
+
+
+# --- journal ----------------------------------------------------------------------------------------------------------
+# The unsynced changes of a memory brick, and the states that a power loss may leave.
+#
+# A power loss leaves a state that a journaling file system could leave:
+#
+# - An object's attributes and xattrs form one block, which holds a state that they had at some point.
+# - Each write to a file persists or is lost independently of the others.
+# - A change to directory entries, including a rename, is atomic.
+# - Changes to directory entries persist in any order that respects their dependencies. A name is reused only after its
+#   previous object has left it. A directory is removed only after its entries. No object is moved into a directory that
+#   does not exist yet. Directory renames persist in order.
+
+Keep: TypeAlias = Literal["all", "synced", "prefix", "subset", "torn", "sizes"]
+"""Which unsynced changes survive a crash:
+
+- `all`: every one, as when only the process is killed
+- `synced`: none
+- `prefix`: those up to a random point
+- `subset`: a random subset that can persist without the others
+- `torn`: those up to the middle of a write
+- `sizes`: all, but some files have grown without their data
+"""
+
+JOURNAL_MAX = 65536
+"""The maximum number of unsynced changes. Beyond it the oldest half becomes durable, as with background writeback."""
+
+Place: TypeAlias = tuple[Inode, bytes, Inode]
+"""A directory, a name in it, and the object that has this name."""
+
+
+@define(eq=False)
+class Contents:
+    """A change to a file's contents, applied as `how(contents, *args)`."""
+
+    inode: Inode
+    how: Callable[..., None]
+    args: tuple[Any, ...]
+
+    @property
+    def inodes(self) -> tuple[Inode, ...]:
+        return (self.inode,)
+
+    @property
+    def is_write(self) -> bool:
+        return self.how is SparseBytes.write
+
+    def apply(self) -> None:
+        assert self.inode.durable is not None
+        self.how(self.inode.durable.contents, *self.args)
+
+    def apply_torn(self, length: int) -> None:
+        """Apply only the first bytes of a write."""
+        offset, data = self.args
+        attrs.evolve(self, args=(offset, data[:length])).apply()
+
+    def apply_size(self) -> None:
+        """Extend the file without the write's data. The range reads as zeros or as the old bytes."""
+        assert self.inode.durable is not None
+        offset, data = self.args
+        self.inode.durable.contents.extend(offset + len(data))
+
+
+@define(eq=False)
+class Block:
+    """A snapshot of an object's attributes and xattrs."""
+
+    inode: Inode
+    st: Stat
+    xattrs: dict[str, bytes]
+
+    @property
+    def inodes(self) -> tuple[Inode, ...]:
+        return (self.inode,)
+
+    def apply(self) -> None:
+        assert self.inode.durable is not None
+        self.inode.durable.st, self.inode.durable.xattrs = self.st, self.xattrs
+
+
+@define(eq=False)
+class Names:
+    """The directory entries that one atomic change removed and added."""
+
+    gone: Sequence[Place]
+    come: Sequence[Place]
+
+    @property
+    def inodes(self) -> tuple[Inode, ...]:
+        """The directories whose entries changed."""
+        return tuple(directory for directory, _, _ in (*self.gone, *self.come))
+
+    @property
+    def directories(self) -> tuple[Inode, ...]:
+        """The directories that the changed entries refer to."""
+        return tuple(inode for _, _, inode in (*self.gone, *self.come) if inode.is_dir)
+
+    @property
+    def removed(self) -> tuple[Inode, ...]:
+        """The directories that lost their name without gaining another."""
+        stays = {id(inode) for _, _, inode in self.come}
+        return tuple(inode for _, _, inode in self.gone if inode.is_dir and id(inode) not in stays)
+
+    def apply(self) -> None:
+        for directory, name, inode in self.gone:
+            assert directory.durable is not None
+            if directory.durable.names.get(name) is inode:
+                del directory.durable.names[name]
+        for directory, name, inode in self.come:
+            assert directory.durable is not None
+            directory.durable.names[name] = inode
+
+
+Change: TypeAlias = Contents | Block | Names
+
+
+class Journal:
+    """The changes that a power loss may lose, oldest first."""
+
+    def __init__(self) -> None:
+        self.changes: list[Change] = []
+
+    def add(self, change: Change) -> None:
+        self.changes.append(change)
+        if len(self.changes) > JOURNAL_MAX:
+            oldest = self.changes[: JOURNAL_MAX // 2]
+            del self.changes[: JOURNAL_MAX // 2]
+            _apply(oldest)
+
+    def synced(self, inodes: Iterable[Inode]) -> None:
+        """Drop the changes of inodes that were just pinned, because they can no longer be lost."""
+        pinned = {id(inode) for inode in inodes}
+        self.changes = [change for change in self.changes if not any(id(inode) in pinned for inode in change.inodes)]
+
+    def lose(self, keep: Keep, rng: random.Random) -> None:
+        """Simulate a power loss: apply the surviving changes to the durable states, and clear the journal."""
+        changes, self.changes = self.changes, []
+        if keep == "prefix":
+            _apply(changes[: rng.randint(0, len(changes))])
+        elif keep == "subset":
+            _apply(possible(changes, [rng.random() < 0.5 for _ in changes]))
+        elif keep == "torn":
+            _tear(changes, rng)
+        elif keep == "sizes":
+            _grow(changes, rng)
+
+
+def _apply(changes: Iterable[Change]) -> None:
+    for change in changes:
+        change.apply()
+
+
+def _tear(changes: Sequence[Change], rng: random.Random) -> None:
+    """Apply all changes up to a random write, and the first bytes of that write."""
+    writes = [at for at, change in enumerate(changes) if isinstance(change, Contents) and change.is_write]
+    if not writes:
+        _apply(changes[: rng.randint(0, len(changes))])
+        return
+    at = rng.choice(writes)
+    _apply(changes[:at])
+    last = changes[at]
+    assert isinstance(last, Contents)
+    last.apply_torn(rng.randrange(len(last.args[1])))
+
+
+def _grow(changes: Sequence[Change], rng: random.Random) -> None:
+    """Apply all changes, but for a random subset of the writes only extend the file."""
+    for change in changes:
+        if isinstance(change, Contents) and change.is_write and rng.random() < 0.5:
+            change.apply_size()
+        else:
+            change.apply()
+
+
+def possible(changes: Sequence[Change], wanted: Sequence[bool]) -> list[Change]:
+    """Return those of the `wanted` changes that can persist without the others."""
+    lost: set[Any] = set()
+    kept: list[Change] = []
+    for change, chosen in zip(changes, wanted, strict=True):
+        if isinstance(change, Names):
+            if not chosen or _needs(change) & lost:
+                lost |= _provides(change)
+                continue
+        elif not chosen:
+            continue
+        kept.append(change)
+    return kept
+
+
+def _needs(change: Names) -> set[Any]:
+    """Return the preconditions of a change. It can survive only if none of them is lost."""
+    needs: set[Any] = {(id(directory), name) for directory, name, _ in (*change.gone, *change.come)}
+    needs |= {("made", id(directory)) for directory in change.inodes}
+    needs |= {("emptied", id(directory)) for directory in change.removed}
+    needs |= {inode.gfid for _, _, inode in change.come}
+    if change.directories:
+        needs.add("tree")
+    return needs
+
+
+def _provides(change: Names) -> set[Any]:
+    """Return the preconditions of later changes that are lost if this change is lost."""
+    provides: set[Any] = {(id(directory), name) for directory, name, _ in (*change.gone, *change.come)}
+    provides |= {("emptied", id(directory)) for directory in change.inodes}
+    provides |= {("made", id(inode)) for _, _, inode in change.come if inode.is_dir}
+    provides |= {inode.gfid for _, _, inode in change.gone}  # two objects must never share a gfid
+    if change.directories:
+        provides.add("tree")
+    return provides
+
+
+# --- last_equal -------------------------------------------------------------------------------------------------------
+# The baseline table of storage/memory: each file's stat signature when all replicas were last known to be equal.
+
+
+class LastEqualInMemory(LastEqualRecord):
+    def __init__(self) -> None:
+        self._rows: dict[Gfid, tuple[Equality, int]] = {}
+        self._before: dict[Gfid, tuple[Equality, int]] = {}
+        """The previous row of each file, which a power loss may bring back."""
+
+    def _row(self, gfid: Gfid) -> Equality | None:
+        return self._rows[gfid][0] if gfid in self._rows else None
+
+    def _store(self, gfid: Gfid, row: Equality, followed_ns: int) -> None:
+        if gfid in self._rows:
+            self._before[gfid] = self._rows[gfid]
+        self._rows[gfid] = row, followed_ns
+
+    def _followed_since(self, time_ns: int) -> int:
+        return sum(followed > time_ns for _, followed in self._rows.values())
+
+    def removed(self, gfid: Gfid) -> None:
+        """Drop the rows of a file whose last name was removed."""
+        self._rows.pop(gfid, None)
+        self._before.pop(gfid, None)
+
+    def lose(self) -> None:
+        """Simulate a power loss. The table is never synced, so every row reverts to its previous version."""
+        self._rows, self._before = self._before, {}
+
+
+# --- missed_record ----------------------------------------------------------------------------------------------------
+# The journal of changes that other replicas missed, for storage/memory.
+
+
+class RecordInMemory(MissedRecord):
+    def __init__(self) -> None:
+        self._kept: dict[Gfid, dict[bytes, Parts]] = {}
+
+    def files(self) -> list[Gfid]:
+        return [gfid for gfid, names in self._kept.items() if b"" in names]
+
+    def directories(self) -> list[Gfid]:
+        return [gfid for gfid, names in self._kept.items() if any(names)]
+
+    def _names(self, gfid: Gfid) -> Iterable[bytes]:
+        return list(self._kept.get(gfid, ()))
+
+    def _parts(self, gfid: Gfid, name: bytes) -> Parts:
+        return self._kept.get(gfid, {}).get(name, {})
+
+    def _keep(self, gfid: Gfid, name: bytes, parts: Parts) -> None:
+        self._kept.setdefault(gfid, {})[name] = parts
+
+    def _drop(self, gfid: Gfid, name: bytes) -> None:
+        self._kept.get(gfid, {}).pop(name, None)
+
+    def _drop_all(self, gfid: Gfid) -> None:
+        self._kept.pop(gfid, None)
+
+
+# --- store (main) -----------------------------------------------------------------------------------------------------
 
 INTERNAL_XATTRS = (AFR_PREFIX, "trusted.gfid", "trusted.glusterfs.", "trusted.volgraph.disk")
 """The prefixes of volgraph's internal xattrs. An image of the tree omits them, because no user stored them."""

@@ -37,23 +37,19 @@ from volgraph.graph import (
     XattropKind,
     Xattrs,
 )
-from volgraph.graph.glances import Paths, Seen
+from volgraph.graph.features import Paths, Seen
 
-from .attributes import AttributeFops
-from .brick import Brick
-from .client_times import ClientTimes
-from .contents import ContentFops
-from .glancing import Glancing
-from .life import FopTable, PosixLife
-from .listing import ListingFops
-from .locking import LockFops
-from .names import NameFops
-from .objects import Objects
-from .on_worker import WorkerFops
-from .open_files import Slot
-from .space import SpaceFops
-from .xattrs import XattrFops
-from .xdata import XdataAnswers
+from .disk.brick import Brick
+from .fds import Slot
+from .fops.attr_ops import AttributeFops, SpaceFops
+from .fops.context import Objects, XdataAnswers
+from .fops.entry_ops import Glancing, NameFops
+from .fops.file_ops import ContentFops
+from .fops.lock_ops import LockFops, WorkerFops
+from .fops.readdir import ListingFops
+from .fops.times import ClientTimes
+from .fops.xattr_ops import XattrFops
+from .lifecycle import FopTable, PosixLife
 
 
 @attrs.define(eq=False)

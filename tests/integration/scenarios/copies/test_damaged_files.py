@@ -14,10 +14,10 @@ from tests.support.mirrors import disk_mirror
 from tests.support.scenarios.damaged_disk import DamagedDisk
 from tests.support.scenarios.histories import away
 from tests.support.storage.sick import seams_with
-from volgraph.commands.heal import _what_helps
-from volgraph.healing import kept_out
-from volgraph.shell_words import SpecWords
-from volgraph.volume_sync import VolumeSync
+from volgraph.admin import kept_out
+from volgraph.cli.heal import _what_helps
+from volgraph.sync.volume import VolumeSync
+from volgraph.text import SpecWords
 
 
 @pytest.fixture(params=[errno.EBADMSG, errno.EUCLEAN, errno.EIO], ids=errno.errorcode.get)

@@ -30,15 +30,16 @@ from tests.support.scenarios.histories import (
 )
 from tests.support.scenarios.serving import Served, client
 from volgraph import HealReport
+from volgraph.admin import forget
 from volgraph.graph import ROOT_GFID
-from volgraph.graph.last_equal import Equality, Look
-from volgraph.graph.seams import Clock
-from volgraph.healing import forget
+from volgraph.graph.runtime.seams import Clock
 from volgraph.translators import Afr, Posix
-from volgraph.translators.cluster.afr.healing import comparing, counted_edits, edits
-from volgraph.translators.cluster.afr.reads import without_gfid
-from volgraph.translators.storage import last_equal
-from volgraph.translators.storage.posix.last_equal import FILE_NAME
+from volgraph.translators.cluster.afr.heal import compare, context
+from volgraph.translators.cluster.afr.read import lookup
+from volgraph.translators.cluster.afr.reconcile import inode
+from volgraph.translators.common.baseline import Equality, Look
+from volgraph.translators.storage import changelog
+from volgraph.translators.storage.posix.disk.records import FILE_NAME
 
 REST_NS = 300_000_000
 
@@ -46,7 +47,7 @@ REST_NS = 300_000_000
 @pytest.fixture(autouse=True)
 def _files_rest_soon(monkeypatch: pytest.MonkeyPatch) -> None:
     """In place of two seconds after the last write."""
-    for module in (edits, last_equal):
+    for module in (inode, changelog):
         monkeypatch.setattr(module, "REST_NS", REST_NS)
 
 
@@ -336,7 +337,7 @@ def test_a_file_that_is_being_written_is_not_followed_yet(a: Path, b: Path, monk
     verified(a, b, film=b"old")
     in_place(b / "film", b"old and new")
     with monkeypatch.context() as patch:
-        patch.setattr(edits, "REST_NS", day * 10**9)
+        patch.setattr(inode, "REST_NS", day * 10**9)
         patch.setattr(Clock, "sleep", write_while_the_heal_waits)
         report = compared(a, b)
     assert "still being written on b" in report.split_brain[0].reason
@@ -351,7 +352,7 @@ def test_a_file_that_is_being_written_is_not_followed_yet(a: Path, b: Path, monk
 @pytest.fixture
 def three_are_many(monkeypatch: pytest.MonkeyPatch) -> None:
     """In place of a hundred."""
-    monkeypatch.setattr(counted_edits, "MANY", 3)
+    monkeypatch.setattr(context, "MANY", 3)
 
 
 @pytest.mark.usefixtures("three_are_many")
@@ -479,7 +480,7 @@ def test_an_edit_is_followed_though_the_editor_has_kept_the_old_file(a: Path, b:
 
 
 def test_a_long_file_with_a_backup_is_not_read_until_a_heal(a: Path, b: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(without_gfid, "QUICK_BYTES_MAX", 1)
+    monkeypatch.setattr(lookup, "QUICK_BYTES_MAX", 1)
     verified(a, b, x=b"old")
     (a / "x").rename(a / "x~")
     in_place(a / "x", b"edited")
@@ -535,8 +536,8 @@ def test_a_caller_does_not_wait_until_all_of_a_copied_file_is_read(
     a: Path, b: Path, copied_ns: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     new_on_each(a, b, bytes(200_000), bytes(200_000), (1_234_567_891, copied_ns))
-    read, checksums = [], comparing.range_checksums
-    monkeypatch.setattr(comparing, "range_checksums", lambda *args: read.append(args[-1]) or checksums(*args))
+    read, checksums = [], compare.range_checksums
+    monkeypatch.setattr(compare, "range_checksums", lambda *args: read.append(args[-1]) or checksums(*args))
     with open_disk_mirror(a, b) as vol:
         vol.stat("/x")
         vol.stat("/x")

@@ -13,8 +13,8 @@ from tests.support.cases import soak_except
 from tests.support.scenarios.histories import away, common, conflicts, files
 from tests.support.scenarios.moved_directories import AFTER, BEFORE, change, in_use, opened
 from tests.support.storage.bricks import MODES
-from volgraph.graph.disk import Disk
 from volgraph.graph.errors import CopiesDiffer
+from volgraph.graph.runtime.syscalls import Disk
 
 
 def by_hand(disk, command):

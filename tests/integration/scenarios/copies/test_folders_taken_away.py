@@ -15,10 +15,10 @@ from tests.support.scenarios.moved_directories import AFTER, BEFORE, change, in_
 from tests.support.storage.bricks import MODES
 from volgraph.graph import Call, Loc
 from volgraph.graph.errors import CopiesDiffer
-from volgraph.translators.cluster.afr.healing.healing import Run
-from volgraph.translators.cluster.afr.healing.left_files import forget_left_files
-from volgraph.translators.cluster.afr.healing.whereabouts import Walk
-from volgraph.translators.storage.posix import handles
+from volgraph.translators.cluster.afr.heal.context import Run
+from volgraph.translators.cluster.afr.heal.inode import forget_left_files
+from volgraph.translators.cluster.afr.scan import Walk
+from volgraph.translators.storage.posix.disk import handles
 
 
 def take_away(disks, to, leaves_a_copy):

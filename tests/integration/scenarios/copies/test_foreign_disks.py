@@ -10,8 +10,8 @@ import volgraph
 from tests.support.mirrors import disk_mirror
 from tests.support.scenarios.histories import common, files, healed, open_disk_mirror, synced
 from tests.support.waiting import HANG_SECONDS
+from volgraph.admin import accept
 from volgraph.graph import Graph
-from volgraph.healing import accept
 from volgraph.translators import Afr, Posix, Unify
 
 

@@ -24,13 +24,14 @@ from tests.support.scenarios.histories import (
     synced,
 )
 from volgraph.graph import ROOT_GFID, Call, Loc
-from volgraph.graph.whole_listing import entries_of
+from volgraph.graph.helpers import entries_of
 from volgraph.translators import Afr
-from volgraph.translators.cluster.afr.healing import crawl, nameless
-from volgraph.translators.cluster.afr.healing.deadlocks import way_up
-from volgraph.translators.cluster.afr.reads import listing
-from volgraph.translators.storage.posix.brick import Brick
-from volgraph.translators.storage.posix.missed_record import RecordOnDisk
+from volgraph.translators.cluster.afr import listing
+from volgraph.translators.cluster.afr.heal import daemon
+from volgraph.translators.cluster.afr.heal import entry as nameless
+from volgraph.translators.cluster.afr.heal.renames import way_up
+from volgraph.translators.storage.posix.disk.brick import Brick
+from volgraph.translators.storage.posix.disk.records import RecordOnDisk
 
 
 @pytest.mark.parametrize("full", [False, True], ids=["after it was seen", "by a full heal"])
@@ -340,7 +341,7 @@ def test_a_folder_that_a_heal_moves_while_its_old_path_is_looked_up_is_gone_from
     with open_disk_mirror(a, b) as vol:
         vol.mkdir("/old")
     os.renames(a / "old", a / "made/old")
-    monkeypatch.setattr(crawl, "way_up", after_a_heal)
+    monkeypatch.setattr(daemon, "way_up", after_a_heal)
     with open_disk_mirror(a, b) as vol, pytest.raises(FileNotFoundError):
         vol.write_bytes("/old/y", b"")
 
@@ -531,7 +532,7 @@ def test_a_file_that_is_open_keeps_its_name_when_a_heal_finds_a_rename_by_hand(a
 def test_a_lookup_sees_that_another_heal_has_parted_a_renamed_file(
     a: Path, b: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    settle = crawl.Crawler.settle
+    settle = daemon.Crawler.settle
 
     async def after_another_heal(self, *args, **kwargs) -> bool:
         await settle(self, *args, **kwargs)
@@ -539,7 +540,7 @@ def test_a_lookup_sees_that_another_heal_has_parted_a_renamed_file(
 
     synced(a, b, x=b"precious")
     (b / "x").rename(b / "x.old")
-    monkeypatch.setattr(crawl.Crawler, "settle", after_another_heal)
+    monkeypatch.setattr(daemon.Crawler, "settle", after_another_heal)
     with open_disk_mirror(a, b) as vol:
         vol.write_bytes("/x", b"new")
     assert healed(a, b, full=True) == {"x": b"new", "x.old": b"precious"}

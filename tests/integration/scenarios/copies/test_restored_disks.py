@@ -12,10 +12,10 @@ import pytest
 
 from tests.support.scenarios.file_clock import advance_file_clock
 from tests.support.scenarios.histories import SAVING, Save, away, common, files, open_disk_mirror, synced
-from volgraph.graph.last_equal import REST_NS
-from volgraph.graph.missed import ALIKE_NS, CLOCKS_DIFFER_NS
-from volgraph.healing import accept, forget
-from volgraph.translators.cluster.afr.children import older_disks
+from volgraph.admin import accept, forget
+from volgraph.translators.cluster.afr.membership import outdated
+from volgraph.translators.common.baseline import REST_NS
+from volgraph.translators.common.missed_changes import ALIKE_NS, CLOCKS_DIFFER_NS
 
 CLEARLY_LATER_NS = CLOCKS_DIFFER_NS + ALIKE_NS
 
@@ -276,7 +276,7 @@ def test_a_disk_of_which_most_files_were_touched_after_it_was_restored_leaves_no
     a: Path, b: Path, touched: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Such as by `chmod -R`."""
-    monkeypatch.setattr(older_disks, "MANY", 4)
+    monkeypatch.setattr(outdated, "MANY", 4)
     names = [f"f{number}" for number in range(10)]
     synced(a, b, **dict.fromkeys(names, b"old"))
     backup = saved(b)

@@ -12,7 +12,7 @@ from volgraph.translators import Posix
 SNAPSHOT_HEAL_WRITE_DIE = """
 import os, subprocess, threading, volgraph
 from volgraph.translators import Afr, Posix
-from volgraph.translators.cluster.afr.children.milestones import Milestones
+from volgraph.translators.cluster.afr.membership.generations import Milestones
 
 passed, advance = threading.Event(), Milestones._pass
 

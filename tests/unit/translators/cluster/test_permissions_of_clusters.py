@@ -7,10 +7,9 @@ from collections.abc import Iterable
 import pytest
 
 from volgraph.graph import ROOT_GFID, Call, Graph, Loc, NewAttributes, Translator
-from volgraph.testing.contracts.conformance import contracts
-from volgraph.testing.contracts.contract import Contract
-from volgraph.testing.contracts.fop_bench import FopBench, at
-from volgraph.testing.contracts.permissions import permissions
+from volgraph.testing.conformance.catalog import contracts
+from volgraph.testing.conformance.harness import Contract, FopBench, at
+from volgraph.testing.conformance.permissions import permissions
 from volgraph.translators import Afr, Memory, Unify
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]

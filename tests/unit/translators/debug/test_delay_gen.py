@@ -10,8 +10,8 @@ import pytest
 
 from volgraph.graph import ROOT_LOC, Attributes, Call, Graph, ReadyReply, ReplyFuture, Seams, link
 from volgraph.graph.options import read_text
-from volgraph.graph.seams import Clock
-from volgraph.testing.time.seams import simulated
+from volgraph.graph.runtime.seams import Clock
+from volgraph.testing.runtime.network import simulated
 from volgraph.translators import DelayGen, Memory
 from volgraph.volspec import SpecError, parse
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from volgraph.graph import FOPS, ROOT_GFID, ROOT_LOC, Call, Fd, Gfid, Graph, Loc, ReadyReply, link
-from volgraph.testing.time.seams import simulated
+from volgraph.testing.runtime.network import simulated
 from volgraph.translators import Afr, ErrorGen, Memory
 from volgraph.volspec import SpecError, parse
 

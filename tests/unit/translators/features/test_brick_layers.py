@@ -15,7 +15,7 @@ from volgraph.graph import (
     Translator,
     link,
 )
-from volgraph.graph.seams import Clock
+from volgraph.graph.runtime.seams import Clock
 from volgraph.translators import Index, Locks, Memory
 from volgraph.volspec import parse
 

@@ -31,8 +31,7 @@ from volgraph.graph import (
     Xattrs,
     Xdata,
 )
-from volgraph.graph.at_once import MESSAGE_BYTES, bytes_at_once
-from volgraph.graph.whole_listing import entries_of
+from volgraph.graph.helpers import MESSAGE_BYTES, bytes_at_once, entries_of
 from volgraph.testing import run
 from volgraph.translators import Afr, DelayGen, Distribute, Memory, Posix, Shard, Unify
 from volgraph.translators.features.shard.blocks import DIRECTORY, REMOVED

@@ -11,9 +11,9 @@ import pytest
 
 from tests.support.storage.bricks import MODES
 from volgraph.graph import FOPS, ROOT_GFID, ROOT_LOC, Call, Fd, Gfid, Graph, Loc, NewAttributes, Seams, Translator
-from volgraph.graph.seams import Clock
+from volgraph.graph.runtime.seams import Clock
 from volgraph.translators import Afr, Memory, Posix, Utime
-from volgraph.translators.storage.posix.times import KEY, Times
+from volgraph.translators.storage.posix.fops.times import KEY, Times
 
 pytestmark = pytest.mark.anyio
 

@@ -22,15 +22,15 @@ from volgraph.graph import (
     ROOT_LOC,
     Graph,
 )
-from volgraph.testing.time.seams import simulated
+from volgraph.testing.runtime.network import simulated
 from volgraph.translators import Memory, Server
-from volgraph.translators.protocol import server as server_module
-from volgraph.translators.protocol.attach import fetch_spec
-from volgraph.translators.protocol.session import HANDSHAKE_SECONDS, RECORD_SECONDS
-from volgraph.translators.protocol.wire import dicts, handshake, rpc
+from volgraph.translators.protocol.client.handshake import fetch_spec
+from volgraph.translators.protocol.server import server as server_module
+from volgraph.translators.protocol.server.session import HANDSHAKE_SECONDS, RECORD_SECONDS
+from volgraph.translators.protocol.wire import codecs, handshake, rpc
 from volgraph.translators.protocol.wire.procedures import BY_FOP
-from volgraph.translators.protocol.wire.records import mark
 from volgraph.translators.protocol.wire.rpc import Accept
+from volgraph.translators.protocol.wire.xdr import mark
 
 pytestmark = both_backends
 
@@ -43,7 +43,7 @@ def test_a_volume_without_rules_admits_no_client(backend: str) -> None:
         peer = await RawPeer(world.network).connect()
         op_ret, op_errno, said = await peer.attach()
         assert (op_ret, op_errno) == (-1, errno.EACCES)
-        assert "auth.addr.brick.allow" in (dicts.old_text(said, "ERROR") or "")
+        assert "auth.addr.brick.allow" in (codecs.old_text(said, "ERROR") or "")
 
     in_a_world(test, backend, auth={})
 
@@ -58,7 +58,7 @@ def test_a_client_that_is_not_admitted_gets_the_reason(backend: str) -> None:
         assert (await peer.attach(fops_version="400"))[:2] == (-1, errno.EINVAL)
         op_ret, _, said = await peer.attach()
         assert op_ret == 0
-        assert {key: dicts.old_text(said, key) for key in ("ERROR", "child_up")} == {
+        assert {key: codecs.old_text(said, key) for key in ("ERROR", "child_up")} == {
             "ERROR": "Success",
             "child_up": "1",
         }
@@ -122,7 +122,7 @@ def test_more_clients_than_there_is_room_for_are_turned_away(backend: str, monke
         assert (await peers[0].attach())[0] == (await peers[1].attach())[0] == 0
         op_ret, op_errno, said = await peers[2].attach()
         assert (op_ret, op_errno) == (-1, errno.EUSERS)
-        assert "2 clients are attached already" in (dicts.old_text(said, "ERROR") or "")
+        assert "2 clients are attached already" in (codecs.old_text(said, "ERROR") or "")
         peers[1].close()
         await anyio.sleep(1)
         assert (await peers[2].attach())[0] == 0

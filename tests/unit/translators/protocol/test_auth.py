@@ -8,10 +8,10 @@ import pytest
 
 from volgraph.command import main
 from volgraph.graph import Graph, State
-from volgraph.graph.sockets import Sockets
+from volgraph.graph.net.asyncio import Sockets
 from volgraph.translators import Client, Memory, Server
-from volgraph.translators.protocol import server as server_module
 from volgraph.translators.protocol.auth import Rules, listed, matches
+from volgraph.translators.protocol.server import server as server_module
 
 PEER = "192.168.1.7:49152"
 

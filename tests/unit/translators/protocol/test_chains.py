@@ -10,14 +10,13 @@ import pytest
 from tests.support.protocol.fake_server import ATTACHED, Liar, whole
 from tests.support.protocol.simulated import PORT, RawPeer, World, both_backends, in_a_world, made
 from volgraph.graph import ROOT_LOC, Call, EntryLockCommand, Graph, Loc, LockType, State, XattropKind
-from volgraph.graph.chains import Step
-from volgraph.graph.network import Connection
-from volgraph.testing.time.loop import run
-from volgraph.testing.time.network import SimNetwork
-from volgraph.testing.time.seams import simulated
+from volgraph.graph.fanout import Step
+from volgraph.graph.net.base import Connection
+from volgraph.testing.runtime.loop import run
+from volgraph.testing.runtime.network import SimNetwork, simulated
 from volgraph.translators import Client, Memory
 from volgraph.translators.protocol.wire import handshake, rpc
-from volgraph.translators.protocol.wire.chain import CALLS_MAX, CHAIN, encode_calls, encode_results
+from volgraph.translators.protocol.wire.extensions import CALLS_MAX, CHAIN, encode_calls, encode_results
 from volgraph.translators.protocol.wire.procedures import BY_FOP
 from volgraph.translators.protocol.wire.rpc import Accept
 from volgraph.translators.protocol.wire.xdr import WORD

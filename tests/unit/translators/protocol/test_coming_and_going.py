@@ -33,9 +33,8 @@ from volgraph.graph import (
     ParentUp,
     State,
 )
-from volgraph.testing.time.loop import run
-from volgraph.testing.time.network import SimNetwork
-from volgraph.testing.time.seams import simulated
+from volgraph.testing.runtime.loop import run
+from volgraph.testing.runtime.network import SimNetwork, simulated
 from volgraph.translators import Client, Memory, PassThrough
 
 pytestmark = both_backends

@@ -15,10 +15,10 @@ from tests.support.protocol.path_hints import OTHER, A, B, make, record_messages
 from tests.support.protocol.simulated import CALL, RawPeer, both_backends, fails, in_a_world
 from volgraph import testing
 from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Graph, Loc, ProtocolError, Translator, XattropKind
-from volgraph.graph.glances import NAMES_MAX, NO_OBJECT, PATH_BYTES_MAX, PATHS_MAX
+from volgraph.graph.features import NAMES_MAX, NO_OBJECT, PATH_BYTES_MAX, PATHS_MAX
 from volgraph.translators import Afr, Client, Memory, Posix, Server
-from volgraph.translators.protocol.wire import dicts, rpc
-from volgraph.translators.protocol.wire.glances import GLANCES, encode_paths, read_seen
+from volgraph.translators.protocol.wire import codecs, rpc
+from volgraph.translators.protocol.wire.extensions import GLANCES, encode_paths, read_seen
 from volgraph.translators.protocol.wire.rpc import Accept
 from volgraph.translators.protocol.wire.xdr import Reader, opaque
 
@@ -271,7 +271,7 @@ async def test_a_file_that_a_person_has_replaced_on_one_disk_is_not_told(tmp_pat
 
 
 def request(parents, paths):
-    return dicts.NULL_DICT + opaque(parents) + opaque(paths)
+    return codecs.NULL_DICT + opaque(parents) + opaque(paths)
 
 
 @pytest.mark.parametrize(

@@ -13,24 +13,21 @@ import pytest
 import volgraph
 from tests.support.protocol.authority import Authority
 from tests.support.protocol.simulated import both_backends
-from volgraph.attaching.description import described, difference
-from volgraph.fetching import fetched
+from volgraph.admin.health import health_of
+from volgraph.daemon.daemon import tell_states
 from volgraph.graph import Buffer, Call, Graph, Loc, Seams, State, XattropKind, link
-from volgraph.graph.network import Connection
-from volgraph.health import health_of
-from volgraph.keeping.states import tell_states
-from volgraph.opening import Opened
-from volgraph.shell_words import SpecWords
-from volgraph.testing.time.loop import run
-from volgraph.testing.time.network import SimNetwork
-from volgraph.testing.time.seams import simulated
+from volgraph.graph.net.base import Connection
+from volgraph.opening import Opened, fetched
+from volgraph.sharing.fingerprint import described, difference
+from volgraph.testing.runtime.loop import run
+from volgraph.testing.runtime.network import SimNetwork, simulated
+from volgraph.text import SpecWords
 from volgraph.translators import Afr, Client, Memory, ReadOnly, Server
 from volgraph.translators.cluster.afr.changelog import Kind
 from volgraph.translators.protocol.spec_watch import bricks_of
-from volgraph.translators.protocol.wire import dicts, handshake, rpc
+from volgraph.translators.protocol.wire import codecs, handshake, rpc
 from volgraph.translators.protocol.wire.handshake import Program
-from volgraph.translators.protocol.wire.records import Records
-from volgraph.translators.protocol.wire.xdr import Reader, opaque
+from volgraph.translators.protocol.wire.xdr import Reader, Records, opaque
 from volgraph.volspec import parse
 
 pytestmark = both_backends
@@ -46,7 +43,7 @@ THREE_VOLUMES = bytes.fromhex(
     "6f746f73000000000700000004766f6c756d6531006f7074000000000700000006766f6c756d653000657665727900000000"
 )
 """Recorded from glusterd 10.3."""
-NO_VOLUME = bytes(12) + opaque(dicts.encode_old({"count": 0}))
+NO_VOLUME = bytes(12) + opaque(codecs.encode_old({"count": 0}))
 LIST_CALL = bytes.fromhex("0012e5bf0000000200000021")
 
 
@@ -81,8 +78,8 @@ class Glusterd:
             assert record[12:24] == LIST_CALL
             return self.volumes
         reader.word()
-        key, asked = reader.opaque(100), dicts.decode_old(reader.opaque(1000))
-        if int(dicts.old_text(asked, "max-op-version") or 1) < 30800 or "min-op-version" not in asked:
+        key, asked = reader.opaque(100), codecs.decode_old(reader.opaque(1000))
+        if int(codecs.old_text(asked, "max-op-version") or 1) < 30800 or "min-op-version" not in asked:
             return handshake.getspec_failure(errno.EOPNOTSUPP)
         if key not in self.specs:
             return handshake.getspec_failure(errno.ENOENT)

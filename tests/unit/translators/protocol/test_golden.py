@@ -10,10 +10,9 @@ import pytest
 from tests.support.protocol.golden import RECORDS, record
 from volgraph.graph import ROOT_GFID, Call, Data, Entries, Fd, Gfid, Iatt, Loc, LookedUp, Made
 from volgraph.graph.types import Stat
-from volgraph.translators.protocol.wire import dicts, handshake, iatt, rpc
+from volgraph.translators.protocol.wire import codecs, handshake, rpc
 from volgraph.translators.protocol.wire.procedures import BY_FOP, PROCEDURES
-from volgraph.translators.protocol.wire.records import Records
-from volgraph.translators.protocol.wire.xdr import Reader, opaque
+from volgraph.translators.protocol.wire.xdr import Reader, Records, opaque
 
 D = Gfid.from_text("5a81d52e-c1b1-4878-aae3-6cd10ff0ba81")
 F = Gfid.from_text("a560a070-b7b0-4904-88bb-8dd377180162")
@@ -102,11 +101,11 @@ def test_a_setvolume_call_is_these_bytes() -> None:
 
     assert (header.program, header.procedure) == (rpc.HANDSHAKE_PROGRAM, handshake.SETVOLUME)
     assert header.flavour == rpc.AUTH_V3
-    assert dicts.old_text(options, "remote-subvolume") == "brick1"
-    assert dicts.old_text(options, "fops-version") == str(rpc.FOPS_PROGRAM)
-    assert dicts.old_text(options, "client-version") == "10.3"
-    assert dicts.old_text(options, "username") is None
-    texts = {key: dicts.old_text(options, key) or "" for key in options}
+    assert codecs.old_text(options, "remote-subvolume") == "brick1"
+    assert codecs.old_text(options, "fops-version") == str(rpc.FOPS_PROGRAM)
+    assert codecs.old_text(options, "client-version") == "10.3"
+    assert codecs.old_text(options, "username") is None
+    texts = {key: codecs.old_text(options, key) or "" for key in options}
     body = handshake.setvolume_request(texts)
     again = rpc.plain_call(header.xid, rpc.HANDSHAKE_PROGRAM, rpc.HANDSHAKE_VERSION, handshake.SETVOLUME, body)
     assert again == record("setvolume call")
@@ -118,9 +117,9 @@ def test_a_setvolume_reply_is_these_bytes() -> None:
     op_ret, op_errno, options = handshake.read_setvolume_reply(reader)
 
     assert op_ret == 0
-    assert dicts.old_text(options, "ERROR") == "Success"
-    assert dicts.old_text(options, "child_up") == "1"
-    body = handshake.setvolume_reply(op_ret, op_errno, {key: dicts.old_text(options, key) or "" for key in options})
+    assert codecs.old_text(options, "ERROR") == "Success"
+    assert codecs.old_text(options, "child_up") == "1"
+    body = handshake.setvolume_reply(op_ret, op_errno, {key: codecs.old_text(options, key) or "" for key in options})
     assert rpc.reply(xid, len(body)) + body == record("setvolume reply")
 
 
@@ -242,8 +241,8 @@ def test_a_device_is_two_halves_on_the_wire(device: int, halves: int) -> None:
     """As a GlusterFS brick sends it."""
     sent = Iatt(F, Stat(st_mode=stat.S_IFBLK | 0o600, st_rdev=device))
 
-    assert iatt.FORM.unpack(iatt.pack(sent))[4] == halves
-    assert iatt.unpack(iatt.pack(sent)).rdev == device
+    assert codecs.FORM.unpack(codecs.pack(sent))[4] == halves
+    assert codecs.unpack(codecs.pack(sent)).rdev == device
 
 
 def test_an_iatt_that_is_not_known_is_zeros() -> None:

@@ -8,12 +8,11 @@ from typing import Any
 import pytest
 
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Fd, Graph, Loc, Translator, XattropKind
-from volgraph.graph.keys import PATH_KEY
-from volgraph.graph.missed import MISSED_KEY, UNKNOWN, Missed, copy_tag, page_of, unpack
 from volgraph.graph.types import Gfid
+from volgraph.graph.xdata import PATH_KEY
 from volgraph.translators import Memory, Posix
-from volgraph.translators.protocol.changed_names import AnnouncedNames
-from volgraph.translators.protocol.glusterfs_healers import HEALER_FOPS
+from volgraph.translators.common.missed_changes import MISSED_KEY, UNKNOWN, Missed, copy_tag, page_of, unpack
+from volgraph.translators.protocol.gluster_compat import HEALER_FOPS, AnnouncedNames
 
 pytestmark = pytest.mark.anyio
 

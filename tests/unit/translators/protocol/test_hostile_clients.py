@@ -22,10 +22,9 @@ from volgraph.graph import (
     Loc,
     LockType,
 )
-from volgraph.translators.protocol.wire import dicts, rpc
-from volgraph.translators.protocol.wire.procedures import BY_FOP, PROCEDURES
+from volgraph.translators.protocol.wire import codecs, rpc
+from volgraph.translators.protocol.wire.procedures import BY_FOP, PROCEDURES, ROWS
 from volgraph.translators.protocol.wire.rpc import Accept
-from volgraph.translators.protocol.wire.table import ROWS
 
 pytestmark = both_backends
 
@@ -125,7 +124,7 @@ def test_an_unknown_kind_of_credential_is_denied(backend: str) -> None:
     async def test(world: World) -> None:
         peer = await RawPeer(world.network).connect()
         await peer.attach()
-        head = rpc.CALL_WORDS.pack(5, 0, 2, rpc.FOPS_PROGRAM, 400, 1, 6, 0) + bytes(8) + ROOT_GFID + dicts.NULL_DICT
+        head = rpc.CALL_WORDS.pack(5, 0, 2, rpc.FOPS_PROGRAM, 400, 1, 6, 0) + bytes(8) + ROOT_GFID + codecs.NULL_DICT
         peer.send((0x80000000 | len(head)).to_bytes(4, "big") + head)
         assert (await peer.answer())[8:12] == b"\0\0\0\1"
 

@@ -11,12 +11,11 @@ from tests.support.protocol.fake_server import Answer, Liar, whole
 from tests.support.protocol.golden import record
 from tests.support.protocol.simulated import CALL, PORT, both_backends, fails
 from volgraph.graph import ROOT_GFID, ROOT_LOC, ChildDown, Event, Fd, Graph, State
-from volgraph.graph.network import Connection
-from volgraph.testing.time.loop import run
-from volgraph.testing.time.network import SimNetwork
-from volgraph.testing.time.seams import simulated
+from volgraph.graph.net.base import Connection
+from volgraph.testing.runtime.loop import run
+from volgraph.testing.runtime.network import SimNetwork, simulated
 from volgraph.translators import Client
-from volgraph.translators.protocol.wire import dicts, handshake, rpc
+from volgraph.translators.protocol.wire import codecs, handshake, rpc
 from volgraph.translators.protocol.wire.handshake import Program
 from volgraph.translators.protocol.wire.procedures import BY_FOP
 from volgraph.translators.protocol.wire.xdr import WORD, Reader, opaque
@@ -45,7 +44,7 @@ def good_iatt() -> bytes:
     return record("lookup reply")[-296:-148]
 
 
-STAT = bytes(8) + dicts.NULL_DICT + good_iatt()
+STAT = bytes(8) + codecs.NULL_DICT + good_iatt()
 
 
 @pytest.mark.parametrize(
@@ -156,7 +155,7 @@ def test_an_answer_that_comes_too_late_is_dropped(backend: str) -> None:
 def test_a_listing_with_an_impossible_name_ends_the_connection(backend: str) -> None:
     def lie(self: Liar, header: rpc.CallHeader, reader: Reader) -> bytes:
         entry = b"\0\0\0\1" + bytes(8) + bytes(8) + bytes(8) + opaque(b"../../etc")
-        return whole(header.xid, b"\0\0\0\1" + bytes(4) + dicts.NULL_DICT + entry + bytes(4))
+        return whole(header.xid, b"\0\0\0\1" + bytes(4) + codecs.NULL_DICT + entry + bytes(4))
 
     async def test(client: Client, graph: Graph) -> None:
         assert await graph.up(5)

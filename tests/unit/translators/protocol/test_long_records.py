@@ -2,7 +2,7 @@
 
 import random
 
-from volgraph.translators.protocol.wire.records import REUSED_MAX, REUSED_MIN, Records, mark
+from volgraph.translators.protocol.wire.xdr import REUSED_MAX, REUSED_MIN, Records, mark
 
 
 def received(records, body, piece=50_000):

@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.protocol.round_trips import CALL, far_mirror
 from volgraph.graph import ROOT_GFID, Fd, Gfid, Loc
-from volgraph.testing.time.loop import run
+from volgraph.testing.runtime.loop import run
 from volgraph.translators import Afr, Memory
 
 AT = Loc(parent=ROOT_GFID, name=b"f")

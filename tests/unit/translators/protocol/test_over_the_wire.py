@@ -6,8 +6,8 @@ from tests.support.exact_pages import ExactPages
 from tests.support.protocol.wired import wired
 from volgraph import Volume
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Fd, Graph, Loc
-from volgraph.testing.contracts.conformance import contracts
-from volgraph.testing.contracts.contract import Contract
+from volgraph.testing.conformance.catalog import contracts
+from volgraph.testing.conformance.harness import Contract
 from volgraph.translators import Memory
 
 pytestmark = pytest.mark.anyio

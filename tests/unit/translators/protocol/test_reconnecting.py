@@ -34,10 +34,9 @@ from volgraph.graph import (
     NewAttributes,
     State,
 )
-from volgraph.graph.seams import Clock
-from volgraph.testing.time.loop import run
-from volgraph.testing.time.network import SimNetwork
-from volgraph.testing.time.seams import simulated
+from volgraph.graph.runtime.seams import Clock
+from volgraph.testing.runtime.loop import run
+from volgraph.testing.runtime.network import SimNetwork, simulated
 from volgraph.translators import Client, Memory
 
 pytestmark = both_backends

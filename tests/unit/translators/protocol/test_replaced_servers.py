@@ -12,11 +12,11 @@ from anyio.abc import TaskGroup, TaskStatus
 
 import volgraph
 from volgraph import Volume
+from volgraph.daemon.daemon import tell_states
 from volgraph.graph import Graph, State
-from volgraph.keeping.states import tell_states
-from volgraph.shell_words import SpecWords
+from volgraph.text import SpecWords
 from volgraph.translators import Afr, Client, Memory, Server
-from volgraph.translators.cluster.afr.children import doing_without
+from volgraph.translators.cluster.afr.membership import clients
 
 pytestmark = [pytest.mark.anyio, pytest.mark.both_loops]
 
@@ -74,7 +74,7 @@ async def test_a_new_server_is_not_accepted_while_a_program_uses_the_old_one(mon
         await overlooked.write_bytes("/f", b"one")
         async with program(a, new) as admin, program(a, new):
             with monkeypatch.context() as patch, pytest.raises(OSError, match="still use the old disk of b") as caught:
-                patch.setattr(doing_without, "AGAIN_SECONDS", 0.01)
+                patch.setattr(clients, "AGAIN_SECONDS", 0.01)
                 await admin.heal(accept="b")
             assert caught.value.errno == errno.EBUSY
             await overlooked.write_bytes("/f", b"two")

@@ -6,7 +6,7 @@ import pytest
 
 from tests.support.protocol.round_trips import CALL, far_mirror, rounds
 from volgraph.graph import NULL_GFID, ROOT_GFID, Fd, Gfid, Loc
-from volgraph.testing.time.loop import run
+from volgraph.testing.runtime.loop import run
 from volgraph.translators import Afr
 from volgraph.translators.protocol.wire import handshake
 

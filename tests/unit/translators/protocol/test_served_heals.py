@@ -11,11 +11,10 @@ import pytest
 import volgraph
 from tests.support.protocol.simulated import PORT, both_backends
 from volgraph import Volume
+from volgraph.admin import accept, add_those_that_came_back, forget, names_only_on
 from volgraph.graph import Graph
-from volgraph.healing import accept, add_those_that_came_back, forget, names_only_on
-from volgraph.testing.time.loop import run
-from volgraph.testing.time.network import SimNetwork
-from volgraph.testing.time.seams import simulated
+from volgraph.testing.runtime.loop import run
+from volgraph.testing.runtime.network import SimNetwork, simulated
 from volgraph.translators import Afr, Client, Memory, Server
 from volgraph.translators.storage.memory import MemoryStore
 

@@ -9,13 +9,12 @@ import attrs
 import volgraph
 from tests.support.protocol.simulated import PORT, both_backends
 from volgraph import Volume
+from volgraph.admin.health import health_of
 from volgraph.graph import Call, Entries, Entry, Graph, Xattrs
-from volgraph.health import health_of
-from volgraph.testing.time.loop import run
-from volgraph.testing.time.network import SimNetwork
-from volgraph.testing.time.seams import simulated
+from volgraph.testing.runtime.loop import run
+from volgraph.testing.runtime.network import SimNetwork, simulated
 from volgraph.translators import Afr, Client, Memory, Server
-from volgraph.translators.protocol.nested_mirrors import NestedNames
+from volgraph.translators.protocol.gluster_compat import NestedNames
 
 pytestmark = both_backends
 

@@ -33,9 +33,9 @@ from volgraph.graph import (
     LockType,
     State,
 )
-from volgraph.testing.time.seams import simulated
+from volgraph.testing.runtime.network import simulated
 from volgraph.translators import Client, Memory, Server
-from volgraph.translators.protocol import session as session_module
+from volgraph.translators.protocol.server import session as session_module
 
 pytestmark = both_backends
 

@@ -34,13 +34,13 @@ from volgraph.graph import (
     LockType,
     State,
 )
-from volgraph.testing.time.loop import run
-from volgraph.testing.time.seams import SimClock, simulated
+from volgraph.testing.runtime.loop import run
+from volgraph.testing.runtime.network import SimClock, simulated
 from volgraph.translators import Memory, Server
-from volgraph.translators.protocol import calls as calls_module
-from volgraph.translators.protocol import session as session_module
-from volgraph.translators.protocol.calls import Calls
-from volgraph.translators.protocol.session import Session
+from volgraph.translators.protocol.client import connection as calls_module
+from volgraph.translators.protocol.client.connection import Calls
+from volgraph.translators.protocol.server import session as session_module
+from volgraph.translators.protocol.server.session import Session
 from volgraph.translators.protocol.wire import handshake, rpc
 from volgraph.translators.protocol.wire.procedures import BY_FOP
 from volgraph.translators.protocol.wire.xdr import Reader

@@ -10,10 +10,10 @@ import pytest
 import volgraph
 from tests.support.protocol.simulated import fails
 from tests.support.protocol.trees import Site, client, new_site
-from volgraph.health import Health
+from volgraph.admin.health import Health
 from volgraph.testing import SimNetwork, run
 from volgraph.translators import Afr, Memory
-from volgraph.translators.protocol.endpoints import Endpoint, parse_endpoints
+from volgraph.translators.protocol.client.connection import Endpoint, parse_endpoints
 
 LEAVES = ("one", "two")
 

@@ -13,8 +13,8 @@ import pytest
 import volgraph
 from tests.support.protocol.authority import Authority
 from tests.support.waiting import until
-from volgraph.fetching import fetched
 from volgraph.graph import Graph, State
+from volgraph.opening import fetched
 from volgraph.translators import Client, Memory, Server
 
 pytestmark = [pytest.mark.anyio, pytest.mark.both_loops]

@@ -7,8 +7,8 @@ import pytest
 
 from tests.support.protocol.simulated import CALL, World, both_backends, client_of, in_a_world, made
 from volgraph.graph import ROOT_GFID, Flock, Loc, LockCommand, LockType, NewAttributes, ObjectsChanged
-from volgraph.graph.hearing import hear_changes
-from volgraph.translators.protocol import told_changes
+from volgraph.graph.helpers import hear_changes
+from volgraph.translators.protocol.server import extensions
 from volgraph.translators.protocol.wire import handshake
 from volgraph.translators.protocol.wire.xdr import Reader, opaque
 
@@ -68,7 +68,7 @@ def test_many_changes_are_told_in_few_messages_and_too_many_as_any(backend: str)
             await anyio.sleep(1)
             assert [event.objects for event in heard] == [((fd.gfid, b""),)]
             heard.clear()
-            names = [b"%d" % number for number in range(told_changes.OBJECTS_MAX + 1)]
+            names = [b"%d" % number for number in range(extensions.OBJECTS_MAX + 1)]
             world.brick.rise(ObjectsChanged(world.brick, tuple((ROOT_GFID, name) for name in names)))
             await anyio.sleep(1)
             assert [event.objects for event in heard] == [()]
@@ -77,7 +77,7 @@ def test_many_changes_are_told_in_few_messages_and_too_many_as_any(backend: str)
 
 
 def test_news_does_not_wait_when_a_lock_is_granted(backend: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(told_changes, "PAUSE_SECONDS", 100.0)
+    monkeypatch.setattr(extensions, "PAUSE_SECONDS", 100.0)
 
     async def test(world: World) -> None:
         async with world.connected() as (_, client), world.connected("other") as (_, other):

@@ -16,9 +16,9 @@ from volgraph import testing
 from volgraph.graph import NULL_GFID, ROOT_GFID, ROOT_LOC, Call, ChildDown, ChildUp, Gfid, Graph, Loc, fail
 from volgraph.translators import Afr, Memory, Posix
 from volgraph.translators.protocol.wire import handshake, rpc
+from volgraph.translators.protocol.wire.extensions import PLACES_MAX, WAY_KEY, decode_way, encode_way
 from volgraph.translators.protocol.wire.procedures import BY_FOP
 from volgraph.translators.protocol.wire.rpc import Accept
-from volgraph.translators.protocol.wire.ways import PLACES_MAX, WAY_KEY, decode_way, encode_way
 
 
 @both_backends

@@ -13,12 +13,12 @@ from tests.support.storage.bricks import MODES, fails
 from tests.support.storage.memory_stores import copied
 from tests.support.storage.stamps import AFR_KEYS, ASK, GFID, LONG, MIRROR, NAME, OTHER, create, drift, old_file
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Fd, Gfid, Graph, Loc, NewAttributes, Translator, XattropKind
-from volgraph.graph.drift import CHANGED, OUT_OF_BAND, UNCHANGED
-from volgraph.graph.last_equal import LAST_EQUAL_KEY, CopyState, Equality
+from volgraph.graph.xdata import CHANGED, OUT_OF_BAND, UNCHANGED
 from volgraph.translators import Memory, Posix
+from volgraph.translators.common.baseline import LAST_EQUAL_KEY, CopyState, Equality
 from volgraph.translators.storage.drift import DISCONNECTED_MAX, MirrorClients
 from volgraph.translators.storage.memory import MemoryStore
-from volgraph.translators.storage.memory.journal import Keep
+from volgraph.translators.storage.memory.store import Keep
 
 pytestmark = pytest.mark.anyio
 
@@ -140,7 +140,7 @@ async def test_a_file_that_is_equal_on_all_replicas_is_stamped(node: Translator)
 async def test_a_file_that_an_older_release_has_verified_is_stamped_by_the_next_verification(
     node: Translator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("volgraph.translators.storage.last_equal.REST_NS", 0)
+    monkeypatch.setattr("volgraph.translators.storage.changelog.REST_NS", 0)
     async with started(node) as brick:
         await old_file(brick, OTHER)
         state = CopyState.unpack((await brick.getxattr(OTHER, Loc(GFID), LAST_EQUAL_KEY)).values[LAST_EQUAL_KEY])

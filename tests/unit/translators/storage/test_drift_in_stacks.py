@@ -9,10 +9,10 @@ import pytest
 import volgraph
 from tests.support.cluster.served_tree import PORT, Tree
 from volgraph.graph import ROOT_GFID, Call, Graph, Loc, Translator
-from volgraph.graph.drift import CHANGED, DRIFT_KEY, UNCHANGED
+from volgraph.graph.xdata import CHANGED, DRIFT_KEY, UNCHANGED
 from volgraph.testing import SimNetwork, run, simulated
-from volgraph.testing.contracts.drift import drift
-from volgraph.testing.contracts.fop_bench import Broken
+from volgraph.testing.conformance.contents import drift
+from volgraph.testing.conformance.harness import Broken
 from volgraph.translators import Afr, Client, Distribute, Memory, PassThrough, Server, Shard, Unify
 from volgraph.translators.features.shard import shard
 

@@ -16,7 +16,7 @@ from tests.support.storage.lock_calls import (
     refused,
     waits,
 )
-from volgraph.translators.storage.lock_table import LockTable
+from volgraph.translators.storage.locks import LockTable
 
 
 def test_entry_locks_on_different_names_are_independent_and_the_whole_directory_covers_all() -> None:

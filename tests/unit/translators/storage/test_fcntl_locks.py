@@ -20,7 +20,7 @@ from tests.support.storage.lock_calls import (
     waits,
 )
 from volgraph.graph import Call, Flock, ReadyReply, ReplyFuture
-from volgraph.translators.storage.lock_table import LockTable
+from volgraph.translators.storage.locks import LockTable
 
 
 def spans(table: LockTable, call: Call = ANN) -> list[tuple[int, int, bool]]:

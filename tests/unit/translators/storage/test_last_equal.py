@@ -13,9 +13,9 @@ import pytest
 
 from tests.support.storage.bricks import MODES, Hand, fails, running
 from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Graph, Loc, NewAttributes, Stat, Translator
-from volgraph.graph.last_equal import LAST_EQUAL_KEY, CopyState, Equality, Look
 from volgraph.translators import Memory
-from volgraph.translators.storage.posix import last_equal
+from volgraph.translators.common.baseline import LAST_EQUAL_KEY, CopyState, Equality, Look
+from volgraph.translators.storage.posix.disk import records
 
 pytestmark = pytest.mark.anyio
 
@@ -102,7 +102,7 @@ async def test_what_a_peer_may_send(kind: str, tmp_path: Path) -> None:
 async def test_rows_of_files_that_are_gone_do_not_stay(
     mode: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(last_equal, "TOGETHER", 10)
+    monkeypatch.setattr(records, "TOGETHER", 10)
     async with running(tmp_path, mode) as hand:
         for _ in range(20):
             files = {name: await hand.file(name) for name in (b"%d" % number for number in range(10))}
@@ -110,7 +110,7 @@ async def test_rows_of_files_that_are_gone_do_not_stay(
                 await learn(hand.brick, gfid, Equality((await state(hand.brick, gfid)).look, SUM, 7))
             for name in files:
                 await hand.brick.unlink(Call(), Loc(parent=ROOT_GFID, name=name))
-    with closing(sqlite3.connect(tmp_path / ".glusterfs" / last_equal.FILE_NAME)) as database:
+    with closing(sqlite3.connect(tmp_path / ".glusterfs" / records.FILE_NAME)) as database:
         assert database.execute("SELECT count(*) FROM files").fetchone()[0] <= 40
 
 
@@ -121,7 +121,7 @@ async def test_a_database_that_was_cut_off_anywhere(mode: str, tmp_path: Path) -
         gfid = await hand.file(b"f", b"data")
         told = Equality((await state(hand.brick, gfid)).look, SUM, 7)
         await learn(hand.brick, gfid, told)
-    file = tmp_path / ".glusterfs" / last_equal.FILE_NAME
+    file = tmp_path / ".glusterfs" / records.FILE_NAME
     whole = file.read_bytes()
     for size in (0, 1, 99, 100, 4096, 5000, len(whole) - 4096, len(whole) - 1):
         file.write_bytes(whole[:size])
@@ -136,7 +136,7 @@ async def test_a_database_that_was_cut_off_anywhere(mode: str, tmp_path: Path) -
 async def test_a_brick_that_was_never_compared_has_no_database(mode: str, tmp_path: Path) -> None:
     async with running(tmp_path, mode) as hand:
         assert (await state(hand.brick, await hand.file(b"f"))).last is None
-    assert last_equal.FILE_NAME not in os.listdir(tmp_path / ".glusterfs")
+    assert records.FILE_NAME not in os.listdir(tmp_path / ".glusterfs")
 
 
 def test_a_state_is_read_back_as_it_was_packed() -> None:

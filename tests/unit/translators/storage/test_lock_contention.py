@@ -21,7 +21,7 @@ from tests.support.storage.lock_calls import (
     waits,
 )
 from volgraph.graph import Flock, Gfid
-from volgraph.translators.storage.lock_table import LockTable
+from volgraph.translators.storage.locks import LockTable
 
 
 def test_holders_are_told_that_another_client_wants_their_lock() -> None:

@@ -24,8 +24,8 @@ from volgraph.graph import (
     Translator,
     XattropKind,
 )
-from volgraph.graph.keys import SUSPECT_KEY
-from volgraph.testing.contracts.fop_bench import FopBench, at
+from volgraph.graph.xdata import SUSPECT_KEY
+from volgraph.testing.conformance.harness import FopBench, at
 from volgraph.translators.storage.memory import Memory, MemoryStore
 
 pytestmark = pytest.mark.anyio

@@ -7,7 +7,7 @@ import pytest
 
 from tests.support.storage.memory_stores import opened
 from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Loc, XattropKind
-from volgraph.testing.contracts.fop_bench import at
+from volgraph.testing.conformance.harness import at
 from volgraph.translators.storage.memory import Fault, Faults, MemoryStore
 from volgraph.translators.storage.memory import memory as memory_module
 

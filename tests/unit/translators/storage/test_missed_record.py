@@ -14,7 +14,9 @@ import pytest
 from tests.support.protocol.wired import wired
 from tests.support.storage.bricks import MODES, fails
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Fd, Gfid, Graph, Loc, Removed, Renamed, Translator, XattropKind
-from volgraph.graph.missed import (
+from volgraph.testing.conformance.harness import FopBench, at
+from volgraph.translators import Memory, Posix, Unify
+from volgraph.translators.common.missed_changes import (
     MISSED_KEY,
     MOVED,
     NOTHING,
@@ -29,8 +31,6 @@ from volgraph.graph.missed import (
     part_of,
     unpack,
 )
-from volgraph.testing.contracts.fop_bench import FopBench, at
-from volgraph.translators import Memory, Posix, Unify
 from volgraph.translators.storage.memory import MemoryStore
 
 pytestmark = pytest.mark.anyio

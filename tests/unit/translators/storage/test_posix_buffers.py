@@ -2,7 +2,7 @@
 
 import pytest
 
-from volgraph.translators.storage.posix.buffers import AHEAD, REUSED_MAX, REUSED_MIN, Buffers
+from volgraph.translators.storage.posix.fops.file_ops import AHEAD, REUSED_MAX, REUSED_MIN, Buffers
 
 SIZES = [REUSED_MIN, 1 << 20, REUSED_MAX, REUSED_MAX + 1]
 

@@ -10,9 +10,9 @@ import pytest
 
 from tests.support.storage.bricks import fails, in_both_modes, running
 from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Loc, Seams, XattropKind
-from volgraph.graph.disk import Disk
-from volgraph.translators.storage.heal_index import XATTROP_INDEX_GFID
-from volgraph.translators.storage.posix import brick as brick_module
+from volgraph.graph.runtime.syscalls import Disk
+from volgraph.translators.storage.changelog import XATTROP_INDEX_GFID
+from volgraph.translators.storage.posix.disk import brick as brick_module
 
 pytestmark = [pytest.mark.anyio, in_both_modes]
 

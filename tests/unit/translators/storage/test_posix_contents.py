@@ -14,10 +14,9 @@ import pytest
 from tests.support.storage.bricks import fails, in_both_modes, running
 from tests.support.storage.sick import SlowPool
 from volgraph.graph import ROOT_GFID, SEEK_DATA, SEEK_HOLE, Call, Fd, Loc, ReadyReply, Seams
-from volgraph.graph.disk import Disk
-from volgraph.graph.pool import Pool
-from volgraph.translators.storage.posix.buffers import REUSED_MIN
-from volgraph.translators.storage.posix.contents import READ_MAX
+from volgraph.graph.runtime.seams import Pool
+from volgraph.graph.runtime.syscalls import Disk
+from volgraph.translators.storage.posix.fops.file_ops import READ_MAX, REUSED_MIN
 
 pytestmark = [pytest.mark.anyio, in_both_modes]
 

@@ -9,8 +9,8 @@ import pytest
 
 from tests.support.storage.bricks import MODES, Hand, fails, in_both_modes, running
 from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Loc, Seams
-from volgraph.graph.disk import Disk
-from volgraph.graph.pool import Pool
+from volgraph.graph.runtime.seams import Pool
+from volgraph.graph.runtime.syscalls import Disk
 
 pytestmark = pytest.mark.anyio
 

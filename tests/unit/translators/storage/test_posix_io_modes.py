@@ -12,9 +12,9 @@ from tests.proofs.power_loss.failing_disk import SickDisk
 from tests.support.storage.bricks import Hand
 from tests.support.storage.sick import seams_with
 from volgraph.graph import ROOT_GFID, Call, Flock, Graph, Loc, LockCommand
-from volgraph.graph.disk import Disk
+from volgraph.graph.runtime.syscalls import Disk
 from volgraph.testing import check
-from volgraph.testing.contracts.conformance import contracts
+from volgraph.testing.conformance.catalog import contracts
 from volgraph.translators import Posix
 
 pytestmark = pytest.mark.anyio

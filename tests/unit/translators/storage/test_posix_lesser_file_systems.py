@@ -9,7 +9,7 @@ import pytest
 from tests.support.storage.bricks import AS_ROOT, running
 from tests.support.storage.sick import seams_with
 from volgraph.graph import Loc, XattropKind, fail
-from volgraph.graph.disk import Disk
+from volgraph.graph.runtime.syscalls import Disk
 
 pytestmark = pytest.mark.anyio
 

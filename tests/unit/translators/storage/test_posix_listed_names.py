@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from volgraph.translators.storage.posix.listed_names import ListedNames
+from volgraph.translators.storage.posix.fds import ListedNames
 
 names = st.binary(min_size=1, max_size=255).filter(lambda name: not {0, ord("/")} & set(name))
 listings = st.dictionaries(names, st.sampled_from([0, 4, 8, 10]), max_size=50)

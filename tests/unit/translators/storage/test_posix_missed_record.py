@@ -14,7 +14,7 @@ from tests.support.storage.crashes import killed
 from tests.support.storage.sick import seams_with
 from tests.support.waiting import until
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Loc, XattropKind
-from volgraph.graph.missed import (
+from volgraph.translators.common.missed_changes import (
     EVERY_COPY,
     MISSED_KEY,
     NOTHING,

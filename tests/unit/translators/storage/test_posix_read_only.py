@@ -21,7 +21,7 @@ from tests.support.storage.sick import seams_with
 from tests.support.waiting import until
 from volgraph.graph import ROOT_GFID, Call, Fd, Graph, Loc, Seams, State
 from volgraph.translators import Afr, Locks, Memory, Posix
-from volgraph.translators.storage.posix.read_only_disk import CHANGING_CALLS, CHANGING_FLAGS
+from volgraph.translators.storage.posix.disk.diagnose import CHANGING_CALLS, CHANGING_FLAGS
 
 pytestmark = pytest.mark.anyio
 

@@ -40,9 +40,9 @@ from volgraph.graph import (
     Seams,
     State,
 )
-from volgraph.graph.pool import Pool
+from volgraph.graph.runtime.seams import Pool
 from volgraph.translators import Afr, Posix
-from volgraph.translators.storage.posix.worker import SECOND_LOOK
+from volgraph.translators.storage.posix.disk.health import SECOND_LOOK
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time(autojump=False)]
 

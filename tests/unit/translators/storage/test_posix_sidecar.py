@@ -10,7 +10,7 @@ import pytest
 
 from tests.support.storage.bricks import fails, running
 from volgraph.graph import ROOT_GFID, Call, Loc
-from volgraph.translators.storage.posix.sidecar import FILE_NAME, FORMAT
+from volgraph.translators.storage.posix.disk.sidecar import FILE_NAME, FORMAT
 
 pytestmark = pytest.mark.anyio
 

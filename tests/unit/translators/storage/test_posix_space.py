@@ -11,9 +11,9 @@ import pytest
 from tests.support.storage.bricks import Hand, fails, in_both_modes, running
 from tests.support.storage.sick import SlowPool, seams_with
 from volgraph.graph import ROOT_GFID, SEEK_DATA, SEEK_HOLE, Call, Fd, Loc, ReadyReply, Seams
-from volgraph.graph.disk import KEEP_SIZE, ZERO_RANGE, Disk
-from volgraph.translators.storage.posix.space import INLINE_MAX
-from volgraph.translators.storage.ranges import OFFSET_MAX
+from volgraph.graph.runtime.syscalls import KEEP_SIZE, ZERO_RANGE, Disk
+from volgraph.translators.storage.base import OFFSET_MAX
+from volgraph.translators.storage.posix.fops.attr_ops import INLINE_MAX
 
 pytestmark = [pytest.mark.anyio, in_both_modes]
 

@@ -12,8 +12,8 @@ from tests.support.storage.bricks import Hand, fails, in_both_modes, running
 from tests.support.storage.sick import seams_with
 from tests.support.waiting import until
 from volgraph.graph import Call, Gfid, Loc, XattropKind
-from volgraph.graph.disk import Disk
-from volgraph.translators.storage.posix.spare_room import FILE
+from volgraph.graph.runtime.syscalls import Disk
+from volgraph.translators.storage.posix.disk.space import FILE
 
 pytestmark = [pytest.mark.anyio, in_both_modes]
 

@@ -17,12 +17,12 @@ import pytest
 from tests.support.storage.bricks import AS_ROOT, fails, running
 from tests.support.storage.stamps import AFR_KEYS, GFID, LONG, MIRROR, OTHER, create, drift, old_file
 from volgraph.graph import ROOT_LOC, Fd, Loc, NewAttributes, Seams
-from volgraph.graph.disk import Disk
-from volgraph.graph.drift import CHANGED, UNCHANGED
-from volgraph.graph.seams import Clock
+from volgraph.graph.runtime.seams import Clock
+from volgraph.graph.runtime.syscalls import Disk
+from volgraph.graph.xdata import CHANGED, UNCHANGED
 from volgraph.translators import Posix
 from volgraph.translators.storage.drift import WINDOW_NS
-from volgraph.translators.storage.posix.read_only_disk import ReadOnlyDisk
+from volgraph.translators.storage.posix.disk.diagnose import ReadOnlyDisk
 
 pytestmark = pytest.mark.anyio
 

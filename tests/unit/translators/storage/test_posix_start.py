@@ -12,8 +12,8 @@ import pytest
 
 from tests.support.storage.bricks import MODES, in_both_modes, running
 from volgraph.graph import ROOT_GFID, Call, Graph, Loc, Seams, State, Translator
-from volgraph.graph.disk import Disk
-from volgraph.graph.pool import Pool
+from volgraph.graph.runtime.seams import Pool
+from volgraph.graph.runtime.syscalls import Disk
 from volgraph.translators.storage.posix import Posix
 
 pytestmark = pytest.mark.anyio

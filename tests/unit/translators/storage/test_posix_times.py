@@ -11,9 +11,9 @@ import pytest
 
 from tests.support.storage.bricks import MODES, Hand, running
 from volgraph.graph import NOW_NS, ROOT_GFID, Attributes, Call, Fd, Gfid, Loc, NewAttributes
-from volgraph.graph.missed import STOOD_KEY, Stood, unpack
-from volgraph.graph.stamps import PARENT_SHIFT, Stamp
-from volgraph.translators.storage.posix.times import KEY, Times
+from volgraph.graph.fops import PARENT_SHIFT, Stamp
+from volgraph.translators.common.missed_changes import STOOD_KEY, Stood, unpack
+from volgraph.translators.storage.posix.fops.times import KEY, Times
 
 pytestmark = [
     pytest.mark.anyio,

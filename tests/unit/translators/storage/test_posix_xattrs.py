@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.storage.bricks import fails, in_both_modes, running
 from volgraph.graph import ROOT_GFID, Call, EntryLockCommand, Fd, Flock, Loc, LockCommand, LockType, XattropKind
-from volgraph.translators.storage.heal_index import DIRTY_INDEX_GFID, XATTROP_INDEX_GFID
+from volgraph.translators.storage.changelog import DIRTY_INDEX_GFID, XATTROP_INDEX_GFID
 
 pytestmark = [pytest.mark.anyio, in_both_modes]
 

@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from volgraph.translators.storage.memory.sparse import PAGE, SparseBytes
+from volgraph.translators.storage.memory.inode import PAGE, SparseBytes
 
 offsets = st.one_of(
     st.integers(0, 4 * PAGE),

@@ -8,8 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from volgraph.graph import XattropKind
-from volgraph.translators.storage.heal_index import DIRTY, XATTROP, index_of, marked
-from volgraph.translators.storage.xattrop import join, join_all
+from volgraph.translators.storage.changelog import DIRTY, XATTROP, index_of, join, join_all, marked
 
 counters = st.lists(st.integers(0, (1 << 32) - 1), min_size=3, max_size=3)
 deltas = st.lists(st.integers(-(1 << 31), (1 << 31) - 1), min_size=3, max_size=3)

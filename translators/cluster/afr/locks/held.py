@@ -14,7 +14,7 @@ from typing import Any
 from volgraph.graph import Answers, Call, Outcome, fail
 
 from ..replica_set import ReplicaSet
-from .child_locks import Lock
+from .internal import Lock
 
 
 @asynccontextmanager

@@ -14,7 +14,7 @@ from tests.support.cluster.bench import Switch, afr_of
 from tests.support.cluster.identity_bench import filled, identity, mirror_of_stores, used
 from volgraph.graph import Graph, fail
 from volgraph.translators.cluster.afr import Afr
-from volgraph.translators.cluster.afr.children import known_children
+from volgraph.translators.cluster.afr.membership import monitor
 from volgraph.translators.storage.memory import Memory, MemoryStore
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
@@ -82,7 +82,7 @@ async def test_an_acceptance_that_was_cut_off_can_be_repeated(done: int) -> None
 
 @pytest.mark.both_loops
 async def test_other_clients_hear_of_an_acceptance(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(known_children, "RETRY_SECONDS", 0.01)
+    monkeypatch.setattr(monitor, "RETRY_SECONDS", 0.01)
     stores = await used(2)
     stores[1] = MemoryStore()
     async with mirror_of_stores(stores) as one, mirror_of_stores(stores) as other:

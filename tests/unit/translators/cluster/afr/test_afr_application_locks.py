@@ -27,8 +27,8 @@ from tests.support.cluster.lock_play import (
     waiting,
 )
 from volgraph.graph import Fd, Flock, LockType
-from volgraph.testing.sweeping.fated import REQUEST_LOST
-from volgraph.testing.time.loop import BACKENDS, run
+from volgraph.testing.runtime.loop import BACKENDS, run
+from volgraph.testing.sweeps.injection import REQUEST_LOST
 
 # --- children that go and come one after the other -----------------------------------------------------------------
 

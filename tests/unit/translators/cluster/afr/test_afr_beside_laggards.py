@@ -25,9 +25,9 @@ from volgraph.graph import (
     ReplyFuture,
     fail,
 )
-from volgraph.testing.sweeping.fated import failing
-from volgraph.testing.time.loop import BACKENDS, run
-from volgraph.translators.cluster.afr.locks.child_locks import METADATA_RANGE_START
+from volgraph.testing.runtime.loop import BACKENDS, run
+from volgraph.testing.sweeps.injection import failing
+from volgraph.translators.cluster.afr.locks.internal import METADATA_RANGE_START
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 

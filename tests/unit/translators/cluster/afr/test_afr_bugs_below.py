@@ -12,7 +12,7 @@ from volgraph import Translator
 from volgraph.graph import ROOT_LOC, Call, Fd, Flock, Loc, LockCommand, LockType
 from volgraph.testing import run
 from volgraph.translators import Afr, Memory
-from volgraph.translators.cluster.distribute.locking import layout_lock, locked
+from volgraph.translators.cluster.distribute.locks import layout_lock, locked
 
 
 @attrs.define(eq=False)

@@ -10,11 +10,11 @@ import pytest
 
 from tests.support.cluster.bench import Bench, Switch, afr_of
 from volgraph.graph import Graph, Seams, Translator
-from volgraph.testing.time.network import SimNetwork
+from volgraph.testing.runtime.network import SimNetwork
 from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.cluster.unify import Unify
-from volgraph.translators.protocol.client import Client
-from volgraph.translators.protocol.server import Server
+from volgraph.translators.protocol.client.client import Client
+from volgraph.translators.protocol.server.server import Server
 from volgraph.translators.storage.memory import Memory
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time, pytest.mark.both_loops]

@@ -7,7 +7,7 @@ import pytest
 
 from tests.support.cluster.served_tree import empty_tree
 from volgraph import Translator, fail
-from volgraph.graph.keys import CONTENT_KEY
+from volgraph.graph.xdata import CONTENT_KEY
 from volgraph.testing import run
 from volgraph.translators import Afr, Memory
 

@@ -12,7 +12,7 @@ from volgraph.graph import Gfid, Iatt, Stat
 from volgraph.testing import OK, REQUEST_LOST, Fated, run, simulated
 from volgraph.translators import Afr, Memory
 from volgraph.translators.cluster.afr.changelog import NONE, Record
-from volgraph.translators.cluster.afr.verdict import Copy, standing
+from volgraph.translators.cluster.afr.quorum import Copy, standing
 
 
 @pytest.mark.parametrize("at", range(20))

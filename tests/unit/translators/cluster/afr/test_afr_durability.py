@@ -11,7 +11,7 @@ import pytest
 
 from tests.support.cluster.bench import Switch, afr_of, clients, locks_left, mirror, opened
 from volgraph.graph import Translator, fail
-from volgraph.translators.cluster.afr.changes import open_transactions
+from volgraph.translators.cluster.afr.txn import eager_lock
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
@@ -194,7 +194,7 @@ async def test_less_than_a_quorum_blames_a_copy_that_says_it_cannot_keep_what_wa
 
 
 async def test_deferred_fsync_errors_are_kept_for_any_number_of_files(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(open_transactions, "OPEN_MAX", 2)
+    monkeypatch.setattr(eager_lock, "OPEN_MAX", 2)
     async with mirror(post_op_delay=FOR_EVER) as bench:
         for name in "abc":
             await bench.write(name, b"0123456789")

@@ -13,8 +13,8 @@ import pytest
 from tests.proofs.mutants.stage import Person, stage
 from tests.support.cluster.bench import Bench, Gate, Switch, afr_of, awaiting, clients, locks_left, mirror, opened
 from volgraph.graph import Loc, NewAttributes, fail
-from volgraph.testing.sweeping.fated import OK
-from volgraph.testing.time.loop import BACKENDS, run
+from volgraph.testing.runtime.loop import BACKENDS, run
+from volgraph.testing.sweeps.injection import OK
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 

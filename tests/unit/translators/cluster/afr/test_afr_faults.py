@@ -13,8 +13,8 @@ import pytest
 from tests.support.cluster.bench import afr_of, healed, mirror
 from volgraph.graph import Gfid, State
 from volgraph.translators.cluster.afr.changelog import Kind
-from volgraph.translators.cluster.afr.healing import crawl, one_object
-from volgraph.translators.cluster.afr.healing.healing import Healing
+from volgraph.translators.cluster.afr.heal import daemon, inode
+from volgraph.translators.cluster.afr.heal.context import Healing
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
@@ -30,13 +30,13 @@ class Faulty:
     async def __call__(self, healing: Healing, found: Callable[[Gfid], None]) -> bool:
         if healing.gfid == self.gfid:
             return bool({}[0])  # type: ignore[index]
-        return await one_object.heal_data(healing, found)
+        return await inode.heal_data(healing, found)
 
 
 @pytest.fixture
 def faulty(monkeypatch: pytest.MonkeyPatch) -> Faulty:
     step = Faulty()
-    monkeypatch.setitem(one_object.HEALERS, Kind.DATA, step)
+    monkeypatch.setitem(inode.HEALERS, Kind.DATA, step)
     return step
 
 
@@ -91,7 +91,7 @@ async def test_a_batch_with_a_fault_is_healed_one_by_one(
         waiting.clear()
         raise KeyError(0)
 
-    monkeypatch.setattr(crawl, "heal_many", fails)
+    monkeypatch.setattr(daemon, "heal_many", fails)
     async with mirror() as bench:
         with bench.without(1):
             for name in "fgh":
@@ -109,7 +109,7 @@ async def test_a_fault_outside_of_an_object_is_an_error_of_the_heal(
 
     async with mirror() as bench:
         with monkeypatch.context() as planted:
-            planted.setattr(crawl, "index_of", fails)
+            planted.setattr(daemon, "index_of", fails)
             with pytest.raises(OSError, match=LINE) as caught:
                 await afr_of(bench).heal()
             assert caught.value.errno == errno.EIO

@@ -9,7 +9,7 @@ import pytest
 from tests.support.cluster.bench import afr_of
 from tests.support.cluster.identity_bench import filled, mirror_of_stores, used
 from volgraph.graph import State
-from volgraph.translators.cluster.afr.healing.resolving import Policy
+from volgraph.translators.cluster.afr.reconcile.policy import Policy
 from volgraph.translators.storage.memory import MemoryStore
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]

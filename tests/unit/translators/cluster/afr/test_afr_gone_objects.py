@@ -6,7 +6,7 @@ import pytest
 
 from tests.proofs.mutants.stage import Person, stage
 from volgraph.graph import NULL_GFID, ROOT_GFID, Gfid, Loc, NewAttributes
-from volgraph.testing.time.loop import BACKENDS, run
+from volgraph.testing.runtime.loop import BACKENDS, run
 
 both_backends = pytest.mark.parametrize("backend", BACKENDS)
 

@@ -11,10 +11,10 @@ import volgraph
 from tests.proofs.mutants.stage import Person, stage
 from tests.support.cluster.bench import Bench, afr_of, healed, mirror
 from volgraph.graph import Loc, NewAttributes, fail
-from volgraph.testing.sweeping.fated import REPLY_LOST, Fate, Fated, Phase, Where, failing
-from volgraph.testing.time.loop import BACKENDS, run
+from volgraph.testing.runtime.loop import BACKENDS, run
+from volgraph.testing.sweeps.injection import REPLY_LOST, Fate, Fated, Phase, Where, failing
 from volgraph.translators import Afr, Memory
-from volgraph.translators.cluster.afr.healing.crawl import PAUSE_SECONDS, PAUSE_SECONDS_MAX
+from volgraph.translators.cluster.afr.heal.daemon import PAUSE_SECONDS, PAUSE_SECONDS_MAX
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 

@@ -15,7 +15,7 @@ from tests.support.cluster.bench import Bench, afr_of, healed, mirror
 from volgraph import VolumeSync
 from volgraph.graph import ROOT_LOC, Call, Written, fail
 from volgraph.translators import Afr, Posix
-from volgraph.translators.cluster.afr.healing.progress import Progress
+from volgraph.translators.cluster.afr.superblock import Progress
 
 pytestmark = pytest.mark.anyio
 

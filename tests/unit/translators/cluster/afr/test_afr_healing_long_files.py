@@ -11,8 +11,8 @@ import pytest
 from tests.support.cluster.bench import Bench, Gate, Switch, afr_of, clients, healed, locks_left, mirror
 from volgraph.graph import Fd, Loc, fail
 from volgraph.translators.cluster.afr import HealReport
-from volgraph.translators.cluster.afr.healing import contents
-from volgraph.translators.cluster.afr.healing.comparing import BLOCK_BYTES
+from volgraph.translators.cluster.afr.heal import data as contents
+from volgraph.translators.cluster.afr.heal.compare import BLOCK_BYTES
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 

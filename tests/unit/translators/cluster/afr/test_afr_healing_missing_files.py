@@ -14,9 +14,9 @@ import pytest
 import volgraph
 from tests.support.cluster.bench import Bench, Gate, Switch, afr_of, healed, kill_heal_at, mirror
 from volgraph.graph import ROOT_GFID, Loc, NewAttributes, fail
-from volgraph.graph.whole_files import CONTENTS_KEY
-from volgraph.translators.cluster.afr import Afr, on_record
-from volgraph.translators.cluster.afr.healing import unbroken
+from volgraph.graph.features import CONTENTS_KEY
+from volgraph.translators.cluster.afr import Afr, journal
+from volgraph.translators.cluster.afr.heal import data as unbroken
 from volgraph.translators.storage.posix import Posix
 
 pytestmark = pytest.mark.anyio
@@ -167,7 +167,7 @@ async def test_a_new_copy_whose_blame_was_not_cleared_is_not_saved_as_a_conflict
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The source refuses every xattrop after the sync, which leaves what a healer killed at that point could."""
-    monkeypatch.setattr(on_record, "stamp_rules_out_edit", lambda *facts: False)  # as on bricks without stamps
+    monkeypatch.setattr(journal, "stamp_rules_out_edit", lambda *facts: False)  # as on bricks without stamps
     async with mirror() as bench:
         await without_last(bench)
         source, sink = bench.switches

@@ -30,9 +30,16 @@ from volgraph.graph import (
     link,
 )
 from volgraph.translators.cluster.afr import Afr
-from volgraph.translators.cluster.afr.children import known_children
-from volgraph.translators.cluster.afr.children.identities import NO_ID, REPLACED, SAME_COPY, Admission, Identity, admit
-from volgraph.translators.cluster.afr.children.rivals import replaced
+from volgraph.translators.cluster.afr.membership import monitor
+from volgraph.translators.cluster.afr.membership.identity import (
+    NO_ID,
+    REPLACED,
+    SAME_COPY,
+    Admission,
+    Identity,
+    admit,
+    replaced,
+)
 from volgraph.translators.cluster.unify import Unify
 from volgraph.translators.storage.memory import Memory, MemoryStore
 from volgraph.volspec import parse
@@ -330,7 +337,7 @@ end-volume
 
 @pytest.mark.both_loops
 async def test_a_root_that_cannot_be_looked_up_is_asked_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(known_children, "RETRY_SECONDS", 0.01)
+    monkeypatch.setattr(monitor, "RETRY_SECONDS", 0.01)
     stores = await used(2)
     switches = [Switch(f"b{number}", (Memory(f"m{number}", store=store),)) for number, store in enumerate(stores)]
     switches[1].refuse = lambda name, args: fail(errno.EIO) if name == "lookup" else None

@@ -21,11 +21,11 @@ from volgraph.graph import (
     NewAttributes,
     fail,
 )
-from volgraph.status import status_of
-from volgraph.testing.time.loop import BACKENDS, run
+from volgraph.graph.status import status_of
+from volgraph.testing.runtime.loop import BACKENDS, run
 from volgraph.translators.cluster.afr import Afr
-from volgraph.translators.cluster.afr.children.laggards import enough
-from volgraph.translators.cluster.afr.verdict import quorum_of
+from volgraph.translators.cluster.afr.membership.fencing import enough
+from volgraph.translators.cluster.afr.quorum import quorum_of
 from volgraph.translators.storage.memory import Memory
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]

@@ -11,7 +11,7 @@ from tests.support.cluster.identity_bench import disks, mirror_of_stores
 from tests.support.mirrors import disk_mirror
 from volgraph.graph import Graph
 from volgraph.translators import Afr
-from volgraph.translators.cluster.afr.children.filling import Unfilled
+from volgraph.translators.cluster.afr.membership.outdated import Unfilled
 
 pytestmark = pytest.mark.anyio
 

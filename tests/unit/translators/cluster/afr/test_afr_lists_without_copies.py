@@ -8,8 +8,8 @@ import pytest
 import volgraph
 from tests.support.cluster.bench import Switch
 from volgraph.graph import ReadyReply, Xattrs
-from volgraph.graph.missed import EVERY_COPY, MISSED_KEY, UNKNOWN, Missed, pack, unpack
 from volgraph.translators import Afr, Memory
+from volgraph.translators.common.missed_changes import EVERY_COPY, MISSED_KEY, UNKNOWN, Missed, pack, unpack
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 

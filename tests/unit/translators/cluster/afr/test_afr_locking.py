@@ -25,7 +25,7 @@ from volgraph.graph import (
     ReadyReply,
 )
 from volgraph.translators.cluster.afr import Afr
-from volgraph.translators.storage.lock_table import LockTable
+from volgraph.translators.storage.locks import LockTable
 from volgraph.translators.storage.memory import Memory
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time, pytest.mark.both_loops]

@@ -8,9 +8,9 @@ import pytest
 
 from tests.proofs.mutants.stage import Person, stage
 from volgraph.graph import Call, Fd, Loc, NewAttributes
-from volgraph.graph.drift import OUT_OF_BAND
+from volgraph.graph.xdata import OUT_OF_BAND
 from volgraph.testing import REPLY_LOST, REQUEST_LOST, Fate
-from volgraph.testing.time.loop import BACKENDS, run
+from volgraph.testing.runtime.loop import BACKENDS, run
 
 
 async def appends(one: Person, fd: Fd) -> None:

@@ -25,7 +25,7 @@ from tests.support.cluster.lock_play import (
     waiting,
 )
 from volgraph.graph import Fd, Flock, LockType
-from volgraph.testing.time.loop import BACKENDS, run
+from volgraph.testing.runtime.loop import BACKENDS, run
 
 
 @pytest.mark.parametrize("backend", BACKENDS)

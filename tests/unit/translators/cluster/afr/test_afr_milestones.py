@@ -14,6 +14,8 @@ import pytest
 from tests.support.cluster.bench import Bench, Gate, Switch, afr_of
 from tests.support.cluster.identity_bench import disks, filled, mirror_of_stores, used
 from tests.support.cluster.lock_play import in_virtual_time
+from volgraph.admin import accept
+from volgraph.daemon.schedule import look_for_stale_copies
 from volgraph.graph import (
     ROOT_GFID,
     ROOT_LOC,
@@ -26,15 +28,13 @@ from volgraph.graph import (
     XattropKind,
     fail,
 )
-from volgraph.healing import accept
-from volgraph.keeping.staleness import look_for_stale_copies
-from volgraph.testing.time.loop import BACKENDS, run
-from volgraph.testing.time.network import SimNetwork
+from volgraph.testing.runtime.loop import BACKENDS, run
+from volgraph.testing.runtime.network import SimNetwork
 from volgraph.translators.cluster.afr import Afr
-from volgraph.translators.cluster.afr.children.milestones import BACK_SECONDS, FIRST_SECONDS, PAUSE_SECONDS
+from volgraph.translators.cluster.afr.membership.generations import BACK_SECONDS, FIRST_SECONDS, PAUSE_SECONDS
 from volgraph.translators.cluster.unify import Unify
-from volgraph.translators.protocol.client import Client
-from volgraph.translators.protocol.server import Server
+from volgraph.translators.protocol.client.client import Client
+from volgraph.translators.protocol.server.server import Server
 from volgraph.translators.storage.memory import Memory, MemoryStore
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]

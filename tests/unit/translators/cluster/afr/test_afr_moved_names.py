@@ -10,7 +10,7 @@ import pytest
 
 from tests.support.cluster.bench import Bench, afr_of, healed, mirror
 from volgraph.graph import ROOT_GFID, Call, Fd, Loc, fail
-from volgraph.graph.drift import OUT_OF_BAND
+from volgraph.graph.xdata import OUT_OF_BAND
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 

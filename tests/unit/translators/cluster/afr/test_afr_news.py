@@ -3,7 +3,7 @@
 import pytest
 
 from tests.support.cluster.bench import afr_of, clients
-from volgraph.graph.hearing import hear_changes
+from volgraph.graph.helpers import hear_changes
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 

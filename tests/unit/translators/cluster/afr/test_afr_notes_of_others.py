@@ -7,7 +7,7 @@ import pytest
 from tests.support.cluster.bench import afr_of
 from tests.support.cluster.identity_bench import filled, mirror_of_stores, used
 from volgraph.graph import ROOT_LOC, Call, Loc, XattropKind
-from volgraph.translators.cluster.distribute.link_files import LINKTO_KEY
+from volgraph.translators.cluster.distribute.layout import LINKTO_KEY
 from volgraph.translators.features.shard.sizes import SIZE_KEY
 from volgraph.translators.storage.memory import MemoryStore
 

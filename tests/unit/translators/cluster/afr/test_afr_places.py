@@ -13,7 +13,7 @@ import pytest
 from tests.support.cluster.bench import Bench, Gate, afr_of, mirror
 from volgraph.graph import Gfid, Iatt, fail
 from volgraph.translators.cluster.afr.changelog import Counters, Record
-from volgraph.translators.cluster.afr.verdict import Copy, knowing, standing
+from volgraph.translators.cluster.afr.quorum import Copy, knowing, standing
 
 pytestmark = pytest.mark.virtual_time
 

@@ -12,10 +12,10 @@ from tests.support.cluster.bench import QUIET, Bench, Switch, afr_of
 from tests.support.cluster.identity_bench import mirror_of_stores
 from tests.support.cluster.power_loss import lose_power, pin
 from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Graph, Loc
-from volgraph.graph.keys import SUSPECT_KEY
+from volgraph.graph.xdata import SUSPECT_KEY
 from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.cluster.afr.changelog import COUNTERS
-from volgraph.translators.cluster.afr.healing.power_loss import TRUSTED
+from volgraph.translators.cluster.afr.heal.resync import TRUSTED
 from volgraph.translators.cluster.unify import Unify
 from volgraph.translators.storage.memory import Memory, MemoryStore
 

@@ -5,7 +5,7 @@ import pytest
 import volgraph
 from volgraph.graph import ROOT_GFID, Call, Loc
 from volgraph.translators import Afr, Memory
-from volgraph.translators.cluster.afr.healing.places import hidden_name
+from volgraph.translators.cluster.afr.heal.entry_actions import hidden_name
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 

@@ -12,12 +12,11 @@ from tests.support.cluster.served_tree import empty_tree, put
 from tests.support.simulation import tiered_scenarios as scenarios
 from tests.support.simulation.tiered_scenarios import contents, edit_out_of_band, overwrite, remove, replace
 from volgraph.graph import Gfid, Iatt, Stat, Translator
-from volgraph.graph.drift import CHANGED, UNCHANGED
-from volgraph.graph.keys import CONTENT_KEY
-from volgraph.graph.missed import NOTHING, UNKNOWN, Stood, empty
+from volgraph.graph.xdata import CHANGED, CONTENT_KEY, UNCHANGED
 from volgraph.testing import run, simulated
 from volgraph.translators import Afr, Memory
-from volgraph.translators.cluster.afr.verdict import stamp_rules_out_edit
+from volgraph.translators.cluster.afr.quorum import stamp_rules_out_edit
+from volgraph.translators.common.missed_changes import NOTHING, UNKNOWN, Stood, empty
 
 GFID, OTHER = Gfid(b"the file's gfid."), Gfid(b"another object..")
 FILE = Iatt(GFID, Stat(stat.S_IFREG | 0o644, 1, st_size=9))

@@ -21,10 +21,10 @@ from volgraph.graph import (
     State,
     fail,
 )
-from volgraph.graph.keys import SUSPECT_KEY
+from volgraph.graph.xdata import SUSPECT_KEY
 from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.cluster.afr.changelog import COUNTERS
-from volgraph.translators.cluster.afr.healing.power_loss import TRUSTED
+from volgraph.translators.cluster.afr.heal.resync import TRUSTED
 from volgraph.translators.storage.memory import Memory, MemoryStore
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]

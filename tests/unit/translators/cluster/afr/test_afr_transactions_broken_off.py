@@ -16,12 +16,13 @@ import pytest
 
 from tests.support.cluster import bench as benches
 from tests.support.cluster.bench import Bench, Gate, Switch, afr_of, awaiting, locks_left
-from volgraph.graph import ROOT_GFID, Graph, Loc, NewAttributes, ParentDown, fail, tasks
+from volgraph.graph import ROOT_GFID, Graph, Loc, NewAttributes, ParentDown, fail
+from volgraph.graph.runtime import tasks
 from volgraph.translators.cluster.afr import Afr
-from volgraph.translators.cluster.afr.changes import change as change_module
-from volgraph.translators.cluster.afr.changes import names as names_module
-from volgraph.translators.cluster.afr.changes import open_transactions
-from volgraph.translators.cluster.afr.changes.transaction import Transaction
+from volgraph.translators.cluster.afr.txn import change as change_module
+from volgraph.translators.cluster.afr.txn import dir_write as names_module
+from volgraph.translators.cluster.afr.txn import eager_lock
+from volgraph.translators.cluster.afr.txn.transaction import Transaction
 from volgraph.translators.storage.memory import Memory
 
 if TYPE_CHECKING:
@@ -344,7 +345,7 @@ async def test_a_name_without_a_gfid_gets_one_though_its_directory_is_kept_open(
 async def test_another_client_gets_its_turn_though_no_brick_tells_that_it_waits(
     contents: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(open_transactions, "RENEWALS_MAX", 2)
+    monkeypatch.setattr(eager_lock, "RENEWALS_MAX", 2)
     async with benches.clients(eager_entry_lock="on", post_op_delay=0.03) as (one, two):
         untold(one)
         fd, served = await one.create("f"), anyio.Event()

@@ -7,9 +7,9 @@ import anyio
 from tests.support.cluster.bench import Bench, clients
 from tests.support.cluster.lock_play import in_virtual_time
 from volgraph.graph import Loc
-from volgraph.translators.cluster.afr.healing.crawl import OTHERS_SECONDS
-from volgraph.translators.cluster.afr.locks.child_locks import InodeLock
+from volgraph.translators.cluster.afr.heal.daemon import OTHERS_SECONDS
 from volgraph.translators.cluster.afr.locks.held import held
+from volgraph.translators.cluster.afr.locks.internal import InodeLock
 
 
 async def heals(other: Bench, path: str, seconds: float) -> None:

@@ -13,9 +13,9 @@ from tests.support.cluster.bench import Bench, Gate, afr_of, healed, locks_left,
 from volgraph import HealReport
 from volgraph.graph import Fd
 from volgraph.testing import run
-from volgraph.translators.cluster.afr.healing import unbroken
-from volgraph.translators.cluster.afr.healing.comparing import BLOCK_BYTES
-from volgraph.translators.cluster.afr.healing.contents import SLOW_BYTES
+from volgraph.translators.cluster.afr.heal import data
+from volgraph.translators.cluster.afr.heal.compare import BLOCK_BYTES
+from volgraph.translators.cluster.afr.heal.data import SLOW_BYTES
 
 pytestmark = pytest.mark.virtual_time
 
@@ -56,7 +56,7 @@ async def test_a_cancelled_heal_ends_the_file_that_it_has_begun() -> None:
 @pytest.mark.both_loops
 @pytest.mark.anyio
 async def test_a_cancelled_heal_is_broken_off_if_the_file_would_take_long(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(unbroken, "END_SECONDS", len(NEW) / SLOW_BYTES / 2)
+    monkeypatch.setattr(data, "END_SECONDS", len(NEW) / SLOW_BYTES / 2)
     async with behind() as bench:
         gate = Gate(bench.switches[1], "writev")
         async with anyio.create_task_group() as group:
@@ -72,7 +72,7 @@ async def test_a_cancelled_heal_is_broken_off_if_the_file_would_take_long(monkey
 
 def test_a_heal_that_takes_long_itself_overwrites_long_files_at_its_end(monkeypatch: pytest.MonkeyPatch) -> None:
     """It does not leave them to another one, which might have to compare everything again."""
-    monkeypatch.setattr(unbroken, "LONG_BYTES", len(NEW) - 1)
+    monkeypatch.setattr(data, "LONG_BYTES", len(NEW) - 1)
 
     async def look() -> tuple[int, bytes]:
         async with behind() as bench:
@@ -85,13 +85,13 @@ def test_a_heal_that_takes_long_itself_overwrites_long_files_at_its_end(monkeypa
                 return later(fop, *args) if fop.__name__ == "mkdir" else relay(fop, *args, **kwargs)
 
             async def later(fop: Any, *args: Any) -> Any:
-                await anyio.sleep(unbroken.STAYS_SECONDS)
+                await anyio.sleep(data.STAYS_SECONDS)
                 return await relay(fop, *args)
 
             with bench.without(1):
                 await bench.mkdir("d")
             bench.switches[1].relay = slow  # type: ignore[method-assign]
-            await anyio.sleep(2 * unbroken.STAYS_SECONDS)
+            await anyio.sleep(2 * data.STAYS_SECONDS)
             return len(reports), await held(bench)
 
     assert run(look, seed=0).value == (1, NEW)
@@ -101,7 +101,7 @@ def test_a_heal_that_takes_long_itself_overwrites_long_files_at_its_end(monkeypa
 def test_a_long_file_is_not_overwritten_before_the_program_has_stayed(
     monkeypatch: pytest.MonkeyPatch, brief: bool
 ) -> None:
-    monkeypatch.setattr(unbroken, "LONG_BYTES", len(NEW) - 1)
+    monkeypatch.setattr(data, "LONG_BYTES", len(NEW) - 1)
 
     async def look() -> list[bytes]:
         async with behind() as bench:
@@ -112,7 +112,7 @@ def test_a_long_file_is_not_overwritten_before_the_program_has_stayed(
                 await bench.write("short", b"new")
             found = list[bytes]()
             for _ in range(2):
-                await anyio.sleep(unbroken.STAYS_SECONDS - 5)
+                await anyio.sleep(data.STAYS_SECONDS - 5)
                 found.append(await held(bench))
                 assert await held(bench, "short") == b"new"
             return found

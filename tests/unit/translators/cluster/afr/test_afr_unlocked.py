@@ -14,8 +14,8 @@ from tests.support.waiting import HANG_SECONDS
 from volgraph.graph import ROOT_GFID, Call, Loc, ReplyFuture, XattropKind, fail
 from volgraph.translators import Afr, Posix
 from volgraph.translators.cluster.afr.changelog import Kind, packed
-from volgraph.translators.cluster.afr.changes import contents
-from volgraph.translators.cluster.afr.healing.healing import Healing
+from volgraph.translators.cluster.afr.heal.context import Healing
+from volgraph.translators.cluster.afr.txn import inode_write
 
 pytestmark = [pytest.mark.anyio, pytest.mark.both_loops]
 
@@ -112,7 +112,7 @@ async def test_it_ends_as_with_the_lock(tmp_path, monkeypatch, step, offset):
     for number, fates in enumerate(itertools.product(each, repeat=2)):
         without = await outcome(tmp_path / f"without-{number}", step, fates, offset)
         with monkeypatch.context() as patched:
-            patched.setattr(contents, "may_put_off_lock", lambda *_: False)
+            patched.setattr(inode_write, "may_put_off_lock", lambda *_: False)
             assert without == await outcome(tmp_path / f"with-{number}", step, fates, offset), fates
 
 

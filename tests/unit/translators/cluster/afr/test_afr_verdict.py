@@ -12,7 +12,7 @@ import pytest
 
 from volgraph.graph import Gfid, Iatt, Outcome, Translator, Written, fail, outcome_unknown
 from volgraph.translators.cluster.afr.changelog import Counters, Kind, Record
-from volgraph.translators.cluster.afr.verdict import (
+from volgraph.translators.cluster.afr.quorum import (
     Copy,
     Quorum,
     best_file,

@@ -10,8 +10,8 @@ import pytest
 import volgraph
 from tests.support.cluster.distribute_bench import Bench, breaches, distributed
 from tests.support.cluster.unify_bench import Gate, error_of
-from volgraph.commands.arguments import VolumePath
-from volgraph.commands.files import ls
+from volgraph.cli.common import VolumePath
+from volgraph.cli.files import ls
 from volgraph.graph import ROOT_GFID, ROOT_LOC, ChildDown, ChildUp, Fd, Loc, NewAttributes, State
 from volgraph.translators import Distribute, Memory
 from volgraph.translators.storage.memory import MemoryStore

@@ -11,7 +11,7 @@ import pytest
 from tests.support.cluster.distribute_bench import Bench, distributed
 from tests.support.cluster.unify_bench import error_of
 from volgraph.graph import ROOT_GFID, Call, Fd, Flock, Gfid, Loc, LockCommand, LockType, NewAttributes
-from volgraph.translators.cluster.distribute.link_files import LINKTO_KEY
+from volgraph.translators.cluster.distribute.layout import LINKTO_KEY
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 

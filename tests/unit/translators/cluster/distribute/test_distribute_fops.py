@@ -29,9 +29,8 @@ from volgraph.graph import (
     fail,
 )
 from volgraph.translators import Distribute, Memory
-from volgraph.translators.cluster.distribute.children import MDS_KEY
-from volgraph.translators.cluster.distribute.layouts import LAYOUT_KEY
-from volgraph.translators.cluster.distribute.link_files import LINKTO_KEY
+from volgraph.translators.cluster.distribute.layout import LAYOUT_KEY, LINKTO_KEY
+from volgraph.translators.cluster.distribute.members import MDS_KEY
 from volgraph.translators.storage.memory import MemoryStore
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]

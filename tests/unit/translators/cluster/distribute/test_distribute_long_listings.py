@@ -10,10 +10,9 @@ import pytest
 import volgraph
 from volgraph import testing
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Fd, Translator, fail
-from volgraph.graph.at_once import listed_at_once
-from volgraph.graph.whole_listing import LISTING_BYTES
+from volgraph.graph.helpers import LISTING_BYTES, listed_at_once
 from volgraph.translators import Afr, Distribute, Memory
-from volgraph.translators.cluster.distribute import listing
+from volgraph.translators.cluster.distribute import readdir
 
 PART_BYTES = 1000
 SIZES = {f"file-{number}": number for number in range(60)}
@@ -42,7 +41,7 @@ class Far(Translator):
 
 @pytest.fixture(autouse=True)
 def short_parts(monkeypatch):
-    monkeypatch.setattr(listing, "LISTING_BYTES", PART_BYTES)
+    monkeypatch.setattr(readdir, "LISTING_BYTES", PART_BYTES)
 
 
 @asynccontextmanager
@@ -89,7 +88,7 @@ def test_pages_of_any_size_have_each_name_once_with_the_attributes_of_now(size):
             top, listed, sizes = vol.graph.top, [], SIZES
             await top.opendir(Call(), ROOT_LOC, fd := Fd(ROOT_GFID, is_dir=True))
             while page := (await top.readdirp(Call(), fd, size, listed[-1].offset if listed else 0)).entries:
-                assert len(page) == 1 or sum(listing.ENTRY_BYTES + len(entry.name) for entry in page) <= size
+                assert len(page) == 1 or sum(readdir.ENTRY_BYTES + len(entry.name) for entry in page) <= size
                 assert [entry.iatt.size for entry in page] == [sizes[entry.name.decode()] for entry in page]
                 if not listed:
                     sizes = dict.fromkeys(SIZES, 100)
@@ -103,6 +102,6 @@ def test_pages_of_any_size_have_each_name_once_with_the_attributes_of_now(size):
 
 def test_no_brick_is_asked_for_the_large_page():
     several = Distribute("dht", [Memory("a"), Memory("b")])
-    assert listed_at_once(Far("above", [several])) == listing.PAGE_BYTES
+    assert listed_at_once(Far("above", [several])) == readdir.PAGE_BYTES
     assert listed_at_once(Distribute("one", [Memory("c")])) == LISTING_BYTES
     assert listed_at_once(Afr("mirror", [several, Memory("d")])) == LISTING_BYTES

@@ -9,16 +9,22 @@ from hypothesis import strategies as st
 
 from volgraph.graph import NULL_GFID, Iatt, Stat
 from volgraph.translators import Memory
-from volgraph.translators.cluster.distribute.layouts import (
+from volgraph.translators.cluster.distribute.layout import (
     HASHES,
+    LINKTO_KEY,
     NO_RANGE,
+    RSYNC_NAMES,
     Range,
     child_for,
+    hash_of,
+    hashed_part,
+    hashes_of,
     is_complete,
+    is_link,
+    linkto_of,
+    looks_copied,
     new_layout,
 )
-from volgraph.translators.cluster.distribute.link_files import LINKTO_KEY, is_link, linkto_of, looks_copied
-from volgraph.translators.cluster.distribute.name_hash import RSYNC_NAMES, hash_of, hashed_part, hashes_of
 
 HASHED = {
     "a": 0x3A17E4E6,

@@ -10,10 +10,10 @@ import volgraph
 from tests.support.cluster.by_path import Paths
 from tests.support.cluster.distribute_bench import Bench, breaches, over_mirrors
 from tests.support.cluster.unify_bench import error_of
-from volgraph.commands.one_copy import OneCopy
+from volgraph.cli.cp import OneCopy
 from volgraph.graph import ROOT_GFID, Loc
 from volgraph.translators import Memory
-from volgraph.translators.cluster.file_names import is_kept_version
+from volgraph.translators.common.cluster import is_kept_version
 from volgraph.translators.storage.memory import MemoryStore
 
 pytestmark = pytest.mark.anyio

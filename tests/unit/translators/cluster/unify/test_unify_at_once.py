@@ -15,10 +15,10 @@ from tests.proofs.power_loss.failing_disk import FailingDisk, SickDisk
 from tests.support.cluster.unify_bench import pool
 from tests.support.storage.sick import seams_with
 from tests.support.waiting import until
-from volgraph.healing import look_over
-from volgraph.translators.cluster.unify import new_files
-from volgraph.translators.cluster.unify.one_place import OnePlace
-from volgraph.translators.storage.posix.read_only_disk import CHANGING_CALLS
+from volgraph.admin import look_over
+from volgraph.translators.cluster.unify import entry_ops
+from volgraph.translators.cluster.unify.file_ops import OnePlace
+from volgraph.translators.storage.posix.disk.diagnose import CHANGING_CALLS
 
 pytestmark = pytest.mark.anyio
 
@@ -58,7 +58,7 @@ async def test_it_does_what_the_usual_steps_do(tmp_path: Path, monkeypatch: pyte
     async with volgraph.open(pool(tmp_path)) as vol:
         await warmed_up(vol)
         with monkeypatch.context() as patch:
-            patch.delattr(new_files.NewFile, "make")
+            patch.delattr(entry_ops.NewFile, "make")
             patch.delattr(OnePlace, "_flush")
             async with await vol.open("/new", "xb") as file:
                 await file.write(b"text")

@@ -23,7 +23,7 @@ from volgraph.graph import (
     Translator,
 )
 from volgraph.translators.cluster.unify import Unify
-from volgraph.translators.storage import acl
+from volgraph.translators.storage import permissions
 from volgraph.translators.storage.memory import Memory
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
@@ -200,16 +200,22 @@ async def test_a_directory_whose_mode_was_changed_while_a_child_was_down_is_put_
 
 
 async def test_an_access_list_that_a_child_has_missed_is_set_there_on_the_next_lookup() -> None:
-    entries = [(acl.USER_OBJ, 7), (acl.USER, 7, 1000), (acl.GROUP_OBJ, 5), (acl.MASK, 7), (acl.OTHER, 0)]
-    value = acl.packed([acl.AclEntry(*each) for each in entries])
+    entries = [
+        (permissions.USER_OBJ, 7),
+        (permissions.USER, 7, 1000),
+        (permissions.GROUP_OBJ, 5),
+        (permissions.MASK, 7),
+        (permissions.OTHER, 0),
+    ]
+    value = permissions.packed([permissions.AclEntry(*each) for each in entries])
     async with unified() as bench:
         loc = Loc(await bench.mkdir("d"))
         bench.gates[0].turn(False)
-        await bench.top.setxattr(bench.call, loc, {acl.DEFAULT: value})
+        await bench.top.setxattr(bench.call, loc, {permissions.DEFAULT: value})
         bench.gates[0].turn(True)
         await bench.find("d")
         for child in bench.disks.children:
-            assert child.inodes[loc.gfid].xattrs[acl.DEFAULT] == value
+            assert child.inodes[loc.gfid].xattrs[permissions.DEFAULT] == value
 
 
 # --- events --------------------------------------------------------------------------------------------------------

@@ -14,8 +14,7 @@ import volgraph
 from tests.support.cluster.unify_bench import ALL, Bench, Disks, breaches, but, error_of, filled, names_of, unified
 from volgraph.graph import ROOT_GFID, Fd, Gfid, Loc, NewAttributes
 from volgraph.translators import Memory, Unify
-from volgraph.translators.cluster.unify.debts import Debt
-from volgraph.translators.cluster.unify.labels import Label
+from volgraph.translators.cluster.unify.backlog import Debt, Label
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 

@@ -13,7 +13,7 @@ import volgraph
 from tests.proofs.power_loss.failing_disk import SickDisk
 from tests.support.cluster.unify_bench import pool
 from tests.support.storage.sick import seams_with
-from volgraph.healing import look_over
+from volgraph.admin import look_over
 
 pytestmark = pytest.mark.anyio
 

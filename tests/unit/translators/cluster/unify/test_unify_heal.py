@@ -7,11 +7,11 @@ import re
 import pytest
 
 from tests.support.cluster.unify_bench import ALL, Bench, Disks, breaches, but, filled, unified
-from volgraph.commands.found_lines import found_lines, is_left
+from volgraph.cli.heal_output import found_lines, is_left
 from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Graph, Loc, NewAttributes, Translator
-from volgraph.shell_words import SpecWords
-from volgraph.translators.cluster.unify.known_disks import NOT_MOUNTED
-from volgraph.translators.cluster.unify.looking_over import Finding, LookingOver
+from volgraph.text import SpecWords
+from volgraph.translators.cluster.unify.maintenance.fsck import Finding, LookingOver
+from volgraph.translators.cluster.unify.membership import NOT_MOUNTED
 from volgraph.translators.storage.memory import Memory, MemoryStore
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]

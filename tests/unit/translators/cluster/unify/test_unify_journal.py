@@ -10,10 +10,9 @@ import pytest
 
 from tests.support.cluster.unify_bench import Disks, Plan, breaches, error_of, unified
 from volgraph.graph import ROOT_GFID, Call, Gfid, Loc
-from volgraph.translators.cluster.unify.hidden import JOURNAL
-from volgraph.translators.cluster.unify.journal import RECORD_BYTES
+from volgraph.translators.cluster.unify.ondisk import JOURNAL, RECORD_BYTES
 from volgraph.translators.storage.memory import Memory
-from volgraph.translators.storage.memory.sparse import PAGE
+from volgraph.translators.storage.memory.inode import PAGE
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 

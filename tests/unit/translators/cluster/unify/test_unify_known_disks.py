@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.cluster.unify_bench import Bench, Disks, breaches, error_of, unified
 from volgraph.graph import ROOT_LOC, State, Translator
-from volgraph.translators.cluster.unify.known_disks import (
+from volgraph.translators.cluster.unify.membership import (
     ANOTHER_DISK,
     NOT_MOUNTED,
     SAME_DISK,

@@ -12,11 +12,10 @@ import pytest
 
 from tests.support.cluster.unify_bench import Bench, Disks, Plan, breaches, clients, error_of, unified
 from volgraph.graph import Fd, Flock, Loc, LockCommand, LockType, NewAttributes
-from volgraph.translators.cluster.unify.copying import Copy
-from volgraph.translators.cluster.unify.moved import Left
+from volgraph.translators.cluster.unify.maintenance.migrate import Copy, Left
 from volgraph.translators.features.shard.sizes import SIZE_KEY
 from volgraph.translators.storage.memory import Memory, MemoryStore
-from volgraph.translators.storage.memory.sparse import PAGE
+from volgraph.translators.storage.memory.inode import PAGE
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 

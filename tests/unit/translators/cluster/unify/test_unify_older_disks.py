@@ -17,13 +17,13 @@ import pytest
 import volgraph
 from tests.support.cluster.unify_bench import Disks, Plan, error_of, unified
 from volgraph import Translator, Volume
+from volgraph.admin.membership import accept, forget
+from volgraph.admin.pools import look_over
 from volgraph.graph import ROOT_LOC
-from volgraph.healing.decisions import accept, forget
-from volgraph.healing.unified import look_over
-from volgraph.testing.time.loop import run
+from volgraph.testing.runtime.loop import run
 from volgraph.translators import Afr, Posix, Unify
-from volgraph.translators.cluster.unify.looking_over import LookingOver
-from volgraph.translators.cluster.unify.milestones import FIRST_SECONDS, Notes
+from volgraph.translators.cluster.unify.generation import FIRST_SECONDS, Notes
+from volgraph.translators.cluster.unify.maintenance.fsck import LookingOver
 
 
 def brick(folder: Path, name: str) -> Posix:

@@ -10,10 +10,10 @@ from random import Random
 import pytest
 
 from tests.support.cluster.unify_bench import Bench, Disks, error_of, unified
-from volgraph.translators.cluster.unify import policies
-from volgraph.translators.cluster.unify.policies import POLICIES, Policy, Room, by_pattern, cases_of, near_first
+from volgraph.translators.cluster.unify import scheduler as policies
+from volgraph.translators.cluster.unify.scheduler import POLICIES, Policy, Room, by_pattern, cases_of, near_first
 from volgraph.translators.storage.memory import Memory
-from volgraph.translators.storage.memory.sparse import PAGE
+from volgraph.translators.storage.memory.inode import PAGE
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 

@@ -14,8 +14,8 @@ from tests.support.cluster.unify_bench import Disks, Gate, breaches
 from volgraph.graph import Flock, Graph, LockCommand, LockType, Translator
 from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.cluster.unify import Unify
-from volgraph.translators.protocol.client import Client
-from volgraph.translators.protocol.server import Server
+from volgraph.translators.protocol.client.client import Client
+from volgraph.translators.protocol.server.server import Server
 from volgraph.translators.storage.memory import Memory, MemoryStore
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]

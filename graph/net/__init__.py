@@ -1,0 +1,1 @@
+"""Network transports behind one interface, for asyncio and trio."""

@@ -1,0 +1,271 @@
+"""TCP and unix sockets for the network seam: for asyncio (and uvloop) here, for trio in `trio_sockets`."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import re
+import socket
+import sys
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import cast
+
+import anyio
+
+from ..errors import fail
+from ..runtime.futures import running_loop
+from ..types import Buffer
+from .base import (
+    LITTLE_UNSENT,
+    MUCH_UNSENT,
+    RECEIVE_BYTES,
+    SEND_BUFFER_BYTES_MAX,
+    Connection,
+    Listener,
+    Peer,
+    Receiver,
+    peer_of,
+)
+from .sockopts import about_to_close, is_path, keep_alive, keep_from_children, listening
+
+
+def _errno_of(error: OSError) -> int | None:
+    """Why no address of a host could be reached. None: the error says it itself.
+
+    Event loops put the addresses that they have tried into the text, and leave out the errno if there were several, or
+    always (trio). Then a server that does not run would look like one that has refused this client.
+    """
+    if error.errno is not None:
+        return error.errno if error.errno == errno.ECONNREFUSED else None
+    tried = error.__cause__
+    while isinstance(tried, BaseExceptionGroup):
+        tried = tried.exceptions[0]
+    found = re.search(r"\[Errno (\d+)\]", f"{error} {tried}")
+    return int(found[1]) if found else None
+
+
+class Sockets:
+    """The network of production."""
+
+    async def connect(self, host: str, port: int, receiver: Receiver) -> Connection:
+        loop = running_loop()
+        try:
+            if loop is None:
+                from . import trio
+
+                return await trio.connect(host, port, receiver)
+
+            def made() -> LoopConnection:
+                return LoopConnection(loop, receiver, None)
+
+            if is_path(host):
+                _, connection = await loop.create_unix_connection(made, host)
+            else:
+                _, connection = await loop.create_connection(made, host, port)
+            if connection.is_to_itself:
+                raise fail(errno.ECONNREFUSED)
+            return connection
+        except OSError as error:
+            if (code := _errno_of(error)) is None:
+                raise
+            raise OSError(code, os.strerror(code)) from error
+
+    async def listen(self, host: str, port: int, accept: Callable[[Connection], Receiver]) -> Listener:
+        loop = running_loop()
+        if loop is None:
+            from . import trio
+
+            return await trio.listen(host, port, accept)
+
+        def made() -> LoopConnection:
+            return LoopConnection(loop, None, accept)
+
+        if is_path(host):
+            listen = loop.create_unix_server
+            if sys.version_info >= (3, 13):  # the caller removes the file, as on every other loop
+                listen = partial(listen, cleanup_socket=False)
+            return LoopListener(await listen(made, sock=listening(host)), 0)
+        server = await loop.create_server(made, host, port)
+        return LoopListener(server, server.sockets[0].getsockname()[1])
+
+    async def resolve(self, host: str) -> Sequence[str]:
+        try:
+            found = await anyio.to_thread.run_sync(socket.getaddrinfo, host, None, abandon_on_cancel=True)
+        except (socket.gaierror, UnicodeError) as error:  # UnicodeError: a label is too long
+            raise fail(errno.EHOSTUNREACH, host) from error
+        return list(dict.fromkeys(str(address[0]) for *_, address in found))
+
+
+class LoopListener:
+    def __init__(self, server: asyncio.Server, port: int) -> None:
+        self._server = server
+        self.port = port
+        self._fds = [each.fileno() for each in server.sockets]
+        for fd in self._fds:
+            keep_from_children(fd)
+
+    def close(self) -> None:
+        while self._fds:
+            about_to_close(self._fds.pop())
+        self._server.close()
+
+
+class LoopConnection(asyncio.BufferedProtocol):
+    """One connection of an asyncio loop. All that arrives is received into the same buffer."""
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        receiver: Receiver | None,
+        accept: Callable[[Connection], Receiver] | None,
+    ) -> None:
+        self._loop = loop
+        self._receiver = receiver
+        self._accept = accept
+        self._transport: asyncio.Transport | None = None
+        self._arriving = memoryview(bytearray(RECEIVE_BYTES))
+        self._outgoing: list[Buffer] = []
+        self._outgoing_bytes = 0
+        self._delivering = False  # `Receiver.received` is running: its replies are kept, and leave together
+        self._sent = False  # since bytes last arrived; or more is about to be sent
+        self._flush_scheduled = False
+        self._finished = False
+        self._error: OSError | None = None
+        self._fd = -1
+        self.peer = ""
+        self.is_to_itself = False
+        self.process: Peer | None = None
+
+    # --- what the loop calls -----------------------------------------------------------------------------------------
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast(asyncio.Transport, transport)  # uvloop's is no subclass of it
+        if (socket := self._transport.get_extra_info("socket")) is not None:
+            self._fd = socket.fileno()
+            keep_from_children(self._fd)
+            self.process = peer_of(socket)
+        if self.process is not None:
+            self.peer = f"unix:{self.process.pid}"
+        else:
+            host, port = (self._transport.get_extra_info("peername") or ("gone", 0))[:2]
+            self.peer = f"{host}:{port}"
+            if socket is not None:
+                from .sockopts import reset_if_to_itself  # a volume without servers never needs it
+
+                keep_alive(socket)
+                if self._accept is None and reset_if_to_itself(socket):
+                    self.is_to_itself, self._receiver = True, None  # `connect` raises: no connection is lost
+                    self._transport.abort()
+                    return
+        self._transport.set_write_buffer_limits(MUCH_UNSENT, LITTLE_UNSENT)
+        if self._accept is not None:
+            self._receiver = self._accept(self)
+
+    def get_buffer(self, sizehint: int) -> memoryview:
+        return self._arriving
+
+    def buffer_updated(self, nbytes: int) -> None:
+        assert self._receiver is not None
+        self._delivering = True
+        self._receiver.received(self._arriving[:nbytes])
+        self._delivering = self._sent = False
+        if self._outgoing and not self._flush_scheduled:
+            self._flush()
+
+    def resume_writing(self) -> None:
+        if self._receiver is not None:
+            self._receiver.drained()
+
+    def connection_lost(self, error: Exception | None) -> None:
+        about_to_close(self._fd)
+        self._transport = None
+        self._outgoing.clear()
+        if self._receiver is not None:
+            self._receiver.lost(self._error or (error if isinstance(error, OSError) else None))
+
+    # --- the seam ----------------------------------------------------------------------------------------------------
+
+    @property
+    def unsent(self) -> int:
+        if self._transport is None:
+            return 0
+        return self._transport.get_write_buffer_size() + self._outgoing_bytes
+
+    def send(self, buffers: Sequence[Buffer]) -> None:
+        """The first send after bytes have arrived leaves at once. So a client with one call at a time never waits.
+
+        Further sends of the same turn of the loop leave together, in one system call; so do all replies to one piece of
+        received bytes.
+        """
+        if self._transport is None or self._finished:
+            return
+        if self._delivering or self._flush_scheduled:
+            self._keep(buffers)
+        elif self._sent:
+            self._keep(buffers)
+            self._flush_scheduled = True
+            self._loop.call_soon(self._flush)
+        else:
+            self._sent = True
+            self._write(buffers)
+
+    def hold(self) -> None:
+        self._sent = True
+
+    def send_now(self) -> None:
+        """Do not wait for the end of this turn of the loop: it may be far off."""
+        self._flush()
+
+    @property
+    def held_back(self) -> object | None:
+        """Stands for the messages that wait for the end of this turn of the loop: the same object until they leave."""
+        return self._outgoing or None
+
+    def stop_reading(self) -> None:
+        if self._transport is not None and not self._transport.is_closing():
+            self._transport.pause_reading()
+
+    def read_on(self) -> None:
+        if self._transport is not None and not self._transport.is_closing():
+            self._transport.resume_reading()
+
+    def finish(self) -> None:
+        if self._transport is None or self._transport.is_closing() or self._finished:
+            return
+        self._flush()
+        self._finished = True
+        try:
+            self._transport.write_eof()
+            self._transport.resume_reading()
+        except OSError:  # the peer is gone, and the transport has not noticed yet
+            self._transport.abort()
+
+    def close(self) -> None:
+        if self._transport is not None:
+            self._transport.abort()
+
+    def _keep(self, buffers: Sequence[Buffer]) -> None:
+        self._outgoing += buffers
+        self._outgoing_bytes += sum(map(len, buffers))
+
+    def _flush(self) -> None:
+        self._flush_scheduled = False
+        outgoing, self._outgoing, self._outgoing_bytes = self._outgoing, [], 0
+        if outgoing:
+            self._write(outgoing)
+
+    def _write(self, buffers: Sequence[Buffer]) -> None:
+        if self._transport is None or self._transport.is_closing():
+            return
+        # From Python 3.12 on, asyncio may never drain a trailing empty buffer, and spins instead (CPython gh-155888).
+        self._transport.writelines(buffers if all(buffers) else [each for each in buffers if each])
+        unsent = self._transport.get_write_buffer_size()
+        if unsent > SEND_BUFFER_BYTES_MAX:
+            self._error = fail(errno.ENOBUFS, self.peer)
+            self._transport.abort()
+        elif unsent > MUCH_UNSENT:
+            # In early 3.12 and 3.13 releases `writelines` ignores the high-water mark, so `resume_writing` would never
+            # be called. Setting the limits makes the transport check it.
+            self._transport.set_write_buffer_limits(MUCH_UNSENT, LITTLE_UNSENT)

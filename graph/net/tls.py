@@ -1,0 +1,162 @@
+"""TLS between a connection and its receiver. It works in memory, so it is the same on every event loop and in a
+simulation."""
+
+from __future__ import annotations
+
+import errno
+import ssl
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Any
+
+from ..runtime.futures import ReplyFuture
+from ..types import Buffer
+from .base import RECEIVE_BYTES, Connection, Listener, Network, Peer, Receiver
+
+
+async def connect(network: Network, host: str, port: int, receiver: Receiver, context: ssl.SSLContext) -> TlsConnection:
+    """As `Network.connect`. The server has taken the connection; `ready` tells whether it speaks TLS, too."""
+    connection = TlsConnection(context, host)
+    connection.receiver = receiver
+    connection.begin(await network.connect(host, port, connection))
+    return connection
+
+
+async def listen(
+    network: Network, host: str, port: int, accept: Callable[[Connection], Receiver], context: ssl.SSLContext
+) -> Listener:
+    """As `Network.listen`. A client that speaks no TLS is cut off."""
+
+    def accept_tls(below: Connection) -> Receiver:
+        connection = TlsConnection(context, None)
+        connection.begin(below)
+        connection.receiver = accept(connection)
+        return connection
+
+    return await network.listen(host, port, accept_tls)
+
+
+class TlsConnection:
+    """To the connection below a receiver, to the receiver above a connection."""
+
+    receiver: Receiver
+
+    def __init__(self, context: ssl.SSLContext, host: str | None) -> None:
+        """`host`: the server whose certificate is expected. None: this is the server."""
+        self._arriving, self._leaving = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._tls = context.wrap_bio(self._arriving, self._leaving, host is None, host)
+        self._below: Connection | None = None
+        self._waiting: list[Buffer] = []
+        """What was sent before the two sides knew each other."""
+        self._secure = False
+        self._closed = False
+        self._error: OSError | None = None
+        self.ready: ReplyFuture[None] = ReplyFuture()
+        """Both sides know each other. EPROTO: one of the two refuses the other's certificate. ECONNRESET: the peer has
+        closed the connection, perhaps as it speaks no TLS."""
+        self.peer = ""
+        self.certified_name = ""
+        """The common name in the certificate of the peer."""
+        self.process: Peer | None = None
+
+    def begin(self, below: Connection) -> None:
+        self._below, self.peer, self.process = below, below.peer, below.process
+        self._go_on()
+
+    # --- what the connection below calls ------------------------------------------------------------------------------
+
+    def received(self, data: Buffer) -> None:
+        if not self._closed:
+            self._arriving.write(data)
+            self._go_on()
+
+    def drained(self) -> None:
+        self.receiver.drained()
+
+    def lost(self, error: OSError | None) -> None:
+        error = self._error or error
+        self.ready.reject(error or OSError(errno.ECONNRESET, "the peer has closed the connection"))
+        self.receiver.lost(error)
+
+    def _go_on(self) -> None:
+        """Use what has arrived: first to get to know the peer, then for the receiver."""
+        try:
+            if not self._secure:
+                self._tls.do_handshake()
+                self._secure, self.certified_name = True, _common_name(self._tls)
+                waiting, self._waiting = self._waiting, []
+                self.send(waiting)
+                self.ready.resolve(None)
+            while not self._closed and (data := self._tls.read(RECEIVE_BYTES)):
+                self.receiver.received(memoryview(data))
+        except ssl.SSLWantReadError:
+            pass
+        except ssl.SSLZeroReturnError:
+            self.finish()
+        except ssl.SSLError as error:
+            self._error = self._error or OSError(errno.EPROTO, f"TLS: {_reason(error)}")
+            self._closed = True
+            self.ready.reject(self._error)
+            self._flush()
+            if self._below is not None:
+                self._below.finish()  # not `close`: the peer is told why
+        self._flush()
+
+    # --- what the receiver calls --------------------------------------------------------------------------------------
+
+    @property
+    def unsent(self) -> int:
+        return sum(map(len, self._waiting)) + (self._below.unsent if self._below is not None else 0)
+
+    def send(self, buffers: Sequence[Buffer]) -> None:
+        if not self._secure:
+            self._waiting += buffers
+            return
+        left = memoryview(b"".join(buffers))
+        while left and not self._closed:
+            left = left[self._tls.write(left) :]
+        self._flush()
+
+    def hold(self) -> None:
+        if self._below is not None:
+            self._below.hold()
+
+    @property
+    def held_back(self) -> object | None:
+        return getattr(self._below, "held_back", None)
+
+    def stop_reading(self) -> None:
+        if self._below is not None:
+            self._below.stop_reading()
+
+    def read_on(self) -> None:
+        if self._below is not None:
+            self._below.read_on()
+
+    def finish(self) -> None:
+        if self._below is None or self._closed:
+            return
+        with suppress(ssl.SSLError):  # the peer has not said goodbye yet, or never will
+            self._tls.unwrap()
+        self._flush()
+        self._below.finish()
+
+    def close(self) -> None:
+        self._closed = True
+        if self._below is not None:
+            self._below.close()
+
+    def _flush(self) -> None:
+        if self._below is not None and self._leaving.pending:
+            self._below.send((self._leaving.read(),))
+
+
+def _reason(error: ssl.SSLError) -> str:
+    if isinstance(error, ssl.SSLCertVerificationError):
+        return f"the certificate of the peer is refused: {error.verify_message}"
+    return (error.reason or str(error)).lower().replace("_", " ")
+
+
+def _common_name(tls: ssl.SSLObject) -> str:
+    subject: Any = (tls.getpeercert() or {}).get("subject", ())
+    return next((value for part in subject for key, value in part if key == "commonName"), "")

@@ -1,0 +1,207 @@
+"""TCP and unix sockets for the network seam on trio: plain sockets, and two tasks for each connection."""
+
+from __future__ import annotations
+
+import errno
+import logging
+from collections.abc import Callable, Sequence
+
+import trio
+from trio import lowlevel
+
+from ..errors import fail
+from ..types import Buffer
+from .base import (
+    LITTLE_UNSENT,
+    MUCH_UNSENT,
+    RECEIVE_BYTES,
+    SEND_BUFFER_BYTES_MAX,
+    Connection,
+    Listener,
+    Peer,
+    Receiver,
+    peer_of,
+)
+from .sockopts import about_to_close, is_path, keep_alive, keep_from_children, listening, reset_if_to_itself
+
+log = logging.getLogger("volgraph.network")
+
+BACKLOG = 128
+
+
+async def connect(host: str, port: int, receiver: Receiver) -> Connection:
+    stream = await trio.open_unix_socket(host) if is_path(host) else await trio.open_tcp_stream(host, port)
+    if not is_path(host) and reset_if_to_itself(stream.socket):
+        stream.socket.close()
+        raise fail(errno.ECONNREFUSED)
+    connection = TrioConnection(stream.socket)
+    connection.begin(receiver)
+    return connection
+
+
+async def listen(host: str, port: int, accept: Callable[[Connection], Receiver]) -> Listener:
+    if is_path(host):
+        return TrioListener(trio.socket.from_stdlib_socket(listening(host)), accept, 0)
+    listener, *others = await trio.open_tcp_listeners(port, host=host, backlog=BACKLOG)
+    for other in others:  # of a host name with several addresses the first is used
+        other.socket.close()
+    return TrioListener(listener.socket, accept, listener.socket.getsockname()[1])
+
+
+class TrioListener:
+    def __init__(self, socket: trio.socket.SocketType, accept: Callable[[Connection], Receiver], port: int) -> None:
+        self.port = port
+        self._socket = socket
+        keep_from_children(socket.fileno())
+        self._accept = accept
+        self._scope = trio.CancelScope()
+        lowlevel.spawn_system_task(self._take_connections)
+
+    def close(self) -> None:
+        self._scope.cancel()
+        about_to_close(self._socket.fileno())
+        self._socket.close()
+
+    async def _take_connections(self) -> None:
+        with self._scope:
+            while True:
+                try:
+                    socket, _ = await self._socket.accept()
+                except OSError as error:
+                    if self._scope.cancel_called or error.errno == errno.EBADF:
+                        return
+                    log.warning("cannot take a connection: %s", error)
+                    await trio.sleep(0.1)  # if no descriptors are left, for example: some may become free
+                    continue
+                try:
+                    connection = TrioConnection(socket)
+                except OSError:  # the peer has closed already
+                    socket.close()
+                    continue
+                connection.begin(self._accept(connection))
+
+
+class TrioConnection:
+    """One connection. It runs in system tasks, because it may outlive every nursery of its caller."""
+
+    def __init__(self, socket: trio.socket.SocketType) -> None:
+        self.process: Peer | None = peer_of(socket)
+        if self.process is not None:
+            self.peer = f"unix:{self.process.pid}"
+        else:
+            host, port = socket.getpeername()[:2]
+            keep_alive(socket)
+            self.peer = f"{host}:{port}"
+        keep_from_children(socket.fileno())
+        self._socket = socket
+        self._scope = trio.CancelScope()
+        self._outgoing: list[Buffer] = []
+        self._unsent = 0
+        self._reading = trio.Event()
+        self._reading.set()
+        self._finished = False
+        self._sender: lowlevel.Task | None = None
+        self._error: OSError | None = None
+
+    def begin(self, receiver: Receiver) -> None:
+        lowlevel.spawn_system_task(self._run, receiver)
+
+    # --- the seam ----------------------------------------------------------------------------------------------------
+
+    @property
+    def unsent(self) -> int:
+        return self._unsent
+
+    def send(self, buffers: Sequence[Buffer]) -> None:
+        if self._scope.cancel_called or self._finished:
+            return
+        self._outgoing += buffers
+        self._unsent += sum(map(len, buffers))
+        if self._unsent > SEND_BUFFER_BYTES_MAX:
+            self._give_up(fail(errno.ENOBUFS, self.peer))
+        else:
+            self._wake_sender()
+
+    def hold(self) -> None:
+        """Nothing to do: the sender is a task, and begins when the others of this turn have sent."""
+
+    def stop_reading(self) -> None:
+        self._reading = trio.Event()
+
+    def read_on(self) -> None:
+        self._reading.set()
+
+    def finish(self) -> None:
+        self._finished = True
+        self._wake_sender()
+        self._reading.set()
+
+    def close(self) -> None:
+        self._scope.cancel()
+
+    # --- the tasks ---------------------------------------------------------------------------------------------------
+
+    async def _run(self, receiver: Receiver) -> None:
+        try:
+            with self._scope:
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(self._send, receiver)
+                    await self._receive(receiver)
+                    nursery.cancel_scope.cancel()
+        finally:
+            self._scope.cancel()  # from now on `send` drops all bytes
+            about_to_close(self._socket.fileno())
+            self._socket.close()
+            self._outgoing.clear()
+            receiver.lost(self._error)
+
+    async def _receive(self, receiver: Receiver) -> None:
+        arriving = memoryview(bytearray(RECEIVE_BYTES))
+        try:
+            while count := await self._socket.recv_into(arriving):
+                receiver.received(arriving[:count])
+                if not self._reading.is_set():  # `wait` alone would cost a turn of the loop each time
+                    await self._reading.wait()
+        except OSError as error:
+            self._error = self._error or error
+        except Exception:  # in a system task, an error of the receiver would end the whole program
+            log.exception("%s: dropped", self.peer)
+
+    async def _send(self, receiver: Receiver) -> None:
+        much = False
+        try:
+            while True:
+                if not self._outgoing:
+                    if self._finished:
+                        self._socket.shutdown(trio.socket.SHUT_WR)
+                        return
+                    await self._wait_for_more()
+                outgoing, self._outgoing = b"".join(self._outgoing), []
+                left = memoryview(outgoing)
+                while left:
+                    count = await self._socket.send(left)
+                    left = left[count:]
+                    before, self._unsent = self._unsent, self._unsent - count
+                    much = much or before > MUCH_UNSENT
+                    if much and self._unsent <= LITTLE_UNSENT:
+                        much = False
+                        receiver.drained()
+        except OSError as error:
+            self._give_up(error)
+
+    async def _wait_for_more(self) -> None:
+        def abort(_: object) -> lowlevel.Abort:
+            self._sender = None
+            return lowlevel.Abort.SUCCEEDED
+
+        self._sender = lowlevel.current_task()
+        await lowlevel.wait_task_rescheduled(abort)
+
+    def _wake_sender(self) -> None:
+        if self._sender is not None:
+            sender, self._sender = self._sender, None
+            lowlevel.reschedule(sender)
+
+    def _give_up(self, error: OSError) -> None:
+        self._error = self._error or error
+        self._scope.cancel()

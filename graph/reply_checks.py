@@ -1,0 +1,261 @@
+"""An author forgot a `return`, an `await` or an `async`, or returned something of the wrong type, so a fop gives no
+reply. The caller that uses the reply gets an error that says so.
+
+Only classes from outside volgraph are watched: mypy has looked at the others.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
+from functools import lru_cache, partial
+from inspect import isawaitable, iscoroutinefunction
+from traceback import walk_tb
+from types import CoroutineType, FunctionType
+from typing import Any, NoReturn
+
+import attrs
+
+from . import replies
+from .class_checks import is_plugin, plugin_classes
+from .fops import FOPS, Fops
+from .runtime.futures import ReadyReply
+from .translator import Translator
+from .types import EntryLockCommand, Iatt, LockCommand, LockType, as_buffer
+
+# --- faults -----------------------------------------------------------------------------------------------------------
+# Bugs in translators, told so that the author knows where to look.
+
+
+class WrongReply(AttributeError, TypeError):
+    """The reply of a fop was used, and is none. The message names the node, the fop and the class."""
+
+
+def fault_in_words(bug: BaseException) -> str:
+    """One line for an exception that is no OSError. It names the lowest method of a plugin that the exception has
+    passed, if there is one."""
+    if isinstance(bug, WrongReply):
+        return str(bug)
+    what = said = f"{type(bug).__name__}: {bug}"
+    for frame, line in walk_tb(bug.__traceback__):
+        if is_plugin(frame.f_globals.get("__name__", "")) and isinstance(
+            node := frame.f_locals.get("self"), Translator
+        ):
+            code = frame.f_code
+            said = f"{node.name}: {code.co_name} of {type(node).__name__} raised {what} ({code.co_filename}:{line})"
+    return said
+
+
+# --- stray_locks ------------------------------------------------------------------------------------------------------
+# A lock call that ends in a bug of a plugin has an unknown outcome. Its caller takes it for a failure, and never gives
+# the lock back. If the child has granted it all the same, or has missed an unlock, everybody else would wait for ever.
+
+LOCKS_OF_TRANSLATORS = frozenset(("inodelk", "finodelk", "entrylk", "fentrylk"))
+"""Not `lk`: its unlock would also take what the application held before. Those locks end when the file is closed."""
+
+
+def may_leave_lock(name: str, error: Exception) -> bool:
+    return name in LOCKS_OF_TRANSLATORS and not isinstance(error, OSError)
+
+
+async def give_back(
+    node: Translator, name: str, method: Callable[..., Awaitable[Any]], args: Sequence[Any], kwargs: Mapping[str, Any]
+) -> None:
+    """Unlock what a call of `method` was about. The node is asked first, as it may lock something else below. If it has
+    a bug there, too, its children are. Raises nothing: the caller is about to get the first bug."""
+    with suppress(Exception):
+        unlock = _unlock(name, args, kwargs)
+        try:
+            await method(*unlock)
+        except OSError:
+            return  # it was not held
+        except Exception:
+            for child in node.below:
+                with suppress(Exception):
+                    await getattr(child, name)(*unlock)
+
+
+def _unlock(name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[Any]:
+    """The arguments of the unlock that belongs to a call."""
+    given = inspect.signature(getattr(Translator, name)).bind(None, *args, **kwargs).arguments
+    if "flock" in given:
+        given |= {"command": LockCommand.SET, "flock": attrs.evolve(given["flock"], type=LockType.UNLOCK)}
+    else:
+        given["command"] = EntryLockCommand.UNLOCK
+    return list(given.values())[1:]
+
+
+# --- missing_replies (main) -------------------------------------------------------------------------------------------
+
+
+class NoReply:
+    """Stands where a reply belongs, or where something belongs that can be awaited. Most callers ignore the reply of a
+    `flush`: they get along with this one. So do those who read only what the reply of another fop, `instead`, has."""
+
+    def __init__(self, why: str, instead: object = None) -> None:
+        self._why, self._instead = why, instead
+
+    def __await__(self) -> NoReturn:
+        raise WrongReply(self._why)
+
+    def __getattr__(self, name: str) -> Any:
+        if not name.startswith("_") and hasattr(self._instead, name):
+            return getattr(self._instead, name)
+        raise WrongReply(self._why)
+
+
+Fop = Callable[..., Any]
+
+
+def watched(node: Translator) -> dict[str, Callable[..., Awaitable[Any]]]:
+    """By name, the methods that the author of the node's class has written as fops, each with a look at what it
+    returns. Searches make thousands of graphs, so each look is one small object."""
+    looks: dict[str, Callable[..., Awaitable[Any]]] = {}
+    cls = type(node)
+    for name in FOPS if plugin_classes(cls) else ():
+        method = getattr(cls, name)
+        if method is getattr(Translator, name):
+            method = cls.relay  # it receives each fop that the class does not have
+        if isinstance(method, FunctionType) and (watch := _watch_for(method)):
+            looks[name] = partial(watch, node, name, getattr(node, name))
+    return looks
+
+
+@lru_cache(maxsize=1024)
+def _watch_for(method: FunctionType) -> Fop | None:
+    if not is_plugin(method.__module__):
+        return None
+    return _watched if iscoroutinefunction(method) else _plain
+
+
+async def _watched(node: Translator, name: str, method: Fop, /, *args: Any, **kwargs: Any) -> Any:
+    try:
+        reply = await method(*args, **kwargs)
+    except Exception as error:
+        if may_leave_lock(name, error):
+            await _unlock_and_raise(error, node, name, method, args, kwargs)
+        raise
+    return _looked_at(node, name, reply)
+
+
+def _plain(node: Translator, name: str, method: Fop, /, *args: Any, **kwargs: Any) -> Any:
+    """For a `def` without `async`, which may return what a child has answered."""
+    try:
+        answer = method(*args, **kwargs)
+    except Exception as error:
+        if may_leave_lock(name, error):
+            return _unlock_and_raise(error, node, name, method, args, kwargs)
+        raise
+    if type(answer) is ReadyReply:
+        reply = _looked_at(node, name, answer.value)
+        return answer if reply is answer.value else ReadyReply(reply)
+    if type(answer) is CoroutineType and _is_of_plugin(answer):
+        return _later(answer, node, name, method, args, kwargs)
+    return answer if isawaitable(answer) else NoReply(_why(node, name, _kind(answer), "async"))
+
+
+async def _later(answer: Awaitable[object], node: Translator, name: str, method: Fop, args: Any, kwargs: Any) -> object:
+    try:
+        return _looked_at(node, name, await answer)
+    except Exception as error:
+        if may_leave_lock(name, error):
+            await _unlock_and_raise(error, node, name, method, args, kwargs)
+        raise
+
+
+async def _unlock_and_raise(
+    bug: Exception, node: Translator, name: str, method: Fop, args: Any, kwargs: Any
+) -> NoReturn:
+    await node.tasks.start(give_back(node, name, method, args, kwargs))
+    raise bug
+
+
+def _looked_at(node: Translator, name: str, reply: object) -> object:
+    wanted, is_right = _EXPECTED[name]
+    right = isinstance(reply, wanted) and (is_right is None or is_right(reply))
+    return reply if right else _unusual(node, name, reply)
+
+
+def _is_of_plugin(work: CoroutineType[Any, Any, Any]) -> bool:
+    return work.cr_frame is not None and is_plugin(work.cr_frame.f_globals.get("__name__", ""))
+
+
+def _reply_class(name: str) -> type[Any]:
+    written = getattr(Fops, name).__annotations__["return"].removeprefix("Awaitable[").removesuffix("]")
+    return getattr(replies, written)  # type: ignore[no-any-return]
+
+
+# --- what a reply holds ----------------------------------------------------------------------------------------------
+
+
+def _is_listing(entries: Any) -> bool:
+    return isinstance(entries, list | tuple) and all(isinstance(getattr(each, "name", 0), bytes) for each in entries)
+
+
+def _are_xattrs(values: Any) -> bool:
+    return isinstance(values, Mapping) and all(
+        isinstance(key, str) and isinstance(value, _BYTES) for key, value in values.items()
+    )
+
+
+_BYTES = (bytes, bytearray, memoryview)
+_IS_RIGHT: Mapping[type[Any], Callable[[Any], bool]] = {
+    replies.Data: lambda reply: isinstance(reply.data, (bytes, bytearray)) or _is_flat(reply.data),
+    replies.Target: lambda reply: isinstance(reply.target, _BYTES),
+    replies.Written: lambda reply: hasattr(reply.count, "__index__"),
+    replies.Copied: lambda reply: hasattr(reply.count, "__index__"),
+    replies.Sought: lambda reply: hasattr(reply.offset, "__index__"),
+    replies.LookedUp: lambda reply: isinstance(reply.iatt, Iatt),
+    replies.Attributes: lambda reply: isinstance(reply.iatt, Iatt),
+    replies.Entries: lambda reply: _is_listing(reply.entries),
+    replies.Xattrs: lambda reply: _are_xattrs(reply.values),
+}
+"""By the class of a reply, a test of its first field, which is what the caller has asked for."""
+_EXPECTED = {name: (_reply_class(name), _IS_RIGHT.get(_reply_class(name))) for name in FOPS}
+_IN_WORDS = {
+    "data": "bytes",
+    "target": "bytes",
+    "count": "an int",
+    "offset": "an int",
+    "iatt": "an Iatt",
+    "entries": "a list of Entry with bytes as names",
+    "values": "a dict of bytes by str",
+}
+
+
+def _is_flat(data: object) -> bool:
+    return isinstance(data, memoryview) and as_buffer(data) is data
+
+
+def _unusual(node: Translator, name: str, reply: Any) -> Any:
+    """What the caller gets in place of something that is not plainly the reply of this fop."""
+    if isinstance(reply, NoReply):  # of a node below, which it names
+        return reply
+    if reply is None or hasattr(reply, "__await__"):
+        return NoReply(_why(node, name, _kind(reply), "return" if reply is None else "await"))
+    wanted = _reply_class(name)
+    fields = [field.name for field in attrs.fields(wanted)]
+    if not all(hasattr(reply, field) for field in fields):
+        return NoReply(_why(node, name, _kind(reply)), None if type(reply).__module__ == "builtins" else reply)
+    if wanted not in _IS_RIGHT or _IS_RIGHT[wanted](reply):
+        return reply
+    first = getattr(reply, fields[0])
+    if wanted is replies.Data and (data := as_buffer(first)) is not None:
+        return replies.Data.with_data(reply, data)
+    return NoReply(
+        f"{node.name}: {name} of {type(node).__name__} returned {wanted.__name__} with {_kind(first)} as"
+        f" {fields[0]}: it must be {_IN_WORDS[fields[0]]}"
+    )
+
+
+def _kind(value: object) -> str:
+    return "None" if value is None else f"a {type(value).__name__}"
+
+
+def _why(node: Translator, name: str, returned: str, forgotten: str = "") -> str:
+    wanted = _reply_class(name).__name__
+    said = f"{node.name}: {name} of {type(node).__name__} returned {returned}, and must return {wanted}"
+    if forgotten:
+        return f"{said}: is `{forgotten}` forgotten?"
+    return f"{said}: write `return reply.with_data(...)`" if name == "readv" else said

@@ -1,0 +1,1 @@
+"""What translators need from their environment: futures, tasks, threads, the clock and system calls."""

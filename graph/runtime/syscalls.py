@@ -1,0 +1,229 @@
+"""The system calls of a brick. Tests replace this object by one that records the calls, or makes them fail."""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import os
+import stat
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, suppress
+from functools import cache
+from typing import TYPE_CHECKING, Any, ClassVar
+
+if TYPE_CHECKING:
+    import ctypes
+    import sqlite3
+
+# --- c_library --------------------------------------------------------------------------------------------------------
+# System calls that Python does not offer, or not in every build: the C library makes them.
+#
+# conda's Python is built for old systems, and has no `os.copy_file_range`.
+
+
+def fallocate(fd: int, mode: int, offset: int, length: int) -> None:
+    """fallocate(2). Python has only posix_fallocate: without modes, and it may write zeros instead."""
+    import ctypes  # here and below: few programs need it
+
+    call = _function("fallocate64", "fallocate")
+    if call is None:
+        raise _error(errno.EOPNOTSUPP)
+    while call(fd, mode, ctypes.c_int64(offset), ctypes.c_int64(length)):
+        code = ctypes.get_errno()
+        if code != errno.EINTR:
+            raise _error(errno.EOPNOTSUPP if code == errno.ENOSYS else code)
+
+
+def syncfs(fd: int) -> None:
+    """syncfs(2)."""
+    import ctypes
+
+    call = _function("syncfs")
+    if call is None:
+        os.sync()
+    elif call(fd):
+        raise _error(ctypes.get_errno())
+
+
+def copy_file_range(
+    src: int, dst: int, count: int, offset_src: int | None = None, offset_dst: int | None = None
+) -> int:
+    """copy_file_range(2), with the arguments of `os.copy_file_range`."""
+    import ctypes
+
+    call = _function("copy_file_range")
+    if call is None:
+        raise _error(errno.ENOSYS)
+    call.restype = ctypes.c_ssize_t
+    places = [None if offset is None else ctypes.byref(ctypes.c_int64(offset)) for offset in (offset_src, offset_dst)]
+    copied: int = call(src, places[0], dst, places[1], ctypes.c_size_t(count), 0)
+    if copied < 0:
+        raise _error(ctypes.get_errno())
+    return copied
+
+
+def inotify_init() -> int:
+    """inotify_init1(2). A read of the descriptor never waits."""
+    return _checked("inotify_init1", os.O_NONBLOCK | os.O_CLOEXEC)
+
+
+def inotify_add_watch(fd: int, path: bytes, mask: int) -> int:
+    """inotify_add_watch(2)."""
+    return _checked("inotify_add_watch", fd, path, mask)
+
+
+def inotify_rm_watch(fd: int, watch: int) -> None:
+    """inotify_rm_watch(2). It is no error if the watch has ended with its object."""
+    _function("inotify_rm_watch")(fd, watch)
+
+
+def _checked(name: str, *args: int | bytes) -> int:
+    try:
+        import ctypes
+    except ImportError:  # a Python that was built without libffi
+        raise _error(errno.ENOSYS) from None
+
+    call = _function(name)
+    if call is None:
+        raise _error(errno.ENOSYS)
+    result: int = call(*args)
+    if result < 0:
+        raise _error(ctypes.get_errno())
+    return result
+
+
+@cache
+def _library() -> ctypes.CDLL:
+    import ctypes
+
+    return ctypes.CDLL(None, use_errno=True)
+
+
+def _function(*names: str) -> Any:
+    """The first of these functions that the C library has. None: it has none of them."""
+    return next((found for name in names if (found := getattr(_library(), name, None)) is not None), None)
+
+
+def _error(code: int) -> OSError:
+    return OSError(code, os.strerror(code))
+
+
+# --- disk (main) ------------------------------------------------------------------------------------------------------
+
+KEEP_SIZE = 0x01
+PUNCH_HOLE = 0x02
+ZERO_RANGE = 0x10
+"""Modes of `Disk.fallocate`, as Linux names them."""
+
+
+class Disk:
+    """The calls are attributes, not wrapped in methods: each costs one attribute look-up more than `os` itself."""
+
+    open = staticmethod(os.open)
+    close = staticmethod(os.close)
+    dup = staticmethod(os.dup)
+    pread = staticmethod(os.pread)
+    preadv = staticmethod(os.preadv)
+    pwrite = staticmethod(os.pwrite)
+    fsync = staticmethod(os.fsync)
+    fdatasync = staticmethod(os.fdatasync)
+    ftruncate = staticmethod(os.ftruncate)
+    truncate = staticmethod(os.truncate)
+    copy_file_range: ClassVar[staticmethod[..., int]] = staticmethod(getattr(os, "copy_file_range", copy_file_range))
+    lseek = staticmethod(os.lseek)
+    stat = staticmethod(os.stat)
+    fstat = staticmethod(os.fstat)
+    fstatvfs = staticmethod(os.fstatvfs)
+    mkdir = staticmethod(os.mkdir)
+    mknod = staticmethod(os.mknod)
+    rmdir = staticmethod(os.rmdir)
+    unlink = staticmethod(os.unlink)
+    rename = staticmethod(os.rename)
+    link = staticmethod(os.link)
+    symlink = staticmethod(os.symlink)
+    readlink = staticmethod(os.readlink)
+    chmod = staticmethod(os.chmod)
+    fchmod = staticmethod(os.fchmod)
+    chown = staticmethod(os.chown)
+    fchown = staticmethod(os.fchown)
+    utime = staticmethod(os.utime)
+    getxattr = staticmethod(os.getxattr)
+    setxattr = staticmethod(os.setxattr)
+    listxattr = staticmethod(os.listxattr)
+    removexattr = staticmethod(os.removexattr)
+    flock = staticmethod(fcntl.flock)
+
+    def listdir(self, fd: int) -> list[str]:
+        """The names in an open directory."""
+        return os.listdir(fd)
+
+    def scandir(self, fd: int) -> AbstractContextManager[Iterator[os.DirEntry[str]]]:
+        """The names in an open directory, with their types."""
+        return os.scandir(fd)
+
+    def fallocate(self, fd: int, mode: int, offset: int, length: int) -> None:
+        """fallocate(2): reserve, punch or zero a range, by the bits of `mode`. The range must end below 2**63.
+        EOPNOTSUPP the file system cannot do it."""
+        fallocate(fd, mode, offset, length)
+
+    def mounts(self) -> bytes:
+        """The mount table, as proc(5) describes `mountinfo`. It tells the type even of a file system that hangs."""
+        fd = self.open("/proc/self/mountinfo", os.O_RDONLY)
+        try:
+            table, piece = b"", b"x"
+            while piece:
+                piece = self.pread(fd, 1 << 16, len(table))
+                table += piece
+            return table
+        finally:
+            self.close(fd)
+
+    def syncfs(self, fd: int) -> None:
+        """syncfs(2): write all changes of a file system to the disk. `fd` is any open file or directory on it."""
+        syncfs(fd)
+
+    def database(self, path: str) -> sqlite3.Connection:
+        """Open a database that begins no transaction by itself. Of its work, this seam sees the commits, and the fsync
+        of its log."""
+        import sqlite3  # here: few programs need it
+
+        return sqlite3.connect(path, isolation_level=None)
+
+    def mounting_id(self, fd: int) -> str:
+        """Changes when the disk of an open file is plugged in again; for ext4, XFS and F2FS whenever it is mounted.
+        "" if the kernel does not tell, as for btrfs and tmpfs."""
+        try:
+            device = os.fstat(fd).st_dev
+            disk = f"/sys/dev/block/{os.major(device)}:{os.minor(device)}"
+            name = os.path.basename(os.readlink(disk))
+            mounted = [path for kind in ("ext4", "xfs", "f2fs") if os.path.exists(path := f"/sys/fs/{kind}/{name}")]
+            return str(os.stat([*mounted, disk][0]).st_ino)  # each new folder there gets a new number
+        except OSError:
+            return ""
+
+    def boot_id(self) -> str:
+        """Changes with each boot of the machine. So a killed process can be told from a machine that went down."""
+        fd = self.open("/proc/sys/kernel/random/boot_id", os.O_RDONLY)
+        try:
+            return self.pread(fd, 64, 0).decode().strip()
+        finally:
+            self.close(fd)
+
+
+# --- own_folder -------------------------------------------------------------------------------------------------------
+# The folder in /tmp where programs of one user leave each other what they know: doors, and which servers hang.
+
+
+def folder_of(uid: int) -> str:
+    return f"/tmp/volgraph-{uid}"
+
+
+def own_folder() -> str:
+    """Make it if it is missing. EPERM: every user may write to /tmp, and another one has made this folder."""
+    folder = folder_of(os.geteuid())
+    with suppress(FileExistsError):
+        os.mkdir(folder, 0o700)
+    there = os.lstat(folder)
+    if not stat.S_ISDIR(there.st_mode) or there.st_uid != os.geteuid():
+        raise PermissionError(errno.EPERM, "this folder belongs to another user", folder)
+    return folder

@@ -1,0 +1,333 @@
+"""The tasks of a graph. They share one task group: one for each fop would cost 10 to 20 times as much."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import sys
+from collections.abc import Awaitable, Callable, Coroutine, Generator
+from contextvars import copy_context
+from functools import partial
+from inspect import CORO_CREATED, getcoroutinestate
+from types import CoroutineType, TracebackType, coroutine
+from typing import Any, TypeVar
+
+import anyio
+import anyio.abc
+
+from ..errors import fail
+from .futures import Awaited, ReadyReply, ReplyFuture, running_loop
+
+R = TypeVar("R")
+
+DRAIN_SECONDS = 30.0
+"""How long a graph that is closed waits for the work under way."""
+
+
+class Tasks:
+    """Runs coroutines that outlive their callers.
+
+    Work (`start`) comes to an end: a graph that is closed waits for it, `DRAIN_SECONDS` at most. Daemons
+    (`start_daemon`) are endless loops, such as a healer or a reconnect timer: a graph that is closed cancels them at
+    once. What the work needs to come to an end (`start_guard`) runs as long as the work does, and is not waited for.
+    """
+
+    def __init__(self) -> None:
+        self._workers: anyio.abc.TaskGroup | None = None
+        self._daemons: dict[Coroutine[Any, Any, None], anyio.CancelScope | None] = {}
+        """By coroutine, the scope that cancels it; None until its task has begun."""
+        self._new_daemons: list[Coroutine[Any, Any, None]] = []
+        self._not_begun: dict[Coroutine[Any, Any, None], Coroutine[Any, Any, None]] = {}
+        """What runs each daemon whose task has not begun."""
+        self._starter: Coroutine[Any, Any, None] | None = None
+        """The coroutine of `_start_daemons`, until its task has begun."""
+        self._wake_starter: ReplyFuture[None] = ReplyFuture()
+        """Settled when `_new_daemons` has something to start."""
+        self._finishing = False
+        self._no_more_daemons = False
+        """The graph is closed, or the task that opened it was cancelled: no daemon can begin any more."""
+        self._closed = False
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._cancellations = 0
+        """How many were under way when the graph was opened."""
+        self._cancel_work: set[Callable[[], object]] = set()
+        """One function for each piece of work under way."""
+        self._working = 0
+        self._guards: set[Coroutine[Any, Any, Any]] = set()
+        self._idle: ReplyFuture[None] | None = None
+
+    @property
+    def closed(self) -> bool:
+        """No work can begin any more, and all work under way was cancelled."""
+        return self._closed
+
+    async def __aenter__(self) -> Tasks:
+        self._loop = running_loop()
+        self._cancellations = self._count_cancellations()
+        self._workers = anyio.create_task_group()
+        await self._workers.__aenter__()
+        self._starter = self._start_daemons()
+        self._workers.start_soon(lambda coroutine: coroutine, self._starter)
+        return self
+
+    def _count_cancellations(self) -> int:
+        task = self._loop and asyncio.current_task()
+        return task.cancelling() if task else 0
+
+    def forget_past_cancellations(self) -> None:
+        """Call this at the end of the graph, unless a cancellation is what ends it.
+
+        Before Python 3.13 an `asyncio.TaskGroup` in which a task failed leaves its parent counted as cancelled. anyio
+        would believe that, and closing a volume would end the program with a CancelledError.
+        """
+        if sys.version_info >= (3, 13):
+            return
+        for _ in range(self._count_cancellations() - self._cancellations):
+            asyncio.current_task().uncancel()  # type: ignore[union-attr]
+
+    async def finish(self) -> None:
+        """Cancel the daemons, and wait for the work under way. The nodes are stopped afterwards, as work needs them.
+
+        No shield protects from a cancellation by `asyncio.Task.cancel`. One that arrives meanwhile is kept, and raised
+        at the end.
+        """
+        self._finishing = True
+        for scope in self._daemons.values():
+            if scope is not None:
+                scope.cancel()
+        if self._starter is not None:  # asyncio may have cancelled it before its first step
+            self._spawn_new_daemons()
+        cancelled: BaseException | None = None
+        with anyio.move_on_after(DRAIN_SECONDS, shield=True) as limit:
+            while self._working or self._daemons:
+                self._idle = ReplyFuture()
+                try:
+                    await self._idle
+                except anyio.get_cancelled_exc_class() as error:
+                    if limit.cancel_called:
+                        raise
+                    cancelled = error
+        if cancelled is not None:
+            raise cancelled
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        assert self._workers is not None
+        self._closed = True
+        for cancel in list(self._cancel_work):
+            cancel()
+        self._workers.cancel_scope.cancel()
+        try:
+            await self._workers.__aexit__(kind, error, trace)
+        except BaseExceptionGroup as group:
+            if group.exceptions != (error,):  # the caller's own error is raised by itself, in no group
+                raise
+        finally:
+            self._no_more_daemons = True
+            for work in [self._starter, *self._not_begun.values(), *self._new_daemons]:
+                if work is not None:
+                    discard(work)
+
+    def start(self, work: Coroutine[Any, Any, R]) -> ReplyFuture[R]:
+        """Run a coroutine beside its caller, and return the future of its result. ENOTCONN: it was cancelled, by the
+        end of the graph, or on asyncio by a program that cancels every task of its loop."""
+        if self._workers is None:
+            discard(work)
+            raise RuntimeError("the graph is not open: nothing can be started on it")
+        future: ReplyFuture[R] = ReplyFuture()
+        if self._closed:
+            discard(work)
+            future.reject(fail(errno.ENOTCONN, "the graph was closed"))
+            return future
+        self._working += 1
+        if self._loop is None:
+            self._start_on_trio(work, future)
+            return future
+        task = self._loop.create_task(self._run(work, future))  # costs a third of a task in anyio's group
+        self._cancel_work.add(task.cancel)
+        task.add_done_callback(lambda _: self._ended(task.cancel, work, future))
+        return future
+
+    def start_guard(self, guard: Coroutine[Any, Any, None]) -> None:
+        """Run a loop that keeps the time limits of other work, until the graph has ended."""
+        if not self.start(guard).settled:
+            self._guards.add(guard)
+            self._working -= 1
+
+    def begin(self, work: Coroutine[Any, Any, R]) -> ReplyFuture[R] | ReadyReply[R]:
+        """The same for work that mostly ends without waiting: a task would cost more than the work. It begins in the
+        task of its caller, and gets one of its own where it has to wait. So it must have begun nothing by then that
+        belongs to one task, such as a time limit (see `Translator.waits_in_any_task`)."""
+        if self._loop is None or self._closed:
+            return self.start(work)
+        try:
+            awaited = work.send(None)
+        except StopIteration as end:
+            return ReadyReply(end.value)
+        except Exception as error:
+            failed: ReplyFuture[R] = ReplyFuture()
+            failed.reject(error)
+            return failed
+        return self.start(_continued(work, awaited))
+
+    def _start_on_trio(self, work: Coroutine[Any, Any, R], future: ReplyFuture[R]) -> None:
+        """In a system task: it is not cancelled with its caller, nor with all other tasks of the program."""
+        import trio  # here: programs on asyncio need no trio
+
+        scope = trio.CancelScope()
+        self._cancel_work.add(scope.cancel)
+
+        async def run() -> None:
+            try:
+                with scope:
+                    await self._run(work, future)
+            finally:
+                self._ended(scope.cancel, work, future)
+
+        trio.lowlevel.spawn_system_task(run, context=copy_context())  # as asyncio's tasks have it
+
+    def coming(self, answer: Awaitable[R]) -> ReplyFuture[R]:
+        """The future of any awaitable. Unlike a coroutine it can be awaited several times, or never."""
+        if isinstance(answer, ReplyFuture):
+            return answer
+        return self.start(answer if isinstance(answer, Coroutine) else _awaited(answer))
+
+    def start_daemon(self, work: Coroutine[Any, Any, None]) -> None:
+        """Run an endless loop. An error that it raises closes the graph.
+
+        May also be called in a callback of the event loop, where a task group cannot start a task.
+        """
+        if self._workers is None:
+            discard(work)
+            raise RuntimeError("the graph is not open: nothing can be started on it")
+        if self._no_more_daemons:
+            discard(work)
+            return
+        self._daemons[work] = None
+        self._new_daemons.append(work)
+        self._wake_starter.resolve(None)
+
+    def runs(self, work: Coroutine[Any, Any, None]) -> bool:
+        """Has this daemon been started, and not ended?"""
+        return work in self._daemons
+
+    def end_daemon(self, work: Coroutine[Any, Any, None]) -> None:
+        """Cancel one daemon, if it still runs."""
+        scope = self._daemons.get(work)
+        if scope is not None:
+            scope.cancel()
+        elif work in self._daemons:  # its task has not begun, and will find nothing to do
+            del self._daemons[work]
+            discard(work)
+
+    def surface(self, bug: Exception) -> None:
+        """Close the graph with an error that no caller waits for. The program that opened the graph gets it."""
+        self.start_daemon(_raised(bug))
+
+    async def _start_daemons(self) -> None:
+        self._starter = None
+        try:
+            while True:
+                self._spawn_new_daemons()
+                self._wake_starter = ReplyFuture()
+                await self._wake_starter
+        finally:
+            self._no_more_daemons = True
+            # Also those whose task was made: if a program on asyncio cancels every task of its loop, it never begins.
+            for work in [work for work, scope in self._daemons.items() if scope is None]:
+                discard(work)
+                del self._daemons[work]
+            self._new_daemons.clear()
+            self._wake_when_idle()
+
+    def _spawn_new_daemons(self) -> None:
+        assert self._workers is not None
+        new, self._new_daemons = self._new_daemons, []
+        for work in new:
+            running = self._not_begun[work] = self._run_daemon(work)
+            self._workers.start_soon(lambda coroutine: coroutine, running)
+
+    async def _run_daemon(self, work: Coroutine[Any, Any, None]) -> None:
+        del self._not_begun[work]
+        if work not in self._daemons:
+            return
+        scope = self._daemons[work] = anyio.CancelScope()
+        if self._finishing:
+            scope.cancel()
+        try:
+            with scope:
+                await work
+        finally:
+            del self._daemons[work]
+            self._wake_when_idle()
+
+    async def _run(self, work: Coroutine[Any, Any, R], future: ReplyFuture[R]) -> None:
+        try:
+            future.resolve(await work)
+        except Exception as error:
+            future.reject(error)
+
+    def _ended(self, cancel: Callable[[], object], work: Coroutine[Any, Any, R], future: ReplyFuture[R]) -> None:
+        """Called however the task ended. A task that was cancelled before its first step never reached `_run`."""
+        self._cancel_work.discard(cancel)
+        discard(work)
+        if not future.settled:
+            future.reject(fail(errno.ENOTCONN, "the graph was closed" if self._finishing else "cancelled"))
+        if work in self._guards:
+            self._guards.remove(work)
+        else:
+            self._working -= 1
+        self._wake_when_idle()
+
+    def _wake_when_idle(self) -> None:
+        if not self._working and not self._daemons and self._idle is not None:
+            self._idle.resolve(None)
+
+
+def discard(work: Coroutine[Any, Any, Any]) -> None:
+    """Close a coroutine and, if it has not started, the coroutines among its arguments.
+
+    A translator often calls its child first and passes the resulting coroutine to one of its own. Closing only the
+    outer one would make Python warn that the inner one was never awaited.
+    """
+    if isinstance(work, CoroutineType) and work.cr_frame is not None and getcoroutinestate(work) == CORO_CREATED:
+        for argument in work.cr_frame.f_locals.values():
+            if isinstance(argument, CoroutineType) and getcoroutinestate(argument) == CORO_CREATED:
+                discard(argument)
+    work.close()
+
+
+async def _raised(bug: Exception) -> None:
+    raise bug
+
+
+async def _awaited(answer: Awaitable[R]) -> R:
+    return await answer
+
+
+async def _continued(work: Coroutine[Any, Any, R], awaited: object) -> R:
+    return await rest_of(work, awaited)
+
+
+@coroutine
+def rest_of(work: Coroutine[Any, Any, R], awaited: Any) -> Generator[Any, Any, R]:
+    """Await a coroutine that has made its first step already, and has to wait for `awaited`."""
+    while True:
+        try:
+            news = yield awaited
+        except BaseException as error:
+            step = partial(work.throw, error)
+        else:
+            step = partial(work.send, news)
+        try:
+            awaited = step()
+        except StopIteration as end:
+            return end.value  # type: ignore[no-any-return]
+
+
+def started(answer: Awaitable[R], tasks: Tasks) -> Awaitable[R]:
+    """Start a fop's work without awaiting it. A coroutine becomes a task of the graph; all else has begun already."""
+    if not isinstance(answer, Awaited) and isinstance(answer, Coroutine):  # the first test takes less time
+        return tasks.start(answer)
+    return answer

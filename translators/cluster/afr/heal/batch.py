@@ -1,0 +1,962 @@
+"""Batch heal of small files.
+
+Healing one file takes dozens of fops, most of which wait for the disk or the network. In a batch, each step is sent for
+many files before any reply is awaited, and one sync covers them all:
+
+1. Lock the files against other healers. Skip any that is busy.
+2. Flag each copy that will be overwritten as partial, and sync the flag. A new file has had the flag since its
+   creation, and only a brick that stores counters separately from its files syncs it. Skip any file that was edited out
+   of band.
+3. Lock the files against clients too.
+4. Inspect all copies. Skip any file that is not a simple case (see `need_of`).
+5. Journal the sinks as heal targets, so that a killed heal leaves nothing that looks like an out-of-band edit. The
+   sinks are already blamed.
+6. Write the data and the attributes.
+7. Let clients change the files again. Other healers stay locked out.
+8. When the batch is full or has taken `BATCH_SECONDS`, sync what was written.
+9. Clear the counters read in step 4, and sync again.
+
+A client may change a file between steps 7 and 9. A change that a copy misses then adds to its blame, and so stays
+pending.
+
+A file that is skipped or hits an error is healed individually afterwards.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from itertools import islice
+from typing import Any
+
+import anyio.lowlevel
+import attrs
+
+from volgraph.graph import (
+    ROOT_GFID,
+    ROOT_LOC,
+    Answers,
+    Buffer,
+    Call,
+    Fd,
+    Flock,
+    Gfid,
+    Iatt,
+    Loc,
+    NewAttributes,
+    Outcome,
+    Translator,
+    XattropKind,
+    wind,
+)
+from volgraph.graph._attrs import define, field, frozen
+from volgraph.graph.features import WholeFile
+from volgraph.graph.fops import Stamp, stamped
+from volgraph.graph.xdata import CONTENT_KEY, GATHERED_SYNC_KEY, MARKS_FIRST_KEY
+from volgraph.translators.common.cluster import NEVER_SYNCED
+from volgraph.translators.common.missed_changes import (
+    EVERY_COPY,
+    MISSED_KEY,
+    Missed,
+    copy_tag,
+    ours,
+    pack,
+    page_of,
+    unpack,
+)
+from volgraph.translators.storage.locks import Lock
+from volgraph.translators.storage.posix import Posix
+from volgraph.translators.storage.posix.disk import create
+from volgraph.translators.storage.posix.disk.brick import Brick
+from volgraph.translators.storage.posix.disk.create import StoredFile
+
+from ..changelog import (
+    COUNTERS,
+    NONE,
+    STANDS_IN_COUNT,
+    ZEROS,
+    Kind,
+    Record,
+    made_whole,
+    packed,
+    settling,
+    taken_back,
+    unpacked,
+)
+from ..journal import NO_RECORD, is_as_left
+from ..locks.held import given
+from ..locks.internal import InodeLock
+from ..quorum import Copy, conflict, later_than_accusers
+from ..reconcile.inode import may_hide_an_edit
+from ..replica_set import ReplicaSet
+from .compare import xattrs_to_share
+from .conflict_copies import CAPABILITY
+from .context import HealedFile, Healing, Run, lacking
+from .data import PROGRAM_BITS, wrote_all
+from .renames import name_it_lacks
+
+# --- simple_files -----------------------------------------------------------------------------------------------------
+# Selection of the files that can be healed in batches, and of what each needs.
+#
+# These are small files of which some copies have missed changes and the others none. Everything else goes through
+# `heal_object`, including in-doubt changes, mutual blame, file capabilities and holes.
+
+BYTES_MAX = 64 << 10
+"""Larger files are healed individually."""
+PAGE = 4096
+"""No file system creates a smaller hole."""
+
+
+@frozen
+class Need:
+    """What the `sinks` of a file need from its `sources`."""
+
+    sources: frozenset[int]
+    sinks: frozenset[int]
+    data: Buffer | None
+    """The contents of the file, or None if the sinks missed only metadata changes."""
+    to_write: frozenset[int]
+    """The sinks whose contents differ from `data`."""
+    attributes: NewAttributes
+    xattrs: Mapping[int, Mapping[str, bytes]]
+    """By sink, the xattrs that it lacks or has with a different value."""
+    unsaid: Mapping[int, frozenset[int]]
+    """By sink, the arbiters of the file that it does not record yet."""
+
+
+def need_of(healing: Healing) -> Need | None:
+    """Return what a file needs, or None if it must be healed individually.
+
+    Its copies must have been looked up with `CONTENT_KEY`.
+    """
+    copies, sinks = healing.copies, frozenset(lacking(healing.copies))
+    if not _are_simply_behind(healing, sinks) or may_hide_an_edit(healing) or later_than_accusers(copies):
+        return None
+    sources = frozenset(copies) - sinks
+    stand_ins, *others = {copies[source].record.stand_ins for source in sources}
+    if others or not sources - stand_ins or any(copies[sink].record.stand_ins - stand_ins for sink in sinks):
+        return None
+    missed = {_kinds_missed(healing, sources, sink) for sink in sinks}
+    source, kinds = min(sources - stand_ins), missed.pop()
+    incomplete = any(any(copies[sink].record.incomplete) for sink in sinks)
+    if missed or Kind.ENTRY in kinds or (incomplete and Kind.DATA not in kinds):
+        return None
+    iatt, data = copies[source].iatt, None
+    if Kind.DATA in kinds:
+        data = healing.xattrs[source].get(CONTENT_KEY, b"")
+        if len(data) != iatt.size or may_have_holes(iatt, data):
+            return None
+    attributes = NewAttributes(atime_ns=iatt.atime_ns, mtime_ns=iatt.mtime_ns)
+    xattrs = dict[int, Mapping[str, bytes]]()
+    for sink in sinks if Kind.METADATA in kinds else ():
+        had = copies[sink].iatt
+        if (had.mode, had.uid, had.gid) != (iatt.mode, iatt.uid, iatt.gid):
+            attributes.mode, attributes.uid, attributes.gid = iatt.mode & 0o7777, iatt.uid, iatt.gid
+        wanted, present = xattrs_to_share(healing.afr.copies.keys, healing.xattrs[source], healing.xattrs[sink])
+        if not present.keys() <= wanted.keys():
+            return None
+        xattrs[sink] = {name: value for name, value in wanted.items() if present.get(name) != value}
+    to_write = frozenset(sink for sink in sinks - stand_ins if data is not None and not _holds(healing, sink, data))
+    unsaid = {sink: stand_ins - copies[sink].record.stand_ins for sink in sinks}
+    return Need(sources, sinks, data, to_write, attributes, xattrs, unsaid)
+
+
+def need_of_missing(healing: Healing, sinks: frozenset[int]) -> Need | None:
+    """Return what the `sinks` that lack a file need, or None if it must be created individually.
+
+    All other copies must have been looked up with `CONTENT_KEY`.
+    """
+    copies = healing.copies
+    if healing.compares or copies.keys() | sinks != set(range(len(healing.afr.children))) or copies.keys() & sinks:
+        return None
+    if conflict([copy.iatt for copy in copies.values()]) or _is_special(healing):
+        return None
+    if lacking(copies) - sinks or any(any(copy.record.dirty) for copy in copies.values()):
+        return None
+    source = min(copies)
+    iatt, data = copies[source].iatt, healing.xattrs[source].get(CONTENT_KEY, b"")
+    xattrs, _ = xattrs_to_share(healing.afr.copies.keys, healing.xattrs[source], {})
+    only_users = all(name.startswith("user.") for name in xattrs)
+    plain = iatt.is_file and iatt.nlink == 1 and not iatt.mode & PROGRAM_BITS and only_users
+    if not plain or len(data) != iatt.size or may_have_holes(iatt, data):
+        return None
+    attributes = NewAttributes(None, iatt.uid, iatt.gid, None, iatt.atime_ns, iatt.mtime_ns)
+    return Need(frozenset(copies), sinks, data, sinks, attributes, dict.fromkeys(sinks, xattrs), {})
+
+
+def _kinds_missed(healing: Healing, sources: Collection[int], sink: int) -> tuple[Kind, ...]:
+    blame = [healing.copies[source].record.pending[sink] for source in sources]
+    return tuple(kind for kind in Kind if any(counters[kind] for counters in blame))
+
+
+def _are_simply_behind(healing: Healing, sinks: frozenset[int]) -> bool:
+    """Return whether this is a file of which the `sinks` have missed changes and all other copies none."""
+    copies = healing.copies
+    if healing.compares or not sinks or len(copies) < len(healing.afr.children) or not copies.keys() > sinks:
+        return False
+    iatts = [copy.iatt for copy in copies.values()]
+    if not iatts[0].is_file or conflict(iatts):
+        return False
+    if _is_special(healing):
+        return False
+    # A sink may be dirty from a change that it missed. The sources determine the outcome.
+    if any(copies[sink].record.accuses if sink in sinks else any(copies[sink].record.dirty) for sink in copies):
+        return False
+    return not any(copies[sink].iatt.mode & PROGRAM_BITS for sink in sinks)
+
+
+def _is_special(healing: Healing) -> bool:
+    """Return whether a copy has xattrs that require an individual heal."""
+    special = {CAPABILITY, *healing.afr.copies.keys.moved}
+    return not all(map(special.isdisjoint, healing.xattrs.values()))
+
+
+def _holds(healing: Healing, child: int, data: Buffer) -> bool:
+    """Return whether a copy's contents equal `data`."""
+    there: Any = healing.xattrs[child].get(CONTENT_KEY, b"")
+    return healing.copies[child].iatt.size == len(data) and bytes(there) == bytes(data)
+
+
+def may_have_holes(iatt: Iatt, data: Buffer) -> bool:
+    return iatt.blocks * 512 < iatt.size and any(not any(data[at : at + PAGE]) for at in range(0, len(data), PAGE))
+
+
+# --- small_files (main) -----------------------------------------------------------------------------------------------
+
+ADD = XattropKind.ADD_ARRAY
+AT_ONCE = 32
+"""The number of files locked against clients at a time. They stay locked for about 20 ms on a local disk."""
+BATCH_SECONDS = 0.1
+"""A batch accepts no more files after this time. A client that removes one of them waits for the batch to end."""
+BATCH_MAX = 512
+
+
+@define(eq=False)
+class SmallFile:
+    """One file of a batch."""
+
+    healing: Healing
+    lock: InodeLock
+    """Covers all data and the attributes."""
+    locked_on: Collection[int]
+    """The children on which the file is locked."""
+    locked: set[str] = field(factory=set)
+    """The domains in which the lock may be held."""
+    answers: list[Outcome[Any]] = field(factory=list)
+    """The outcomes of the last step, in the order in which the children were called."""
+    need: Need = field(init=False)
+
+    @property
+    def fd(self) -> Fd:
+        return Fd(self.healing.gfid, os.O_RDWR)
+
+
+def _that_blamed(file: SmallFile) -> list[int]:
+    """Return the sources that were blaming other copies."""
+    return [child for child in file.need.sources if file.healing.copies[child].record.accuses]
+
+
+Ask = Callable[[SmallFile, Answers[Any]], object]
+"""Sends the requests of one step for one file."""
+
+
+def can_heal_many(afr: ReplicaSet, run: Run) -> bool:
+    """Return whether small files may be healed in batches.
+
+    They may not if a replica is offline, unclean or shared with other clients, if there is an afr below, or during a
+    scrub or the resolution of split-brains.
+    """
+    doubtful = run.thorough or run.resolving or afr.suspects.children or afr.suspects.being_refilled
+    plain = not afr.afrs_below and not afr.choice.shared
+    return not doubtful and len(afr.copies.up) == len(afr.children) and plain
+
+
+def say_it_is_ours(
+    afr: ReplicaSet, call: Call, gfid: Gfid, sources: Iterable[int], sinks: Iterable[int], to: Answers[Any]
+) -> None:
+    """Journal the `sinks` as heal targets on the `sources`."""
+    told = [afr.copies.keys.pending[child] for child in sorted(sinks)]
+    saying = call.with_xdata({MISSED_KEY: pack(Missed(b"", copy_tag(key), ours(gfid)) for key in told)})
+    nodes = [afr.children[child] for child in sorted(sources)]
+    to.wind(nodes, Translator.xattrop, saying, Loc(gfid), ADD, dict.fromkeys(told, ZEROS))
+
+
+async def heal_many(afr: ReplicaSet, run: Run, waiting: dict[Gfid, None]) -> tuple[list[HealedFile], list[Gfid]]:
+    """Heal one batch of files, taken from `waiting`.
+
+    Return those that were healed, and those that must be healed individually.
+    """
+    batch, taken = Batch(afr, run), list[Gfid]()
+    now = afr.seams.clock.monotonic
+    end = now() + BATCH_SECONDS
+    try:
+        while waiting and len(taken) < BATCH_MAX and now() < end:
+            some = list(islice(waiting, AT_ONCE))
+            for gfid in some:
+                del waiting[gfid]
+            taken += some
+            with afr.transactions.released(some):
+                await batch.copy(some)
+            await anyio.lowlevel.checkpoint()  # yield, since local bricks may never suspend
+        healed = await batch.absolve()
+    finally:
+        await batch.unlock(batch.files)
+    done = {file.gfid for file in healed}
+    return healed, [gfid for gfid in taken if gfid not in done]
+
+
+@define(eq=False)
+class Batch:
+    """Files that are healed together."""
+
+    afr: ReplicaSet
+    run: Run
+    files: list[SmallFile] = field(init=False, factory=list)
+    """The files that are locked."""
+    call: Call = field(init=False)
+    _began: int = field(init=False)
+    """The membership epoch (`Copies.generation`) at the start."""
+
+    def __attrs_post_init__(self) -> None:
+        self.call = attrs.evolve(self.afr.copies.own_call(), attributes=False)
+        self._began = self.afr.copies.generation
+
+    # --- copying -----------------------------------------------------------------------------------------------------
+
+    async def copy(self, gfids: Iterable[Gfid]) -> None:
+        """Run steps 1 to 7 for these files. Skipped files are unlocked again."""
+        everywhere = range(len(self.afr.children))
+        new = [self._file(gfid, everywhere) for gfid in gfids]
+        files = await self._locked(new, self.afr.healing_domain)
+        files = await self._marked_as_incomplete(files)
+        files = await self._locked(files, self.afr.name)
+        files = [file for file in await self._inspected(files) if self._is_marked(file)]
+        files = await self._each(files, self._say_it_is_ours)
+        files = await self._each(files, self._shorten)
+        files = await self._each(files, self._write)
+        files = [file for file in files if all(wrote_all(each, len(file.need.data or b"")) for each in file.answers)]
+        files = await self._each(files, self._set_xattrs)
+        files = await self._each(files, self._set_attributes)
+        self.run.pace.went_through(sum(len(file.need.data or b"") for file in files))
+        await self.unlock(new, self.afr.name)
+        await self.unlock([file for file in new if file not in files])
+        self.files = [file for file in self.files if file.locked]
+
+    def _file(self, gfid: Gfid, locked_on: Collection[int]) -> SmallFile:
+        """Add a file to the batch."""
+        file = SmallFile(Healing(self.afr, gfid, self.call, self.run), InodeLock(Loc(gfid), Flock()), locked_on)
+        self.files.append(file)
+        return file
+
+    async def _each(
+        self,
+        files: Sequence[SmallFile],
+        ask: Ask,
+        harmless: Collection[int] = (),
+        answers: Answers[Any] | None = None,
+    ) -> list[SmallFile]:
+        """Run one step for all files concurrently. Return those that hit no error other than `harmless` ones."""
+        answers = Answers() if answers is None else answers
+        ends = list[int]()
+        for file in files:
+            ask(file, answers)
+            ends.append(len(answers.outcomes))
+        outcomes, start = await self.afr.laggards.gather(answers, self.afr.copies.up), 0
+        for file, end in zip(files, ends, strict=True):
+            file.answers, start = outcomes[start:end], end
+        if all(each.error is None for each in outcomes):
+            return list(files)
+        return [file for file in files if all(each.ok or each.errno in harmless for each in file.answers)]
+
+    def _nodes(self, children: Collection[int]) -> list[Translator]:
+        return [self.afr.children[child] for child in sorted(children)]
+
+    @property
+    def _questions(self) -> dict[str, int]:
+        """The xdata of the lookup that inspects a locked file."""
+        return {"list-xattr": 1, **self.afr.copies.keys.asked, **settling(Kind.DATA, Kind.METADATA)}
+
+    async def _inspected(self, files: Sequence[SmallFile]) -> list[SmallFile]:
+        """Inspect the files, and return the simple cases with their `need` set."""
+        asked = self._questions
+        asking = self.call.with_xdata(asked)
+        asking_for_bytes = self.call.with_xdata({CONTENT_KEY: BYTES_MAX, **asked})
+
+        tell_bytes = [node.whole_files for node in self.afr.children]
+
+        def ask(file: SmallFile, to: Answers[Any]) -> None:
+            empty = self.run.made.get(file.healing.gfid, ())
+            for child, node in enumerate(self.afr.children):
+                call = asking_for_bytes if tell_bytes[child] and child not in empty else asking
+                to.wind([node], Translator.lookup, call, file.healing.loc)
+
+        files = await self._each(files, ask)
+        for file in files:
+            file.healing.know(dict(enumerate(file.answers)))
+        for child in (child for child, tells in enumerate(tell_bytes) if not tells):
+            files = await self._read_on(child, files)
+        simple = list[SmallFile]()
+        for file in files:
+            need = need_of(file.healing)
+            if need is not None:
+                file.need = need
+                simple.append(file)
+        return simple
+
+    async def _read_on(self, child: int, files: Sequence[SmallFile]) -> list[SmallFile]:
+        """Fetch the contents with `readv`, since a lookup would bypass a cipher below this child."""
+
+        def ask(file: SmallFile, to: Answers[Any]) -> None:
+            iatt = file.healing.found[child].iatt
+            if iatt.is_file and 0 < iatt.size <= BYTES_MAX:
+                to.wind(self._nodes([child]), Translator.readv, self.call, Fd(iatt.gfid), iatt.size, 0)
+
+        files = await self._each(files, ask)
+        for file in files:
+            for answer in file.answers:
+                file.healing.xattrs[child][CONTENT_KEY] = bytes(answer.reply.data)
+        return files
+
+    async def _marked_as_incomplete(self, files: Sequence[SmallFile]) -> list[SmallFile]:
+        """Run step 2. No client has to wait for this sync."""
+        new = [file for file in files if file.healing.gfid in self.run.made]
+        old = await self._unchanged_by_hand(await self._inspected([file for file in files if file not in new]))
+        marked = await self._synced(await self._each(old, self._say_incomplete), self._with_old_bytes)
+        return await self._marks_first(new + marked)
+
+    async def _marks_first(self, files: list[SmallFile]) -> list[SmallFile]:
+        """Sync the flags of new files, so that a power loss cannot keep some of the data and lose the flag.
+
+        One sync per replica covers all its files.
+        """
+        if not self.afr.ensure_durability:
+            return files
+        asking, answers = self.call.with_xdata({MARKS_FIRST_KEY: 1}), Answers[Any]()
+        one = {child: file for file in files for child in self.run.made.get(file.healing.gfid, ())}
+        for child, file in one.items():
+            answers.wind(self._nodes([child]), Translator.fsync, asking, file.fd, 0)
+        outcomes = zip(one, await self.afr.laggards.gather(answers, self.afr.copies.up), strict=True)
+        failed = {child for child, each in outcomes if not each.ok and each.errno not in NEVER_SYNCED}
+        return [file for file in files if failed.isdisjoint(self.run.made.get(file.healing.gfid, ()))]
+
+    async def _unchanged_by_hand(self, files: Sequence[SmallFile]) -> list[SmallFile]:
+        """Skip each file of which a copy that would be overwritten was edited or renamed out of band."""
+
+        def ask(file: SmallFile, to: Answers[Any]) -> None:
+            if self._with_old_bytes(file):
+                asking = self.call.with_xdata({MISSED_KEY: page_of(file.healing.gfid)})
+                to.wind(self._nodes(file.need.sources), Translator.getxattr, asking, ROOT_LOC, MISSED_KEY)
+
+        return [file for file in await self._each(files, ask, NO_RECORD) if await self._is_as_recorded(file)]
+
+    def _with_old_bytes(self, file: SmallFile) -> list[int]:
+        """Return the sinks that have data which would be overwritten."""
+        return [child for child in file.need.to_write if file.healing.copies[child].iatt.size]
+
+    async def _is_as_recorded(self, file: SmallFile) -> bool:
+        pages = [answer.value.values.get(MISSED_KEY) for answer in file.answers if answer.value is not None]
+        entries = [entry for page in pages for entry in unpack(page) if not entry.name]
+        for child in self._with_old_bytes(file):
+            known = (copy_tag(self.afr.copies.keys.pending[child]), EVERY_COPY)
+            stood = sorted((entry.stood for entry in entries if entry.copy in known), key=lambda each: not each.is_ours)
+            if not await is_as_left(self.afr, child, file.healing.copies, stood[0] if stood else None):
+                return False
+        return await name_it_lacks(file.healing, min(file.need.sources), file.need.to_write) is None
+
+    # --- steps for one file ------------------------------------------------------------------------------------------
+
+    def _say_it_is_ours(self, file: SmallFile, to: Answers[Any]) -> None:
+        """Journal the sinks as heal targets, even those that already have the data: their times are about to change."""
+        gfid = file.healing.gfid
+        sinks = file.need.sinks - self.run.made.get(gfid, set())
+        if sinks and file.need.data is not None:
+            say_it_is_ours(self.afr, self.call, gfid, file.need.sources, sinks, to)
+
+    def _say_incomplete(self, file: SmallFile, to: Answers[Any]) -> None:
+        silent = [child for child in file.need.to_write if not any(file.healing.copies[child].record.incomplete)]
+        values = {self.afr.copies.keys.incomplete: packed(Kind.DATA, 1)}
+        to.wind(self._nodes(silent), Translator.xattrop, self.call, file.healing.loc, ADD, values)
+
+    def _is_marked(self, file: SmallFile) -> bool:
+        """Return whether all copies to be written are flagged as partial.
+
+        They may not be if, for example, a client has changed the file since step 2.
+        """
+        return all(any(file.healing.copies[child].record.incomplete) for child in file.need.to_write)
+
+    def _shorten(self, file: SmallFile, to: Answers[Any]) -> None:
+        size = len(file.need.data or b"")
+        longer = [child for child in file.need.to_write if file.healing.copies[child].iatt.size > size]
+        to.wind(self._nodes(longer), Translator.ftruncate, self.call, file.fd, size)
+
+    def _write(self, file: SmallFile, to: Answers[Any]) -> None:
+        if file.need.data:
+            to.wind(self._nodes(file.need.to_write), Translator.writev, self.call, file.fd, file.need.data, 0)
+
+    def _set_xattrs(self, file: SmallFile, to: Answers[Any]) -> None:
+        for child, values in sorted(file.need.xattrs.items()):
+            if values:
+                to.wind(self._nodes([child]), Translator.setxattr, self.call, file.healing.loc, values)
+
+    def _set_attributes(self, file: SmallFile, to: Answers[Any]) -> None:
+        source = file.healing.copies[min(file.need.sources - file.healing.stand_ins)].iatt
+        call = stamped(self.call, source.ctime_ns, 0)  # GlusterFS bricks take the ctime from the stamp
+        to.wind(self._nodes(file.need.sinks), Translator.setattr, call, file.healing.loc, file.need.attributes)
+
+    # --- clearing counters -------------------------------------------------------------------------------------------
+
+    async def absolve(self) -> list[HealedFile]:
+        """Run steps 8 and 9, and return the healed files."""
+        files = await self._synced(self.files, lambda file: file.need.sinks)
+        if self.afr.copies.generation != self._began:
+            return []  # membership changed: a child may have lost power, and with it the writes before the sync
+        # A new copy that is still blamed must keep its created-by-heal flag, or its data would count as an out-of-band
+        # edit. So that flag is cleared last.
+        files = await self._each(files, partial(self._take_back, on_new=False))
+        await self._each(list(filter(self._has_missed_more_since_made, files)), self._say_it_is_ours)
+        files = await self._each(files, partial(self._take_back, on_new=True))
+        for file in files:
+            self.afr.copies.ask_again(file.healing.gfid)
+        healed = [file.healing for file in await self._synced(files, _that_blamed)]
+        return [HealedFile(each.gfid, *each.roles()) for each in healed]
+
+    def _has_missed_more_since_made(self, file: SmallFile) -> bool:
+        """Return whether a copy that this heal created is still blamed after the counters were cleared.
+
+        The journal then still has the pre-image from before the copy was recreated, and the next heal would take its
+        contents for an out-of-band edit.
+        """
+        keys, copies = self.afr.copies.keys, file.healing.copies
+        made = [keys.pending[child] for child in file.need.sinks if copies[child].record.was_made_whole]
+        return any(unpacked(each.reply.values.get(key))[Kind.DATA] for each in file.answers for key in made)
+
+    async def _synced(self, files: list[SmallFile], which: Callable[[SmallFile], Collection[int]]) -> list[SmallFile]:
+        """Sync each file on the children that `which` selects. Return the files for which that succeeded."""
+        gathered = self.call.with_xdata({GATHERED_SYNC_KEY: 1})
+
+        def ask(file: SmallFile, to: Answers[Any]) -> None:
+            to.wind(self._nodes(which(file)), Translator.fsync, gathered, file.fd, 0)
+
+        return await self._each(files, ask, NEVER_SYNCED) if self.afr.ensure_durability else files
+
+    def _take_back(self, file: SmallFile, to: Answers[Any], on_new: bool) -> None:
+        """Subtract the counters that were read, which concern only the sinks that are now healed.
+
+        `on_new` selects the copies that a heal created with their contents, or else all others. The same xattrop
+        records the file's arbiters on a sink.
+        """
+        keys = self.afr.copies.keys
+        for child, copy in sorted(file.healing.copies.items()):
+            marks = {**copy.record.marks(keys), keys.incomplete: copy.record.incomplete}
+            values = {key: taken_back(counters) for key, counters in marks.items() if any(counters)}
+            values |= keys.standing_in(file.need.unsaid.get(child, ()))
+            if values and copy.record.was_made_whole == on_new:
+                to.wind(self._nodes([child]), Translator.xattrop, self.call, file.healing.loc, ADD, values)
+
+    # --- locks -------------------------------------------------------------------------------------------------------
+
+    async def _locked(self, files: Sequence[SmallFile], domain: str) -> list[SmallFile]:
+        """Lock the files against other healers or against clients, without blocking. Busy files are skipped."""
+        answers: Answers[Any] = Answers()
+
+        def ask(file: SmallFile, to: Answers[Any]) -> None:
+            file.lock.take(to, self._nodes(file.locked_on), self.call, domain, wait=False)
+            file.locked.add(domain)
+
+        try:
+            return await self._each(files, ask, answers=answers)
+        finally:
+            if not answers.complete:
+                self.afr.tasks.start(self._unlock_once_granted(files, domain, answers))
+
+    async def _unlock_once_granted(self, files: Sequence[SmallFile], domain: str, answers: Answers[Any]) -> None:
+        """Unlock after a cancellation with lock requests in flight, which a child may grant after the first unlocks."""
+        await answers.all()
+        for file in files:
+            file.locked = {domain}
+        await self.unlock(files)
+
+    async def unlock(self, files: Iterable[SmallFile], domain: str = "") -> None:
+        """Release the locks of one domain, or of both.
+
+        All unlocks are sent before anything is awaited, so cancellation cannot leak a lock.
+        """
+        answers: Answers[Any] = Answers()
+        for file in files:
+            for each in sorted(file.locked) if not domain else file.locked & {domain}:
+                self.afr.laggards.give(answers, file.locked_on, file.lock, self.call, each)
+                file.locked.remove(each)
+        await given(self.afr, answers)
+
+
+# --- missing_files ----------------------------------------------------------------------------------------------------
+# Batch creation of missing small files together with their contents.
+#
+# A heal normally creates an object empty and fills it later. That takes twenty fops for a small file, and most files
+# that a new disk lacks are small. So they are created complete, in batches, while their directory is healed:
+#
+# 1. Lock the files against other healers and against clients, on the replicas that have them.
+# 2. Read each file and its attributes there. Skip any that is not a simple case (see `need_of_missing`).
+# 3. Create it with a single `mknod` on the replicas that lack it. The new copy is flagged as partial, because a power
+#    loss may keep its name and lose its data.
+# 4. Let clients change the files again. Other healers stay locked out.
+# 5. Sync the new files, once per batch. Then clear the counters read in step 2 and the flag of step 3.
+#
+# This heal never blames such a copy, and need not: if the healer is killed, the copy's own flag brings it to the next
+# heal.
+#
+# A file that is skipped or hits an error is created empty and filled later.
+
+
+@frozen
+class MissingFile:
+    """A file that some children lack at its proper location."""
+
+    gfid: Gfid
+    place: Loc
+    lacked_by: frozenset[int]
+
+
+def can_make_whole(afr: ReplicaSet, run: Run) -> bool:
+    """Return whether small files may be created together with their contents.
+
+    They may not if a child does not support that or is an arbiter. Nor if the spec omits a replica, since what that
+    replica has missed must be journaled on the new copies too.
+    """
+    return can_heal_many(afr, run) and afr.whole_files and not afr.copies.left_out
+
+
+@define(eq=False)
+class MissingFiles(Batch):
+    """Creates the missing files of one directory, whose entries must be locked."""
+
+    healed: list[HealedFile] = field(init=False, factory=list)
+    """The files that are now in sync on all replicas."""
+    begun: set[Gfid] = field(init=False, factory=set)
+    """The files that were created on any child, whether healed or not."""
+    _missing: dict[Gfid, MissingFile] = field(init=False, factory=dict)
+    _refused: bool = field(init=False, default=False)
+    """True if a brick cannot create files with their contents in this directory."""
+
+    async def make(self, files: Iterable[MissingFile]) -> set[tuple[bytes, int]]:
+        """Run steps 1 to 4. Return the (name, child) pairs that were created."""
+        made, left = set[tuple[bytes, int]](), iter(files)
+        while not (self._refused or self.run.makes_none_whole) and (some := list(islice(left, AT_ONCE))):
+            self._missing = {each.gfid: each for each in some}
+            with self.afr.transactions.released(self._missing.keys()):
+                made |= await self._make(some)
+            if len(self.files) >= BATCH_MAX:
+                await self.end()
+            await self.run.pace.give_way(self.afr)
+        return made
+
+    async def end(self) -> None:
+        """Run step 5. A file that is not healed by then keeps its counters and is healed individually."""
+        self.healed += await self.absolve()
+        await self.unlock_all()
+
+    async def unlock_all(self) -> None:
+        await self.unlock(self.files)
+        self.files = []
+
+    async def _make(self, missing: Sequence[MissingFile]) -> set[tuple[bytes, int]]:
+        everywhere = frozenset(range(len(self.afr.children)))
+        new = [self._file(each.gfid, everywhere - each.lacked_by) for each in missing]
+        files = await self._locked(await self._locked(new, self.afr.healing_domain), self.afr.name)
+        files = [file for file in await self._each(files, self._ask_for_all) if self._is_simple(file)]
+        complete = await self._each(files, self._make_whole)
+        errors = {answer.errno for file in files for answer in file.answers if not answer.ok}
+        self._refused = bool(errors & {errno.EOPNOTSUPP, errno.ENOSYS})
+        self.run.makes_none_whole = errno.ENOSYS in errors
+        self.run.pace.went_through(sum(len(file.need.data or b"") for file in complete))
+        await self.unlock(new, self.afr.name)
+        await self.unlock([file for file in new if file not in complete])
+        self.files = [file for file in self.files if file.locked]
+        made = [
+            (file.healing.gfid, child)
+            for file in files
+            for child, answer in zip(sorted(file.need.sinks), file.answers, strict=True)
+            if answer.ok
+        ]
+        self.begun |= {gfid for gfid, _ in made}
+        return {(self._missing[gfid].place.name, child) for gfid, child in made}
+
+    def _ask_for_all(self, file: SmallFile, to: Answers[Any]) -> None:
+        asking = self.call.with_xdata({CONTENT_KEY: BYTES_MAX, **self._questions})
+        to.wind(self._nodes(file.locked_on), Translator.lookup, asking, file.healing.loc)
+
+    def _is_simple(self, file: SmallFile) -> bool:
+        healing, sinks = file.healing, self._missing[file.healing.gfid].lacked_by
+        healing.know(dict(zip(sorted(file.locked_on), file.answers, strict=True)))
+        need = need_of_missing(healing, sinks)
+        if need is None:
+            return False
+        file.need = need
+        source = healing.copies[min(need.sources)].iatt
+        for sink in sinks:
+            nothing = [NONE] * len(self.afr.copies.keys.pending)
+            healing.found[sink] = Copy(source, Record(nothing, incomplete=made_whole(source)))
+        healing.blamed |= sinks
+        return True
+
+    def _make_whole(self, file: SmallFile, to: Answers[Any]) -> None:
+        need, source = file.need, file.healing.copies[min(file.need.sources)].iatt
+        new = WholeFile(need.data or b"", source.uid, source.gid, source.atime_ns, source.mtime_ns)
+        mark = {self.afr.copies.keys.incomplete: COUNTERS.pack(*made_whole(source))}
+        xattrs = {"gfid-req": source.gfid, **mark, **new.xdata}
+        place = self._missing[source.gfid].place
+        for child, own in sorted(need.xattrs.items()):
+            making = stamped(self.call.with_xdata({**own, **xattrs}), source.ctime_ns, Stamp.ALL)
+            to.wind(self._nodes([child]), Translator.mknod, making, place, source.mode, 0, 0)
+
+
+# --- disk_to_disk -----------------------------------------------------------------------------------------------------
+# Direct brick-to-brick copy of missing small files, used when all replicas are local disks of this process.
+#
+# 1. Read a file and build its new copies within one step of the event loop, so that no lock against clients is needed.
+#    The new copies have no name yet and are flagged as partial. Lock the file against other healers.
+# 2. A brick that stores counters separately from its files syncs them. Otherwise a power loss could keep a name and lose
+#    the flag.
+# 3. Give the copies their names.
+# 4. Sync them, once per batch. Then clear the counters that were read and the flag of step 1, and sync again.
+#
+# Clients may change the file at any time after step 1. A change that a copy misses then adds to its blame, and so stays
+# pending.
+#
+# Only the simplest case is handled: the file is not locked, and its counters blame only replicas that lack it. Any
+# other file, and any that hits an error, is left to `MissingFiles`.
+
+SYNCED_MIN = 8
+"""Fewer files are not worth the sync of step 2. They are filled later, along with those of other directories."""
+
+
+@define
+class CopiedFile(HealedFile):
+    """One file of a batch."""
+
+    place: Loc
+    marks: dict[int, Mapping[str, bytes]]
+    """By child, the counters that the heal will clear."""
+    nameless: dict[int, os.stat_result]
+    """The new copies that have no name yet."""
+    is_built: bool = False
+
+
+@define(eq=False)
+class DiskToDisk:
+    """Copies the missing files of one directory, whose entries must be locked."""
+
+    afr: ReplicaSet
+    run: Run
+    files: list[CopiedFile] = field(init=False, factory=list)
+    """The files that have their names but are not synced yet."""
+    healed: list[HealedFile] = field(init=False, factory=list)
+    """The files that are now in sync on all replicas."""
+    begun: set[Gfid] = field(init=False, factory=set)
+    """The files that were created on any child, whether healed or not."""
+    _nodes: list[Posix] = field(init=False)
+    _locked: list[tuple[Posix, Gfid]] = field(init=False, factory=list)
+    _call: Call = field(init=False)
+    _lock: Lock = field(init=False)
+    """The lock against other healers, shared by all files."""
+    _began: int = field(init=False)
+    """The membership epoch (`Copies.generation`) at the start."""
+
+    def __attrs_post_init__(self) -> None:
+        self._nodes = [node for node in self.afr.children if isinstance(node, Posix) and node.gathers_syncs]
+        self._call = attrs.evolve(self.afr.copies.own_call(), attributes=False)
+        self._lock = Lock(self.afr.healing_domain, self._call.client, self._call.lk_owner, exclusive=True)
+        self._began = self.afr.copies.generation
+
+    def _bricks(self) -> list[Brick]:
+        """Return the bricks of all children, valid until the next await.
+
+        The list is empty if a child is of another kind, or if membership has changed: a child may have lost power, and
+        with it what was written.
+        """
+        afr = self.afr
+        bricks = [brick for node in self._nodes if (brick := node.plain_brick) is not None]
+        is_usual = afr.copies.generation == self._began and not afr.laggards.fenced and not afr.copies.keys.arbiters
+        return bricks if is_usual and len(bricks) == len(afr.children) else []
+
+    # --- copying -----------------------------------------------------------------------------------------------------
+
+    async def make(self, files: Iterable[MissingFile]) -> set[tuple[bytes, int]]:
+        """Create the missing files. Return the (name, child) pairs that were created."""
+        made, left = set[tuple[bytes, int]](), iter(files)
+        while (bricks := self._bricks()) and (some := list(islice(left, AT_ONCE))):
+            lacking = {child for each in some for child in each.lacked_by}
+            apart = {child for child in lacking if bricks[child].metadata.apart}
+            if not _take_copies(bricks, some[0].place.parent) or (apart and len(some) < SYNCED_MIN):
+                break
+            made |= await self._make(bricks, some, apart)
+            if len(self.files) >= BATCH_MAX:
+                await self.end()
+            await self.run.pace.give_way(self.afr)
+        return made
+
+    async def _make(self, bricks: list[Brick], some: list[MissingFile], apart: set[int]) -> set[tuple[bytes, int]]:
+        """Run steps 1 to 3. The children in `apart` need step 2."""
+        files, made = list[CopiedFile](), set[tuple[bytes, int]]()
+        try:
+            for missing in some:
+                try:
+                    self._build(bricks, missing, files)
+                except OSError:
+                    continue
+            if files and await self._synced(apart, MARKS_FIRST_KEY) and bricks == self._bricks():
+                for file in files:
+                    try:
+                        self._name(bricks, file, made, has_waited=bool(apart))
+                    except OSError:
+                        continue
+        finally:
+            for file in files:
+                for child in file.nameless:
+                    if self._nodes[child].plain_brick is bricks[child]:
+                        create.discard(bricks[child], file.gfid)
+        return made
+
+    def _build(self, bricks: list[Brick], missing: MissingFile, files: list[CopiedFile]) -> None:
+        """Run step 1 and append the file to `files`, if it is a simple case."""
+        gfid, sinks, keys = missing.gfid, missing.lacked_by, self.afr.copies.keys
+        marks: dict[int, Mapping[str, bytes]] = {}
+        first = None
+        for child, brick in enumerate(bricks):
+            if self._nodes[child].locks.has_inodelk(gfid) or gfid in self.run.suspicious:
+                return
+            if child not in sinks:
+                stored = create.read(brick, gfid, BYTES_MAX)
+                if stored is None or (blame := self._blame_of(stored, sinks)) is None:
+                    return
+                marks[child], first = blame, first or stored
+        assert first is not None
+        iatt = Iatt(gfid, first.st)
+        if iatt.mode & PROGRAM_BITS or may_have_holes(iatt, first.contents):
+            return
+        mark = {keys.incomplete: COUNTERS.pack(*made_whole(iatt))}
+        xattrs = {key: value for key, value in first.xattrs.items() if key not in keys.asked} | mark
+        files.append(file := CopiedFile(gfid, sinks, frozenset(marks), missing.place, marks, {}))
+        for child in sinks:
+            file.nameless[child] = create.build(bricks[child], missing.place, first, xattrs)
+            marks[child] = mark
+        for child in file.sources:
+            self._nodes[child].locks.hold_free(gfid, self._lock)
+            self._locked.append((self._nodes[child], gfid))
+        for brick in bricks:
+            brick.marks.unchanged[gfid] = None
+        file.is_built = True
+        self.run.pace.went_through(len(first.contents))
+
+    def _name(self, bricks: list[Brick], file: CopiedFile, made: set[tuple[bytes, int]], has_waited: bool) -> None:
+        """Run step 3."""
+        if not file.is_built:
+            return
+        for child, st in list(file.nameless.items()):
+            if has_waited and not create.is_as_built(bricks[child], file.gfid, st):
+                return
+            create.give_name(bricks[child], file.place, file.gfid, st)
+            del file.nameless[child]
+            made.add((file.place.name, child))
+            self.begun.add(file.gfid)
+        self.files.append(file)
+
+    def _blame_of(self, file: StoredFile, sinks: Collection[int]) -> Mapping[str, bytes] | None:
+        """Return the counters with which a copy blames the `sinks`.
+
+        Return None if it has any other counters, or xattrs outside the `user.` namespace.
+        """
+        keys, marks = self.afr.copies.keys, {}
+        for key, value in file.xattrs.items():
+            if key not in keys.asked:
+                if not key.startswith("user."):
+                    return None
+            elif value != ZEROS:
+                is_blame = key in keys.pending and unpacked(value)[Kind.DATA] < STANDS_IN_COUNT
+                if not is_blame or keys.pending.index(key) not in sinks:
+                    return None
+                marks[key] = value
+        return marks
+
+    # --- clearing counters -------------------------------------------------------------------------------------------
+
+    async def end(self) -> None:
+        """Run step 4. A file that is not healed by then keeps its counters and is healed individually."""
+        healed, sinks = list[CopiedFile](), {child for file in self.files for child in file.sinks}
+        if await self._synced(sinks, GATHERED_SYNC_KEY) and (bricks := self._bricks()):
+            healed = await self._take_back(bricks)
+        blaming = {child for file in healed for child in file.sources if file.marks[child]}
+        if await self._synced(blaming, GATHERED_SYNC_KEY):
+            self.healed += [HealedFile(file.gfid, file.sinks, file.sources) for file in healed]
+        await self.unlock_all()
+
+    async def _take_back(self, bricks: list[Brick]) -> list[CopiedFile]:
+        """Clear the counters, and return the files for which that succeeded everywhere.
+
+        Blame is cleared first. A new copy that is still blamed must keep its created-by-heal flag, or its data would
+        count as an out-of-band edit.
+        """
+        failed = set[Gfid]()
+        for file in self.files:
+            self.afr.copies.ask_again(file.gfid)
+        for child, brick in enumerate(bricks):
+            blaming = [file for file in self.files if child in file.sources and file.marks[child]]
+            failed |= await self._take_back_on(child, brick, blaming)
+        for child, brick in enumerate(bricks):
+            new = [file for file in self.files if child in file.sinks and file.gfid not in failed]
+            failed |= await self._take_back_on(child, brick, new)
+        return [file for file in self.files if file.gfid not in failed]
+
+    async def _take_back_on(self, child: int, brick: Brick, files: list[CopiedFile]) -> set[Gfid]:
+        """Clear the counters on one child, and return the files that hit an error.
+
+        If a client has changed a file meanwhile, only the values that were read are subtracted. These bricks reply
+        without suspending.
+        """
+        as_read = {file.gfid: file.marks[child] for file in files if create.is_as_read(brick, file.gfid)}
+        failed = set[Gfid]()
+        try:
+            if as_read:
+                create.clear_marks(brick, as_read)
+        except OSError:
+            failed.update(as_read)
+        for file in [file for file in files if file.gfid not in as_read]:
+            try:
+                await self._subtract(child, file)
+            except OSError:
+                failed.add(file.gfid)
+        return failed
+
+    async def _subtract(self, child: int, file: CopiedFile) -> None:
+        values = {key: taken_back(unpacked(value)) for key, value in file.marks[child].items()}
+        left = (await self._nodes[child].xattrop(self._call, Loc(file.gfid), ADD, values)).values
+        if child in file.sources and any(unpacked(value)[Kind.DATA] for value in left.values()):
+            answers = Answers[Any]()  # or the next heal would take the new copies for out-of-band edits
+            say_it_is_ours(self.afr, self._call, file.gfid, file.sources, file.sinks, answers)
+            await answers.all()
+
+    async def _synced(self, children: Collection[int], key: str) -> bool:
+        """Sync these children and return whether all succeeded. With either `key`, one fsync covers a whole brick."""
+        if not children or not self.afr.ensure_durability:
+            return True
+        nodes = [self._nodes[child] for child in sorted(children)]
+        answers = wind(nodes, Translator.fsync, self._call.with_xdata({key: 1}), Fd(ROOT_GFID), 0)
+        return all(each.ok for each in await self.afr.laggards.gather(answers, self.afr.copies.up))
+
+    async def unlock_all(self) -> None:
+        """Release all locks. This never suspends, so cancellation cannot leak one."""
+        bricks = [brick for node in self._nodes if (brick := node.plain_brick) is not None]
+        for node, gfid in self._locked:
+            for brick in bricks:
+                brick.marks.unchanged.pop(gfid, None)
+            node.locks.let_go(gfid, self._lock)
+        self._locked, self.files = [], []
+
+
+def _take_copies(bricks: Iterable[Brick], directory: Gfid) -> bool:
+    with suppress(OSError):
+        return all(create.takes_copies(brick, directory) for brick in bricks)
+    return False

@@ -1,0 +1,288 @@
+"""Comparison of the copies of one object: file contents, symlink targets, device numbers and xattrs."""
+
+from __future__ import annotations
+
+import errno
+import hashlib
+import stat
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import Any
+
+import anyio.lowlevel
+
+from volgraph.graph import Call, Fd, Gfid, Iatt, Loc, Translator, Xdata, children_first, fan_out
+from volgraph.graph._attrs import frozen
+from volgraph.graph.errors import DAMAGED
+from volgraph.translators.common.baseline import CHECKSUM_BYTES
+from volgraph.translators.common.cluster import KEPT_FROM_ABOVE, range_checksums
+from volgraph.translators.storage.changelog import AFR_PREFIX, XATTROP, index_of, marked
+
+from ..changelog import ZEROS, Keys, highest, is_dirty_key
+from ..journal import journal_from_above
+from ..membership.identity import Identity
+from ..replica_set import ReplicaSet
+from ..report import difference
+from .context import Healing
+
+BLOCK_BYTES = 1 << 20
+PATH_MAX = 65536
+
+
+@frozen
+class Compared:
+    """The result of comparing the contents of a file across replicas."""
+
+    groups: Sequence[frozenset[int]]
+    """Groups of identical copies, ordered by their lowest child index."""
+    whole: frozenset[int]
+    """The copies of which every other copy is a prefix. Empty if the contents diverge."""
+
+    @property
+    def alike(self) -> bool:
+        return len(self.groups) < 2
+
+    @property
+    def alone(self) -> frozenset[int]:
+        """The single copy that differs while all others are identical. Empty if there is none."""
+        odd = [group for group in self.groups if len(group) == 1]
+        return odd[0] if len(self.groups) == 2 and len(odd) == 1 else frozenset()
+
+
+async def compare_bytes(afr: ReplicaSet, call: Call, files: Mapping[int, Iatt]) -> Compared:
+    """Compare the contents of the given file of each replica. The gfids may differ.
+
+    A file that is a prefix of another counts as unfinished: it has no data of its own.
+    """
+    groups = [frozenset(files)] if files else []
+    for offset in range(0, min((iatt.size for iatt in files.values()), default=0), BLOCK_BYTES):
+        await anyio.lowlevel.checkpoint()  # yield, since local bricks may never suspend
+        length = min(BLOCK_BYTES, min(iatt.size for iatt in files.values()) - offset)
+        groups = [part for group in groups for part in await in_groups(afr, call, files, group, offset, length)]
+        if len(groups) == len(files):
+            break
+    whole = frozenset[int]()
+    if len(groups) == 1:
+        longest = max(iatt.size for iatt in files.values())
+        whole = frozenset(child for child, iatt in files.items() if iatt.size == longest)
+    sizes = {child: iatt.size for child, iatt in files.items()}
+    return Compared(sorted((part for group in groups for part in _split_by(sizes, group)), key=min), whole)
+
+
+async def in_groups(
+    afr: ReplicaSet, call: Call, files: Mapping[int, Iatt], group: frozenset[int], offset: int, length: int
+) -> Sequence[frozenset[int]]:
+    """Split a group of copies by the contents of one byte range."""
+    if len(group) < 2:
+        return [group]
+    return _split_by(await sums_of_piece(afr, call, files, group, offset, length), group)
+
+
+async def sums_of_piece(
+    afr: ReplicaSet, call: Call, files: Mapping[int, Iatt], group: Collection[int], offset: int, length: int
+) -> dict[int, bytes]:
+    """Return the checksum of one byte range on each replica of `group`."""
+    sums: dict[int, bytes] = {}
+    for gfid in {files[child].gfid for child in group}:
+        copies = [child for child in sorted(group) if files[child].gfid == gfid]
+        nodes = [afr.children[child] for child in copies]
+        sums |= zip(copies, await range_checksums(nodes, call, Fd(gfid), offset, length), strict=True)
+    return sums
+
+
+def new_checksum() -> Any:
+    """Return a new hash for a whole file, which is fed the checksum of each block of `BLOCK_BYTES`."""
+    return hashlib.blake2b(digest_size=CHECKSUM_BYTES)
+
+
+async def checksums(afr: ReplicaSet, call: Call, files: Mapping[int, Iatt]) -> Mapping[int, bytes]:
+    """Return the whole-file checksum on each replica. The files must be of equal size."""
+    sums = {child: new_checksum() for child in files}
+    for offset in range(0, max((iatt.size for iatt in files.values()), default=0), BLOCK_BYTES):
+        await anyio.lowlevel.checkpoint()  # yield, since local bricks may never suspend
+        for child, of_piece in (await sums_of_piece(afr, call, files, files, offset, BLOCK_BYTES)).items():
+            sums[child].update(of_piece)
+    return {child: each.digest() for child, each in sums.items()}
+
+
+def _split_by(values: Mapping[int, object], group: frozenset[int]) -> Sequence[frozenset[int]]:
+    """Partition a group of replicas by value."""
+    return [
+        frozenset(c for c in group if values[c] == value) for value in dict.fromkeys(values[c] for c in sorted(group))
+    ]
+
+
+# --- attributes ------------------------------------------------------------------------------------------------------
+
+
+def device(iatt: Iatt) -> int:
+    """Return the device number, or 0 for a non-device: some file systems store other data in that field."""
+    return iatt.rdev if stat.S_ISBLK(iatt.mode) or stat.S_ISCHR(iatt.mode) else 0
+
+
+async def targets(call: Call, children: Sequence[Translator], gfid: Gfid) -> Sequence[bytes]:
+    """Return the target of a symlink on each of the `children`, in order."""
+    outcomes = await fan_out(children, Translator.readlink, call, Loc(gfid), PATH_MAX)
+    return [outcome.reply.target for outcome in outcomes]
+
+
+IDENTITY = "volgraph-id"
+"""Suffix of the xattr in which an afr stores a replica's identity."""
+BRICKS_OWN = ("trusted.gfid", "trusted.glusterfs.", "trusted.pgfid.", "trusted.bit-rot.", "glusterfs.", "link-count")
+"""Prefixes of the xattrs that are private to each brick."""
+
+
+def own_xattrs(keys: Keys, xdata: Xdata) -> Mapping[str, bytes]:
+    """Return the xattrs in a lookup's xdata that must be equal on all replicas.
+
+    1. The brick's private xattrs and this afr's changelog are excluded.
+    2. The xattrs of translators above are included. Without the size xattr of a sharded file, a healed copy would end
+       after its first block.
+    3. Changelog counters of other afrs and of removed replicas are included only if they are nonzero, since zeros are
+       equivalent to a missing xattr. Otherwise a new disk, which has no such zeros, would conflict with the others.
+    """
+    return {
+        name: value
+        for name, value in xdata.items()
+        if isinstance(value, bytes)
+        and "." in name
+        and (name.startswith(KEPT_FROM_ABOVE) or not name.startswith(BRICKS_OWN))
+        and not keys.owned(name)
+        and (index_of(name) is None or any(value))
+    }
+
+
+def xattrs_to_share(keys: Keys, one: Xdata, two: Xdata) -> tuple[dict[str, bytes], dict[str, bytes]]:
+    """Return `own_xattrs` of two replicas, without the keys of another afr of which both are children.
+
+    That afr's keys have to differ between the two. This happens after an afr was renamed, or when two afrs use the same
+    disks in turn.
+    """
+    first, second = own_xattrs(keys, one), own_xattrs(keys, two)
+    others = [key.removesuffix(IDENTITY) for key in first if key.endswith(IDENTITY) and _siblings(key, first, second)]
+    if not others:
+        return dict(first), dict(second)
+
+    def shared(xattrs: Mapping[str, bytes]) -> dict[str, bytes]:
+        return {key: value for key, value in xattrs.items() if not key.startswith(tuple(others))}
+
+    return shared(first), shared(second)
+
+
+def without_dirty_flags(xattrs: Mapping[str, bytes]) -> dict[str, bytes]:
+    """Drop the dirty flags of mirrors above, which may differ between good replicas (see `changes.counters`)."""
+    return {name: value for name, value in xattrs.items() if not is_dirty_key(name)}
+
+
+def difference_of_xattrs(keys: Keys, one: str, first: Xdata, two: str, second: Xdata) -> str:
+    """Describe which xattrs differ between the replicas named `one` and `two`. Return "" if none does."""
+    ours, theirs = xattrs_to_share(keys, first, second)
+    differ = sorted(key for key in without_dirty_flags({**ours, **theirs}) if ours.get(key) != theirs.get(key))
+    return f"{', '.join(differ[:3])} differ on {one} and {two}" if differ else ""
+
+
+def _siblings(key: str, one: Mapping[str, bytes], two: Mapping[str, bytes]) -> bool:
+    """Return whether two replicas have different UUIDs within the same replica set."""
+    first, second = Identity.read(one[key]), Identity.read(two.get(key))
+    return first is not None and second is not None and first.own != second.own and first.everyone == second.everyone
+
+
+# --- unreadable -------------------------------------------------------------------------------------------------------
+# Replicas of a file that cannot be read to the end, such as after a bad sector or a failed authentication.
+#
+# Such a replica is blamed, and rewritten from one that can be read completely. EBADMSG and EUCLEAN count from any
+# child, EIO only from a local disk.
+
+CANNOT_READ = frozenset((errno.EIO, *DAMAGED))
+
+
+async def unreadable_copies(healing: Healing, error: OSError) -> frozenset[int]:
+    """Return the copies that cannot be read to the end, after a comparison failed with `error`.
+
+    That error is raised again if no copy is at fault, or all are.
+    """
+    found = set[int]()
+    for child, copy in sorted(healing.copies.items()) if error.errno in CANNOT_READ else ():
+        try:
+            await checksums(healing.afr, healing.call, {child: copy.iatt})
+        except OSError as refusal:
+            if refusal.errno not in DAMAGED and (refusal.errno != errno.EIO or not is_disk(healing, child)):
+                raise
+            found.add(child)
+    if not found or found == healing.copies.keys():
+        raise error
+    return frozenset(found)
+
+
+def is_disk(healing: Healing, child: int) -> bool:
+    """Return whether a child is a local disk, so that EIO means a read error.
+
+    An inner or remote afr also returns EIO for a file in split-brain, whose versions must not be overwritten.
+    """
+    return not any(node.remote or isinstance(node, ReplicaSet) for node in children_first(healing.afr.children[child]))
+
+
+# --- notes ------------------------------------------------------------------------------------------------------------
+# Healing of translator xattrs ("notes"): the bookkeeping that translators store on an object.
+#
+# No user has set them, and no operator could tell which copy is right, so a copy that merely lacks some receives them.
+# For example, a disk that was added after another replica was removed has no counters for that replica.
+
+ENTRIES_PER_CALL = 200
+NOTES = ("trusted.afr.", "trusted.volgraph.disk", *KEPT_FROM_ABOVE)
+"""Prefixes of translator xattrs. The second is for the ids of a unify above, which predate a disk's mirroring."""
+
+
+@frozen
+class Seen:
+    """The attributes of one copy."""
+
+    iatt: Iatt
+    xattrs: Xdata
+
+
+def has_all(keys: Keys, one: Seen, others: Iterable[Seen]) -> bool:
+    """Return whether the `others` equal this copy, or differ only by lacking translator xattrs."""
+    return all(_lacks_only_notes(keys, one, other) for other in others)
+
+
+def _lacks_only_notes(keys: Keys, one: Seen, other: Seen) -> bool:
+    have, left = xattrs_to_share(keys, one.xattrs, other.xattrs)
+    expected = {key: value for key, value in have.items() if key in left or not key.startswith(NOTES)}
+    same_object = device(one.iatt) == device(other.iatt) and not difference("", one.iatt, "", other.iatt)
+    return same_object and left == expected
+
+
+def differ_only_in_afr_keys(keys: Keys, one: Seen, other: Seen) -> bool:
+    """Return whether two replicas have equal attributes, apart from their times and the keys of mirrors above."""
+    first, second = xattrs_to_share(keys, one.xattrs, other.xattrs)
+    differing = (name for name in {*first, *second} if first.get(name) != second.get(name))
+    return not difference("", one.iatt, "", other.iatt) and all(name.startswith(AFR_PREFIX) for name in differing)
+
+
+async def copy_journal_from_above(healing: Healing, source: int, sink: int) -> None:
+    """Copy the journal entries that belong to the pending counters of mirrors above.
+
+    With the counters alone, the sink could not tell such a mirror which objects were removed, and they would return.
+    """
+    keys = healing.afr.copies.keys
+    xattrs, _ = xattrs_to_share(keys, healing.xattrs[source], healing.xattrs[sink])
+    if XATTROP in marked(xattrs):
+        entries = await journal_from_above(healing.afr, healing.call, source, healing.gfid)
+        for start in range(0, len(entries), ENTRIES_PER_CALL):
+            await healing.add(sink, healing.loc, {keys.dirty: ZEROS}, entries[start : start + ENTRIES_PER_CALL])
+
+
+async def keep_keys_from_above(healing: Healing, winner: int) -> None:
+    """Give the winner of a split-brain in the attributes what mirrors above have stored on the other replicas.
+
+    To this afr those keys are ordinary attributes, which the heal would overwrite. A lost pending counter would hide a
+    missed change, and a lower generation number would make the mirror above take this one for a restored backup.
+    """
+    keys, own = healing.afr.copies.keys, healing.xattrs[winner]
+    stored = [xattrs_to_share(keys, healing.xattrs[child], own)[0] for child in sorted(healing.copies)]
+    lacking = {name: value for xattrs in stored for name, value in xattrs.items() if name not in own}
+    merged = lacking | highest(stored)
+    changed = {name: value for name, value in merged.items() if name.startswith(AFR_PREFIX) and value != own.get(name)}
+    if changed:
+        await healing.child(winner).setxattr(healing.call, healing.loc, changed)
+        own.update(changed)

@@ -1,0 +1,353 @@
+"""Conflict copies: saving, under another name, what one replica has where the volume has something else.
+
+A conflict copy is an ordinary file and is replicated like any other. For example, `report.conflict-b-2025-12-31.odt`
+appears next to `report.odt`. The extension is kept because applications identify files by it. A part file of a table is
+named so that the table's readers skip it (see `version_of`).
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import stat
+import time
+from collections import Counter
+from collections.abc import AsyncIterator, Collection, Iterable, Mapping
+from contextlib import asynccontextmanager, suppress
+from typing import TypeAlias
+
+import anyio.lowlevel
+
+from volgraph.graph import ROOT_LOC, Call, Fd, Gfid, Iatt, Loc, NewAttributes, Translator, fail
+from volgraph.graph.helpers import write_in_full
+from volgraph.translators.common.cluster import KEPT_FROM_ABOVE, is_kept_version, version_of
+from volgraph.translators.common.missed_changes import LACKED, Missed, copy_tag
+
+from ..changelog import Kind
+from ..listing import COPYING, entries_of
+from ..locks.held import held
+from ..locks.internal import InodeLock
+from ..replica_set import ReplicaSet
+from .compare import BLOCK_BYTES, PATH_MAX, own_xattrs
+from .context import Healing
+
+# --- versions ---------------------------------------------------------------------------------------------------------
+# The list of conflict copies, which lets `status` report each remaining one without walking the volume.
+#
+# The list is stored on the root of each replica. A conflict copy is added before it gets its name, so that no crash
+# leaves one unlisted. Every heal that comes across it adds it again, so that a new disk gets the list too. Any client
+# may remove a conflict copy without updating the list, so readers check which of the names still exist.
+
+GFID_BYTES = 16
+LIST_BYTES_MAX = 1024
+"""The size limit of the list, since xattr space is limited."""
+EVERY = b""
+"""A wildcard name for all conflict copies in a directory, which then has to be listed in full."""
+
+Place: TypeAlias = tuple[Gfid, bytes]
+"""A directory, and the name of a conflict copy in it."""
+
+
+async def remember_versions(afr: ReplicaSet, directory: Gfid, names: Iterable[bytes]) -> None:
+    """Add conflict copies to the list on every online replica."""
+    from volgraph.translators.features.shard.blocks import DIRECTORY as BLOCKS
+
+    if directory == BLOCKS:  # users never see these entries
+        return
+    places = [(directory, name) for name in names]
+    if not all(_has(each, places) for each in await _lists(afr)):
+        await _change(afr, places)
+
+
+async def forget_removed_versions(afr: ReplicaSet) -> None:
+    """Drop the conflict copies that no longer exist from the list.
+
+    Call this only at the end of a heal. During one, some do not have their name yet.
+    """
+    known = await _places(afr)
+    if len(await _still_there(afr, known)) < len(known):
+        with suppress(OSError):  # a replica has just gone offline; the next heal retries
+            await _change(afr, forget=True)
+
+
+async def count_versions(afr: ReplicaSet) -> int:
+    """Return how many of the listed conflict copies still exist."""
+    return sum([await _count(afr, place) for place in await _places(afr)])
+
+
+async def _change(afr: ReplicaSet, new: Iterable[Place] = (), forget: bool = False) -> None:
+    """Rewrite the list, under a lock so that another healer cannot overwrite it with an older one."""
+    call, lock = afr.copies.own_call(), InodeLock.for_metadata(ROOT_LOC)
+    async with held(afr, sorted(afr.copies.up), call, lock, f"{afr.name}:versions", wait=True):
+        known = await _places(afr)
+        known = await _still_there(afr, known) if forget else known
+        value = _packed(dict.fromkeys((*new, *known)))
+        for child in afr.copies.children_up():
+            with suppress(OSError):  # a full disk misses the update
+                await child.setxattr(call, ROOT_LOC, {afr.copies.keys.versions: value})
+
+
+async def _places(afr: ReplicaSet) -> list[Place]:
+    """Return the union of all lists, since a replica that was offline may have missed additions."""
+    found = dict.fromkeys(place for each in await _lists(afr) for place in each)
+    return [place for place in found if place[1] == EVERY or (place[0], EVERY) not in found]
+
+
+async def _lists(afr: ReplicaSet) -> list[list[Place]]:
+    """Return the list of each online replica."""
+    found, key = [], afr.copies.keys.versions
+    for child in afr.copies.children_up():
+        raw = b""
+        with suppress(OSError):  # the xattr is not set
+            raw = bytes((await child.getxattr(afr.copies.own_call(), ROOT_LOC, key)).values[key])
+        found.append(_unpacked(raw))
+    return found
+
+
+def _has(known: Collection[Place], places: Iterable[Place]) -> bool:
+    return all(place in known or (place[0], EVERY) in known for place in places)
+
+
+async def _still_there(afr: ReplicaSet, places: Iterable[Place]) -> list[Place]:
+    return [place for place in places if await _count(afr, place)]
+
+
+async def _count(afr: ReplicaSet, place: Place) -> int:
+    """Count the conflict copies at `place`, on the first replica that has the name or the directory."""
+    for child in afr.copies.children_up():
+        with suppress(OSError):
+            return await _count_on(afr, child, place)
+    return 0
+
+
+async def _count_on(afr: ReplicaSet, child: Translator, place: Place) -> int:
+    directory, name = place
+    if name == EVERY:
+        return sum(is_kept_version(entry.name) for entry in await entries_of(child, afr.copies.own_call(), directory))
+    await child.lookup(afr.copies.own_call(), Loc(parent=directory, name=name))
+    return 1
+
+
+# --- on-disk format of an item: directory gfid, name length, name ----------------------------------------------------
+
+
+def _packed(places: Iterable[Place]) -> bytes:
+    """Encode the list, newest first.
+
+    While it is too long, the directory with the most names is collapsed to `EVERY`. After that, the oldest items are
+    dropped.
+    """
+    left = list(places)
+    while len(raw := b"".join(directory + bytes([len(name)]) + name for directory, name in left)) > LIST_BYTES_MAX:
+        names = Counter(directory for directory, name in left if name != EVERY)
+        if names:
+            ((largest, _),) = names.most_common(1)
+            left = [(largest, EVERY), *(place for place in left if place[0] != largest)]
+        else:
+            left.pop()
+    return raw
+
+
+def _unpacked(raw: bytes) -> list[Place]:
+    """Decode the list, ignoring truncated or malformed data."""
+    found, at = list[Place](), 0
+    while at + GFID_BYTES < len(raw):
+        name = at + GFID_BYTES + 1
+        end = name + raw[name - 1]
+        if end <= len(raw):
+            found.append((Gfid(raw[at : at + GFID_BYTES]), raw[name:end]))
+        at = end
+    return found
+
+
+# --- keeping (main) ---------------------------------------------------------------------------------------------------
+
+CAPABILITY = "security.capability"
+"""The xattr that holds file capabilities. Every write and every change of owner removes it."""
+
+
+async def set_attributes(
+    healing: Healing,
+    child: int,
+    loc: Loc,
+    iatt: Iatt,
+    wanted: Mapping[str, bytes],
+    present: Mapping[str, bytes],
+    with_times: bool = True,
+) -> None:
+    """Give an object on one replica the owner, mode and times of `iatt`, and the xattrs `wanted` in place of `present`.
+
+    The capabilities come last, because a change of owner removes them.
+    """
+    node, call = healing.child(child), healing.call
+    for name in sorted(present.keys() - wanted.keys()):
+        await node.removexattr(call, loc, name)
+    if changed := {name: value for name, value in wanted.items() if name != CAPABILITY and present.get(name) != value}:
+        await node.setxattr(call, loc, changed)
+    new = NewAttributes(None if iatt.is_symlink else stat.S_IMODE(iatt.mode), iatt.uid, iatt.gid)
+    if with_times:
+        new.atime_ns, new.mtime_ns = iatt.atime_ns, iatt.mtime_ns
+    await node.setattr(healing.dated(iatt), loc, new)
+    if CAPABILITY in wanted:
+        await node.setxattr(call, loc, {CAPABILITY: wanted[CAPABILITY]})
+
+
+async def keep_name_beside(healing: Healing, child: int, name: bytes) -> bytes:
+    """Rename one replica's entry of the directory being healed to a conflict name, and return that name."""
+    beside = await _free_name(healing, child, Loc(parent=healing.gfid, name=name))
+    return await _renamed(healing, child, name, beside)
+
+
+async def to_free_name(healing: Healing, child: int, name: bytes, wanted: bytes) -> bytes:
+    """Rename one replica's entry to `wanted`, or to a conflict name if that is taken. Return the new name."""
+    at = Loc(parent=healing.gfid, name=wanted)
+    free = await _free_name(healing, child, at) if await _is_taken(healing, at) else wanted
+    return await _renamed(healing, child, name, free)
+
+
+async def _renamed(healing: Healing, child: int, name: bytes, new: bytes) -> bytes:
+    old = Loc(parent=healing.gfid, name=name)
+    await healing.child(child).rename(healing.call, old, Loc(parent=healing.gfid, name=new))
+    return new
+
+
+async def keep_bytes_beside(healing: Healing, child: int) -> Gfid:
+    """Save a replica's contents of a file as a conflict copy, before they are overwritten.
+
+    Return the parent directory, which needs healing because the other replicas lack the new entry. After ENOSPC nothing
+    has changed.
+    """
+    place = await healing.place_on(child)
+    parent, iatt = Loc(place.parent), healing.copies[child].iatt
+    try:
+        async with _copied(healing, child, parent, iatt, healing.afr.seams.new_gfid()) as unfinished:
+            beside = Loc(parent=place.parent, name=await _free_name(healing, child, place))
+            await _owe_name(healing, child, beside)
+            await healing.child(child).rename(healing.call, unfinished, beside)
+    except OSError as error:
+        if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+            raise
+        what = f"its version of {iatt.size:,} bytes is not kept beside on {healing.name(child)}"
+        raise OSError(error.errno, f"{what}: {os.strerror(error.errno)}") from error
+    healing.afr.copies.ask_again(place.parent)
+    return place.parent
+
+
+async def replace_symlink(healing: Healing, child: int, target: bytes, discard: bool) -> Gfid:
+    """Change the target of a symlink on one replica. Return its parent directory, which needs healing.
+
+    No fop changes a target, so the symlink is recreated. The old one is saved as a conflict copy unless `discard` is
+    set.
+    """
+    place = await healing.place_on(child)
+    node, call = healing.child(child), healing.call
+    if not discard:
+        old = (await node.readlink(call, healing.loc, PATH_MAX)).target
+        beside = Loc(parent=place.parent, name=await _free_name(healing, child, place))
+        await _owe_name(healing, child, beside)
+        await node.symlink(call.with_xdata({"gfid-req": healing.afr.seams.new_gfid()}), old, beside, 0)
+    await node.unlink(call, place)
+    await node.symlink(call.with_xdata({"gfid-req": healing.gfid}), target, place, 0)
+    return place.parent
+
+
+async def _owe_name(healing: Healing, child: int, new: Loc) -> None:
+    """Journal that the other replicas lack an entry, before it is created on this one alone."""
+    others = [other for other in range(len(healing.afr.copies.keys.pending)) if other != child]
+    missed = [Missed(new.name, copy_tag(healing.afr.copies.keys.pending[other]), LACKED) for other in others]
+    await healing.add(child, Loc(new.parent), healing.afr.copies.keys.owed(others, [Kind.ENTRY]), missed)
+
+
+async def give_own_gfid(healing: Healing, child: int, name: bytes, iatt: Iatt, new: Gfid) -> Iatt:
+    """Replace a file in the directory being healed with an identical one that has the gfid `new`."""
+    node, at = healing.child(child), Loc(parent=healing.gfid, name=name)
+    async with _copied(healing, child, healing.loc, iatt, new) as unfinished:
+        await node.rename(healing.call, unfinished, at)
+    return (await node.lookup(healing.call, at)).iatt
+
+
+@asynccontextmanager
+async def _copied(healing: Healing, child: int, parent: Loc, iatt: Iatt, new: Gfid) -> AsyncIterator[Loc]:
+    """Duplicate a file on one child and yield the hidden location of the duplicate, for the caller to rename.
+
+    The duplicate is complete and synced by then.
+    """
+    node, call = healing.child(child), healing.call
+    unfinished = Loc(parent=parent.gfid, name=COPYING + new.hex().encode())
+    await node.mknod(call.with_xdata({"gfid-req": new}), unfinished, stat.S_IFREG | 0o600, 0, 0)
+    try:
+        await _copy(node, call, iatt.gfid, new, iatt.size)
+        found = await node.lookup(call.with_xdata({"list-xattr": 1}), Loc(iatt.gfid))
+        xattrs = own_xattrs(healing.afr.copies.keys, found.xdata or {})
+        of_the_old = ("trusted.afr.", *KEPT_FROM_ABOVE)  # these describe the old gfid's object
+        wanted = {name: value for name, value in xattrs.items() if not name.startswith(of_the_old)}
+        await set_attributes(healing, child, Loc(new), iatt, wanted, {})
+        await node.fsync(call, Fd(new, os.O_RDWR), 0)
+        yield unfinished
+    except OSError:
+        with suppress(OSError):
+            await node.unlink(call, unfinished)
+        raise
+
+
+async def _copy(node: Translator, call: Call, old: Gfid, new: Gfid, size: int) -> None:
+    source, target, offset = Fd(old, os.O_RDONLY), Fd(new, os.O_RDWR), 0
+    await node.ftruncate(call, target, size)
+    while offset < size:
+        await anyio.lowlevel.checkpoint()  # yield, since a local brick may never suspend
+        data = (await node.readv(call, source, min(BLOCK_BYTES, size - offset), offset)).data
+        if not len(data):
+            raise fail(errno.EIO, f"{node.name} ends at {offset}, not at {size} bytes")
+        if any(data):  # preserve holes
+            await write_in_full(node, call, target, data, offset)
+        offset += len(data)
+
+
+async def _free_name(healing: Healing, child: int, at: Loc) -> bytes:
+    """Return an unused conflict name, and add it to the list that `status` checks.
+
+    The form is `name.conflict-b-2025-12-31.jpg`, with -2, -3 and so on after the date if an online replica has that
+    name.
+    """
+    day = time.strftime("%Y-%m-%d", time.gmtime(healing.afr.seams.clock.time_ns() // 10**9))
+    copy = healing.name(child).replace("/", "-")[:64]
+    for number in range(1, 1000):
+        name = version_of(at.name, f".conflict-{copy}-{day}{'' if number == 1 else f'-{number}'}")
+        if not await _is_taken(healing, Loc(parent=at.parent, name=name)):
+            await remember_versions(healing.afr, at.parent, [name])
+            return name
+    raise fail(errno.EEXIST, "999 versions of this name are kept from today: remove some")
+
+
+async def _is_taken(healing: Healing, at: Loc) -> bool:
+    for child in healing.members:
+        try:
+            await healing.child(child).lookup(healing.call, at)
+        except OSError as error:
+            if error.errno in (errno.ENOENT, errno.ESTALE):
+                continue
+            if error.errno != errno.ENODATA:
+                raise
+        return True
+    return False
+
+
+# --- cut_files --------------------------------------------------------------------------------------------------------
+# Detection of files that a `features/shard` above has split into blocks.
+#
+# Only the first block is stored at the file's name. The others are named after its gfid and may be stored in other
+# afrs. A duplicate with a new gfid would therefore have only the first block, yet look like a complete file.
+
+CANNOT_BE_KEPT = (
+    "it is cut into blocks, so the version that loses cannot be kept beside: save its first block with cp --copy, and"
+    " then decide with --discard"
+)
+
+
+async def has_more_blocks(healing: Healing, child: int, gfid: Gfid) -> bool:
+    """Return whether the sharded file is longer than what this replica stores under its gfid."""
+    from volgraph.translators.features.shard.sizes import ASKED, SIZE_KEY, Size  # lazy: rarely needed
+
+    found = await healing.child(child).lookup(healing.call.with_xdata(ASKED), Loc(gfid))
+    size = (found.xdata or {}).get(SIZE_KEY)
+    return isinstance(size, bytes) and Size.unpacked(size, gfid).length > found.iatt.size

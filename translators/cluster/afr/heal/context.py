@@ -1,0 +1,825 @@
+"""The primitives for healing one object: inspecting its copies, locking, blaming and clearing counters.
+
+A heal waits for an offline child, because that child may have newer changes. The exception is when every change was
+seen by a majority and a majority is online. The online replicas are then healed, and what the others have missed is
+journaled.
+
+A healer may be killed at any fop, so a copy is blamed *before* it is changed. Blame is cleared by subtracting the
+counters that were read at the start, so a change that is missed during the heal stays pending.
+"""
+
+from __future__ import annotations
+
+import errno
+import math
+import os
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from enum import Enum
+from typing import Any, ParamSpec, TypeVar
+
+from volgraph.graph import (
+    ROOT_GFID,
+    Call,
+    Fd,
+    Fop,
+    Gfid,
+    Iatt,
+    Loc,
+    LookedUp,
+    NewAttributes,
+    Outcome,
+    Translator,
+    XattropKind,
+    fail,
+    fan_out,
+)
+from volgraph.graph._attrs import define, field
+from volgraph.graph.errors import DAMAGED
+from volgraph.graph.fops import stamped
+from volgraph.graph.xdata import GATHERED_SYNC_KEY
+from volgraph.translators.common.cluster import NEVER_SYNCED
+from volgraph.translators.common.missed_changes import MISSED_KEY, Missed, Stood, copy_tag, ours, pack
+
+from ..changelog import NONE, ZEROS, Kind, Record, about, added, one_change, one_miss, packed, settling, taken_back
+from ..journal import LONG, OnRecord, forget, forget_list, missed_by_copies, told_again
+from ..locks.held import held
+from ..locks.internal import EntryLock, InodeLock, Lock
+from ..quorum import Copy, Direction, conflict, direction, naming_full_copy, stand_ins, witnessed
+from ..read.inspection import ABSENT, copies_of, look
+from ..reconcile.policy import Policy, Undecided
+from ..replica_set import ReplicaSet
+from ..report import DAMAGED_ON, Conflict, NameChange, NamedPath
+from ..scan import Whereabouts
+from .throttle import AtWork, Pace
+
+# --- counted_edits ----------------------------------------------------------------------------------------------------
+# The limit on the number of out-of-band edits that a heal propagates.
+#
+# A large number of edits on one disk suggests a restored backup, a faulty process or ransomware, so the operator
+# decides.
+
+MANY = 100
+"""Up to this many edits are always accepted."""
+SHARE = 10
+"""The limit if all files are compared: one file in `SHARE`, but at least `MANY`."""
+
+
+@define(eq=False)
+class CountedEdits:
+    """The out-of-band edits that a heal has found."""
+
+    files: set[Gfid] = field(factory=set)
+    compared: int = 0
+    """The number of files compared. 0 if only some were checked, so that a ratio would be meaningless."""
+    counting: bool = False
+    """True during the counting pass, in which no edit is propagated yet."""
+    too_many_before: Collection[Gfid] = ()
+    """The edits that an earlier volume-wide heal rejected as too many."""
+
+    def are_too_many(self, followed: int) -> bool:
+        """Return whether the limit is exceeded.
+
+        `followed` is the number of edits propagated in the last day. It counts only if not all files are compared.
+        """
+        if self.compared:
+            return len(self.files) > max(MANY, self.compared // SHARE)
+        return bool(self.files & set(self.too_many_before)) or len(self.files) + followed > MANY
+
+
+# --- healing (main) ---------------------------------------------------------------------------------------------------
+
+R = TypeVar("R")
+P = ParamSpec("P")
+
+
+class Result(Enum):
+    NOTHING = "nothing to heal"
+    HEALED = "healed"
+    PENDING = "waits"
+    SPLIT = "split-brain"
+    FAILED = "failed"
+    GONE = "exists nowhere"
+
+
+class NotNow(Exception):
+    """The object cannot be healed in this pass. The message says what has to happen first."""
+
+
+class AfterOthers(NotNow):
+    """Another directory must be healed first, because an object has to move into or out of it."""
+
+
+class OthersAtWork(NotNow):
+    """Another process is healing the object."""
+
+
+class CameOrWent(NotNow):
+    """The set of online children has changed since the object was locked. The next pass uses the new set."""
+
+
+class Damaged(OSError):
+    """The file systems of these replicas report the object as damaged, which no heal can repair."""
+
+    def __init__(self, reason: str, copies: frozenset[int]) -> None:
+        super().__init__(errno.EUCLEAN, reason)
+        self.reason, self.copies = reason, copies
+
+
+class SplitBrain(Exception):
+    """No copy is known to be good. The heal changes nothing, and the operator decides."""
+
+    def __init__(self, *conflicts: Conflict) -> None:
+        super().__init__("; ".join(_line(conflict) for conflict in conflicts[:CONFLICTS_IN_MESSAGE]))
+        self.conflicts = conflicts
+
+
+CONFLICTS_IN_MESSAGE = NAMES_IN_MESSAGE = 5
+
+
+def _line(conflict: Conflict) -> str:
+    return f"{conflict.name.decode(errors='replace')}: {conflict.reason}" if conflict.name else conflict.reason
+
+
+def never() -> bool:
+    """Default for `Run.may_soon_end`: someone waits for the heal, so the process stays until it finishes."""
+    return False
+
+
+def nothing(*_: object) -> None:
+    """Default for the callbacks `Healing.rests` and `Healing.heals_along`."""
+
+
+@define(eq=False)
+class Run:
+    """State shared by the heals of several objects."""
+
+    strays: dict[tuple[int, Gfid], Loc] = field(factory=dict)
+    """The current location of each misplaced object, by child and gfid. It will be moved to its proper location."""
+    whereabouts: Whereabouts = field(factory=Whereabouts)
+    suspicious: set[Gfid] = field(factory=set)
+    """Objects whose copies are compared even without changelog counters."""
+    thorough: bool = False
+    """True for a scrub, which compares the copies of every object."""
+    policy: Policy = field(factory=Policy)
+    """The policy that resolves split-brains. An empty one resolves none."""
+    resolving: bool = False
+    """True if the operator has just given `policy`.
+
+    Attributes are then compared too, since no counter shows a conflict in them.
+    """
+    about: Gfid | None = None
+    """The object that the operator's decision applies to, or None for all."""
+    name: bytes = b""
+    """The entry of that directory that the decision applies to, or empty for all."""
+    usual_policy: Policy = field(factory=Policy)
+    """The policy from the spec, for everything else that is healed along the way."""
+    names: dict[Gfid, tuple[Gfid, bytes]] = field(factory=dict)
+    """The parent and name of each object in the healed directories."""
+    with_two_places: set[Gfid] = field(factory=set)
+    """Directories whose location differs between replicas, and that the current pass could not settle."""
+    crossed: set[Gfid] = field(factory=set)
+    """Directories that would have to be moved into themselves."""
+    leaders: dict[Gfid, int] = field(factory=dict)
+    """By object, the child that decides its location regardless of the journal (see `choose_leaders`)."""
+    ranks: Sequence[int] = ()
+    """The order in which children become the leaders of directories."""
+    is_asked_for: bool = False
+    """True if the operator reads the report.
+
+    Only then does a heal look for objects that a shared replica lacks, since its other clients may have removed them.
+    """
+    remarks: dict[Gfid, list[str]] = field(factory=dict)
+    """Messages for the operator, by directory: what the heal has merged, and which moves it has undone."""
+    searches_places: bool = False
+    """True to search the trees for the directories in `with_two_places`. This is slow, and so a last resort."""
+    made: dict[Gfid, set[int]] = field(factory=dict)
+    """The empty files that this heal has created, and on which children. They are journaled as heal targets."""
+    renamed: set[Gfid] = field(factory=set)
+    """Files that have already waited for their directory, because a replica had them under another name."""
+    used_alone: dict[int, bool] = field(factory=dict)
+    """Cache of `was_used_alone`: whether each child blames another replica for anything."""
+    makes_none_whole: bool = False
+    """True once a brick has reported that it cannot create a file together with its contents and counters."""
+    out_of_reach: dict[Gfid, set[int]] = field(factory=dict)
+    """By object, the children that may lack it because its entry or an ancestor is damaged."""
+    unreadable: dict[Gfid, set[int]] = field(factory=dict)
+    """By directory, the children whose file system cannot list it."""
+
+    may_soon_end: Callable[[], bool] = never
+    """Returns whether the process may exit at any moment. See `require_time`."""
+    pace: Pace = field(factory=Pace)
+    at_work: AtWork | None = None
+    edits: CountedEdits = field(factory=CountedEdits)
+    """The files that were edited out of band."""
+    bricks_remember: bool = True
+    """False once a brick has reported that it does not support baselines."""
+
+    def path_of(self, gfid: Gfid) -> NamedPath | None:
+        """Return the path of an object if all its ancestors were healed too, and None if it would take a search."""
+        path, passed = b"", set[Gfid]()
+        while gfid != ROOT_GFID:
+            if gfid not in self.names or gfid in passed:  # replicas may nest directories differently
+                return None
+            passed.add(gfid)
+            gfid, name = self.names[gfid]
+            path = b"/" + name + path
+        return NamedPath(path or b"/")
+
+
+@define
+class HealedFile:
+    """A file of a batch that is now in sync on all replicas."""
+
+    gfid: Gfid
+    sinks: frozenset[int]
+    sources: frozenset[int]
+
+
+@define(eq=False)
+class Healing:
+    """The state of the heal of one object."""
+
+    afr: ReplicaSet
+    gfid: Gfid
+    call: Call
+    run: Run = field(factory=Run)
+    rests: Callable[[], None] = nothing
+    """Called before the heal waits for the disks. It changes no directory entries after that."""
+    heals_along: Callable[[Collection[Gfid]], None] = nothing
+    """Called with the files that are healed together with this directory."""
+    some_copies: bool = False
+    """Proceed without children that are offline or lack the object. Allowed only for non-destructive steps."""
+    members: list[int] = field(init=False, factory=list)
+    """The participating children. Each is a source or a sink."""
+    found: dict[int, Copy] = field(init=False, factory=dict)
+    """All copies of the object."""
+    copies: dict[int, Copy] = field(init=False, factory=dict)
+    """The copies that the current step applies to: all of `found`, except for arbiters during a data heal."""
+    kind: Kind | None = field(init=False, default=None)
+    """The kind of change that is being healed."""
+    xattrs: dict[int, dict[str, Any]] = field(init=False, factory=dict)
+    damaged: frozenset[int] = field(init=False, default=frozenset())
+    """The children whose file system reports the object as damaged. They do not participate."""
+    damaged_names: dict[bytes, set[int]] = field(init=False, factory=dict)
+    """By name in this directory, the children on which that entry is damaged.
+
+    Entries that the heal of their own object reports are omitted.
+    """
+    blamed: set[int] = field(init=False, factory=set)
+    """The children that were blamed for anything, in any inspection so far."""
+    right: frozenset[int] = field(init=False, default=frozenset())
+    """The copies that the policy has chosen in a split-brain."""
+    without_version: frozenset[int] = field(init=False, default=frozenset())
+    """The copies that are not candidates in a split-brain, because they hold no version of their own."""
+    because: str = field(init=False, default="")
+    """A message that explains how the copies came to differ, if that is known."""
+    followed: bool = field(init=False, default=False)
+    """True if an out-of-band edit is being propagated to the other copies."""
+    removed: list[NameChange] = field(init=False, factory=list)
+    """The entries removed in and below this directory, except those that another object replaces."""
+    came_back: dict[bytes, int] = field(init=False, factory=dict)
+    """Restored entries of this directory that may have been removed on purpose (see `Names._comes_back`).
+
+    Each maps to the child that still had it, and counts once however many replicas receive it.
+    """
+    made_whole: Sequence[HealedFile] = field(init=False, default=())
+    """The missing files of this directory that were created with their contents and are now in sync."""
+    _on_record: OnRecord | None = field(init=False, default=None)
+    seconds_left: float = field(init=False, default=math.inf)
+    """The estimated remaining time, while an old version of a file is being overwritten."""
+    progress: bool = field(init=False, default=False)
+    """True if something was repaired, even partly, so that another pass may repair more."""
+    _against_changes: tuple[Lock, AsyncExitStack] = field(init=False)
+    """The lock that excludes clients, and the exit stack that releases it."""
+    _locked_on: frozenset[int] | None = field(init=False, default=None)
+    """The children on which the object is locked, or None if it is not locked."""
+
+    @property
+    def loc(self) -> Loc:
+        return Loc(self.gfid)
+
+    @property
+    def resolving(self) -> bool:
+        """Whether the operator's decision applies to what is being healed.
+
+        A decision about a file also heals its directory, and must not resolve the other split-brains there.
+        """
+        run = self.run
+        return run.resolving and run.about in (None, self.gfid) and (not run.name or self.kind is Kind.ENTRY)
+
+    @property
+    def policy(self) -> Policy:
+        return self.run.usual_policy if self.run.resolving and not self.resolving else self.run.policy
+
+    @property
+    def strays(self) -> dict[tuple[int, Gfid], Loc]:
+        return self.run.strays
+
+    async def place_on(self, child: int) -> Loc:
+        """Return a location of the object on one child. Raises ENOENT if it has no name there."""
+        return await self.run.whereabouts.find(self.child(child), self.call, self.gfid)
+
+    def chosen(self, versions: Mapping[int, Iatt], groups: Sequence[frozenset[int]]) -> frozenset[int]:
+        """Return the copies that the policy chooses. Raises Undecided if there is no policy or it cannot decide.
+
+        If no version is on a quorum of replicas, an offline child took part in a change. Then only the operator may
+        choose, since the configured policy would pick an old version for all readers.
+        """
+        if self.away and not self.resolving and not any(map(self.afr.copies.quorum.met, groups)):
+            raise Undecided(f"the right one may be on {self.names(self.away)}, which cannot be asked now")
+        names = [child.name for child in self.afr.children]
+        return self.policy.choose(versions, groups, names, self.afr.seams.clock.time_ns())
+
+    def conflict(self, reason: str) -> SplitBrain:
+        """Return the SplitBrain error for this object, listing all versions."""
+        copies = {child: copy for child, copy in self.copies.items() if child not in self.without_version}
+        versions = {self.name(child): copy.iatt for child, copy in sorted(copies.items())}
+        return SplitBrain(Conflict.between(reason, versions))
+
+    def roles(self) -> tuple[frozenset[int], frozenset[int]]:
+        """Return the replicas that were blamed, and the remaining ones that hold the data, for the report."""
+        blamed = frozenset(self.blamed or lacking(self.found))
+        return blamed, frozenset(self.found) - blamed - self.stand_ins
+
+    def name_changes(self) -> tuple[tuple[NameChange, ...], tuple[NameChange, ...]]:
+        """Return `removed` and `came_back` in the form of the report."""
+        return tuple(self.removed), tuple(NameChange(self.name(child), name) for name, child in self.came_back.items())
+
+    def remark(self, name: bytes, text: str) -> None:
+        """Add a message for the operator about what happened to an entry of this directory."""
+        told, remarks = f"{name.decode(errors='replace')}: {text}", self.run.remarks.setdefault(self.gfid, [])
+        if told not in remarks:  # an earlier pass may have added it
+            remarks.append(told)
+
+    def look_into(self, gfid: Gfid) -> None:
+        """Have the copies of an object compared when it is healed, even without changelog counters."""
+        self.run.suspicious.add(gfid)
+
+    @property
+    def compares(self) -> bool:
+        """Whether the copies are compared even without changelog counters."""
+        return self.run.thorough or self.gfid in self.run.suspicious
+
+    def child(self, number: int) -> Translator:
+        """Return a child. Raises ENOTCONN if it is fenced, since nothing may be sent to it then."""
+        if number in self.afr.laggards.fenced:
+            raise fail(errno.ENOTCONN, self.name(number))
+        return self.afr.children[number]
+
+    def name(self, number: int) -> str:
+        return name_in_report(self.afr, number)
+
+    @property
+    def away(self) -> list[int]:
+        """The children that do not participate."""
+        return [number for number in range(len(self.afr.children)) if number not in self.members]
+
+    async def inspect(self, *settled: Kind) -> None:
+        """Look the object up on all online children.
+
+        Raises NotNow if a child that may have newer changes is offline or has failed, and Damaged if only a damaged
+        copy may have them.
+
+        While the object is locked, the participating children must not change: one that joins is not locked, and one
+        that leaves is still part of the earlier decisions. Raises CameOrWent in either case.
+
+        Inner afrs first heal any in-doubt change of the `settled` kinds.
+        """
+        self.members = sorted(self.afr.copies.up)
+        if not self.some_copies:
+            if self._locked_on is not None and self._locked_on != self.afr.copies.up - self.damaged:
+                changed = self._locked_on ^ (self.afr.copies.up - self.damaged)
+                raise CameOrWent(f"{self.names(sorted(changed))} came or went meanwhile")
+            if self.away and not self.afr.may_heal:
+                kept_out = any(self.afr.copies.name_of(child) in self.afr.kept_out for child in self.away)
+                raise NotNow(f"{self.names(self.away)} must {'take part' if kept_out else 'be up'} first")
+            self._require_all_copies_below()
+        outcomes = await look(
+            self.afr, self.call, self.loc, {"list-xattr": 1, **(settling(*settled) if settled else {})}
+        )
+        if not self.some_copies:
+            self._leave_out_damaged(outcomes)
+        for number, outcome in outcomes.items():
+            if outcome.error is not None and outcome.errno not in ABSENT and not self.some_copies:
+                unsettled = settled and outcome.errno == errno.EBUSY
+                why = "its replicas must be healed first" if unsettled else outcome.error.strerror
+                raise NotNow(f"{self.name(number)}: {why}")
+        if self.some_copies and self._locked_on is not None:
+            outcomes = {number: outcome for number, outcome in outcomes.items() if number in self._locked_on}
+        self.know(outcomes)
+        if self.some_copies:
+            self.members = sorted(self.found)
+
+    def _leave_out_damaged(self, outcomes: dict[int, Outcome[LookedUp]]) -> None:
+        """Treat damaged copies as offline, provided that every change was seen by a majority and a majority remains."""
+        unreadable, out_of_reach = self.run.unreadable.get(self.gfid, ()), self.run.out_of_reach.get(self.gfid, ())
+        self.damaged = frozenset(
+            child
+            for child, outcome in outcomes.items()
+            if child in unreadable or outcome.errno in DAMAGED or (child in out_of_reach and outcome.errno in ABSENT)
+        )
+        if not self.damaged:
+            return
+        for child in self.damaged:
+            del outcomes[child]
+        self.members = sorted(set(self.members) - self.damaged)
+        self.know(outcomes)
+        quorum = self.afr.copies.quorum
+        if self.found and not (quorum.overlaps and quorum.met(self.members)):
+            raise self.damage()
+
+    def damage(self) -> Damaged:
+        """Return the error for an object that is damaged on some replicas, or that has damaged entries."""
+        if self.damaged:
+            return Damaged(f"{DAMAGED_ON} {self.names(sorted(self.damaged))}", self.damaged)
+        copies = frozenset[int]().union(*self.damaged_names.values())
+        names = ", ".join(name.decode(errors="replace") for name in sorted(self.damaged_names)[:NAMES_IN_MESSAGE])
+        return Damaged(f"{DAMAGED_ON} {self.names(sorted(copies))}: {names}", copies)
+
+    def know(self, outcomes: dict[int, Outcome[LookedUp]]) -> None:
+        """Update the known copies from the children's lookup replies."""
+        self.found = copies_of(self.afr.copies.keys, outcomes)
+        self.xattrs = {child: dict(outcomes[child].reply.xdata or {}) for child in self.found}
+        self.blamed |= lacking(self.found)
+        self.turn_to(self.kind)
+
+    def turn_to(self, kind: Kind | None) -> None:
+        """Select the kind of change to heal. A data heal excludes arbiters, but their blame still counts."""
+        self.kind, self.copies = kind, self.found
+        if kind is Kind.DATA and self.stand_ins:
+            self.copies = {child: copy for child, copy in self.found.items() if child not in self.stand_ins}
+
+    @property
+    def stand_ins(self) -> frozenset[int]:
+        """The arbiters of this file: the replicas that are meant to hold none of its data."""
+        return stand_ins(self.found)
+
+    def witnesses(self, holders: Collection[int], sources: frozenset[int]) -> frozenset[int]:
+        """Return the replicas that can show whether an object that the `holders` have at one name exists elsewhere.
+
+        These are the other sources. If there are none, as in a directory that the others had removed, all other members
+        are used.
+        """
+        return sources.difference(holders) or frozenset(self.members).difference(holders)
+
+    def names(self, children: Iterable[int]) -> str:
+        return ", ".join(map(self.name, children))
+
+    def _require_all_copies_below(self) -> None:
+        """Raise NotNow if a replica is offline in an inner afr that can stay available without a majority.
+
+        That replica may have changes that no other has, even if its sibling blames it.
+        """
+        for node in self.afr.afrs_below:
+            if not node.copies.quorum.overlaps and len(node.copies.up) < len(node.children):
+                raise NotNow(f"every copy of {node.name} must be up first")
+
+    def require_all(self) -> None:
+        """Check that all members have the same object.
+
+        Raises AfterOthers if a child lacks it, since its directory must be healed first, and SplitBrain if the copies
+        are different objects.
+        """
+        absent = [number for number in self.members if number not in self.found]
+        if absent:
+            raise AfterOthers(f"missing on {self.names(absent)}: its directory must be healed first")
+        why = conflict([copy.iatt for copy in self.found.values()])
+        if why:
+            raise self.conflict(why)
+
+    def marked(self, kind: Kind) -> bool:
+        """Return whether any copy is dirty, partial or blames a member, for this kind of change.
+
+        Always true while an unclean replica is being rebuilt, since it is not known what that replica has lost.
+        """
+        if self.afr.suspects.being_refilled or any(copy.record.lacks((kind,)) for copy in self.found.values()):
+            return True
+        return any(
+            any(about(counters, kind))
+            for copy in self.found.values()
+            for counters in (copy.record.dirty, *(copy.record.pending[child] for child in self.members))
+        )
+
+    def directed(self, kind: Kind) -> Direction:
+        """Return the sources and sinks for this kind of change. Unclean replicas count as blamed."""
+        judged = direction(self.afr.suspects.as_if_blamed(self.found, kind), kind, self.afr.copies.quorum.majority)
+        if kind is Kind.DATA and self.stand_ins:
+            return Direction(judged.sources, judged.sinks - self.stand_ins, judged.split)
+        return judged
+
+    def in_doubt(self, kind: Kind, children: Collection[int]) -> bool:
+        """Return whether one of these children saw a change whose outcome on the others is unknown."""
+        seen = witnessed(self.copies, kind)
+        return any(seen[child] for child in children)
+
+    async def has(self, number: int, gfid: Gfid) -> bool:
+        """Return whether a child has an object with this gfid, under any name."""
+        return await self.found_on(number, gfid) is not None
+
+    async def any_has(self, children: Iterable[int], gfid: Gfid) -> bool:
+        """Return whether any of these children has an object with this gfid."""
+        for number in sorted(children):
+            if await self.has(number, gfid):
+                return True
+        return False
+
+    async def found_on(self, number: int, gfid: Gfid) -> Iatt | None:
+        """Return the attributes of an object on one child, or None if the child does not have it."""
+        try:
+            return (await self.child(number).lookup(self.call, Loc(gfid))).iatt
+        except OSError as error:
+            if error.errno in ABSENT:
+                return None
+            raise
+
+    @property
+    def may_be_directory(self) -> bool:
+        return all(copy.iatt.is_dir for copy in self.found.values())
+
+    @property
+    def size(self) -> int:
+        """The size of the longest copy, or 0 if none is left."""
+        return max((copy.iatt.size for copy in self.copies.values()), default=0)
+
+    def has_version(self, child: int) -> bool:
+        """Return whether this copy is a complete, non-empty version of the file, even if an old one."""
+        return bool(self.copies[child].iatt.size) and not any(self.copies[child].record.incomplete)
+
+    # --- changelog counters ------------------------------------------------------------------------------------------
+
+    async def blame(
+        self, kind: Kind, witnesses: Collection[int], sinks: Iterable[int], missed: Collection[Missed] = ()
+    ) -> None:
+        """Make the good copies blame the sinks, before the sinks are changed.
+
+        If the healer is killed midway, the sinks are then known to be stale. A sink is skipped if it is already blamed,
+        or if it is an unclean replica being rebuilt, which counts as blamed. `missed` is journaled along with the
+        blame.
+        """
+        for sink in sinks:
+            self.afr.copies.missed(self.gfid, [sink])
+            if sink in self.afr.suspects.being_refilled or any(
+                self.copies[witness].record.pending[sink][kind] for witness in witnesses
+            ):
+                continue
+            for witness in sorted(witnesses):
+                await self.add(witness, self.loc, self.afr.copies.keys.owed([sink], [kind]), missed)
+                pending = self.copies[witness].record.pending
+                pending[sink] = added(pending[sink], one_miss(kind))
+
+    async def begin_to_write(self, sink: int, sources: Collection[int]) -> None:
+        """Flag a sink as partial before its first byte changes.
+
+        It is about to become a copy of the sources, so it also stops blaming them for data.
+        """
+        copy, keys = self.copies[sink], self.afr.copies.keys
+        pending, values = copy.record.pending, dict[str, bytes]()
+        for source in sources:
+            if any(about(pending[source], Kind.DATA)):
+                values[keys.pending[source]] = taken_back(about(pending[source], Kind.DATA))
+                pending[source] = (0, *pending[source][1:])
+        if not any(copy.record.incomplete):
+            values[keys.incomplete] = packed(Kind.DATA, 1)
+            copy.record.incomplete = one_change(Kind.DATA)
+        if values:
+            await self.add(sink, self.loc, values)
+
+    async def absolve(self, kind: Kind, good: Collection[int]) -> None:
+        """Clear the mutual blame and the dirty flags of the `good` copies, which are now in sync.
+
+        Only the values read in the last inspection are subtracted.
+
+        1. Sync the healed copies. For data, this has already been done.
+        2. Subtract the counters. In the same xattrop, each good copy journals what the remaining stale replicas have
+           missed, which a newly healed copy does not know yet.
+        3. Sync the subtraction. Otherwise a power loss could bring back old blame, which would contradict newer blame
+           and cause a split-brain. A leftover partial flag on a complete copy does no such harm: the next heal removes
+           it.
+        """
+        good = frozenset(good) | (self.found.keys() - self.copies.keys())  # clear the counters on arbiters too
+        records = {witness: self.found[witness].record for witness in sorted(good)}
+        filled = self.afr.suspects.being_refilled
+        behind = (self.found.keys() - good - filled) | self._behind_elsewhere(kind, records.values())
+        missed = told_again(self.afr, await self._held_by(behind - self.found.keys(), kind), behind) if behind else []
+        healed = {other for other in good for record in records.values() if record.pending[other][kind]}
+        healed |= filled & set(good)
+        if kind is not Kind.DATA:
+            await self._sync(healed)
+        if kind is Kind.ENTRY and len(await self.on_record()) > LONG:
+            await forget(self.afr, self.call, self.gfid, healed, records)
+        for witness, record in records.items():
+            keys = self.afr.copies.keys
+            marks = {keys.pending[other]: about(record.pending[other], kind) for other in good}
+            marks |= {key: about(counters, kind) for key, counters in record.dirty_marks(keys).items()}
+            marks[keys.incomplete] = record.incomplete if kind is Kind.DATA else NONE
+            values = {key: taken_back(counters) for key, counters in marks.items() if any(counters)}
+            values |= keys.owed([other for other in sorted(behind) if not record.pending[other][kind]], [kind])
+            if values:
+                await self.add(witness, self.loc, values, missed)
+        if kind is Kind.DATA:
+            await self._absolve_on_unhealed(good)
+        if kind is Kind.ENTRY and not behind and await self.on_record():
+            for witness in records:
+                await forget_list(self.afr.children[witness], self.call, self.gfid)
+        await self._sync(
+            {witness for witness in good if any(records[witness].pending[other][kind] for other in healed)}
+        )
+        self.afr.copies.ask_again(self.gfid)
+
+    async def _absolve_on_unhealed(self, good: frozenset[int]) -> None:
+        """Clear the blame against healed copies on any copy that could not be healed, such as on a full disk.
+
+        This is done only if it does not blame all good copies, which are equal. Left in place, the blame would keep a
+        healed copy from being read alone.
+        """
+        holders, keys = good & self.copies.keys(), self.afr.copies.keys.pending
+        for witness in sorted(self.copies.keys() - good):
+            blame = {other: about(self.found[witness].record.pending[other], Kind.DATA) for other in sorted(holders)}
+            values = {keys[other]: taken_back(each) for other, each in blame.items() if any(each)}
+            if 0 < len(values) < len(holders):
+                with suppress(OSError):
+                    await self.add(witness, self.loc, values)
+
+    async def outcome_is_known(self, kind: Kind) -> None:
+        """Clear the dirty flags once only journaled split-brains remain.
+
+        While the flags are set, every entry counts as being changed, and a split-brain goes unnoticed.
+        """
+        keys = self.afr.copies.keys
+        marks = {
+            child: {key: about(counters, kind) for key, counters in copy.record.dirty_marks(keys).items()}
+            for child, copy in sorted(self.copies.items())
+        }
+        if self.away or self.afr.copies.left_out or not any(any(map(any, each.values())) for each in marks.values()):
+            return
+        await self._sync(self.copies.keys())
+        for child, dirty in marks.items():
+            if values := {key: taken_back(counters) for key, counters in dirty.items() if any(counters)}:
+                await self.add(child, self.loc, values)
+        self.afr.copies.ask_again(self.gfid)
+
+    def _behind_elsewhere(self, kind: Kind, records: Collection[Record]) -> set[int]:
+        """Return the stale replicas among those that do not participate in this heal.
+
+        Normally these are the blamed ones. All are stale if a split-brain was resolved or a change was in doubt,
+        because the participants have just agreed on a result that the others do not know.
+        """
+        just_decided = bool(self.right) or any(any(about(record.dirty, kind)) for record in records)
+        return {
+            child
+            for child in (*self.away, *self.afr.copies.left_out)
+            if just_decided or any(record.pending[child][kind] for record in records)
+        }
+
+    async def on_record(self) -> OnRecord:
+        """Return the change journal of this object, merged from all replicas. It is read only once."""
+        if self._on_record is None:
+            self._on_record = await missed_by_copies(self.afr, self.call, self.gfid)
+        return self._on_record
+
+    async def _held_by(self, away: Collection[int], kind: Kind) -> OnRecord:
+        """Return `on_record`, with further possible pre-images for the replicas in `away`.
+
+        Such a replica may also hold the same contents as a source that does not blame it: its accuser may have been
+        offline while it was healed.
+        """
+        missed = await self.on_record()
+        if b"" not in missed or kind is Kind.ENTRY:
+            return missed
+        contents, sources = dict(missed[b""]), self.directed(kind).sources
+        for child in contents.keys() & away:
+            for source in sorted(sources):
+                if not any(self.found[source].record.pending[child]) and self.found[source].iatt.is_file:
+                    contents[child] = Stood.of(self.found[source].iatt).joined(contents[child])
+                    break
+        return {**missed, b"": contents}
+
+    async def was_held_by_the_others(self, stood: Stood) -> None:
+        """Use `stood` as the pre-image of the file for non-participating replicas that have none.
+
+        They have missed the decision just made, and `absolve` journals that.
+        """
+        missed = await self.on_record()
+        for child in (*self.away, *self.afr.copies.left_out):
+            missed.setdefault(b"", {}).setdefault(child, stood)
+
+    async def _sync(self, children: Collection[int]) -> None:
+        """Make the object and its counters durable on these replicas."""
+        if not self.afr.ensure_durability or not children:
+            return
+        self.rests()
+        iatt = self.found[min(children)].iatt
+        outcomes: Mapping[int, Outcome[Any]]
+        if iatt.is_file:
+            outcomes = await self.on_each(children, Translator.fsync, self.call, Fd(self.gfid, os.O_RDWR), 0)
+        elif iatt.is_dir:
+            fd = Fd(self.gfid, is_dir=True)
+            await self.on_each(children, Translator.opendir, self.call, self.loc, fd)
+            gathered = self.call.with_xdata({GATHERED_SYNC_KEY: 1})  # also covers what was created in it
+            outcomes = await self.on_each(children, Translator.fsyncdir, gathered, fd)
+            for number in children:
+                self.afr.children[number].release(fd)
+        else:
+            return
+        for outcome in outcomes.values():
+            if outcome.error is not None and outcome.errno not in NEVER_SYNCED:
+                raise outcome.error
+
+    async def add(self, number: int, loc: Loc, values: Mapping[str, bytes], missed: Collection[Missed] = ()) -> None:
+        """Add to the counters of an object on one child, and journal `missed` in the same xattrop."""
+        call = self.call.with_xdata({MISSED_KEY: pack(missed)}) if missed else self.call
+        with naming_full_copy(self.name(number)):
+            await self.child(number).xattrop(call, loc, XattropKind.ADD_ARRAY, values)
+
+    async def say_it_is_ours(self, gfid: Gfid, witnesses: Iterable[int], sinks: Collection[int]) -> None:
+        """Journal the `sinks` as heal targets.
+
+        This must precede creating or overwriting their contents. Otherwise what a killed heal leaves behind would look
+        like an out-of-band edit.
+        """
+        keys = [self.afr.copies.keys.pending[sink] for sink in sorted(sinks)]
+        for witness in sorted(witnesses) if keys else ():
+            entries = [Missed(b"", copy_tag(key), ours(gfid)) for key in keys]
+            await self.add(witness, Loc(gfid), dict.fromkeys(keys, ZEROS), entries)
+
+    # --- fops on several copies --------------------------------------------------------------------------------------
+
+    async def on_each(
+        self, children: Iterable[int], fop: Fop[P, R], *args: P.args, **kwargs: P.kwargs
+    ) -> dict[int, Outcome[R]]:
+        """Call a fop on these children, and return the outcomes by child index."""
+        outcomes = await fan_out([self.child(number) for number in sorted(children)], fop, *args, **kwargs)
+        return {self.afr.copies.index[outcome.child]: outcome for outcome in outcomes}
+
+    async def done_on(self, children: Iterable[int], fop: Fop[P, R], *args: P.args, **kwargs: P.kwargs) -> set[int]:
+        """Call a fop on these children, and return those on which it succeeded."""
+        outcomes = await self.on_each(children, fop, *args, **kwargs)
+        return {number for number, outcome in outcomes.items() if outcome.ok}
+
+    async def restore_times(self, source: int, sinks: Iterable[int]) -> set[int]:
+        """Give the sinks the times of the source, since a heal must not look like a modification.
+
+        Return the children on which that succeeded.
+        """
+        iatt = self.copies[source].iatt
+        times = NewAttributes(atime_ns=iatt.atime_ns, mtime_ns=iatt.mtime_ns)
+        return await self.done_on(sinks, Translator.setattr, self.dated(iatt), self.loc, times)
+
+    def dated(self, iatt: Iatt) -> Call:
+        """Return the call for setting a copy's times, stamped with the ctime of `iatt` for GlusterFS bricks."""
+        return stamped(self.call, iatt.ctime_ns, 0)
+
+    # --- locks -------------------------------------------------------------------------------------------------------
+
+    @asynccontextmanager
+    async def holding(self, kind: Kind, waits: bool = False) -> AsyncIterator[None]:
+        """Lock the object against other healers, and against clients that make this kind of change.
+
+        Raises NotNow if another healer holds the lock and `waits` is not set.
+        """
+        lock: Lock = EntryLock(self.loc, None)
+        if kind is Kind.DATA:
+            lock = InodeLock.for_data(self.loc)
+        elif kind is Kind.METADATA:
+            lock = InodeLock.for_metadata(self.loc)
+        self.turn_to(kind)
+        async with AsyncExitStack() as locks:
+            if kind is not Kind.METADATA:
+                locks.enter_context(self.afr.transactions.released((self.gfid,)))
+            await self._take(lock, self.afr.healing_domain, waits, locks)
+            self._against_changes = lock, await locks.enter_async_context(AsyncExitStack())
+            await self._take(lock, self.afr.name, True, self._against_changes[1])
+            self._locked_on = frozenset(self.members)
+            try:
+                yield
+            finally:
+                self._locked_on = None
+
+    @asynccontextmanager
+    async def letting_changes_in(self) -> AsyncIterator[None]:
+        """Inside `holding`, temporarily let clients change the object. Other healers stay locked out."""
+        lock, held = self._against_changes
+        await held.aclose()
+        yield
+        await self._take(lock, self.afr.name, True, held)
+
+    async def _take(self, lock: Lock, domain: str, waits: bool, until: AsyncExitStack) -> None:
+        try:
+            await until.enter_async_context(held(self.afr, self.members, self.call, lock, domain, waits))
+        except OSError as error:
+            if error.errno == errno.EAGAIN:
+                raise OthersAtWork("another healer is at work: try again") from error
+            raise NotNow(str(error)) from error
+
+
+def name_in_report(afr: ReplicaSet, number: int) -> str:
+    copies = afr.copies
+    is_left_out = number >= len(copies.children) and number in copies.left_out
+    return copies.name_of(number) + (" (not in this spec)" if is_left_out else "")
+
+
+def lacking(copies: Mapping[int, Copy]) -> set[int]:
+    """Return the children that are blamed by any copy, or that have only a partial copy."""
+    blamed = {child for copy in copies.values() for child, counters in enumerate(copy.record.pending) if any(counters)}
+    return blamed | {child for child, copy in copies.items() if any(copy.record.incomplete)}

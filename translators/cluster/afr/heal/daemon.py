@@ -1,0 +1,1184 @@
+"""The self-heal daemon: it finds the objects that need healing and heals them.
+
+Candidates come from the heal indices of the bricks, or from a walk of the whole tree.
+"""
+
+from __future__ import annotations
+
+import errno
+import logging
+import math
+import os
+from collections import deque
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager, contextmanager, suppress
+from functools import cache, partial
+from itertools import islice, product
+from traceback import extract_tb
+from typing import TypeAlias, TypeVar
+
+import anyio
+import anyio.lowlevel
+import attrs
+
+from volgraph.graph import (
+    ROOT_GFID,
+    ROOT_LOC,
+    Answers,
+    Call,
+    Gfid,
+    Loc,
+    LookedUp,
+    ReplyFuture,
+    Translator,
+    XattropKind,
+    copies_below,
+    fail,
+)
+from volgraph.graph._attrs import define, field
+from volgraph.graph.errors import DAMAGED, CopiesDiffer
+
+from ..changelog import ZEROS, Kind
+from ..listing import ASIDE, inside
+from ..membership.state import QUICK_BYTES_MAX
+from ..read.lookup import lookup
+from ..reconcile.inode import doubt_restored_marks, examine_contents, mark_verified
+from ..reconcile.policy import Policy
+from ..replica_set import ReplicaSet
+from ..report import Conflict, HealItem, HealReport, NameChange, NamedPath
+from ..scan import INDICES, MISSED, UNDER_CHANGE, index_of, path_of_directory
+from ..superblock import Progress, heal_ended
+from .batch import BATCH_SECONDS, BYTES_MAX, can_heal_many, heal_many
+from .conflict_copies import forget_removed_versions
+from .context import (
+    NAMES_IN_MESSAGE,
+    AfterOthers,
+    CameOrWent,
+    Damaged,
+    HealedFile,
+    Healing,
+    NotNow,
+    OthersAtWork,
+    Result,
+    Run,
+    SplitBrain,
+    name_in_report,
+    never,
+    nothing,
+)
+from .data import STAYS_SECONDS, keep_edits, to_its_end
+from .entry import heal_one_name, settle_half_made
+from .inode import forget_left_files, heal_object
+from .pending import is_conflict, marked_copies
+from .renames import (
+    choose_leaders,
+    forget_moves,
+    forget_those_that_have_left,
+    homes_of,
+    is_below,
+    speaks_of_moves,
+    way_up,
+    without_place,
+)
+from .replica_count import NumberOfCopies, give_up_unfinished, remove_surplus, want_copies
+from .resync import after_full_heal, before_full_heal
+from .throttle import AtWork, Overlapping, Pace
+
+# --- faults -----------------------------------------------------------------------------------------------------------
+# Containment of unexpected exceptions in the healer.
+#
+# Such an exception concerns one object or one step. It must not terminate the process that has the volume open: a mount
+# would disappear, and later writes would land on the file system below it. So it becomes an error of that heal, with a
+# one-line message for the operator and the traceback in the log.
+
+log = logging.getLogger("volgraph.afr")
+
+
+@define(eq=False)
+class Faults:
+    """Reports the unexpected exceptions of one healer."""
+
+    _mirror: str
+    _traced: set[str] = field(init=False, factory=set)
+    """The errors whose traceback has been logged. The same one may recur for a million files."""
+
+    def tell(self, fault: Exception, what: object) -> str:
+        """Log an exception that kept `what` from being healed, and return a one-line message.
+
+        The message must not contain a comma, because callers join such messages with commas.
+        """
+        *_, place = extract_tb(fault.__traceback__)
+        line = f"a fault of volgraph: {type(fault).__name__} at {os.path.basename(place.filename)}:{place.lineno}"
+        trace = None if line in self._traced else fault
+        self._traced.add(line)
+        log.error("%s: %s is not healed: %s", self._mirror, what, line, exc_info=trace)
+        return line
+
+    @contextmanager
+    def as_errors(self, what: object) -> Iterator[None]:
+        """Convert unexpected exceptions to EIO."""
+        try:
+            yield
+        except (OSError, NotNow, SplitBrain):
+            raise
+        except Exception as fault:
+            raise OSError(errno.EIO, self.tell(fault, what)) from fault
+
+
+# --- turns ------------------------------------------------------------------------------------------------------------
+# The heal queue, which orders the objects of one heal.
+#
+# Directories come first, because a replica may lack them and everything in them. Small files come last, in batches. An
+# object is not queued twice.
+
+ASKED_AT_ONCE = 128
+
+
+@define(eq=False)
+class Turns:
+    """The objects that are waiting to be healed."""
+
+    _afr: ReplicaSet
+    _run: Run
+    waiting: dict[Gfid, None]
+    """Objects that are not classified yet as small files or others."""
+    alone: dict[Gfid, None] = field(init=False, factory=dict)
+    """Objects that are healed individually."""
+    small: dict[Gfid, None] = field(init=False, factory=dict)
+    """Small files, which are healed in batches."""
+    _found: dict[Gfid, None] = field(init=False, factory=dict)
+    """Unclassified objects that were found during this heal.
+
+    They come before `waiting`, since most are in a directory that was just healed.
+    """
+    overlap: bool = field(init=False)
+    """True if small files are healed in batches and other heals may overlap."""
+    _call: Call = field(init=False)
+
+    def __attrs_post_init__(self) -> None:
+        self.overlap, self._call = can_heal_many(self._afr, self._run), self._afr.copies.own_call()
+        if not self.overlap:
+            self.alone, self.waiting = self.waiting, {}
+        elif ROOT_GFID in self.waiting:
+            del self.waiting[ROOT_GFID]
+            self.alone[ROOT_GFID] = None
+
+    def __bool__(self) -> bool:
+        return bool(self.alone or self.small or self.waiting or self._found)
+
+    def __len__(self) -> int:
+        return len(self.alone) + len(self.small) + len(self.waiting) + len(self._found)
+
+    def add(self, gfid: Gfid) -> None:
+        """Queue an object that was found during this heal."""
+        if gfid in self.alone or gfid in self.small or gfid in self._found:
+            return
+        self.waiting.pop(gfid, None)
+        (self._found if self.overlap else self.alone)[gfid] = None
+
+    def forget(self, healed: Iterable[Gfid]) -> None:
+        """Dequeue files that are healed together with their directory."""
+        for gfid in healed:
+            for group in (self.small, self._found, self.waiting, self.alone):
+                group.pop(gfid, None)
+
+    async def next(self) -> Gfid | None:
+        """Return the next object to heal individually, or None if at most a batch of small files is left."""
+        while not self.alone and (self._found or self.waiting):
+            await self._tell_apart(self._found or self.waiting)
+        if not self.alone and len(self.small) == 1:
+            self.alone, self.small = self.small, {}
+        first = next(iter(self.alone), None)
+        if first is not None:
+            del self.alone[first]
+        return first
+
+    async def _tell_apart(self, unknown: dict[Gfid, None]) -> None:
+        """Classify the next objects as small files or others, according to the first child that has each."""
+        asked = list(islice(unknown, ASKED_AT_ONCE))
+        for gfid in asked:
+            del unknown[gfid]
+        self.small.update(dict.fromkeys(gfid for gfid in asked if gfid in self._run.made))
+        asked = [gfid for gfid in asked if gfid not in self.small]
+        for child in self._afr.copies.children_up():
+            answers: Answers[LookedUp] = Answers()
+            for gfid in asked:
+                answers.wind([child], Translator.lookup, self._call, Loc(gfid))
+            outcomes = await self._afr.laggards.gather(answers, self._afr.copies.up)
+            for gfid, outcome in zip(asked, outcomes, strict=True):
+                if outcome.value is not None:
+                    iatt = outcome.value.iatt
+                    (self.small if iatt.is_file and iatt.size <= BYTES_MAX else self.alone)[gfid] = None
+            asked = [gfid for gfid, outcome in zip(asked, outcomes, strict=True) if outcome.value is None]
+        self.alone.update(dict.fromkeys(asked))
+
+
+# --- crawl (main) -----------------------------------------------------------------------------------------------------
+
+R = TypeVar("R")
+
+
+PASSES_MAX = 64
+"""Maximum number of passes. One heal may enable another, so what a pass leaves is retried."""
+HEALED_LISTED = 10_000
+"""Maximum number of healed objects that a background heal lists. There may be millions."""
+AFTER_ACCEPT_MAX = 100
+"""Maximum number of reports kept for the command that accepted a replica, which may have been killed."""
+OTHERS_SECONDS = (1.0, 2.0, 4.0, 8.0, 16.0, 32.0)
+"""Retry delays of a requested heal while another process is healing all that remains."""
+TOLD_PAUSE_SECONDS = 8.0
+"""The delay before which the reason for waiting is logged."""
+WAITS_FOR_ANOTHER_HEALER = (
+    "waiting up to a minute for another program, which heals what is left. If a program that uses the volume is stopped"
+    " (Ctrl-Z, a debugger), let it go on (fg, kill -CONT) or end it"
+)
+FENCE_SECONDS = 2.0
+"""How long a requested heal waits for fenced replicas. The caller's last fop may have fenced a distant one."""
+PLACING_ROUNDS = 3
+"""How many times a lookup heals the ancestors of a directory that was moved out of band."""
+PAUSE_SECONDS, PAUSE_SECONDS_MAX = 1.0, 600.0
+"""Initial and maximum retry delay of the background heal. It doubles with each error."""
+
+
+Listener: TypeAlias = Callable[[Gfid | None, bool, HealReport], object]
+"""A callback for finished heals.
+
+It receives the healed object (None for a volume-wide heal), whether objects without changelog counters were compared
+too, and the report.
+"""
+
+
+def untold(item: object) -> None:
+    """Default callback, for callers that do not want to be notified of each object."""
+
+
+@define(eq=False)
+class WholeRun(Run):
+    """The state and results of one heal of many objects."""
+
+    outcome: dict[Gfid, tuple[Result, HealItem]] = field(factory=dict)
+    """The result of each object's last heal. Objects that needed none are omitted."""
+    moved: set[Gfid] = field(factory=set)
+    """Objects whose counters say that a replica missed a move."""
+    unhealed: set[Gfid] = field(factory=set)
+    """Objects that the current pass has left unhealed."""
+    waiting: set[Gfid] = field(factory=set)
+    """Objects that are unhealed only because other directories must be healed first."""
+    hindered: set[Gfid] = field(factory=set)
+    """Directories that are unhealed for any other reason."""
+    mended: bool = False
+    """True if the current pass has made progress, even on a part of an object."""
+    meets_others: bool = False
+    """True if the current pass has skipped an object that another process is healing."""
+    pauses: Iterator[float] = field(factory=lambda: iter(()))
+    """The successive delays to wait while other processes are healing all that remains."""
+    told: Callable[[HealItem], object] = untold
+    """Called with each object as soon as it is healed."""
+    listed: float = math.inf
+    """Once `outcome` has this many items, further healed objects are only counted."""
+    unlisted: int = 0
+    fault: str = ""
+    """A message about the healer's last internal error."""
+
+    @property
+    def clean(self) -> bool:
+        return all(result is Result.HEALED for result, _ in self.outcome.values())
+
+    def note(self, result: Result, item: HealItem) -> None:
+        """Record the result of healing one object."""
+        gfid = item.gfid
+        if gfid in self.outcome:  # an earlier pass did part of the work
+            before = self.outcome[gfid][1]
+            item.removed, item.came_back = before.removed + item.removed, before.came_back + item.came_back
+        self.pace.went_through()
+        if self.at_work is not None:
+            self.at_work.is_done(gfid, succeeded=result in (Result.HEALED, Result.NOTHING, Result.GONE))
+        if result is Result.HEALED:
+            self.mended = True
+            self.made.pop(gfid, None)
+            self.told(item)
+        if result in (Result.PENDING, Result.FAILED, Result.SPLIT):
+            self.unhealed.add(gfid)
+        if result is Result.HEALED and len(self.outcome) >= self.listed:
+            self.outcome.pop(gfid, None)
+            self.unlisted += 1
+        elif result not in (Result.NOTHING, Result.GONE):
+            self.outcome[gfid] = (result, item)
+        elif gfid in self.outcome and self.outcome[gfid][0] is not Result.HEALED:
+            del self.outcome[gfid]
+
+
+@define(eq=False)
+class Crawler:
+    """The self-heal daemon of one afr. It runs on request, and automatically when a child comes back online."""
+
+    afr: ReplicaSet
+    trouble: str = field(init=False, default="")
+    """A message about the error of the last volume-wide heal."""
+    listeners: list[Listener] = field(init=False, factory=list)
+    """Called after every heal, including background heals."""
+    after_accept: list[HealReport] | None = field(init=False, default=None)
+    """Reports of the heals since the operator accepted a replica.
+
+    The accepting command includes them in the report of its own heal, which starts shortly afterwards.
+    """
+    at_work: AtWork | None = field(init=False, default=None)
+    """Progress of the running volume-wide heal."""
+    lacking: Mapping[Gfid, frozenset[int]] = field(init=False, factory=dict)
+    """By directory, the replicas that lacked objects in it during the last search for `candidates`.
+
+    Filled only if a replica is shared with other clients: a GlusterFS volume that loses a brick loses files without any
+    changelog counter.
+    """
+    pause: float = field(init=False, default=PAUSE_SECONDS)
+    _came_back_before: dict[Gfid, tuple[NameChange, ...]] = field(init=False, factory=dict)
+    """By directory, entries of an old disk that a lookup has restored, kept for the daemon to report."""
+    _groups: dict[tuple[str, ...], tuple[str, ...]] = field(init=False, factory=dict)
+    """Interned tuples of replica names, for reports."""
+    _too_many_edits: Collection[Gfid] = field(init=False, default=())
+    """The files edited out of band, if the last volume-wide heal found too many."""
+    _being_compared: set[Gfid] = field(init=False, factory=set)
+    _pausing: bool = field(init=False, default=False)
+    _wanted: bool = field(init=False, default=False)
+    _running: ReplyFuture[None] | None = field(init=False, default=None)
+    _turn: anyio.Lock = field(init=False, factory=anyio.Lock)
+    _began: float = field(init=False)
+    _faults: Faults = field(init=False)
+
+    def __attrs_post_init__(self) -> None:
+        self._faults = Faults(self.afr.name)
+        self._began = self.afr.seams.clock.monotonic()
+
+    def wake(self) -> None:
+        """Start a background heal as soon as enough children are online. Call this when a child comes up."""
+        self._wanted = True
+        if self.afr.self_heal_daemon and self.afr.may_heal and self._running is None:
+            self._running = ReplyFuture()
+            self.afr.tasks.start_daemon(self._background())
+
+    def wake_later(self) -> None:
+        """Start a background heal after a delay.
+
+        Call this when a replica missed a change but stays online. The cause, such as a full disk, may persist.
+        """
+        if self.afr.self_heal_daemon and not self._pausing:
+            self._pausing = True
+            self.afr.tasks.start_daemon(self._wake_after_pause())
+
+    async def _background(self) -> None:
+        try:
+            while self._wanted:
+                self._wanted = False
+                listed = HEALED_LISTED if self.after_accept is None else math.inf
+                full = bool(self.afr.suspects.children)
+                report = await self.heal(None, full, listed=listed, may_soon_end=self._may_soon_end)
+                if not report.pending and not report.failed:
+                    self.pause = PAUSE_SECONDS
+                elif self.trouble or len(self.afr.copies.up) == len(self.afr.children):
+                    self.wake_later()  # otherwise a returning child wakes the healer
+        except OSError:
+            self.wake_later()
+        finally:
+            running, self._running = self._running, None
+            if running is not None:
+                running.resolve(None)
+
+    def _may_soon_end(self) -> bool:
+        """Return whether this process may exit at any moment, like a command that only lists a directory."""
+        return self.afr.graph.brief or self.afr.seams.clock.monotonic() - self._began < STAYS_SECONDS
+
+    async def _wake_after_pause(self) -> None:
+        """Wake the healer after the retry delay. If too few children are online then, the next to come up wakes it."""
+        pause, self.pause = self.pause, min(2 * self.pause, PAUSE_SECONDS_MAX)
+        await self.afr.seams.clock.sleep(pause)
+        self._pausing = False
+        self.wake()
+
+    async def rest(self) -> None:
+        """Wait until no background heal is running."""
+        while self._running is not None:
+            with suppress(OSError):
+                await self._running
+
+    async def candidates(self, full: bool, on: Collection[int] | None = None) -> set[Gfid]:
+        """Return the objects that may need healing.
+
+        If `full` is set or a child keeps no index, that is every object on any child. `on` selects the children to ask;
+        the default is those online.
+        """
+        found = None if full else await self.marked(on=on)
+        if found is None:
+            return await self._whole_tree(on)
+        self.lacking = {}
+        return found
+
+    async def marked(self, indices: Sequence[str] = INDICES, on: Collection[int] | None = None) -> set[Gfid] | None:
+        """Return the objects that have changelog counters, or recently had. Return None if a child keeps no index."""
+        found: set[Gfid] = set()
+        for number in sorted(self.afr.copies.up if on is None else on):
+            part = await index_of(self.afr.children[number], self.afr.copies.own_call(), indices)
+            if part is None:
+                return None
+            found |= part
+        return found
+
+    async def finish_interrupted(self) -> None:
+        """Heal the objects that a killed process was changing.
+
+        Otherwise a reader could see the old state now and the new one after a later heal. There are few such objects,
+        and this does not wait for other heals.
+        """
+        for gfid in sorted(await self.marked([UNDER_CHANGE]) or ()):
+            with self._faults.as_errors(gfid):
+                await self._heal(gfid, WholeRun())
+
+    async def _whole_tree(self, on: Collection[int] | None = None) -> set[Gfid]:
+        """Return every object that any child has."""
+        found = {ROOT_GFID}
+        directories, lacking = deque([ROOT_GFID]), dict[Gfid, frozenset[int]]()
+        while directories:
+            await anyio.lowlevel.checkpoint()  # yield, since local bricks may never suspend
+            gfid, has = directories.popleft(), dict[int, set[Gfid]]()
+            for number in sorted(self.afr.copies.up if on is None else on):
+                try:
+                    listed = await inside(self.afr.children[number], self.afr.copies.own_call(), gfid)
+                except OSError as error:
+                    # EIO: a unify has lost a file of this directory. ENOTCONN: part of a distribute is offline.
+                    partly_away = error.errno == errno.ENOTCONN and len(copies_below(self.afr.children[number])) > 1
+                    is_local = error.errno in (*DAMAGED, errno.EIO, errno.EXDEV)  # EXDEV: a mount hides it
+                    if not is_local and not (partly_away and number in self.afr.copies.up):
+                        raise
+                    continue  # the heal of the directory itself reports the error
+                has[number] = {iatt.gfid for iatt in listed}
+                for iatt in listed:
+                    if iatt.gfid not in found:
+                        found.add(iatt.gfid)
+                        if iatt.is_dir:
+                            directories.append(iatt.gfid)
+            everything = set[Gfid]().union(*has.values()) if self.afr.choice.shared else set()
+            if without := frozenset(number for number, there in has.items() if there < everything):
+                lacking[gfid] = without
+        self.lacking = lacking
+        return found
+
+    async def heal(
+        self,
+        gfid: Gfid | None,
+        full: bool,
+        policy: Policy | None = None,
+        name: bytes = b"",
+        told: Callable[[HealItem], object] = untold,
+        pace: Pace | None = None,
+        listed: float = math.inf,
+        may_soon_end: Callable[[], bool] = never,
+        waits_for_others: bool = False,
+    ) -> HealReport:
+        """Heal one object, or all if `gfid` is None, until a pass makes no more progress.
+
+        Heals run one at a time, since concurrent ones would only contend for each other's locks. A scrub may take days,
+        so it yields to waiting heals after each object.
+
+        - `policy` is the operator's decision about the entry `name` of directory `gfid`, or about all split-brains.
+        - `told` is called with each object as soon as it is healed. The report lists at most `listed` of them.
+        - `may_soon_end` returns whether the process may exit at any moment; see `require_time`.
+        - `waits_for_others` means that the operator wants everything healed, including what another process is healing
+          now.
+        """
+
+        pace = pace or Pace()
+
+        def new_run() -> WholeRun:
+            usual = Policy.parse(self.afr.favorite_child_policy, [child.name for child in self.afr.children])
+            run = WholeRun(thorough=full, policy=policy or usual, resolving=policy is not None, name=name, told=told)
+            run.about, run.usual_policy = gfid, usual
+            run.may_soon_end, run.is_asked_for = may_soon_end, waits_for_others
+            run.pauses = iter(OTHERS_SECONDS if waits_for_others else ())
+            run.pace, run.at_work, run.listed = pace, self.at_work if gfid is None else None, listed
+            run.edits.counting, run.edits.too_many_before = gfid is None, self._too_many_edits
+            return run
+
+        async with self._my_turn():
+            if waits_for_others:
+                await self.afr.laggards.until_unfenced(FENCE_SECONDS)
+            if gfid is not None:
+                with self._faults.as_errors(gfid), self.afr.laggards.patiently():
+                    return await self._heal(gfid, new_run())
+            try:
+                with self._faults.as_errors("everything"), self.afr.laggards.patiently():
+                    return await self._heal_everything(new_run, full, pace)
+            except OSError as error:
+                self._set_trouble(f"has met: {error.strerror}")
+                raise
+
+    async def _heal_everything(self, new_run: Callable[[], WholeRun], full: bool, pace: Pace) -> HealReport:
+        being_filled, behind = self.afr.filling.under_way(), self.afr.behind.being_healed()
+        self.at_work = AtWork(self.afr.seams.clock, pace)
+        run = new_run()
+        try:
+            report = await (self._heal_fully(run) if full else self._heal(None, run))
+        finally:
+            self.at_work = None
+        self.afr.behind.healed(behind, report)
+        await self.afr.filling.end_if_filled(being_filled, report, compared=full)
+        self._set_trouble(f"has met: {run.fault}" if run.fault else "")
+        if report.healed or full:
+            marked = await self.marked() if report.split_brain else None
+            undecided = [item.gfid for item in report.split_brain if item.gfid not in (marked or ())]
+            await heal_ended(self.afr, full and len(self.afr.copies.up) == len(self.afr.children), undecided)
+            await forget_removed_versions(self.afr)
+        self.afr.copies.parted.clear()
+        return report
+
+    @asynccontextmanager
+    async def _my_turn(self) -> AsyncIterator[None]:
+        await self._turn.acquire()
+        try:
+            yield
+        finally:
+            if self._turn.statistics().owner == anyio.get_current_task():  # not the owner if cancelled in `_give_way`
+                self._turn.release()
+
+    async def _give_way(self) -> None:
+        """Let waiting heals run first.
+
+        Not while an unclean replica is being rebuilt: another scrub must not start then, because its end would declare
+        that replica complete.
+        """
+        if self._turn.statistics().tasks_waiting and not self.afr.suspects.being_refilled:
+            at_work = self.at_work
+            self._turn.release()
+            await self._turn.acquire()
+            self.at_work = at_work
+
+    async def _rest(self, run: WholeRun, lets_others_go: bool) -> None:
+        """Throttle the heal, letting other heals run during the pause if `lets_others_go`.
+
+        A background scrub may pause for a minute after a large file. Changes that a replica is known to have missed
+        must not wait for that.
+        """
+        if not lets_others_go or self.afr.suspects.being_refilled:
+            await run.pace.rest(self.afr)
+            return
+        at_work = self.at_work
+        self._turn.release()
+        try:
+            await run.pace.rest(self.afr)
+        finally:
+            await self._turn.acquire()
+        self.at_work = at_work
+
+    def _set_trouble(self, trouble: str) -> None:
+        if trouble != self.trouble:
+            self.trouble = trouble
+            self.afr.graph.node_changed()
+
+    async def _heal_fully(self, run: WholeRun) -> HealReport:
+        """Scrub and heal everything. If nothing remains to heal, unclean replicas are trusted again."""
+        suspects = self.afr.suspects
+        try:
+            await before_full_heal(self.afr)
+            if not suspects.being_refilled and not run.resolving:
+                await self._heal_many_first(run)
+            report = await self._heal(None, run)
+            if report.waits_for_repair:
+                await after_full_heal(self.afr)
+        finally:
+            suspects.being_refilled.clear()
+        return report
+
+    async def _heal_many_first(self, run: WholeRun) -> None:
+        """Heal the indexed small files in batches, ahead of a scrub.
+
+        The scrub heals one file at a time and waits for the disks each time. It also finds more than the changelog
+        shows, so directories are left to it. The exception is a resyncing replica, which lacks most files and needs its
+        directories first.
+        """
+        run.thorough, marked = False, sorted(await self.marked() or ())
+        if self.afr.copies.unfilled:
+            await self._pass_once(run, marked, None)
+        else:
+            turns = Turns(self.afr, run, dict.fromkeys(marked))
+            while turns.overlap and turns:
+                if await turns.next() is None and turns.small:
+                    await self._heal_many(run, turns)
+        run.thorough = True
+
+    async def _heal(self, gfid: Gfid | None, run: WholeRun) -> HealReport:
+        everything = run.thorough or run.resolving
+        waiting = {gfid} if gfid is not None else await self.candidates(everything)
+        if gfid is None and run.thorough:  # no entry leads to a file that was moved out of a brick
+            waiting |= await self.marked() or set()
+        run.suspicious.update(self.lacking if gfid is None and run.is_asked_for else ())
+        await self._pass_over(run, waiting)
+        if gfid is None and not everything and waiting and (later := await self._marked_by_glusterfs()):
+            await self._pass_over(run, later - waiting - run.outcome.keys())
+        if hidden := {place.parent for place in run.strays.values() if place.name.startswith(ASIDE)}:
+            homes = await self._homes_of_hidden(run)
+            run.suspicious |= homes
+            await self._pass_over(run, homes | hidden)
+        if gfid is None:
+            await self._forget_left_files(run)
+            await self._end_deadlocks(run)
+        if run.moved and gfid is None and run.clean and len(self.afr.copies.up) == len(self.afr.children):
+            await self._forget_moves(run)
+        if gfid is None:
+            self._too_many_edits = run.edits.files if run.edits.are_too_many(0) else ()
+        if run.outcome:
+            self.afr.changed()
+        report = _report(run.outcome.values())
+        report.unlisted = run.unlisted
+        if self.after_accept is not None and len(self.after_accept) < AFTER_ACCEPT_MAX:
+            self.after_accept.append(report)
+        for listener in self.listeners:
+            listener(gfid, everything, report)
+        return report
+
+    async def _marked_by_glusterfs(self) -> set[Gfid] | None:
+        """Read the index again if a GlusterFS healer may be running.
+
+        That healer fills a directory with empty files, sets their counters, and may leave them until its next crawl,
+        minutes later. This heal then finds the directory already healed.
+        """
+        if self.afr.has_only_our_bricks or len(self.afr.copies.up) < len(self.afr.children):
+            return None
+        return await self.marked([MISSED])
+
+    async def _homes_of_hidden(self, run: WholeRun) -> set[Gfid]:
+        """Return the directories in which other replicas have the objects that are still parked, and their ancestors.
+
+        No changelog counter leads there if the object was moved out of band, or if a heal was killed.
+        """
+        hidden = [key for key, place in run.strays.items() if place.name.startswith(ASIDE)]
+        shown = [(child, gfid) for hiding, gfid in hidden for child in sorted(self.afr.copies.up - {hiding})]
+        return await homes_of(self.afr, run, shown)
+
+    async def _forget_left_files(self, run: WholeRun) -> None:
+        """Give up on waiting files that were moved out of their bricks.
+
+        The search reads the whole tree. While a directory is `hindered`, files may merely be waiting for it, so only a
+        scrub searches then: it reads the tree anyway.
+        """
+        if run.waiting and (run.thorough or not run.hindered):
+            for gfid in await forget_left_files(self.afr, run, run.waiting - without_place(run)):
+                run.waiting.discard(gfid)
+                run.outcome.pop(gfid, None)
+
+    async def _end_deadlocks(self, run: WholeRun) -> None:
+        """Resolve directories that wait only for each other.
+
+        First compare every directory that contains an object without a settled location. If that does not help, let one
+        replica decide.
+        """
+        up = sorted(self.afr.copies.up)
+        while (run.waiting or run.hindered) and len(up) == len(self.afr.children):
+            gfids = without_place(run)
+            if run.hindered:
+                gfids = await self._beside_conflicts(run, gfids)
+                if not gfids:
+                    return
+            homes = await homes_of(self.afr, run, product(up, sorted(gfids)))
+            # On a shared replica, there may be no counter on the parent of an object that another replica lacks.
+            homes |= await homes_of(self.afr, run, product(sorted(self.afr.choice.shared), sorted(run.waiting)))
+            if homes <= run.suspicious and not await choose_leaders(self.afr, run, gfids):
+                return
+            run.suspicious |= homes
+            await self._pass_over(run, homes | run.waiting)
+            up = sorted(self.afr.copies.up)
+
+    async def _beside_conflicts(self, run: WholeRun, gfids: set[Gfid]) -> set[Gfid]:
+        """Return the `gfids` whose location is decided now, although split-brains are unresolved.
+
+        Until then no path leads to them. They are those that are not at or below an entry in split-brain, and
+        directories that were moved into each other.
+        """
+        if any(gfid not in run.outcome or run.outcome[gfid][0] is not Result.SPLIT for gfid in run.hindered):
+            return set()
+        names = {(gfid, each.name) for gfid in run.hindered for each in run.outcome[gfid][1].conflicts}
+        crossed = run.crossed | await homes_of(self.afr, run, product(sorted(self.afr.copies.up), sorted(run.crossed)))
+        return {gfid for gfid in sorted(gfids) if gfid in crossed or not await is_below(self.afr, run, gfid, names)}
+
+    async def _forget_moves(self, run: WholeRun) -> None:
+        """Clear the counters for missed moves.
+
+        They must stay until both directories are healed, so all other indexed objects are healed first.
+        """
+        moved = sorted(run.moved)
+
+        async def heal_the_rest() -> bool:
+            await self._pass_over(run, await self.candidates(False))
+            return run.clean
+
+        try:
+            await forget_moves(self.afr, self.afr.copies.own_call(), moved, heal_the_rest)
+        except OSError as error:
+            run.outcome |= {each: (Result.FAILED, HealItem(each, reason=str(error))) for each in moved}
+
+    async def _pass_over(self, run: WholeRun, waiting: set[Gfid]) -> None:
+        """Heal these objects and any found along the way. Retry the rest while a pass makes progress."""
+        comparison = Progress(self.afr, self.afr.copies.own_call()) if run.thorough and len(waiting) > 1 else None
+        order = sorted(waiting) if comparison is None else await comparison.in_turn(waiting)
+        for _ in range(PASSES_MAX):
+            await self._pass_once(run, order, comparison)
+            order, counted = sorted(run.unhealed), run.edits.counting and bool(run.edits.files)
+            run.edits.counting = False
+            if not order:
+                break
+            if run.meets_others and not run.mended and (pause := next(run.pauses, None)) is not None:
+                if pause == TOLD_PAUSE_SECONDS:
+                    log.warning("%s: %s", self.afr.name, WAITS_FOR_ANOTHER_HEALER)
+                await self.afr.seams.clock.sleep(pause)
+            elif not (run.mended or counted):
+                if run.searches_places or not run.with_two_places:
+                    break
+                run.searches_places = True
+        if comparison is not None:
+            await comparison.ended()
+
+    async def _pass_once(self, run: WholeRun, order: Iterable[Gfid], comparison: Progress | None) -> None:
+        run.unhealed, run.mended, run.with_two_places, run.meets_others = set(), False, set(), False
+        generation = self.afr.copies.generation
+        turns = Turns(self.afr, run, dict.fromkeys(order))
+        if run.at_work is not None:
+            run.at_work.begin_pass(turns)
+        async with Overlapping.heals() as heals:
+            while turns or await heals.end_of_one():
+                await anyio.lowlevel.checkpoint()  # yield, since local bricks may never suspend
+                await self._rest(run, lets_others_go=comparison is not None)
+                each = await turns.next()
+                if each is not None and turns.overlap:
+                    await heals.start(each, partial(self._heal_one, each, run, turns))
+                elif each is not None:
+                    if comparison is not None:
+                        await self._give_way()
+                        await comparison.reached(each)
+                    await self._heal_one(each, run, turns)
+                elif turns.small:
+                    await self._heal_many(run, turns)
+        if self.afr.copies.generation != generation:  # membership changed, which is all that some objects wait for
+            run.mended = True
+
+    async def _heal_many(self, run: WholeRun, turns: Turns) -> None:
+        """Heal a batch of small files."""
+        waiting = list(turns.small)
+        try:
+            healed, left = await to_its_end(self.afr, heal_many(self.afr, run, turns.small), lambda: BATCH_SECONDS)
+        except OSError:
+            raise
+        except Exception as fault:
+            self._faults.tell(fault, "a batch of small files")
+            healed, left = [], [gfid for gfid in waiting if gfid not in turns.small]
+        turns.alone.update(dict.fromkeys(left))
+        self._note_files(healed, run)
+
+    def _note_files(self, healed: Iterable[HealedFile], run: WholeRun) -> None:
+        @cache
+        def named(children: frozenset[int]) -> tuple[str, ...]:
+            return self._named(tuple(name_in_report(self.afr, child) for child in sorted(children)))
+
+        for file in healed:
+            path = run.path_of(file.gfid)
+            run.note(Result.HEALED, HealItem(file.gfid, named(file.sinks), named(file.sources), path=path))
+            run.names.pop(file.gfid, None)  # the item has its path, and a file is never an ancestor
+
+    async def _heal_one(self, gfid: Gfid, run: WholeRun, turns: Turns, rests: Callable[[], None] = nothing) -> None:
+        """Heal one object, and add to `turns` the objects that need healing as a result."""
+        # The attributes in replies to changes are not used.
+        call = attrs.evolve(self.afr.copies.own_call(), attributes=False)
+        healing = Healing(self.afr, gfid, call, run, rests=rests, heals_along=turns.forget)
+        reason, conflicts, damaged = "", tuple[Conflict, ...](), frozenset[int]()
+        run.waiting.discard(gfid)
+        run.hindered.discard(gfid)
+        try:
+            result = await to_its_end(self.afr, heal_object(healing, turns.add), lambda: healing.seconds_left)
+        except NotNow as error:
+            result, reason = Result.PENDING, str(error)
+            run.meets_others = run.meets_others or isinstance(error, OthersAtWork)
+            if isinstance(error, AfterOthers):
+                run.waiting.add(gfid)
+        except SplitBrain as error:
+            result, reason, conflicts = Result.SPLIT, str(error), error.conflicts
+        except Damaged as error:
+            result, reason, damaged = Result.FAILED, error.reason, error.copies
+        except OSError as error:
+            result, reason = Result.FAILED, str(error)
+        except Exception as fault:
+            run.fault = self._faults.tell(fault, run.path_of(gfid) or gfid)
+            result, reason = Result.FAILED, run.fault
+        except anyio.get_cancelled_exc_class():  # a short command is exiting; the next heal could not report this
+            if came_back := healing.name_changes()[1]:
+                self._log_what_came_back(run.path_of(gfid), came_back)
+            raise
+        self._note_files(healing.made_whole, run)
+        item = self._item(healing)
+        item.damaged = self._named(tuple(map(healing.name, sorted(damaged))))
+        item.blamed = self._named(tuple(sorted({*item.blamed, *item.damaged})))
+        item.came_back = (*self._came_back_before.pop(gfid, ()), *item.came_back)
+        if result in (Result.HEALED, Result.SPLIT):
+            remarks = run.remarks.pop(gfid, [])[:NAMES_IN_MESSAGE]
+            if result is Result.HEALED:
+                reason = "; ".join(filter(None, (healing.because, *remarks)))
+            # Log the remarks unless they appear in a report that the operator reads.
+            if remarks and not (result is Result.HEALED and run.is_asked_for):
+                await self._log_remarks(gfid, remarks, item.path)
+        if item.came_back and not run.is_asked_for:
+            self._log_what_came_back(item.path or await path_of_directory(self.afr, gfid), item.came_back)
+        item.reason, item.conflicts = reason, conflicts
+        run.note(result, item)
+        if gfid in run.unhealed and gfid not in run.waiting and healing.may_be_directory:
+            run.hindered.add(gfid)
+        run.mended = run.mended or healing.progress
+        if speaks_of_moves(healing):
+            run.moved.add(gfid)
+        elif result in (Result.GONE, Result.NOTHING) and not run.thorough:
+            await self._drop_stale(gfid, result)
+
+    async def _drop_stale(self, gfid: Gfid, result: Result) -> None:
+        """Remove an object without changelog counters from the indices.
+
+        - If no child has the object, its index entry is unlinked.
+        - Otherwise an xattrop that adds zeros makes the brick reread the counters and update its index.
+        """
+        for number in sorted(self.afr.copies.up - self.afr.choice.shared):  # shared replicas do not index our counters
+            child, call = self.afr.children[number], self.afr.copies.own_call()
+            with suppress(OSError):
+                if result is Result.NOTHING:
+                    zeros = dict.fromkeys(self.afr.copies.keys.asked, ZEROS)
+                    await child.xattrop(call, Loc(gfid), XattropKind.ADD_ARRAY, zeros)
+                    continue
+                for index in INDICES:
+                    where = Gfid((await child.getxattr(call, ROOT_LOC, index)).values[index])
+                    with suppress(FileNotFoundError):
+                        await child.unlink(call, Loc(parent=where, name=gfid.text.encode()))
+
+    async def _log_remarks(self, gfid: Gfid, remarks: Sequence[str], path: bytes | None = None) -> None:
+        """Log the remarks of a heal whose report nobody reads, such as a conflict copy that was saved."""
+        path = path or await path_of_directory(self.afr, gfid) or b"a directory"
+        log.warning("%s has healed %s (%s)", self.afr.name, os.fsdecode(path), "; ".join(remarks[:NAMES_IN_MESSAGE]))
+
+    def _log_what_came_back(self, directory: bytes | None, came_back: Sequence[NameChange]) -> None:
+        """Log entries that reappeared, since nobody reads the report of a background heal."""
+        path = os.fsdecode(directory or b"a directory")
+        names = ", ".join(repr(os.fsdecode(each.path)) for each in came_back[:NAMES_IN_MESSAGE])
+        more = len(came_back) - NAMES_IN_MESSAGE
+        told = f"{names} and {more:,} more" if more > 0 else names
+        log.warning("%s: in %s, %s came back: remove again what was removed on purpose", self.afr.name, path, told)
+
+    def _item(self, healing: Healing) -> HealItem:
+        """Build the report item of an object. Its `sources` are the replicas that were not blamed."""
+        blamed, sources = healing.roles()
+        removed, came_back = healing.name_changes()
+        return HealItem(
+            healing.gfid,
+            self._named(tuple(map(healing.name, sorted(blamed)))),
+            self._named(tuple(map(healing.name, sorted(sources)))),
+            path=healing.run.path_of(healing.gfid),
+            removed=removed,
+            came_back=came_back,
+        )
+
+    def _named(self, copies: tuple[str, ...]) -> tuple[str, ...]:
+        """Intern a tuple of replica names. A report may have a million items."""
+        return self._groups.setdefault(copies, copies)
+
+    async def examine(self, gfid: Gfid) -> bool:
+        """Return whether one copy of this file was edited out of band.
+
+        An edit is journaled before a client reads one copy and writes to all. Also returns False if the check is not
+        possible now.
+        """
+        healing = Healing(self.afr, gfid, self.afr.copies.own_call())
+        try:
+            with self._faults.as_errors(gfid):
+                await healing.inspect()
+                async with healing.holding(Kind.DATA):
+                    await healing.inspect()
+                    await examine_contents(healing, quick=True)
+                    await doubt_restored_marks(healing, quick=True)
+                    self.afr.copies.saved_anew.discard(gfid)
+                    await healing.inspect()
+        except (OSError, NotNow, SplitBrain):
+            return False
+        if healing.followed:
+            await self._follow(healing)
+        return healing.followed or healing.marked(Kind.DATA)
+
+    async def compare(self, gfid: Gfid) -> None:
+        """Compare the whole contents of a file while a caller waits, and blame the replicas that differ or are corrupt.
+
+        Does nothing while a replica is offline. Raises EBUSY if the comparison has to wait.
+        """
+        await self._with_those_that_stay(partial(self._compare, gfid))
+
+    async def _compare(self, gfid: Gfid) -> None:
+        if len(self.afr.copies.up) < len(self.afr.children):
+            return
+        healing = Healing(self.afr, gfid, self.afr.copies.own_call())
+        await healing.inspect()
+        if len(healing.found) == len(healing.members):  # otherwise it was removed, or awaits a heal
+            async with healing.holding(Kind.DATA, waits=True):
+                await healing.inspect()
+                await examine_contents(healing)
+                await mark_verified(healing)
+        self.afr.copies.unverified.pop(gfid, None)
+
+    def compare_soon(self, gfid: Gfid) -> None:
+        """Compare a file in the background, and heal it. A replica has reported corruption to a reader."""
+
+        async def compare() -> None:
+            with suppress(OSError):
+                await self.compare(gfid)
+                self.wake()
+            self._being_compared.discard(gfid)
+
+        if gfid not in self._being_compared:
+            self._being_compared.add(gfid)
+            self.afr.tasks.start(compare())
+
+    async def _follow(self, edited: Healing) -> None:
+        """Propagate an out-of-band edit while a caller waits. A large file is left to the background heal."""
+        if edited.size > QUICK_BYTES_MAX:
+            self.wake()
+            return
+        healing = Healing(self.afr, edited.gfid, edited.call, Run(suspicious={edited.gfid}))
+        healing.followed = True
+        # The other copies are already blamed, so the next heal continues after a failure.
+        with suppress(OSError, NotNow, SplitBrain), self._faults.as_errors(edited.gfid):
+            await heal_object(healing, untold)
+
+    async def keep_edits(self, gfid: Gfid) -> None:
+        """Before a file is removed, save the out-of-band edits made on a replica that was offline as conflict copies.
+
+        Raises EBUSY if this has to wait, and other errors if it cannot be done.
+        """
+        await self._with_those_that_stay(partial(self._keep_edits, gfid))
+
+    async def _keep_edits(self, gfid: Gfid) -> None:
+        healing, found = Healing(self.afr, gfid, self.afr.copies.own_call(), some_copies=True), list[Gfid]()
+        await healing.inspect()
+        if healing.marked(Kind.DATA):
+            async with healing.holding(Kind.DATA, waits=True):
+                await healing.inspect()
+                await keep_edits(healing, found.append)
+        if found:
+            self.wake()
+
+    async def want_copies(self, gfid: Gfid, number: int) -> None:
+        """Raise the replica count of a file to `number` before it gets a name that requires that many.
+
+        The missing copies are blamed. A small file is copied immediately, a large one in the background. Raises EBUSY
+        if this has to wait.
+        """
+        if not await self._with_those_that_stay(partial(want_copies, self.afr, gfid, number)):
+            return
+        healing = Healing(self.afr, gfid, self.afr.copies.own_call())
+        # The copies are already blamed, so the next heal continues after a failure.
+        with suppress(OSError, NotNow, SplitBrain), self._faults.as_errors(gfid):
+            await healing.inspect()
+            if healing.size <= QUICK_BYTES_MAX:
+                await heal_object(healing, untold)
+                return
+        self.wake()
+
+    async def _with_those_that_stay(self, work: Callable[[], Awaitable[R]]) -> R:
+        """Run `work` for a waiting caller, and retry without any replica that goes offline meanwhile.
+
+        The caller would not have noticed had the replica gone earlier. Raises EBUSY if the work has to wait.
+        """
+        may_go = len(self.afr.children)
+        while True:
+            may_go -= 1
+            try:
+                with self._faults.as_errors("what a caller waits for"):
+                    return await work()
+            except (NotNow, SplitBrain, OSError) as error:
+                why = error if isinstance(error, OSError) else error.__cause__
+                if may_go and isinstance(why, OSError) and why.errno == errno.ENOTCONN:
+                    continue
+                if isinstance(error, OSError):
+                    raise
+                raise fail(errno.EBUSY, str(error)) from None
+
+    async def give_wanted_copies(
+        self, report: HealReport, compares: bool, told: Callable[[HealItem], object], pace: Pace | None
+    ) -> None:
+        """After a clean heal, give each file its configured replica count and add the results to `report`.
+
+        Unless `compares` is set, this is done only if the configuration has changed.
+        """
+        with self._faults.as_errors("the number of copies"):
+            await self._give_wanted_copies(report, compares, told, pace)
+
+    async def give_up_unwanted(self, failed: Sequence[HealItem], compares: bool) -> bool:
+        """Drop the unfinished copies of `failed` files that a lowered replica count no longer requires.
+
+        Called after a heal has failed for those files. Return whether any copy was dropped.
+        """
+        numbers, any_given_up = NumberOfCopies(self.afr), False
+        with suppress(OSError):  # the report already shows the error
+            if self.afr.wanted_copies.everywhere or (await numbers.is_settled() and not compares):
+                return False
+            wrong = await numbers.wrong()
+            for item in failed:
+                if (file := wrong.get(item.gfid)) is not None and file.has_surplus(len(self.afr.children)):
+                    with suppress(NotNow):
+                        any_given_up |= await give_up_unfinished(self.afr, item.gfid, file.wanted)
+        return any_given_up
+
+    async def _give_wanted_copies(
+        self, report: HealReport, compares: bool, told: Callable[[HealItem], object], pace: Pace | None
+    ) -> None:
+        numbers = NumberOfCopies(self.afr)
+        if await numbers.is_settled() and (self.afr.wanted_copies.everywhere or not compares):
+            return
+        wrong = await numbers.wrong()
+        missing = [gfid for gfid, file in wrong.items() if any(child < file.wanted for child in file.stand_ins)]
+        if wrong:
+            await numbers.unsettled()
+        for gfid in missing:
+            try:
+                await want_copies(self.afr, gfid, wrong[gfid].wanted)
+            except NotNow as error:
+                report.pending.append(HealItem(gfid, reason=str(error)))
+        if missing:
+            report.add(await self.heal(None, False, told=told, pace=pace))
+        if report.clean:
+            surplus = {gfid: file.wanted for gfid, file in wrong.items() if file.has_surplus(len(self.afr.children))}
+            await self._remove_surplus(report, surplus, told)
+        if report.clean:
+            await numbers.settled()
+
+    async def _remove_surplus(
+        self, report: HealReport, surplus: Mapping[Gfid, int], told: Callable[[HealItem], object]
+    ) -> None:
+        """Remove surplus copies. `surplus` maps each file to the number of copies to keep."""
+        away = [child.name for number, child in enumerate(self.afr.children) if number not in self.afr.copies.up]
+        if surplus and away:
+            why = f"surplus copies of files stay until {' and '.join(away)} is back"
+            report.pending.append(HealItem(ROOT_GFID, reason=why, path=NamedPath(b"/")))
+            return
+        for gfid, number in surplus.items():
+            item = HealItem(gfid)
+            try:
+                removed = await remove_surplus(self.afr, gfid, number)
+            except (NotNow, OSError) as error:
+                item.reason = str(error)
+                (report.pending if isinstance(error, NotNow) else report.failed).append(item)
+                continue
+            if removed:  # otherwise the replicas merely disagreed about the arbiters
+                item.reason = f"copy removed from {' and '.join(map(self.afr.copies.name_of, sorted(removed)))}"
+                report.healed.append(item)
+                told(item)
+
+    async def settle(self, directory: Gfid, name: bytes, frees: bool = False) -> bool:
+        """Heal one directory entry, or all if `name` is empty, while a caller waits.
+
+        This is needed if replicas have different objects at the name, or if too few have it. Contents follow in the
+        background. `frees` means that the caller is about to change the entry. Return False if nothing changed or the
+        heal is not possible now.
+        """
+        return await self._settle(Run(), directory, name, frees)
+
+    async def settle_way(self, directory: Gfid) -> None:
+        """Call `settle` for each component of the path to a directory that a replica lacks."""
+        parent, call = ROOT_GFID, self.afr.copies.own_call()
+        with suppress(OSError):
+            for name in filter(None, (await path_of_directory(self.afr, directory)).split(b"/")):
+                await self.settle(parent, name)
+                parent = (await lookup(self.afr, call, Loc(parent=parent, name=name), settled=True)).iatt.gfid
+
+    async def settle_half_made(self, directories: Collection[Gfid], waits: bool = True) -> None:
+        """Settle in-doubt entry operations while a caller waits. Contents follow in the background.
+
+        Unless `waits` is set, directories that other clients have locked are skipped.
+        """
+        run = Run()
+        with suppress(OSError), self._faults.as_errors("what a caller waits for"):
+            marked = {*directories, *(await self.marked([UNDER_CHANGE]) or ())}
+            await settle_half_made(self.afr, run, marked, untold, waits)
+            for gfid, remarks in run.remarks.items():
+                await self._log_remarks(gfid, remarks)
+        self.wake()
+
+    async def heal_now(self, gfid: Gfid) -> None:
+        """Heal one object while a caller waits, without waiting for other heals.
+
+        What cannot be done now stays pending, and the contents of a directory's entries follow in the background.
+        """
+        with suppress(OSError, NotNow, SplitBrain), self._faults.as_errors(gfid):
+            await heal_object(Healing(self.afr, gfid, self.afr.copies.own_call()), untold)
+        self.wake()
+
+    async def settle_place(self, parent: Gfid, directory: Gfid) -> bool:
+        """Heal the location of a directory that replicas have in different places, while a caller waits.
+
+        Until it has one location, whatever a caller removes at the old one would also disappear from the new one.
+        Raises EIO if that takes a volume-wide heal.
+        """
+        run = Run()
+        changed = await self._settle(run, parent)
+        for _ in range(PLACING_ROUNDS):  # its new parent may have moved too
+            if directory not in without_place(run):
+                return changed
+            unplaced, run.with_two_places, changed = sorted(without_place(run)), set(), True
+            ways = [await way_up(self.afr, run, *each) for each in product(sorted(self.afr.copies.up), unplaced)]
+            for above in dict.fromkeys(above for way in ways for above in reversed(way)):
+                await self._settle(run, above)
+            await self._settle(run, parent)
+            await forget_those_that_have_left(self.afr, run)
+        if directory in without_place(run):
+            raise CopiesDiffer(f"{self.afr.name}: the copies have this directory at different places")
+        return True
+
+    async def _settle(self, run: Run, directory: Gfid, name: bytes = b"", frees: bool = False) -> bool:
+        healing, found = Healing(self.afr, directory, self.afr.copies.own_call(), run), list[Gfid]()
+        try:
+            with self._faults.as_errors(directory):
+                await healing.inspect()
+                async with healing.holding(Kind.ENTRY, waits=True):
+                    await healing.inspect()
+                    healing.require_all()
+                    settled = await heal_one_name(healing, name, found.append, frees)
+                if remarks := run.remarks.pop(directory, []):
+                    await self._log_remarks(directory, remarks)
+                return settled
+        except CameOrWent:
+            return await self._settle(run, directory, name, frees)
+        except (OSError, NotNow, SplitBrain):
+            return False
+        finally:
+            if came_back := healing.name_changes()[1]:
+                self._came_back_before[directory] = (*self._came_back_before.get(directory, ()), *came_back)
+            if found or healing.strays:
+                self.wake()
+
+    async def pending(self, on: Collection[int] | None = None) -> HealReport:
+        """Report what needs healing according to the changelog counters, without changing anything.
+
+        `on` selects the children whose counters are read; the default is those online.
+        """
+        report = HealReport()
+        async for gfid, copies in marked_copies(self.afr, sorted(await self.candidates(False, on)), on):
+            healing = Healing(self.afr, gfid, self.afr.copies.own_call())
+            healing.found = dict(copies)
+            item = self._item(healing)
+            if is_conflict(self.afr, copies):
+                item.reason = "every copy is blamed"
+                report.split_brain.append(item)
+            else:
+                report.pending.append(item)
+        for gfid in sorted(self.lacking.keys() - {item.gfid for item in report.items}):
+            report.pending.append(HealItem(gfid, tuple(map(self.afr.copies.name_of, sorted(self.lacking[gfid])))))
+        return report
+
+
+def _report(outcomes: Iterable[tuple[Result, HealItem]]) -> HealReport:
+    report = HealReport()
+    items = {
+        Result.HEALED: report.healed,
+        Result.PENDING: report.pending,
+        Result.SPLIT: report.split_brain,
+        Result.FAILED: report.failed,
+    }
+    for result, item in outcomes:
+        items[result].append(item)
+    return report

@@ -1,0 +1,674 @@
+"""Data and metadata self-heal of a single object."""
+
+from __future__ import annotations
+
+import errno
+import logging
+import math
+import os
+import stat
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping
+from contextlib import suppress
+from functools import partial
+from typing import Any, ParamSpec, TypeVar
+
+import anyio
+import anyio.lowlevel
+
+from volgraph.graph import (
+    SEEK_DATA,
+    SEEK_HOLE,
+    Buffer,
+    Fd,
+    Fop,
+    Gfid,
+    Iatt,
+    NewAttributes,
+    Outcome,
+    ReplyFuture,
+    Translator,
+    Written,
+    Xdata,
+    children_first,
+    fail,
+)
+from volgraph.graph._attrs import define, field
+from volgraph.graph.errors import DAMAGED
+from volgraph.graph.xdata import MARKS_FIRST_KEY
+from volgraph.translators.common.missed_changes import Stood
+
+from ..changelog import Kind
+from ..journal import is_as_left, is_stamped
+from ..quorum import Copy, Direction, best_file
+from ..reconcile.inode import (
+    choose,
+    copies_that_count,
+    doubt_restored_marks,
+    examine_attributes,
+    examine_contents,
+    examine_target,
+    latest_of_equal_directories,
+    other_attributes,
+    was_on_all_copies,
+    was_written_later,
+)
+from ..replica_set import ReplicaSet
+from ..report import NOWHERE_WHOLE
+from .compare import (
+    BLOCK_BYTES,
+    compare_bytes,
+    copy_journal_from_above,
+    device,
+    in_groups,
+    is_disk,
+    keep_keys_from_above,
+    targets,
+    xattrs_to_share,
+)
+from .conflict_copies import CANNOT_BE_KEPT, CAPABILITY, has_more_blocks, keep_bytes_beside, set_attributes
+from .context import AfterOthers, Healing, NotNow
+from .renames import require_same_name
+
+# --- unbroken ---------------------------------------------------------------------------------------------------------
+# Shielded heals: as far as possible, a file is healed completely or not at all.
+#
+# While a copy is being overwritten it is neither the old version nor the new one. If the heal stops there and the good
+# disk is lost, no disk has a complete version. Only a power loss, a killed process or a lost disk may cause that, not a
+# `volgraph ls` that starts to heal a 50 GB file:
+#
+# - In the background, a process that may exit soon does not overwrite an old version of a large file. `volgraph status`
+#   lists the file.
+# - A heal that is cancelled while overwriting an old version finishes the file, if that takes only a few seconds.
+
+R = TypeVar("R")
+
+log = logging.getLogger("volgraph.afr")
+
+LONG_BYTES = 16 << 20
+"""The threshold for a large file. A slow USB stick takes a few seconds to write this much."""
+STAYS_SECONDS = 30.0
+"""A process that has had the volume open for this long will probably keep running."""
+END_SECONDS = 10.0
+"""The longest that a heal may delay the exit of a process."""
+TOLD_SECONDS = 1.0
+"""A longer delay is logged."""
+
+
+def require_time(healing: Healing, judged: Direction) -> None:
+    """Raise NotNow if the process may exit soon and a complete old version of a large file would be overwritten."""
+    if not healing.run.may_soon_end() or healing.size <= LONG_BYTES:
+        return
+    unclear = judged.split or healing.in_doubt(Kind.DATA, judged.sources)
+    if any(healing.has_version(child) for child in (healing.copies if unclear else judged.sinks)):
+        raise NotNow("it is long, and this program may end before it is healed")
+
+
+async def to_its_end(afr: ReplicaSet, heal: Coroutine[Any, Any, R], seconds_left: Callable[[], float]) -> R:
+    """Run a heal. If the caller is cancelled, finish it anyway if that takes at most `END_SECONDS`."""
+    ended: ReplyFuture[R] = ReplyFuture()
+    scope = anyio.CancelScope(shield=True)
+
+    async def run() -> None:
+        with scope:
+            try:
+                ended.resolve(await heal)
+            except Exception as error:
+                ended.reject(error)
+
+    async with anyio.create_task_group() as group:
+        group.start_soon(run)
+        try:
+            with suppress(Exception):  # raised below, outside an exception group
+                await ended
+        except anyio.get_cancelled_exc_class():
+            left = seconds_left()
+            if TOLD_SECONDS < left <= END_SECONDS:
+                log.warning("%s: the heal of a file ends first, in some %.0f s", afr.name, left)
+            scope.deadline = anyio.current_time() + (END_SECONDS if left <= END_SECONDS else 0)
+            raise
+    return ended.result()
+
+
+# --- contents (main) --------------------------------------------------------------------------------------------------
+
+P = ParamSpec("P")
+
+LOCKED_SECONDS = 0.05
+"""How long the heal of a large file holds the lock before it lets waiting clients write."""
+UNLIKE_ENOUGH, UNSEEN_MAX = 4, 64
+"""After more than `UNLIKE_ENOUGH` differing blocks in a row, send up to `UNSEEN_MAX` without comparing them."""
+SLOW_BYTES = 16 << 20
+"""Assumed disk throughput in bytes per second, until the real one has been measured."""
+PROGRAM_BITS = stat.S_ISUID | stat.S_ISGID
+CANNOT = frozenset((errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL))
+"""Errors that mean that the file system does not support holes."""
+
+
+async def heal_data(healing: Healing, found: Callable[[Gfid], None]) -> bool:
+    """Heal the contents of a file. Return whether there was anything to heal.
+
+    The sources are chosen as follows:
+
+    1. Every copy is blamed: see `_decided`.
+    2. Some copies are not blamed, and no change is in doubt: those copies.
+    3. Some copies are not blamed, but a change is in doubt: the one among them that `best_file` chooses.
+
+    All other copies are overwritten. An out-of-band edit in one of them is first saved as a conflict copy.
+    """
+    if healing.compares:
+        await examine_contents(healing)
+    if not healing.marked(Kind.DATA):
+        return False
+    await doubt_restored_marks(healing)
+    judged = healing.directed(Kind.DATA)
+    may_choose = healing.resolving and healing.copies
+    if judged.split and healing.stand_ins and healing.away and not may_choose:
+        raise NotNow(f"{healing.names(healing.away)} must be up first: no copy here has all bytes")
+    require_time(healing, judged)
+    direction = await _decided(healing, found) if judged.split else judged
+    sources, sinks = set(direction.sources), set(direction.sinks)
+    source = min(sources)
+    unkept = () if judged.split else direction.sinks  # `_decided` has already dealt with the losers
+    await require_same_name(healing, source, unkept, found)
+    edited = list[int]()
+    if healing.in_doubt(Kind.DATA, sources):
+        source = best_file(healing.copies, sources)
+        edited += await _changed_since_doubt(healing, source, sources - {source})
+        sinks |= sources - {source}
+        sources = {source}
+    behind_and_edited, equal = await _changed_by_hand(healing, source, unkept)
+    edited += behind_and_edited
+    for child in edited:
+        try:
+            found(await keep_bytes_beside(healing, child))
+        except FileNotFoundError as error:
+            raise AfterOthers(f"it has no name on {healing.name(child)}: its directory must be healed first") from error
+    sinks -= equal
+    sources |= equal
+    await healing.say_it_is_ours(healing.gfid, sources, sinks)
+    await healing.blame(Kind.DATA, sources, sinks)
+    settled = not judged.split and not healing.in_doubt(Kind.DATA, sources)
+    rewriting = Rewriting(healing, source, sinks, settled)
+    await rewriting.run()
+    await rewriting.rewrite_corrupt()
+    await healing.absolve(Kind.DATA, sources | rewriting.sinks)
+    healing.seconds_left = math.inf
+    _raise_for_unhealed(healing, rewriting.errors)
+    return True
+
+
+async def _decided(healing: Healing, found: Callable[[Gfid], None]) -> Direction:
+    """Choose the sources of a file of which every copy is blamed.
+
+    1. All copies are identical: all of them, unless an arbiter knows of later writes.
+    2. Only one has changed since the baseline: that one (see `copies_that_count`).
+    3. They differ in another way, or no copy is complete: those that the policy chooses. Every other version is saved
+       as a conflict copy, unless the policy discards it. Raises SplitBrain if there is no policy or it cannot decide.
+
+    A partial copy is not a version if another copy is complete. NotNow is raised if a complete one may be offline. A
+    copy that a heal created on a resyncing replica is not a version either, unless it is the only complete one. If all
+    copies are partial, an empty one is not a version: a heal may just have created it, and it would win as the newest.
+    """
+    incomplete = frozenset(child for child, copy in healing.copies.items() if any(copy.record.incomplete))
+    if incomplete and healing.away and not healing.resolving:
+        raise NotNow(f"{healing.names(healing.away)} must be up first: only a part is on {healing.names(incomplete)}")
+    unfilled = await _not_filled_yet(healing)
+    whole = (healing.copies.keys() - incomplete - unfilled) or frozenset(filter(healing.has_version, unfilled))
+    nowhere_whole = not whole
+    versions = whole or {child for child, copy in healing.copies.items() if copy.iatt.size}
+    healing.without_version = frozenset(healing.copies.keys() - versions if versions else ())
+    files = {child: copy.iatt for child, copy in healing.copies.items() if child not in healing.without_version}
+    compared = await compare_bytes(healing.afr, healing.call, files)
+    if nowhere_whole:
+        why = NOWHERE_WHOLE
+    elif _arbiter_knows_later_bytes(healing, files):
+        why = "the arbiter says that later bytes were on a disk that has been replaced"
+    elif compared.alike:
+        return Direction(frozenset(files), healing.without_version)
+    elif not healing.resolving and (edited := await copies_that_count(healing, compared.groups)):
+        return Direction(edited, frozenset(files) - edited)
+    else:
+        alone = f", {healing.names(compared.alone)} alone" if compared.alone else ""
+        why = healing.because or f"the versions differ{alone}"
+    if not (nowhere_whole or healing.away):  # otherwise a returning replica may resolve the split-brain
+        healing.afr.files.in_conflict(healing.gfid)
+    right = choose(healing, compared.groups, why)
+    losers = [min(group) for group in compared.groups if group != right and not healing.policy.discard]
+    if any([await has_more_blocks(healing, child, healing.gfid) for child in losers]):
+        raise healing.conflict(f"{why}; {CANNOT_BE_KEPT}")
+    if not nowhere_whole:
+        healing.afr.files.decided(healing.gfid, right)
+    for child in losers:
+        found(await keep_bytes_beside(healing, child))
+    others = frozenset(files) - right
+    await healing.was_held_by_the_others(Stood.of(files[min(others or right)]))
+    return Direction(right, others | healing.without_version)
+
+
+def _arbiter_knows_later_bytes(healing: Healing, whole: Collection[int]) -> bool:
+    """Return whether an arbiter blames every complete copy, and the replica with the missed writes was replaced."""
+    arbiters = [healing.found[child] for child in healing.afr.copies.keys.arbiters if child in healing.found]
+    blames_all = any(all(arbiter.record.pending[child][Kind.DATA] for child in whole) for arbiter in arbiters)
+    return blames_all and bool(healing.without_version)
+
+
+async def _not_filled_yet(healing: Healing) -> frozenset[int]:
+    """Return the copies that a heal has created on resyncing replicas.
+
+    They blame no other copy and are journaled as heal targets. The result is empty if there is no other copy, since
+    they are then all that the operator can choose from.
+    """
+    stood = (await healing.on_record()).get(b"", {})
+    found = frozenset(
+        child
+        for child in healing.copies.keys() & healing.afr.copies.unfilled
+        if child in stood and stood[child].is_ours and not healing.copies[child].record.accuses
+    )
+    return found if found < healing.copies.keys() else frozenset()
+
+
+async def _changed_by_hand(healing: Healing, source: int, sinks: Collection[int]) -> tuple[list[int], set[int]]:
+    """Check the sinks that no longer match their pre-image.
+
+    Return those that were edited out of band, and those that are identical to the source.
+    """
+    stood = (await healing.on_record()).get(b"", {})
+    edited, equal = list[int](), set[int]()
+    for child in sorted(sinks):
+        files = {each: healing.copies[each].iatt for each in (source, child)}
+        if not await is_as_left(healing.afr, child, healing.copies, stood.get(child)):
+            compared = await compare_bytes(healing.afr, healing.call, files)
+            if compared.alike:
+                equal.add(child)
+            elif source in compared.whole:
+                continue  # the sink is a prefix of the source
+            elif child not in healing.afr.copies.unfilled or not await was_on_all_copies(healing, child):
+                edited.append(child)
+    return edited, equal
+
+
+async def _changed_since_doubt(healing: Healing, source: int, others: Collection[int]) -> list[int]:
+    """Return the `others` that differ from the source, if any copy was edited out of band after the in-doubt change.
+
+    An edit of the source hides the time of that change, so each of the others may have been edited too.
+    """
+    files = {child: healing.copies[child].iatt for child in (source, *sorted(others))}
+    if not others or not any([await _is_later_edit(healing, child) for child in files]):
+        return []
+    edited = list[int]()
+    for child in sorted(others):
+        for kept in (source, *edited):
+            compared = await compare_bytes(healing.afr, healing.call, {each: files[each] for each in (kept, child)})
+            if compared.alike or kept in compared.whole:
+                break
+        else:
+            edited.append(child)
+    return edited
+
+
+async def _is_later_edit(healing: Healing, child: int) -> bool:
+    """Return whether a replica was written long after the change of unknown outcome, and not by that change itself."""
+    copy = healing.copies[child]
+    if not await was_written_later(healing, Kind.DATA, child, copy.iatt):
+        return False
+    return not await is_stamped(healing.afr, child, copy.iatt, Stood.of(copy.iatt), not copy.record.dirty[Kind.DATA])
+
+
+async def keep_edits(healing: Healing, found: Callable[[Gfid], None]) -> None:
+    """Save out-of-band edits of stale copies as conflict copies. The heal itself may follow later."""
+    direction = healing.directed(Kind.DATA)
+    if not direction.split and direction.sinks:
+        edited, _ = await _changed_by_hand(healing, min(direction.sources), direction.sinks)
+        for child in edited:
+            found(await keep_bytes_beside(healing, child))
+        await healing.say_it_is_ours(healing.gfid, direction.sources, edited)
+
+
+def _raise_for_unhealed(healing: Healing, errors: Mapping[int, OSError]) -> None:
+    """Raise an OSError that names each replica that could not be healed, with the reason."""
+    if errors:
+        reasons = [f"{healing.name(child)}: {error.strerror or error}" for child, error in sorted(errors.items())]
+        code = errors[min(errors)].errno or errno.EIO
+        raise OSError(code, f"not healed on {'; on '.join(reasons)}")
+
+
+@define(eq=False)
+class Rewriting:
+    """Copies the contents of a source over the sinks.
+
+    Holes are neither read nor filled. For a large file, a remote sink is sent only the blocks that differ.
+
+    The file is locked, but a long heal releases the lock periodically to let clients write. Their writes reach all
+    copies alike, so blocks that are already copied stay equal, and the rest will become equal.
+    """
+
+    healing: Healing
+    source: int
+    sinks: set[int]
+    """The copies being rewritten. A copy is dropped from this set when a step fails on it."""
+    lets_changes_in: bool
+    """False if the choice of source is in doubt: the copies must then be equal before a client changes them."""
+    errors: dict[int, OSError] = field(init=False, factory=dict)
+    """The error of each sink that was dropped."""
+    fd: Fd = field(init=False)
+    _had: Mapping[int, Iatt] = field(init=False)
+    """The attributes of each copy before the first write."""
+    _capabilities: Mapping[int, Any] = field(init=False)
+    """The file capabilities of each copy before the first write."""
+    _locked_until: float = field(init=False)
+    """When the lock is next released for waiting clients."""
+    _far: frozenset[int] = field(init=False)
+    """The remote sinks. On a local disk, comparing a block takes as long as writing it."""
+    _unlike: int = field(init=False, default=0)
+    """The number of consecutive blocks that were found to differ."""
+    _sent_unseen: int = field(init=False, default=0)
+    """The number of upcoming blocks to send without comparing them."""
+
+    def __attrs_post_init__(self) -> None:
+        self.sinks, self.fd = set(self.sinks), Fd(self.healing.gfid, os.O_RDWR)
+        self._had = {child: copy.iatt for child, copy in self.healing.copies.items()}
+        self._capabilities = {child: xattrs.get(CAPABILITY) for child, xattrs in self.healing.xattrs.items()}
+        nodes = {child: children_first(self.healing.afr.children[child]) for child in self.sinks}
+        self._far = frozenset(child for child in self.sinks if any(node.remote for node in nodes[child]))
+        self._locked_until = self._now() + LOCKED_SECONDS
+
+    def _now(self) -> float:
+        return self.healing.afr.seams.clock.monotonic()
+
+    @property
+    def _size(self) -> int:
+        return self.healing.copies[self.source].iatt.size
+
+    async def run(self) -> None:
+        if not self.sinks:
+            return
+        end, long, began = 0, False, self._now()
+        overwrites = any(map(self.healing.has_version, self.sinks))
+        if overwrites:
+            self.healing.seconds_left = self._size / SLOW_BYTES
+        if self._size and any(self._had[sink].size for sink in self.sinks):
+            # Check that the source is readable before the sinks lose their contents.
+            await self._read(1, 0)
+        await self._say_incomplete()
+        await self._on_each(self.sinks, Translator.ftruncate, self.healing.call, self.fd, self._size)
+        while self.sinks and end < self._size:
+            start, after = await self._next_data(end, self._size)
+            await self._clear(end, start)
+            end = await self._copy(start, after)
+            if overwrites:
+                self.healing.seconds_left = (self._now() - began) * (self._size / max(end, 1) - 1)
+            if self.healing.run.at_work is not None:
+                self.healing.run.at_work.is_done_to(self.healing.gfid, end / self._size)
+            if end < after and self.sinks:
+                await self._let_changes_in(partial(self.healing.run.pace.rest, self.healing.afr))
+                long = True
+        self.healing.rests()
+        if long:  # this sync may be slow, but leaves little for the final one
+            await self._let_changes_in(self._sync)
+        for child in sorted(self.sinks):
+            await self._restore_attributes(child)
+        # Sync last: a copy that kept the heal's mtime after a power loss would look edited out of band.
+        await self._sync()
+
+    async def rewrite_corrupt(self) -> None:
+        """Empty and rewrite the sinks that could not be overwritten in place, such as a cipher's with a damaged header.
+
+        They were about to lose their contents anyway, and already say that they are incomplete.
+        """
+        healing = self.healing
+        corrupt = [sink for sink, error in self.errors.items() if error.errno in DAMAGED]
+        corrupt = [sink for sink in corrupt if any(healing.copies[sink].record.incomplete)]
+        emptied = await healing.done_on(corrupt, Translator.ftruncate, healing.call, self.fd, 0)
+        again = Rewriting(healing, self.source, emptied, self.lets_changes_in)
+        await again.run()
+        self.sinks |= again.sinks
+        self.errors = {sink: error for sink, error in self.errors.items() if sink not in emptied} | again.errors
+
+    async def _say_incomplete(self) -> None:
+        """Flag each sink as partial before it is written.
+
+        A power loss must not keep some of the new data and lose the flag, so a file that has data to overwrite is
+        synced first.
+        """
+        for sink in sorted(self.sinks):
+            try:
+                await self.healing.begin_to_write(sink, (self.source,))
+            except OSError as error:
+                self._leave(sink, error)
+        if not self.healing.afr.ensure_durability:
+            return
+        if not any(self._had[sink].size for sink in self.sinks):
+            await self._sync({MARKS_FIRST_KEY: 1})
+        elif self.lets_changes_in:
+            await self._let_changes_in(self._sync)
+        else:
+            await self._sync()
+
+    async def _sync(self, how: Xdata | None = None) -> None:
+        await self._on_each(self.sinks, Translator.fsync, self.healing.call.with_xdata(how), self.fd, 0)
+
+    async def _let_changes_in(self, meanwhile: Callable[[], Awaitable[None]] | None = None) -> None:
+        """Release the lock so that waiting clients can change the file, then take it again.
+
+        Raises NotNow if the source has missed such a change, or may have.
+        """
+        healing, before = self.healing, self.healing.found
+        async with healing.letting_changes_in():
+            if meanwhile is not None:
+                await meanwhile()
+            asked = self._now()
+        waited = self._now() - asked
+        await healing.inspect()
+        healing.require_all()
+        judged = healing.directed(Kind.DATA)
+        if self.source not in judged.sources or healing.in_doubt(Kind.DATA, judged.sources):
+            raise NotNow("it was changed meanwhile, and a good copy missed that")
+        # Keep the counters that were read first. Only those are cleared, so whatever a sink missed since stays pending.
+        healing.found = {child: Copy(copy.iatt, before[child].record) for child, copy in healing.found.items()}
+        healing.turn_to(Kind.DATA)
+        self._locked_until = self._now() + max(LOCKED_SECONDS, waited)  # the heal gets at least half of the time
+
+    async def _next_data(self, offset: int, size: int) -> tuple[int, int]:
+        """Return the start and end of the next data extent; without support for holes, the rest of the file."""
+        iatt, child, call = self.healing.copies[self.source].iatt, self.healing.child(self.source), self.healing.call
+        if iatt.blocks * 512 >= size:
+            return offset, size
+        try:
+            start = (await child.seek(call, self.fd, offset, SEEK_DATA)).offset
+            end = (await child.seek(call, self.fd, start, SEEK_HOLE)).offset
+        except OSError as error:
+            if error.errno == errno.ENXIO:
+                return size, size
+            if error.errno not in CANNOT:
+                raise
+            return offset, size
+        return min(start, size), min(end, size)
+
+    async def _copy(self, offset: int, end: int) -> int:
+        """Copy up to `end`, or until it is time to let clients write. Return the offset reached."""
+        while offset < end and self.sinks:
+            await anyio.lowlevel.checkpoint()  # yield, since local bricks may never suspend
+            length = min(BLOCK_BYTES, end - offset)
+            differing = await self._differing(offset, length)
+            if differing:
+                data = await self._read(length, offset)
+                if not len(data):
+                    raise fail(errno.EIO, f"{self.healing.name(self.source)} ends at {offset}, not at {end} bytes")
+                await self._write(differing if any(data) else differing & self._holding(offset), data, offset)
+                length = len(data)
+            offset += length
+            self.healing.run.pace.went_through(length)
+            now = self._now()
+            if self.lets_changes_in and (now > self._locked_until or self.healing.run.pace.is_due(now)):
+                break
+        return offset
+
+    async def _read(self, length: int, offset: int) -> Buffer:
+        try:
+            return (await self.healing.child(self.source).readv(self.healing.call, self.fd, length, offset)).data
+        except OSError as error:
+            if error.errno != errno.EIO or not is_disk(self.healing, self.source):
+                raise
+            raise OSError(errno.EIO, f"not read on {self.healing.name(self.source)}: {error.strerror}") from error
+
+    async def _differing(self, offset: int, length: int) -> set[int]:
+        """Return the sinks on which this block differs or may differ.
+
+        In a file that differs everywhere, fewer and fewer blocks are compared, since comparing takes as long as
+        sending.
+        """
+        holding = self._holding(offset) & self._far
+        if self._size <= BLOCK_BYTES or not holding:
+            return set(self.sinks)
+        if self._sent_unseen:
+            self._sent_unseen -= 1
+            return set(self.sinks)
+        files = {child: self.healing.copies[child].iatt for child in (self.source, *holding)}
+        try:
+            groups = await in_groups(self.healing.afr, self.healing.call, files, frozenset(files), offset, length)
+        except OSError:  # the write will show which replica is failing
+            return set(self.sinks)
+        alike = next(group for group in groups if self.source in group)
+        self._unlike = 0 if holding <= alike else self._unlike + 1
+        self._sent_unseen = min(self._unlike - 1, UNSEEN_MAX) if self._unlike > UNLIKE_ENOUGH else 0
+        return self.sinks - alike
+
+    async def _clear(self, start: int, end: int) -> None:
+        """Punch a hole in the sinks that had data in this range, or write zeros where holes are not supported."""
+        holding = self._holding(start)
+        if start == end or not holding:
+            return
+        outcomes = await self.healing.on_each(
+            holding, Translator.discard, self.healing.call, self.fd, start, end - start
+        )
+        unable = {child for child, outcome in outcomes.items() if outcome.errno in CANNOT}
+        self._note({child: outcome for child, outcome in outcomes.items() if child not in unable})
+        while start < end and (unable := unable & self._holding(start)):
+            await anyio.lowlevel.checkpoint()
+            zeros = bytes(min(BLOCK_BYTES, end - start))
+            await self._write(unable, zeros, start)
+            start += len(zeros)
+
+    def _holding(self, offset: int) -> set[int]:
+        """Return the sinks whose old size exceeds `offset`.
+
+        The others have a hole there, or data that clients have written since, so they need no zeros.
+        """
+        return {child for child in self.sinks if self._had[child].size > offset}
+
+    async def _write(self, children: Collection[int], data: Buffer, offset: int) -> None:
+        """Write all of `data`, retrying the remainder after a short write.
+
+        A full disk first accepts a part, and reports the error only for the remainder.
+        """
+        writes = [(children, 0)]
+        while writes:
+            children, done = writes.pop()
+            rest = memoryview(data)[done:] if done else data
+            outcomes = await self._on_each(children, Translator.writev, self.healing.call, self.fd, rest, offset + done)
+            for child, outcome in outcomes.items():
+                if outcome.value is None or wrote_all(outcome, len(rest)):
+                    continue
+                if 0 < outcome.value.count < len(rest):
+                    writes.append(([child], done + outcome.value.count))
+                else:
+                    self._leave(child, fail(errno.EIO, f"{outcome.value.count} of {len(rest)} bytes written"))
+
+    async def _restore_attributes(self, child: int) -> None:
+        """Restore what writing has stripped from a sink: file capabilities, setuid and setgid.
+
+        Only those that the source also has are restored, because a client's write may have stripped them there. The
+        times are set to those of the source, since a heal must not look like a modification.
+        """
+        healing = self.healing
+        wanted, had = healing.copies[self.source].iatt, self._had[child]
+        new = NewAttributes(atime_ns=wanted.atime_ns, mtime_ns=wanted.mtime_ns)
+        if had.mode & PROGRAM_BITS:
+            new.mode = had.mode & 0o7777 & (wanted.mode | ~PROGRAM_BITS)
+        await self._on_each([child], Translator.setattr, healing.dated(wanted), healing.loc, new)
+        capability = self._capabilities[child]
+        if child in self.sinks and capability and capability == healing.xattrs[self.source].get(CAPABILITY):
+            await self._on_each([child], Translator.setxattr, healing.call, healing.loc, {CAPABILITY: capability})
+
+    async def _on_each(
+        self, children: Collection[int], fop: Fop[P, R], *args: P.args, **kwargs: P.kwargs
+    ) -> dict[int, Outcome[R]]:
+        outcomes = await self.healing.on_each(children, fop, *args, **kwargs)
+        self._note(outcomes)
+        return outcomes
+
+    def _note(self, outcomes: Mapping[int, Outcome[Any]]) -> None:
+        for child, outcome in outcomes.items():
+            if outcome.error is not None:
+                self._leave(child, outcome.error)
+
+    def _leave(self, child: int, error: OSError) -> None:
+        self.sinks.discard(child)
+        self.errors[child] = error
+
+
+def wrote_all(outcome: Outcome[Written], size: int) -> bool:
+    """Return whether a write succeeded in full. A short write counts as a failure."""
+    return outcome.value is not None and outcome.value.count == size
+
+
+async def heal_metadata(healing: Healing, found: Callable[[Gfid], None]) -> bool:
+    """Heal mode, owner, times and xattrs. Return whether there was anything to heal.
+
+    The sources are chosen as follows:
+
+    1. Every copy is blamed: the newest, for directories that differ only in their times and in the keys of outer afrs.
+       Otherwise the one that the policy chooses. Raises SplitBrain if there is no policy or it cannot decide.
+    2. Some copies are not blamed, and no change is in doubt: those copies.
+    3. Some copies are not blamed, but a change is in doubt: the first of them.
+    """
+    if healing.compares or healing.resolving:
+        await examine_target(healing, found)
+        await examine_attributes(healing)
+    if not healing.marked(Kind.METADATA):
+        return False
+    direction = healing.directed(Kind.METADATA)
+    if is_split := direction.split:
+        each = [frozenset((child,)) for child in sorted(healing.copies)]
+        right = latest_of_equal_directories(healing) or choose(healing, each, other_attributes(healing))
+        direction = Direction(right, frozenset(healing.copies) - right)
+    sources, sinks = set(direction.sources), set(direction.sinks)
+    source = min(sources - healing.stand_ins or sources)
+    if is_split:
+        await keep_keys_from_above(healing, source)
+    await _require_same_object(healing)
+    if healing.in_doubt(Kind.METADATA, sources):
+        sinks |= sources - {source}
+        sources = {source}
+    await healing.blame(Kind.METADATA, sources, sinks)
+    errors: dict[int, OSError] = {}
+    for sink in sorted(sinks):
+        try:
+            await _copy_attributes(healing, source, sink)
+            await copy_journal_from_above(healing, source, sink)
+        except OSError as error:
+            errors[sink] = error
+    await healing.absolve(Kind.METADATA, sources | (sinks - errors.keys()))
+    _raise_for_unhealed(healing, errors)
+    return True
+
+
+async def _require_same_object(healing: Healing) -> None:
+    """Raise SplitBrain if the copies differ in symlink target or device number.
+
+    Both are fixed at creation, and no fop changes them.
+    """
+    iatts = [copy.iatt for copy in healing.copies.values()]
+    if len({device(iatt) for iatt in iatts}) > 1:
+        raise healing.conflict("the copies are different devices")
+    children = [healing.child(child) for child in healing.copies]
+    if iatts[0].is_symlink and len(set(await targets(healing.call, children, healing.gfid))) > 1:
+        raise healing.conflict("the copies have different targets")
+
+
+async def _copy_attributes(healing: Healing, source: int, sink: int) -> None:
+    """Copy the attributes of the source to a sink."""
+    wanted, present = xattrs_to_share(healing.afr.copies.keys, healing.xattrs[source], healing.xattrs[sink])
+    iatt = healing.copies[source].iatt
+    has_times = source not in healing.stand_ins  # an arbiter gets no writes, so its mtime is meaningless
+    await set_attributes(healing, sink, healing.loc, iatt, wanted, present, has_times)

@@ -1,0 +1,942 @@
+"""Entry self-heal: bringing the entries of a directory in sync.
+
+First each name is decided separately (see `Judge`). Then objects that are in the way are moved or removed, and missing
+ones are put in place.
+"""
+
+from __future__ import annotations
+
+import errno
+import logging
+import os
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from typing import TYPE_CHECKING
+
+import anyio.lowlevel
+import attrs
+
+from volgraph.graph import NULL_GFID, Entry, Gfid, Iatt, Loc, ObjectsChanged
+from volgraph.graph._attrs import define, field
+from volgraph.graph.errors import DAMAGED, UNUSABLE
+from volgraph.graph.replies import FILE
+from volgraph.translators.common.cluster import is_kept_version
+from volgraph.translators.common.missed_changes import LACKED, Missed, Stood, copy_tag
+from volgraph.volspec.errors import printable
+
+from ..changelog import Kind
+from ..journal import forget, keeps_record, missed_by_copies, owe_contents
+from ..listing import ASIDE, COPYING, GLUSTERFS_OWN, attributes_of, entries_of, inside
+from ..quorum import conflict, contents_of, taking_part
+from ..read.inspection import copies_of, look, may_be_newer
+from ..read.lookup import is_abandoned
+from ..reconcile.entry import Decision, Judge, holders_of
+from ..replica_set import ReplicaSet
+from ..report import MOVED_ELSEWHERE, Conflict
+from ..scan import path_of_directory
+from .batch import BYTES_MAX, MissingFile, MissingFiles, can_make_whole
+from .conflict_copies import give_own_gfid, has_more_blocks, keep_name_beside, remember_versions
+from .context import AfterOthers, CameOrWent, Healing, NotNow, Run, SplitBrain, lacking
+from .entry_actions import Places
+from .renames import (
+    forget_removed_directories,
+    forget_tree,
+    has_name_from_a_person,
+    has_removed,
+    spare_archive,
+    spare_if_archived,
+)
+from .replica_count import nobody_has_bytes
+
+if TYPE_CHECKING:
+    from .batch import DiskToDisk
+
+# --- damage -----------------------------------------------------------------------------------------------------------
+# Handling of objects that a replica's file system reports as damaged.
+#
+# The file system refuses every call on such an object, even removal or replacement, until the operator runs fsck. The
+# result of that is unpredictable: the intact object, an older state, a part of it, or nothing. So a damaged copy counts
+# neither as a version nor as a deletion:
+#
+# - No other copy changes because of it, and nothing is removed at its name.
+# - The other replicas blame it for both the object and its directory entry, so the heal after the repair checks and
+#   copies both. If it then holds something other than what the others had, that is saved as a conflict copy. A copy that
+#   may be the newest is blamed only for the entry (see `may_be_newer`).
+# - It does not keep other objects from being healed, and the rest of the disk may serve alone (see `lacks_only_damaged`).
+
+
+async def note_damage(healing: Healing) -> None:
+    """Make the good copies blame the damaged ones for every kind of change, unless they already do.
+
+    The objects in a damaged directory are noted as out of reach, since they cannot be copied there either.
+    """
+    afr = healing.afr
+    newer = await may_be_newer(afr, healing.gfid, healing.damaged - healing.found.keys(), healing.found)
+    for witness, copy in sorted(healing.found.items()):
+        values, missed = dict[str, bytes](), list[Missed]()
+        for child in sorted(healing.damaged - {witness, *newer}):
+            cannot_list = child in healing.run.unreadable.get(healing.gfid, ())  # its attributes are intact
+            all_kinds = (Kind.ENTRY,) if cannot_list else contents_of(copy.iatt)
+            kinds = [kind for kind in all_kinds if not copy.record.pending[child][kind]]
+            values |= afr.copies.keys.owed([child], kinds) if kinds else {}
+            if Kind.DATA in kinds:
+                missed.append(Missed(b"", copy_tag(afr.copies.keys.pending[child]), Stood.of(copy.iatt)))
+        if values:
+            await healing.add(witness, healing.loc, values, missed)
+            afr.copies.ask_again(healing.gfid)
+        if copy.iatt.is_dir and witness not in healing.damaged:
+            for iatt in await inside(healing.child(witness), healing.call, healing.gfid):
+                known = healing.run.out_of_reach.setdefault(iatt.gfid, set())
+                healing.progress = healing.progress or not healing.damaged <= known
+                known |= healing.damaged
+
+
+async def blame_for_names(healing: Healing, damaged: Mapping[bytes, Collection[int]]) -> bool:
+    """Journal which entries of a directory are damaged, and on which replicas.
+
+    All other entries are in sync by now, so the earlier counters may be cleared afterwards. Return False if exactly
+    this is journaled already.
+    """
+    keys, on_record = healing.afr.copies.keys, await healing.on_record()
+    wanted = {child: {name for name in damaged if child in damaged[name]} for child in healing.found}
+    known = {child: {name for name, copies in on_record.items() if child in copies} for child in healing.found}
+    if wanted == known and not any(
+        any(copy.record.dirty) or any(copy.record.pending[child]) != bool(wanted[child])
+        for witness, copy in healing.found.items()
+        for child in healing.found.keys() - {witness}
+    ):
+        return False
+    for child, names in sorted(wanted.items()):
+        witnesses = sorted(healing.found.keys() - {child}) if names else []
+        await forget(healing.afr, healing.call, healing.gfid, [child], witnesses)
+        # Keep the pre-images, from which the next heal can tell whether the entries are unchanged.
+        stood = {name: on_record.get(name, {}).get(child, LACKED) for name in sorted(names)}
+        told = [Missed(name, copy_tag(keys.pending[child]), each) for name, each in stood.items()]
+        for witness in witnesses:
+            await healing.add(witness, healing.loc, keys.owed([child], [Kind.ENTRY]), told)
+    return True
+
+
+# --- nameless ---------------------------------------------------------------------------------------------------------
+# Adoption of objects that were created on a replica out of band, and so have no gfid.
+#
+# Each is assigned a gfid when its directory is healed, and is an ordinary object from then on. Objects at the same name
+# on several replicas become one object. Their contents are compared later, when that object is healed.
+#
+# A replica that missed changes is first blamed for the contents. The heal then compares its copy and saves it as a
+# conflict copy if it differs. The exception is a copy that exactly matches the pre-image of the first missed change.
+# That one was not edited: the disk was restored from a backup without xattrs.
+
+
+@define(eq=False)
+class Adoption:
+    """Assigns gfids to the out-of-band objects in one directory.
+
+    `found` is called with each object that needs healing as a result.
+    """
+
+    healing: Healing
+    judge: Judge
+    found: Callable[[Gfid], None]
+    changed: bool = field(init=False, default=False)
+    damaged: dict[bytes, set[int]] = field(init=False, factory=dict)
+    """By name, the children on which that entry is damaged."""
+    unusable: dict[bytes, dict[int, int | None]] = field(init=False, factory=dict)
+    """By name and child, the errno of an entry that the brick cannot use (see `UNUSABLE`)."""
+    without_gfid: set[bytes] = field(init=False, factory=set)
+    """The names at which an object got no gfid, because another child's entry is damaged or unusable."""
+
+    async def at(self, name: bytes) -> dict[int, Iatt]:
+        """Return each child's object at one name.
+
+        Objects without a gfid are omitted. They get one when the whole directory is healed.
+        """
+        holding: dict[int, Iatt] = {}
+        for child in self.healing.members:
+            with suppress(FileNotFoundError), self._noting_unusable(name, child):
+                place = Loc(parent=self.healing.gfid, name=name)
+                iatt = await attributes_of(self.healing.child(child), self.healing.call, place)
+                if iatt is not None:
+                    holding[child] = iatt
+        return holding
+
+    async def names(self) -> dict[bytes, dict[int, Iatt]]:
+        """Return each child's object at every name, assigning gfids to those that have none."""
+        healing = self.healing
+        holders: dict[bytes, dict[int, Iatt]] = {}
+        nameless: dict[bytes, dict[int, int]] = {}
+        for child in healing.members:
+            for entry in await self._listed(child):
+                place = Loc(parent=healing.gfid, name=entry.name)
+                if entry.name.startswith(GLUSTERFS_OWN):
+                    continue
+                if entry.name.startswith(COPYING):  # left by a killed heal
+                    await healing.child(child).unlink(healing.call, place)
+                    continue
+                try:
+                    iatt = entry.iatt or await attributes_of(healing.child(child), healing.call, place)
+                except FileNotFoundError:
+                    continue  # renamed or removed out of band since the listing
+                except OSError as error:
+                    if error.errno in UNUSABLE:
+                        self.unusable.setdefault(entry.name, {})[child] = error.errno
+                    elif error.errno in DAMAGED:
+                        self.damaged.setdefault(entry.name, set()).add(child)
+                    else:
+                        raise
+                    continue
+                if iatt is None:
+                    nameless.setdefault(entry.name, {})[child] = entry.kind
+                else:
+                    holders.setdefault(entry.name, {})[child] = iatt
+        for name, kinds in nameless.items():
+            if name in self.damaged or name in self.unusable:
+                self.without_gfid.add(name)
+                continue
+            await anyio.lowlevel.checkpoint()
+            await self._part_backups(name, kinds, holders)
+            await self._adopt(name, kinds, holders.setdefault(name, {}))
+        return {name: holding for name, holding in holders.items() if holding}
+
+    @contextmanager
+    def _noting_unusable(self, name: bytes, child: int) -> Iterator[None]:
+        try:
+            yield
+        except OSError as error:
+            if error.errno not in UNUSABLE:
+                raise
+            self.unusable.setdefault(name, {})[child] = error.errno
+
+    async def _listed(self, child: int) -> list[Entry]:
+        """List the directory on one child.
+
+        Raises Damaged if its file system cannot. The next pass continues without this replica, if that is allowed.
+        """
+        healing = self.healing
+        try:
+            return await entries_of(healing.child(child), healing.call, healing.gfid, attributes=True)
+        except OSError as error:
+            if error.errno not in DAMAGED:
+                raise
+        healing.run.unreadable.setdefault(healing.gfid, set()).add(child)
+        healing.damaged, healing.progress = frozenset((child,)), True
+        raise healing.damage()
+
+    async def _part_backups(self, name: bytes, kinds: dict[int, int], holders: dict[bytes, dict[int, Iatt]]) -> None:
+        """Give an editor's backup file a gfid of its own.
+
+        Some editors rename the old file to `name~` and write a new one. The new file can then take the old gfid and is
+        treated like any other edit.
+        """
+        files = {iatt.gfid for iatt in holders.get(name, {}).values() if iatt.is_file and iatt.nlink == 1}
+        if len(files) != 1:
+            return
+        (gfid,) = files
+        for child in sorted(child for child, kind in kinds.items() if kind == FILE):
+            if self.judge.may_link(name, child) or not await self.healing.has(child, gfid):
+                continue
+            for other, holding in holders.items():
+                iatt = holding.get(child)
+                is_backup = iatt is not None and iatt.gfid == gfid and iatt.nlink == len(holding) == 1
+                if iatt is not None and is_backup and not self.judge.outdated(other, child):
+                    holding[child] = await give_own_gfid(self.healing, child, other, iatt, self._new_gfid())
+                    self.healing.afr.rise(ObjectsChanged(self.healing.afr, ((self.healing.gfid, other),)))
+
+    async def _adopt(self, name: bytes, kinds: dict[int, int], holding: dict[int, Iatt]) -> None:
+        """Assign gfids to the objects at one name that have none.
+
+        `kinds` gives their file types by child, and `holding` the objects that the other children have there.
+
+        1. If the up-to-date replicas have one object there, an object of the same type becomes a copy of it.
+        2. If they have none or several, the objects of one type become a single new object.
+        3. An object of another type becomes a separate new object.
+        """
+        judge = self.judge
+        known = {iatt.gfid: iatt.kind >> 12 for child, iatt in holding.items() if not judge.outdated(name, child)}
+        shared = next(iter(known)) if len(known) == 1 else self._new_gfid()
+        kind = known.get(shared)
+        for child, own_kind in sorted(kinds.items()):
+            judge.by_hand.add((name, child))
+            kind = own_kind if kind is None else kind
+            alike = own_kind == kind
+            holders = [each for each, iatt in holding.items() if iatt.gfid == shared]
+            stood = list[Stood]()
+            if alike and (judge.outdated(name, child) or await self._is_blamed(child, shared)):
+                stood = await self._stood_before(name, child, shared)
+                await owe_contents(self.healing.afr, self.healing.call, shared, child, holders)
+            if alike and holders and own_kind == FILE:
+                self.healing.afr.copies.saved_anew.add(shared)
+                self.healing.afr.copies.ask_again(shared)
+            iatt = await self._give(child, name, shared if alike else self._new_gfid())
+            if iatt is not None and await self._is_one_of(child, iatt, stood):
+                await self.healing.say_it_is_ours(shared, holders, [child])
+            if iatt is None:  # the replica has that gfid under another name: moved or copied out of band
+                iatt = await self._give(child, name, self._new_gfid())
+            if iatt is not None:
+                holding[child] = iatt
+                self.changed = self.healing.progress = True
+                self.healing.look_into(iatt.gfid)
+                self.found(iatt.gfid)
+
+    async def _stood_before(self, name: bytes, child: int, gfid: Gfid) -> list[Stood]:
+        """Return this replica's pre-images: the file that the volume replaced, and the current file's old state."""
+        contents = await missed_by_copies(self.healing.afr, self.healing.call, gfid)
+        found = [record.get(child) for record in (self.judge.missed.get(name, {}), contents.get(b"", {}))]
+        return [stood for stood in found if stood is not None and stood.size >= 0]
+
+    async def _is_one_of(self, child: int, iatt: Iatt, files: Sequence[Stood]) -> bool:
+        """Return whether the replica's file matches one of these pre-images, ignoring the gfid."""
+        for stood in files:
+            if await self.healing.afr.clocks.is_still(child, iatt, attrs.evolve(stood, gfid=iatt.gfid)):
+                return True
+        return False
+
+    async def _is_blamed(self, child: int, gfid: Gfid) -> bool:
+        """Return whether this replica is blamed for the contents of the object that was at the name before.
+
+        A heal would then overwrite the out-of-band file that has taken its place.
+        """
+        healing = self.healing
+        copies = copies_of(healing.afr.copies.keys, await look(healing.afr, healing.call, Loc(gfid)))
+        return any(copy.record.pending[child][Kind.DATA] for copy in copies.values())
+
+    def _new_gfid(self) -> Gfid:
+        return self.healing.afr.seams.new_gfid()
+
+    async def _give(self, child: int, name: bytes, gfid: Gfid) -> Iatt | None:
+        """Ask a brick to assign this gfid to the object at a name.
+
+        Return None if the brick refuses because another object has the gfid, or if the entry was removed out of band.
+        """
+        asking = self.healing.call.with_xdata({"gfid-req": gfid})
+        try:
+            with self._noting_unusable(name, child):
+                return (await self.healing.child(child).lookup(asking, Loc(parent=self.healing.gfid, name=name))).iatt
+        except OSError as error:
+            if error.errno not in (errno.ENODATA, errno.ENOENT):
+                raise
+        return None
+
+
+# --- names (main) -----------------------------------------------------------------------------------------------------
+
+log = logging.getLogger("volgraph.afr")
+
+PROBLEMS_IN_MESSAGE = 5
+STEPS_AT_ONCE = 16
+"""The number of per-entry steps after which the heal yields to other tasks."""
+QUICK_STEP = 1 / 8
+"""The weight of a step that rarely calls a child."""
+
+
+async def heal_names(healing: Healing, found: Callable[[Gfid], None]) -> bool:
+    """Heal all entries of a directory. Return whether there was anything to heal.
+
+    If one entry cannot be healed, the others still are. The directory then keeps its counters, and NotNow or SplitBrain
+    is raised with the remaining names.
+    """
+    direction, everyone = healing.directed(Kind.ENTRY), frozenset(healing.members)
+    names = await _names_of(healing, found)
+    await names.read()
+    batches = _batches(healing)
+    try:
+        names.tell_of_two_successors()
+        await names.heal(batches)
+        for batch in batches:
+            if batch.files:
+                healing.rests()
+                await batch.end()
+    finally:
+        for batch in batches:
+            await batch.unlock_all()
+            healing.made_whole = [*healing.made_whole, *batch.healed]
+            for gfid in batch.begun - {file.gfid for file in batch.healed}:
+                found(gfid)
+    standing = {name: each.iatt for name, each in names.decisions.items() if each.iatt is not None}
+    healing.run.names |= {iatt.gfid: (healing.gfid, name) for name, iatt in standing.items()}
+    if names.split:
+        if not names.problems:
+            await names.put_on_record()
+            await healing.outcome_is_known(Kind.ENTRY)
+        raise SplitBrain(*names.split)
+    if names.problems:
+        raise (NotNow if names.met_errors else AfterOthers)("; ".join(names.problems[:PROBLEMS_IN_MESSAGE]))
+    if names.damaged:
+        healing.damaged_names = await names.damage()
+        if not await blame_for_names(healing, names.damaged):
+            return names.changed
+    elif not names.changed and not healing.marked(Kind.ENTRY):
+        return False
+    source = min(names.judge.sources)
+    all_may_differ = names.judge.outcome_unknown or direction.split
+    await healing.restore_times(source, (everyone if all_may_differ else direction.sinks) - {source})
+    await forget_removed_directories(healing, await healing.on_record(), everyone)
+    await healing.absolve(Kind.ENTRY, everyone)
+    return names.changed or not names.damaged
+
+
+def _batches(healing: Healing) -> Sequence[DiskToDisk | MissingFiles]:
+    """Return the usable ways of creating small files with their contents, fastest first."""
+    afr, run = healing.afr, healing.run
+    if not can_make_whole(afr, run):
+        return ()
+    if afr.servers:
+        return [MissingFiles(afr, run)]
+    from .batch import DiskToDisk  # lazy: imports storage/posix, which remote clients do not need
+
+    return DiskToDisk(afr, run), MissingFiles(afr, run)
+
+
+async def heal_one_name(healing: Healing, name: bytes, found: Callable[[Gfid], None], frees: bool = False) -> bool:
+    """Heal one entry, or all if `name` is empty, while a caller waits. Return whether anything changed.
+
+    For `frees`, see `Names.frees_names`.
+    """
+    names = await _names_of(healing, found)
+    names.frees_names = frees
+    await names.read(name)
+    await names.heal()
+    if names.split and not healing.marked(Kind.ENTRY):
+        await names.put_on_record()
+    return names.changed
+
+
+async def _names_of(healing: Healing, found: Callable[[Gfid], None]) -> Names:
+    """Return the `Names` of the directory, with the judge that decides them.
+
+    If every replica is blamed, each lacks entries that others have, so all count as sources. A resyncing replica is a
+    source only as a last resort: it may have come with old entries for which it is not blamed.
+    """
+    direction = healing.directed(Kind.ENTRY)
+    complete = direction.sources - healing.afr.copies.unfilled
+    sources = frozenset(healing.members) if direction.split else complete or direction.sources
+    outcome_unknown = not direction.split and healing.in_doubt(Kind.ENTRY, sources)
+    if await spare_if_archived(healing):
+        missed = await missed_by_copies(healing.afr, healing.call, healing.gfid)
+    else:
+        missed = await healing.on_record()
+    return Names(healing, found, Judge(healing, sources, outcome_unknown, missed))
+
+
+@define(eq=False)
+class Names:
+    """The entries of one directory on all replicas."""
+
+    healing: Healing
+    found: Callable[[Gfid], None]
+    judge: Judge
+    holders: dict[bytes, dict[int, Iatt]] = field(init=False, factory=dict)
+    """By name, the object that each child has there."""
+    decisions: dict[bytes, Decision] = field(init=False, factory=dict)
+    places: Places = field(init=False)
+    problems: list[str] = field(init=False, factory=list)
+    """Messages that explain why entries could not be healed."""
+    met_errors: bool = field(init=False, default=False)
+    """True if some of the `problems` are not merely waits for other directories."""
+    split: list[Conflict] = field(init=False, factory=list)
+    """The entries in split-brain, which the operator has to resolve."""
+    undecided: dict[bytes, dict[int, Iatt]] = field(init=False, factory=dict)
+    """The object that each replica has at those names."""
+    damaged: dict[bytes, set[int]] = field(init=False, factory=dict)
+    """By name, the children on which the object that is or belongs there is damaged."""
+    beside_damaged: dict[bytes, dict[int, Iatt]] = field(init=False, factory=dict)
+    """The objects that the other children have at those names."""
+    left: set[tuple[bytes, int]] = field(init=False, factory=set)
+    """The (name, child) pairs in `damaged` that are not damaged themselves (see `_leave`)."""
+    frees_names: bool = field(init=False, default=False)
+    """True to park misplaced objects immediately, because a caller is about to use the name."""
+    changed: bool = field(init=False, default=False)
+    _cleared: dict[tuple[bytes, Gfid], frozenset[int]] = field(init=False, factory=dict)
+    """By name and by object that has to leave it, the replicas that initially had it there."""
+    _beside: dict[tuple[bytes, Gfid], bytes] = field(init=False, factory=dict)
+    """By name and object, the name of its conflict copy."""
+    _steps: float = field(init=False, default=0)
+
+    def __attrs_post_init__(self) -> None:
+        self.places = Places(self.healing, self.judge.sources)
+
+    async def read(self, name: bytes = b"") -> None:
+        """Decide every entry, or only `name`. An entry that cannot be decided is left unchanged."""
+        adoption = Adoption(self.healing, self.judge, self.found)
+        self.holders = {name: await adoption.at(name)} if name else await adoption.names()
+        self.changed, self.damaged = adoption.changed, adoption.damaged
+        await self._skip_unusable(adoption)
+        self.beside_damaged = {name: self.holders.pop(name) for name in self.damaged if name in self.holders}
+        await self._bring_back()
+        await self._drop_without_bytes()
+        for name, holding in list(self.holders.items()):
+            await self._let_other_tasks_run(QUICK_STEP if len(holding) == 1 else 1)
+            try:
+                if len(holding) > 1:
+                    await self._tell_apart(name, holding)
+                self.decisions[name] = await self.judge.decide(name, holding)
+            except SplitBrain as error:
+                self.undecided[name] = self.holders.pop(name)
+                self.split += error.conflicts
+        for name, holding in self.beside_damaged.items():
+            self._keep_beside_damaged(name, holding)
+
+    async def _skip_unusable(self, adoption: Adoption) -> None:
+        """Report the entries that a brick cannot use, and leave their names unchanged on every replica.
+
+        A mount point at a name that the volume does not use is not part of the volume, and only gets a warning. Any
+        other such entry is or hides data that is not replicated, so the directory stays pending.
+        """
+        afr = self.healing.afr
+        for name, errors in sorted(adoption.unusable.items()):
+            is_used = bool(self.holders.pop(name, None)) or name in adoption.without_gfid or name in self.judge.missed
+            for child, code in sorted(errors.items()):
+                message = f"{_text(name)} is skipped on {self.healing.name(child)}: {UNUSABLE[code]}"
+                if is_used or code != errno.EXDEV:
+                    self.problems.append(message)
+                    self.met_errors = True
+                elif (key := (self.healing.gfid, name, child)) not in afr.copies.skipped_mounts:
+                    afr.copies.skipped_mounts.add(key)
+                    directory = await path_of_directory(afr, self.healing.gfid) or b"a directory"
+                    log.warning("%s: %s", afr.name, printable(f"in {_text(directory)}, {message}"))
+
+    def _keep_beside_damaged(self, name: bytes, holding: dict[int, Iatt]) -> None:
+        """Decide a name that is damaged on one replica.
+
+        The damaged object may be the right one, so nothing is removed from the other replicas. If the good ones agree
+        on an object, those that lack it receive it.
+        """
+        for iatt in holding.values():
+            self.healing.run.out_of_reach.setdefault(iatt.gfid, set()).update(self.damaged[name])
+            self.found(iatt.gfid)
+        iatts = list(holding.values())
+        if iatts and not conflict(iatts) and not self.judge.outcome_unknown and holding.keys() <= self.judge.sources:
+            self.holders[name], self.decisions[name] = holding, Decision(iatts[0], frozenset(holding))
+
+    def tell_of_two_successors(self) -> None:
+        """Add a remark if two replicas each removed the same file and created new ones while the other was offline.
+
+        An application may have replaced the parts of a data set on each. The merged directory then shows both versions
+        as one.
+        """
+        members = self.healing.members
+        if len(self.judge.sources) < len(members) or not self.judge.missed:
+            return
+        makers = {each.by for each in self.decisions.values() if each.iatt is not None}
+        ahead = {(one, other) for by in makers for one in by for other in members if other not in by}
+        for one, other in sorted(pair for pair in ahead if pair[::-1] in ahead):
+            for name, stood in sorted(self.judge.missed.items()):
+                gone = {stood[child].gfid if child in stood else NULL_GFID for child in (one, other)}
+                if name and name not in self.holders and len(gone) == 1 and NULL_GFID not in gone:
+                    both = f"{self.healing.name(one)} and {self.healing.name(other)}"
+                    self.healing.remark(name, f"{both} have each put other names in its place: now all are here")
+                    return
+
+    async def put_on_record(self) -> None:
+        """Make the replicas blame each other for the entries in split-brain, so that `status` and heals find them.
+
+        All other entries must be healed or free of counters, because every replica counts as a source from now on.
+
+        The name is not sent to a GlusterFS brick. It can only list a name as changed, so the object on the other
+        replica would count as obsolete and be removed.
+        """
+        keys = self.healing.afr.copies.keys
+        for name, holding in self.undecided.items():
+            for witness, iatt in holding.items():
+                pending = self.healing.copies[witness].record.pending
+                others = [other for other in holding if holding[other].gfid != iatt.gfid]
+                if any(not pending[other][Kind.ENTRY] for other in others):
+                    told = others if await keeps_record(self.healing.child(witness), self.healing.call) else ()
+                    missed = [Missed(name, copy_tag(keys.pending[other]), LACKED) for other in told]
+                    await self.healing.add(witness, self.healing.loc, keys.owed(others, [Kind.ENTRY]), missed)
+        self.healing.afr.copies.ask_again(self.healing.gfid)
+
+    async def _bring_back(self) -> None:
+        """Unpark the objects that survive only where a killed heal has parked them."""
+        for name in [each for each in self.holders if each.startswith(ASIDE)]:
+            for child, iatt in sorted(self.holders.pop(name).items()):
+                now = await self.places.bring_back(child, name, iatt)
+                self.holders.setdefault(now, {})[child] = iatt
+                self.changed = self.changed or now != name
+
+    async def _drop_without_bytes(self) -> None:
+        """After an in-doubt change, remove each file whose data no replica has.
+
+        Otherwise it would remain as an empty file, which is neither the old state nor the requested one.
+        """
+        for name, holding in list(self.holders.items()) if self.judge.outcome_unknown else ():
+            for gfid in {iatt.gfid for iatt in holding.values() if iatt.is_file}:
+                having = [child for child in sorted(holding) if holding[child].gfid == gfid]
+                if len(having) < len(self.healing.members) and await nobody_has_bytes(self.healing, gfid):
+                    for child in having:
+                        await self.healing.child(child).unlink(self.healing.call, self.places.at(name))
+                        del holding[child]
+                    self.changed = self.healing.progress = True
+            if not holding:
+                del self.holders[name]
+
+    async def heal(self, batches: Sequence[DiskToDisk | MissingFiles] = ()) -> None:
+        """Remove what is in the way at any name, then put the missing objects in place.
+
+        Small files are created with their contents by the first of the `batches` that accepts them.
+        """
+        await self._keep_chosen_trees()
+        for name in sorted(self.holders):
+            if self.healing.strays or not all(map(self.decisions[name].like, self.holders[name].values())):
+                await self._for_each(self._clear, [name])
+            else:
+                await self._let_other_tasks_run(QUICK_STEP)
+        for batch in batches:
+            for name, child in await batch.make(self._missing_files()):
+                self.holders[name][child] = self.holders[name][min(self.decisions[name].by)]
+                self.changed = self.healing.progress = True
+            self.healing.heals_along(batch.begun)
+        if self._lacked():
+            await self._for_each(self._part, filter(self._is_lacked, self._new_names_first()))
+            await self._for_each(self._fill, filter(self._is_lacked, sorted(self.holders)))
+        if versions := list(filter(is_kept_version, self.holders)):
+            await remember_versions(self.healing.afr, self.healing.gfid, versions)
+        for (child, gfid), place in self.healing.strays.items():
+            if place.parent == self.healing.gfid and child in self.healing.run.out_of_reach.get(gfid, ()):
+                self._leave(place.name, child)
+            elif place.parent == self.healing.gfid:
+                self.problems.append(f"{_text(place.name)}: {MOVED_ELSEWHERE}")
+
+    async def _keep_chosen_trees(self) -> None:
+        """Keep a directory that has won a split-brain intact, although the other replica has removed its entries."""
+        healing = self.healing
+        for decision in [each for each in self.decisions.values() if each.chosen]:
+            iatt, others = decision.iatt, set(healing.members) - decision.by
+            if iatt is not None and iatt.is_dir and not await healing.any_has(others, iatt.gfid):
+                await forget_tree(healing, iatt.gfid, decision.by)
+
+    def _is_lacked(self, name: bytes) -> bool:
+        return not self.holders[name].keys() >= set(self.healing.members)
+
+    def _lacked(self) -> list[bytes]:
+        """Return the sorted names that some replica lacks."""
+        everyone = set(self.healing.members)
+        return sorted([name for name, holding in self.holders.items() if not holding.keys() >= everyone])
+
+    def _new_names_first(self) -> list[bytes]:
+        """Return all names, with the new names of files that were renamed out of band first.
+
+        The first name of such a file gets a new gfid. That must be the new name, since clients may have the file open
+        under the old one.
+        """
+        names = defaultdict[Gfid, list[tuple[int, bytes]]](list)
+        for name, decision in self.decisions.items():
+            if decision.iatt is not None and decision.iatt.is_file and decision.iatt.nlink == 1:
+                names[decision.iatt.gfid].append((decision.iatt.ctime_ns, name))
+        new = {max(each)[1] for each in names.values() if len(each) > 1}
+        return sorted(self.holders, key=lambda name: (name not in new, name))
+
+    def _missing_files(self) -> Iterator[MissingFile]:
+        """Yield the small files that some replicas lack and are not known to have elsewhere.
+
+        Entries that may have been removed on purpose are skipped, because they have to be reported.
+        """
+        healing, everyone = self.healing, frozenset(self.healing.members)
+        for name in self._lacked():
+            holding, decision = self.holders[name], self.decisions[name]
+            iatt, by, without = decision.iatt, decision.by, everyone.difference(holding)
+            small = iatt is not None and iatt.is_file and iatt.nlink == 1 and iatt.size <= BYTES_MAX
+            if iatt is None or not small or not without or by != holding.keys() or name in self.damaged:
+                continue
+            if not any((child, iatt.gfid) in healing.strays or self._comes_back(name, child) for child in without):
+                yield MissingFile(iatt.gfid, self.places.at(name), without)
+
+    def _comes_back(self, name: bytes, child: int) -> bool:
+        """Return whether the child is about to get an entry that may have been removed on purpose.
+
+        There are four cases:
+
+        1. Only an old disk, which is resyncing, has the entry.
+        2. Only replicas that missed unjournaled changes here have it. They may have missed its removal.
+        3. The child is shared with other clients, and nothing shows that the entry is new to it.
+        4. Only servers that missed a change of this very name have it.
+        """
+        afr, judge, by = self.healing.afr, self.judge, self.decisions[name].by
+        if by <= afr.copies.unfilled:
+            return True
+        if judge.outdated(name, child) or all((name, each) in judge.by_hand for each in by):
+            return False
+        if afr.servers and all(judge.outdated(name, each) for each in by):
+            return True
+        return by.isdisjoint(judge.sources | judge.named) or child in afr.choice.shared - afr.copies.unfilled
+
+    async def _tell_apart(self, name: bytes, holding: dict[int, Iatt]) -> None:
+        """Give the files at a name a new gfid if another replica has a directory with the same gfid there.
+
+        This happens if both were created out of band and the first lookup assigned one gfid to all of them.
+        """
+        if len({iatt.gfid for iatt in holding.values()}) < len({(iatt.gfid, iatt.kind) for iatt in holding.values()}):
+            new = self.healing.afr.seams.new_gfid()
+            for child, iatt in list(holding.items()):
+                if iatt.is_file:
+                    holding[child] = await give_own_gfid(self.healing, child, name, iatt, new)
+
+    def _leave(self, name: bytes, child: int) -> None:
+        """Leave an object at the wrong name because its proper one is damaged. The next heal checks again."""
+        self.damaged.setdefault(name, set()).add(child)
+        self.left.add((name, child))
+
+    async def damage(self) -> dict[bytes, set[int]]:
+        """Return the damaged entries that the heal of their own object does not report.
+
+        At those names the other replicas have no object, or one that this replica has elsewhere.
+        """
+        found = dict[bytes, set[int]]()
+        for name, copies in self.damaged.items():
+            gfids = {iatt.gfid for iatt in (self.beside_damaged.get(name) or self.holders.get(name, {})).values()}
+            for child in copies:
+                if (name, child) not in self.left and not await self._is_told(child, gfids):
+                    found.setdefault(name, set()).add(child)
+        return found
+
+    async def _is_told(self, child: int, gfids: Collection[Gfid]) -> bool:
+        try:
+            return bool(gfids) and not await self.healing.any_has([child], min(gfids))
+        except OSError as error:
+            return error.errno in DAMAGED
+
+    async def _let_other_tasks_run(self, steps: float = 1) -> None:
+        """Yield periodically. Local bricks may never suspend, so other tasks would wait for the whole directory."""
+        self._steps += steps
+        if self._steps >= STEPS_AT_ONCE:
+            self._steps = 0
+            await self.healing.run.pace.give_way(self.healing.afr)
+
+    async def _for_each(self, step: Callable[[bytes, int], Awaitable[None]], names: Iterable[bytes]) -> None:
+        """Run one step for these names on every child. An error is recorded and does not stop the others."""
+        for name in names:
+            await self._let_other_tasks_run()
+            for child in self.healing.members:
+                try:
+                    await step(name, child)
+                except SplitBrain as error:
+                    self.split += error.conflicts
+                except (OSError, NotNow) as error:
+                    if isinstance(error, OSError) and error.errno in DAMAGED:
+                        self.damaged.setdefault(name, set()).add(child)
+                        continue
+                    self.problems.append(f"{_text(name)}: {error}")
+                    self.met_errors = self.met_errors or not isinstance(error, AfterOthers)
+
+    # --- steps for one name on one child -----------------------------------------------------------------------------
+
+    async def _clear(self, name: bytes, child: int) -> None:
+        """Remove a wrong object from a name.
+
+        The cases, in order:
+
+        1. There is no object, the right one, or one whose proper location is damaged: nothing is done.
+        2. The object is to become a conflict copy: it is renamed.
+        3. It is a directory that is to be merged with another: they are merged.
+        4. It is a directory that belongs elsewhere: see `Places.set_aside`.
+        5. Otherwise: see `Places.take_away`.
+        """
+        decision, there = self.decisions[name], self.holders[name].get(child)
+        if there is None:
+            return
+        if decision.like(there):
+            self.places.is_right(child, name, there)
+            return
+        if decision.iatt is None and child in self.healing.run.out_of_reach.get(there.gfid, ()):
+            self._leave(name, child)
+            return
+        needed = self.frees_names or decision.iatt is not None
+        holders = self._cleared.setdefault((name, there.gfid), holders_of(there, self.holders[name]))
+        if child in decision.beside:
+            if decision.chosen and there.is_dir:
+                await self.places.take_out_of(child, there, decision.by)
+            await self._keep_beside(name, child, there)
+            self.healing.progress = True
+        elif child in decision.merged:
+            assert decision.iatt is not None
+            await self.places.become(child, name, there, decision.iatt)
+            self.found(decision.iatt.gfid)
+            self.healing.look_into(decision.iatt.gfid)
+            self.changed = self.healing.progress = True
+            self.holders[name][child] = decision.iatt
+            return
+        elif (name, child) in self.judge.elsewhere:
+            await self.places.set_aside(child, self.places.at(name), there, stays=not needed)
+        else:
+            if decision.iatt is not None:
+                await spare_archive(self.healing, child, there, decision.by)
+            await self.places.take_away(child, name, there, needed, holders)
+        del self.holders[name][child]
+        self.changed = True
+
+    async def _keep_beside(self, name: bytes, child: int, iatt: Iatt) -> None:
+        """Rename an object to a conflict name, the same on all replicas that have it. The others receive it there."""
+        new = self._beside.get((name, iatt.gfid))
+        if new is None:
+            new = self._beside[name, iatt.gfid] = await keep_name_beside(self.healing, child, name)
+            # Nobody reads the report. Log it now, since a script may exit before the heal ends.
+            if not self.healing.run.is_asked_for:
+                names = self.healing.afr.name, self.healing.name(child), os.fsdecode(name), os.fsdecode(new)
+                log.warning("%s: %s had another version of %r: it is kept beside, as %r", *names)
+        else:
+            await self.healing.child(child).rename(self.healing.call, self.places.at(name), self.places.at(new))
+        self.holders.setdefault(new, {})[child] = iatt
+        self.decisions[new] = Decision(iatt, frozenset(self.holders[new]))
+
+    async def _fill(self, name: bytes, child: int) -> None:
+        """Put the winning object at a name, if it is free on the child. A wrong one that could not be removed stays."""
+        decision = self.decisions[name]
+        if decision.iatt is None or child in self.holders[name] or child in self.damaged.get(name, ()):
+            return
+        by_hand = not self.judge.may_link(name, child)
+        if decision.iatt.is_dir:
+            await self._keep_renamed_tree(name, child, decision.iatt.gfid, decision.by)
+        else:
+            self.found(decision.iatt.gfid)
+        await self.places.put(child, name, decision.iatt, sorted(decision.by), by_hand)
+        if decision.iatt.is_dir:  # only now, or two that cannot be nested would queue each other forever
+            self.found(decision.iatt.gfid)
+        if self._comes_back(name, child) and not is_kept_version(name):
+            self.healing.came_back[name] = min(decision.by)
+        self.changed = self.healing.progress = True
+
+    async def _part(self, name: bytes, child: int) -> None:
+        """Split a file in two if the child lacks this name and has the file under one given out of band.
+
+        This must happen before any child gets the name, or it would get the old gfid.
+        """
+        decision = self.decisions[name]
+        if decision.iatt is None or child in self.holders[name] or child in self.damaged.get(name, ()):
+            return
+        judge = self.judge
+        has_missed_move = judge.outdated(name, child) if (name, child) in judge.by_hand else judge.may_link(name, child)
+        if has_missed_move and (child not in judge.named - judge.interrupted or judge.outcome_unknown):
+            return
+        if await self.places.renamed_by_hand(child, decision.iatt) and (
+            not has_missed_move or await has_name_from_a_person(self.healing, child, decision.iatt.gfid)
+        ):
+            if await has_more_blocks(self.healing, min(decision.by), decision.iatt.gfid):
+                self.healing.remark(name, "it is cut into blocks, so it stays one file with two names")
+                return
+            await self._require_latest_bytes(name, child, decision.iatt.gfid)
+            await self._stop_writers(name, child, decision.iatt.gfid)
+            self.decisions[name] = await self._made_own_file(name, decision.iatt, decision.by)
+
+    async def _stop_writers(self, name: bytes, child: int, gfid: Gfid) -> None:
+        """Stop the writers of a file that was moved out of the brick, or replaced by a duplicate, out of band.
+
+        An open fd follows the move. That must not happen silently, since the writers mean the file at this name.
+        """
+        healing, afr = self.healing, self.healing.afr
+        if not afr.files.is_written(gfid):
+            return
+        had_a_copy = any(at == name and child in holders for (at, _), holders in self._cleared.items())
+        if had_a_copy or await healing.run.whereabouts.find_soon(healing.child(child), healing.call, gfid) is None:
+            afr.files.stop_writers(gfid)
+            await afr.transactions.close(gfid)
+
+    async def _require_latest_bytes(self, name: bytes, child: int, gfid: Gfid) -> None:
+        """Raise AfterOthers if the only copy with the latest writes was moved out of its brick.
+
+        The other replicas must receive those writes first, or the name would keep an old version. Until then no caller
+        may write to the file.
+        """
+        healing, holders = self.healing, self.decisions[name].by
+        own = copies_of(healing.afr.copies.keys, await look(healing.afr, healing.call, Loc(gfid))).get(child)
+        is_newer = own is not None and all(own.record.pending[holder][Kind.DATA] for holder in holders)
+        if is_newer and await healing.run.whereabouts.find_soon(healing.child(child), healing.call, gfid) is None:
+            self.decisions[name] = Decision(None, holders)  # keep this pass from filling the name
+            healing.afr.copies.parted.add(gfid)
+            self.found(gfid)
+            raise AfterOthers(f"its latest version was moved out of {healing.name(child)}, and must be healed first")
+
+    async def _keep_renamed_tree(self, name: bytes, child: int, gfid: Gfid, holders: frozenset[int]) -> None:
+        """Keep the contents of a directory that the child is about to get, if it was both removed and renamed.
+
+        That is, the volume removed it, while an offline replica gave it this name, either out of band or through the
+        volume.
+        """
+        healing, judge = self.healing, self.judge
+        for holder in sorted(holders) if not is_kept_version(name) else ():
+            if judge.outdated(name, holder):
+                continue
+            if await judge.moved_at(holder, gfid) and not await healing.has(child, gfid):
+                await forget_tree(healing, gfid, [holder])
+                return
+        missed = judge.missed.get(name, {})
+        was_here = any(missed.get(holder, LACKED).gfid == gfid for holder in holders)
+        was_moved_here = missed.get(child, LACKED) != LACKED and not was_here and not is_kept_version(name)
+        if was_moved_here and not healing.afr.copies.quorum.overlaps and await has_removed(healing, child, gfid):
+            await forget_tree(healing, gfid, holders)
+
+    async def _made_own_file(self, name: bytes, iatt: Iatt, holders: frozenset[int]) -> Decision:
+        """Give the file at this name a gfid of its own.
+
+        One replica has the same gfid only under another name, because the file was renamed there out of band. If they
+        stayed one file, a write to either name would change both.
+
+        The new file has no counters, so a holder that has missed writes which another holder has receives it again.
+        """
+        healing, new = self.healing, self.healing.afr.seams.new_gfid()
+        if len(holders) > 1:
+            copies = copies_of(healing.afr.copies.keys, await look(healing.afr, healing.call, Loc(iatt.gfid)))
+            good = holders - lacking(copies) or holders
+            for child in sorted(holders - good):
+                await healing.child(child).unlink(healing.call, self.places.at(name))
+                del self.holders[name][child]
+            holders = good
+        for child in sorted(holders):
+            self.holders[name][child] = await give_own_gfid(healing, child, name, self.holders[name][child], new)
+        healing.afr.rise(ObjectsChanged(healing.afr, ((healing.gfid, name),)))
+        return Decision(self.holders[name][min(holders)], holders)
+
+
+def _text(name: bytes) -> str:
+    return name.decode(errors="replace")
+
+
+# --- half_made --------------------------------------------------------------------------------------------------------
+# Settling of in-doubt entry operations, which reached only some replicas, before a caller builds on them.
+#
+# A client that dies during a rename leaves the object at the old name on some replicas and at the new name on others. A
+# vote decides between the two. A later change of either name would spoil that vote, and the object would keep both
+# names.
+#
+# The other name may be in any dirty directory, so all of them are settled together. There are few.
+
+PASSES = 3
+"""Each of the two directories of a move may have to wait for a step in the other."""
+
+
+async def settle_half_made(
+    afr: ReplicaSet, run: Run, gfids: Collection[Gfid], found: Callable[[Gfid], None], waits: bool
+) -> None:
+    """Settle the `gfids` that are directories with an in-doubt operation. What cannot be settled now stays pending."""
+    waiting = sorted(gfids)
+    for _ in range(PASSES):
+        this_pass, waiting = waiting, []
+        for gfid in this_pass:
+            healing = Healing(afr, gfid, afr.copies.own_call(), run, some_copies=not afr.may_heal)
+            with suppress(OSError, NotNow, SplitBrain):
+                try:
+                    if await _is_in_doubt(healing) and (waits or await is_abandoned(afr, gfid)):
+                        await _settle(healing, found)
+                except (AfterOthers, CameOrWent):
+                    waiting.append(gfid)
+
+
+async def _settle(healing: Healing, found: Callable[[Gfid], None]) -> None:
+    """Settle one directory. If too many replicas are offline for a heal, blame those instead.
+
+    They then cannot outvote, in one directory, a result that a caller has built on in the other.
+    """
+    async with healing.holding(Kind.ENTRY, waits=True):
+        if not await _is_in_doubt(healing):  # the dirty flag belonged to a live client
+            return
+        if healing.some_copies:
+            away = set(range(len(healing.afr.children))) - healing.afr.copies.up
+            await healing.blame(Kind.ENTRY, frozenset(healing.members), sorted(away))
+        else:
+            healing.require_all()
+            await heal_names(healing, found)
+
+
+async def _is_in_doubt(healing: Healing) -> bool:
+    await healing.inspect()
+    return any(healing.copies[child].iatt.is_dir for child in taking_part(healing.copies))

@@ -1,0 +1,302 @@
+"""The operations that heal one entry on one child: creating, moving, parking and removing objects.
+
+An object that still exists elsewhere is moved. It is never removed and recreated, because a replica that missed entry
+changes may be the only one with all of its data changes.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import stat
+from collections.abc import Collection, Sequence
+from typing import Any
+
+import attrs
+
+from volgraph.graph import Gfid, Iatt, Loc
+from volgraph.graph._attrs import define, field
+from volgraph.graph.fops import Stamp, stamped
+from volgraph.translators.common.cluster import cut
+from volgraph.translators.common.missed_changes import LACKED, Missed, copy_tag, ours
+
+from ..changelog import Kind, packed
+from ..journal import forget, forget_list, keeps_record, missed_at, missed_by_copies, told_again, was_removed
+from ..listing import ASIDE, entries_of, list_all, list_directory
+from ..quorum import contents_of, naming_full_copy
+from ..read.inspection import ABSENT
+from ..report import NameChange
+from .conflict_copies import to_free_name
+from .context import AfterOthers, Healing
+from .replica_count import said_of_stand_ins
+
+GFID_DIGITS = 32
+
+
+@define(eq=False)
+class Places:
+    """Performs entry operations in one directory. `sources` are the replicas that decide its entries."""
+
+    healing: Healing
+    sources: frozenset[int]
+    _lacking: set[tuple[int, Gfid]] = field(init=False, factory=set)
+    """The files that `renamed_by_hand` found missing on a child, until they are put there."""
+
+    def at(self, name: bytes) -> Loc:
+        return Loc(parent=self.healing.gfid, name=name)
+
+    async def put(self, child: int, name: bytes, iatt: Iatt, holders: Sequence[int], by_hand: bool = False) -> None:
+        """Put an object at a free name. `by_hand` means that the child has missed no change of that name.
+
+        The cases, in order:
+
+        1. The child is known to have it misplaced: it is moved from there.
+        2. The child does not have it: it is created.
+        3. The child has the directory elsewhere: AfterOthers is raised, since that location must be healed first.
+        4. The child has the file elsewhere: this name is linked to it.
+        """
+        healing, node = self.healing, self.healing.child(child)
+        stray = healing.strays.get((child, iatt.gfid))
+        if stray is not None and await self._stands_at(child, stray, iatt.gfid):
+            await self._move(child, stray, name, iatt, holders)
+            del healing.strays[child, iatt.gfid]  # only now, or re-adding it would count as progress in each pass
+            return
+        healing.strays.pop((child, iatt.gfid), None)
+        # If all others have the file here, no heal of another directory can have created it since the check.
+        is_lacking = (child, iatt.gfid) in self._lacking and len(holders) + 1 == len(healing.members)
+        self._lacking.discard((child, iatt.gfid))
+        if is_lacking or not await healing.has(child, iatt.gfid):
+            await self._make(child, name, iatt, holders, by_hand)
+        elif iatt.is_dir:
+            healing.run.with_two_places.add(iatt.gfid)
+            raise AfterOthers(f"its other name on {healing.name(child)} must be healed first")
+        else:
+            await node.link(healing.call, Loc(iatt.gfid), self.at(name))
+
+    async def _move(self, child: int, old: Loc, name: bytes, iatt: Iatt, holders: Sequence[int]) -> None:
+        """Move an object to its proper name. Add a remark if that undoes a directory move on this replica."""
+        healing, former = self.healing, _former(old.name) or old.name
+        missed = await missed_at(healing.afr, healing.call, old.parent, former) if iatt.is_dir else {}
+        try:
+            await healing.child(child).rename(healing.call, old, self.at(name))
+        except OSError as error:
+            if error.errno == errno.EINVAL and iatt.is_dir:
+                healing.run.crossed.add(iatt.gfid)
+                raise AfterOthers(f"on {healing.name(child)} it holds the directory that it moved to") from error
+            raise
+        if child not in missed and any(missed.get(holder, LACKED) != LACKED for holder in holders):
+            where = former.decode(errors="replace") if old.parent == healing.gfid else "another directory"
+            healing.remark(name, f"it was also moved on {healing.name(child)}, to {where}")
+        elif child in healing.afr.copies.unfilled and former != name:  # users may look for it under that name
+            healing.remark(name, f"on {healing.name(child)} it was called {former.decode(errors='replace')}")
+
+    def is_right(self, child: int, name: bytes, iatt: Iatt) -> None:
+        """Record that the object is at its proper location, which an earlier pass may have considered wrong."""
+        if self.healing.strays.get((child, iatt.gfid)) == self.at(name):
+            del self.healing.strays[child, iatt.gfid]
+
+    async def renamed_by_hand(self, child: int, iatt: Iatt) -> bool:
+        """Return whether the replica has this file only under another name, while the others have it only here.
+
+        It was then renamed out of band.
+        """
+        if not iatt.is_file or iatt.nlink > 1 or (child, iatt.gfid) in self.healing.strays:
+            return False
+        if not (has := await self.healing.has(child, iatt.gfid)):
+            self._lacking.add((child, iatt.gfid))
+        return has
+
+    async def _to_record(self, witness: int, sink: int, iatt: Iatt, by_hand: bool) -> list[Missed]:
+        """Return the journal entries that accompany the blame for a new object.
+
+        - A file is journaled as a heal target.
+        - For a directory whose creation the sink did not miss, the journal says that the sink merely lacks its entries.
+          Otherwise they would count as missed moves, and if the directory was moved out of the brick, they would become
+          links to the moved files.
+        """
+        healing, tag = self.healing, copy_tag(self.healing.afr.copies.keys.pending[sink])
+        if iatt.is_dir and by_hand:
+            entries = await entries_of(healing.child(witness), healing.call, iatt.gfid)
+            return [Missed(entry.name, tag, LACKED) for entry in entries[:1]]
+        return [Missed(b"", tag, ours(iatt.gfid))] if iatt.is_file else []
+
+    async def _make(self, sink: int, name: bytes, iatt: Iatt, holders: Sequence[int], by_hand: bool) -> None:
+        """Create an object on a sink.
+
+        The holders blame the new copy first, so that its contents and attributes are healed next. An unclean replica
+        that is being rebuilt receives those without blame.
+        """
+        healing, node = self.healing, self.healing.child(sink)
+        for witness in holders if sink not in healing.afr.suspects.being_refilled else ():
+            missed = await self._to_record(witness, sink, iatt, by_hand)
+            await healing.add(witness, Loc(iatt.gfid), healing.afr.copies.keys.owed([sink], contents_of(iatt)), missed)
+        healing.afr.copies.ask_again(iatt.gfid)
+        asked: dict[str, Any] = {"gfid-req": iatt.gfid}
+        if iatt.is_file:  # it starts empty, and must not be read like that if the other replicas go offline
+            asked[healing.afr.copies.keys.incomplete] = packed(Kind.DATA, 1)
+            asked |= await said_of_stand_ins(healing, iatt.gfid, holders)
+        making = stamped(healing.call.with_xdata(asked), iatt.ctime_ns, Stamp.ALL)
+        with naming_full_copy(healing.name(sink)):
+            if iatt.is_dir:
+                await node.mkdir(making, self.at(name), stat.S_IMODE(iatt.mode), 0)
+            elif iatt.is_symlink:
+                read = await healing.child(holders[0]).readlink(healing.call, Loc(iatt.gfid), 65536)
+                await node.symlink(making, read.target, self.at(name), 0)
+            else:
+                await node.mknod(making, self.at(name), iatt.mode, iatt.rdev, 0)
+                healing.run.made.setdefault(iatt.gfid, set()).add(sink)
+
+    async def take_away(self, child: int, name: bytes, iatt: Iatt, needed: bool, holders: Collection[int]) -> None:
+        """Remove a wrong object from a name, with everything below it. The `holders` all have it there.
+
+        Only an object that no other replica has (see `Healing.witnesses`) is deleted. Any other is moved to its proper
+        location in a later step. Until then it keeps its name if that is in this directory and not `needed` for another
+        object, and is parked otherwise.
+        """
+        node, call = self.healing.child(child), self.healing.call
+        doomed = [(self.at(name), iatt)]
+        directories: list[Loc] = []
+        paths = {self.healing.gfid: b""}
+        gone = dict[bytes, bool]()
+        """By path, whether the removal succeeded. A disk that cannot be written refuses it."""
+        try:
+            while doomed:
+                place, iatt = doomed.pop()
+                if await self.healing.any_has(self.healing.witnesses(holders, self.sources), iatt.gfid):
+                    await self.set_aside(child, place, iatt, stays=place.parent == self.healing.gfid and not needed)
+                    continue
+                self.healing.strays.pop((child, iatt.gfid), None)
+                path = paths[iatt.gfid] = os.path.join(paths[place.parent], place.name)
+                gone[path] = False
+                if iatt.is_dir:
+                    directories.append(attrs.evolve(place, gfid=iatt.gfid))
+                    below = await list_directory(node, call, iatt.gfid, needs_all=True)
+                    doomed += [(Loc(parent=iatt.gfid, name=inside), each) for inside, each in below]
+                else:
+                    await node.unlink(call, place)
+                    gone[path] = True
+            for place in reversed(directories):
+                await node.rmdir(call, place)
+                gone[paths[place.gfid]] = True
+                await forget(self.healing.afr, call, place.gfid, [child], self.sources - {child})
+                for source in self.sources if not self.healing.away else ():
+                    await forget_list(self.healing.child(source), call, place.gfid)
+        finally:
+            self.healing.progress = self.healing.progress or any(gone.values())
+            if needed:  # another object takes the name
+                gone.pop(name, None)
+            self.healing.removed += [NameChange(self.healing.name(child), path) for path in gone if gone[path]]
+
+    async def take_out_of(self, child: int, loser: Iatt, winners: Collection[int]) -> None:
+        """Park the objects in a losing directory that the `winners` have elsewhere, before it becomes a conflict copy.
+
+        They belong at those other locations, and must not be discarded with the losing version.
+        """
+        healing, todo = self.healing, [loser.gfid]
+        while todo:
+            directory = todo.pop()
+            for name, iatt in await list_directory(healing.child(child), healing.call, directory):
+                if await healing.any_has(winners, iatt.gfid):
+                    await self.set_aside(child, Loc(parent=directory, name=name), iatt, stays=False)
+                elif iatt.is_dir:
+                    todo.append(iatt.gfid)
+
+    async def become(self, child: int, name: bytes, iatt: Iatt, wanted: Iatt) -> None:
+        """Give a directory the gfid that it has on other replicas, after it was created on several independently.
+
+        No fop changes a gfid, so its entries and its change journal are moved into a new directory.
+        """
+        healing, node, call = self.healing, self.healing.child(child), self.healing.call
+        below = await list_all(node, call, iatt.gfid, needs_all=True)  # before anything is moved
+        new = await self._hidden(child, name, wanted.gfid)
+        if not await self._stands_at(child, new, wanted.gfid):  # otherwise a killed heal has created it
+            making = call.with_xdata({"gfid-req": wanted.gfid})
+            await node.mkdir(making, new, stat.S_IMODE(iatt.mode), 0)
+        others = [other for other in range(len(healing.afr.copies.keys.pending)) if other != child]
+        missed = told_again(healing.afr, await missed_by_copies(healing.afr, call, iatt.gfid), others)
+        # Without this blame, a file that was moved in here would be mistaken for one that was moved out. On GlusterFS
+        # bricks, a file would count as replaced by the file of the same name in the other directory.
+        if missed or (below and not await keeps_record(node, call)):
+            await healing.add(child, Loc(wanted.gfid), healing.afr.copies.keys.owed(others, [Kind.ENTRY]), missed)
+        for inside, _ in below:
+            await node.rename(call, Loc(parent=iatt.gfid, name=inside), Loc(parent=wanted.gfid, name=inside))
+        await node.rmdir(call, self.at(name))
+        await node.rename(call, new, self.at(name))
+        healing.strays.pop((child, wanted.gfid), None)
+        await forget(healing.afr, call, iatt.gfid, others, [child])
+        healing.remark(name, f"it was also made on {healing.name(child)}: now it has the names of both")
+
+    async def set_aside(self, child: int, place: Loc, iatt: Iatt, stays: bool) -> None:
+        """Record the location of a misplaced object, which will be moved to its proper location later.
+
+        1. A file with several links: this link is removed, and the others keep the file.
+        2. If it `stays`, its location is only recorded.
+        3. Otherwise it is parked under a hidden name in this directory.
+        """
+        healing, node = self.healing, self.healing.child(child)
+        if not iatt.is_dir and (await node.lookup(healing.call, Loc(iatt.gfid))).iatt.nlink > 1:
+            await node.unlink(healing.call, place)
+            healing.strays.pop((child, iatt.gfid), None)
+            healing.progress = True
+            return
+        aside = place if stays else await self._hidden(child, place.name, iatt.gfid)
+        if aside != place:
+            await node.rename(healing.call, place, aside)
+        if healing.strays.get((child, iatt.gfid)) != aside:
+            healing.strays[child, iatt.gfid] = aside
+            healing.progress = True
+
+    async def _hidden(self, child: int, name: bytes, gfid: Gfid) -> Loc:
+        """Return a hidden name in this directory for parking an object.
+
+        The replica is blamed first, so that the next heal looks here if the healer is killed.
+        """
+        healing, former = self.healing, _former(name) or name
+        missed = [Missed(former, copy_tag(healing.afr.copies.keys.pending[child]), LACKED)]
+        await healing.blame(Kind.ENTRY, (self.sources or frozenset(healing.members)) - {child}, [child], missed)
+        return self.at(hidden_name(former, gfid))
+
+    async def bring_back(self, child: int, name: bytes, iatt: Iatt) -> bytes:
+        """Give a parked object a visible name if no other replica shows it. Return its resulting name.
+
+        Three kinds of object stay parked, and are then removed:
+
+        - an empty directory;
+        - a file that this same heal has parked. Another replica had it until now, so a client has just removed it;
+        - a file whose own journal shows that the volume has since removed it.
+        """
+        healing, others = self.healing, [other for other in self.healing.members if other != child]
+        hidden = {other for other in others if self._hides(other, iatt.gfid)}
+        is_leader = healing.run.leaders.get(iatt.gfid) == child
+        if not is_leader and await healing.any_has(set(others) - hidden, iatt.gfid):
+            return name
+        if iatt.is_dir:
+            empty = not await entries_of(healing.child(child), healing.call, iatt.gfid)
+        else:
+            empty = self._hides(child, iatt.gfid) or await was_removed(healing.afr, child, iatt)
+        if empty and not hidden and not is_leader:
+            return name
+        healing.strays.pop((child, iatt.gfid), None)
+        return await to_free_name(healing, child, name, _former(name) or iatt.gfid.text.encode())
+
+    def _hides(self, child: int, gfid: Gfid) -> bool:
+        place = self.healing.strays.get((child, gfid))
+        return place is not None and place.name.startswith(ASIDE)
+
+    async def _stands_at(self, child: int, place: Loc, gfid: Gfid) -> bool:
+        try:
+            return (await self.healing.child(child).lookup(self.healing.call, place)).iatt.gfid == gfid
+        except OSError as error:
+            if error.errno in ABSENT:
+                return False
+            raise
+
+
+def hidden_name(name: bytes, gfid: Gfid) -> bytes:
+    """Return the name that an object has while it is parked."""
+    return cut(ASIDE + gfid.hex().encode() + b"-" + name)
+
+
+def _former(name: bytes) -> bytes:
+    """Return the name that an object had before it was parked, or `b""` if that is not known."""
+    return name[len(ASIDE) + GFID_DIGITS + 1 :] if name.startswith(ASIDE) else b""

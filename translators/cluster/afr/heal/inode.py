@@ -1,0 +1,182 @@
+"""The heal of one object: its data, metadata and entries, each under a separate lock."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Collection, Iterable
+from contextlib import suppress
+
+from volgraph.graph import Gfid, copies_below
+
+from ..changelog import Kind, packed
+from ..membership.state import QUICK_BYTES_MAX
+from ..quorum import contents_of
+from ..reconcile.inode import contents_seem_alike, mark_verified, may_hide_an_edit, seem_alike, was_changed_by_others
+from ..replica_set import ReplicaSet
+from ..scan import Walk
+from .context import Damaged, Healing, NotNow, Result, Run, lacking
+from .data import heal_data, heal_metadata
+from .entry import heal_names, note_damage
+from .pending import is_local
+from .replica_count import agree_on_stand_ins
+from .resync import overrule
+
+HEALERS = {Kind.DATA: heal_data, Kind.METADATA: heal_metadata, Kind.ENTRY: heal_names}
+
+
+async def heal_object(healing: Healing, found: Callable[[Gfid], None]) -> Result:
+    """Heal one object (see `_heal`). If a replica reports it as damaged, journal that and finally raise Damaged."""
+    try:
+        result = await _heal(healing, found)
+    except Damaged:
+        await note_damage(healing)
+        raise
+    if healing.compares:
+        healing.afr.copies.saved_anew.discard(healing.gfid)
+        await mark_verified(healing)
+    if healing.damaged and healing.found:
+        await note_damage(healing)
+    if (healing.damaged and healing.found) or healing.damaged_names:
+        raise healing.damage()
+    return result
+
+
+async def _heal(healing: Healing, found: Callable[[Gfid], None]) -> Result:
+    """Heal every kind of change of one object.
+
+    `found` is called with each other object that needs healing as a result. Raises NotNow or SplitBrain if the object
+    stays unhealed. The steps, in order:
+
+    1. Resolve split-brains in inner afrs, if a child at this level has missed nothing.
+    2. Heal each kind of change that applies to the object, if it has counters or a comparison finds a difference.
+    3. Clear the counters of all other kinds.
+    4. If the copies were compared or an edit was propagated, store a new baseline.
+    """
+    await healing.inspect()
+    if not healing.copies:
+        return Result.GONE
+    await overrule(healing)
+    if was_changed_by_others(healing) or may_hide_an_edit(healing) or _is_due_for_verification(healing):
+        healing.look_into(healing.gfid)
+    marked = healing.afr.suspects.being_refilled or any(copy.record.marked for copy in healing.copies.values())
+    if not marked and not healing.compares and not healing.run.resolving:
+        return Result.NOTHING
+    healing.require_all()
+    healed = False
+    kinds = contents_of(next(iter(healing.copies.values())).iatt)
+    if healing.run.thorough and healing.run.edits.counting and Kind.DATA in kinds:
+        healing.run.edits.compared += 1
+    unseen = healing.compares and Kind.DATA in kinds and len(healing.copies) > 2 and healing.marked(Kind.DATA)
+    for kind in kinds:
+        healing.turn_to(kind)
+        compared = healing.compares or (healing.run.resolving and kind is Kind.METADATA)
+        if not healing.marked(kind) and (not compared or await seem_alike(healing, kind)):
+            continue
+        async with healing.holding(kind):
+            await healing.inspect(kind)
+            healing.require_all()
+            if not compared and not healing.marked(kind):
+                continue  # the dirty flag was that of a live client, which has released its lock for this heal
+            if kind is Kind.DATA:
+                await agree_on_stand_ins(healing)
+            healed = await HEALERS[kind](healing, found) or healed
+    if unseen:
+        await _compare_after_heal(healing, found)
+    for kind in Kind:
+        if kind not in kinds and not (kind is Kind.DATA and Kind.ENTRY in kinds):  # missed entries also count as data
+            await take_back_marks(healing, kind)
+    healing.turn_to(None)
+    away = [child for child in healing.away if child not in healing.damaged]
+    if any(any(copy.record.pending[child]) for copy in healing.copies.values() for child in away):
+        healing.progress = healing.progress or healed
+        raise NotNow(f"{healing.names(away)} must be up first")
+    if healed and Kind.DATA in kinds and (healing.compares or healing.followed):
+        await _let_bricks_remember(healing)
+    return Result.HEALED if healed else Result.NOTHING
+
+
+def _is_due_for_verification(healing: Healing) -> bool:
+    """An unverified file is compared by a full run or on request, but not by a heal that a caller's fop waits for."""
+    has_time = healing.run.is_asked_for or healing.run.at_work is not None
+    return has_time and not healing.away and any(any(copy.record.unverified) for copy in healing.found.values())
+
+
+async def _compare_after_heal(healing: Healing, found: Callable[[Gfid], None]) -> None:
+    """Compare a file after it was healed by its counters alone, since two unblamed copies may still differ."""
+    healing.turn_to(Kind.DATA)
+    await healing.inspect()
+    healing.require_all()
+    if not healing.marked(Kind.DATA) and not await seem_alike(healing, Kind.DATA):
+        async with healing.holding(Kind.DATA):
+            await healing.inspect(Kind.DATA)
+            healing.require_all()
+            await heal_data(healing, found)
+
+
+async def _let_bricks_remember(healing: Healing) -> None:
+    """Compare the copies of a healed file, and store a baseline if they are equal.
+
+    A large file waits for the next heal that compares it, unless an edit of it was propagated.
+    """
+    healing.turn_to(Kind.DATA)
+    with suppress(NotNow, OSError):  # the baseline is optional
+        await healing.inspect()
+        healing.require_all()  # a client may have removed the file meanwhile
+        if healing.followed or healing.size <= QUICK_BYTES_MAX:
+            await contents_seem_alike(healing)
+
+
+async def take_back_marks(healing: Healing, kind: Kind) -> None:
+    """Clear all counters of a kind of change that needs no heal.
+
+    They remain, for example, if a client tried to create an entry in a regular file, and died or lost a child before it
+    got the error.
+    """
+    keys = healing.afr.copies.keys
+    if not any(counters[kind] for copy in healing.copies.values() for counters in copy.record.marks(keys).values()):
+        return
+    async with healing.holding(kind):
+        await healing.inspect()
+        for witness, copy in sorted(healing.copies.items()):
+            marks = copy.record.marks(keys)
+            values = {key: packed(kind, -counters[kind]) for key, counters in marks.items() if counters[kind]}
+            if values:
+                await healing.add(witness, healing.loc, values)
+
+
+# --- left_files -------------------------------------------------------------------------------------------------------
+# Cleanup after files that were moved, out of band, out of the only bricks that had them.
+#
+# Their counters say that other replicas lack them, but no directory entry refers to them, so their heal would stay
+# pending forever.
+
+log = logging.getLogger("volgraph.afr")
+
+
+async def forget_left_files(afr: ReplicaSet, run: Run, gfids: Iterable[Gfid]) -> list[Gfid]:
+    """Clear the counters of those `gfids` that have left their bricks, and return them.
+
+    If one is moved back later, it is treated like any file that only one replica has.
+    """
+    if not is_local(afr) or len(copies_below(afr)) != len(afr.copies.up):
+        return []
+    walks, left, missed = [*map(Walk, afr.children)], list[Gfid](), list[Collection[int]]()
+    for gfid in sorted(gfids):
+        healing = Healing(afr, gfid, afr.copies.own_call(), run, some_copies=True)
+        with suppress(OSError, NotNow):
+            await healing.inspect()
+            copies = healing.copies
+            if not 0 < len(copies) < len(walks) or any(copy.iatt.is_dir for copy in copies.values()):
+                continue
+            if not lacking(copies).isdisjoint(copies):
+                continue  # the walk may miss a file being moved, and a stale copy would then count as good
+            if not any([await walks[child].to(healing.call, gfid) for child in copies]):
+                for kind in Kind:
+                    await take_back_marks(healing, kind)
+                left.append(gfid)
+                missed += [copies.keys()] if lacking(copies) else []
+    if missed:
+        where = " and ".join(map(afr.copies.name_of, sorted(set[int]().union(*missed))))
+        what = "files that were moved out of %s before all copies had them: %d. To keep them, copy them into the volume"
+        log.warning(f"%s: {what}", afr.name, where, len(missed))
+    return left

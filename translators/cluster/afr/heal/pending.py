@@ -1,0 +1,283 @@
+"""Heal backlog statistics. Objects are counted, not listed, so `status` is fast even with a million pending."""
+
+from __future__ import annotations
+
+import os
+from collections import Counter
+from collections.abc import AsyncGenerator, Collection, Mapping, Sequence
+from contextlib import suppress
+from itertools import islice
+
+import anyio.lowlevel
+
+from volgraph.graph import ROOT_LOC, Answers, Gfid, Loc, LookedUp, Translator, children_first
+from volgraph.graph._attrs import field, frozen
+from volgraph.graph.errors import DAMAGED
+from volgraph.translators.common.missed_changes import LACKED
+from volgraph.translators.storage.changelog import COUNT_KEY, COUNT_VALUE
+
+from ..changelog import Kind
+from ..journal import DIRECTORIES_MAX, NAMES_MAX, first_missed, missed_by_copies, names_to_remove
+from ..listing import entries_of, inside
+from ..quorum import Copy, conflict, contents_of, direction, stand_ins
+from ..read.inspection import ABSENT, copies_of, look
+from ..read.lookup import has_abandoned_change
+from ..replica_set import ReplicaSet
+from ..scan import path_of_directory
+from .context import lacking
+
+# --- missing_by_damage ------------------------------------------------------------------------------------------------
+# Detection of replicas that are stale only in objects which their file system reports as damaged.
+#
+# The other replicas blame such a replica until its disk is repaired, and a blamed replica may not serve alone because
+# it may hold old versions. But a damaged object cannot be read at all, so one damaged file must not keep the whole
+# replica from serving.
+
+DAMAGE_CHECKS_MAX = 100
+"""If a replica has missed more objects than this, they are not checked individually."""
+
+
+async def lacks_only_damaged(afr: ReplicaSet, child: int) -> bool:
+    """Return whether everything that a replica is blamed for is damaged on it.
+
+    No reader can then mistake those objects for current versions, and the rest of the replica is up to date.
+    """
+    call, absent, damaged, out_of_reach = afr.copies.own_call(), set[Gfid](), set[Gfid](), set[Gfid]()
+    roots = await look(afr, call, ROOT_LOC, {COUNT_KEY: COUNT_VALUE})
+    if any((root.reply.xdata or {}).get(COUNT_KEY, DAMAGE_CHECKS_MAX) > DAMAGE_CHECKS_MAX for root in roots.values()):
+        return False
+    marked = await afr.healer.marked()
+    if marked is None:
+        return False
+    for gfid in sorted(marked):
+        outcomes = await look(afr, call, Loc(gfid))
+        copies = copies_of(afr.copies.keys, outcomes).values()
+        if child not in outcomes or not any(any(copy.record.pending[child]) for copy in copies):
+            continue
+        if outcomes[child].errno in ABSENT:
+            absent.add(gfid)
+        elif outcomes[child].errno in DAMAGED:
+            damaged.add(gfid)
+        else:
+            if any(copy.record.pending[child][Kind.METADATA] or not copy.iatt.is_dir for copy in copies):
+                return False
+            if not await _can_list(afr, gfid, child):
+                damaged.add(gfid)
+                continue
+            found = await _damaged_in(afr, gfid, child)
+            if not found:
+                return False
+            out_of_reach |= found
+    todo = [gfid for gfid in marked if gfid in damaged]
+    while todo and len(out_of_reach) <= DAMAGE_CHECKS_MAX:
+        below = set[Gfid]().union(*[await _inside(afr, gfid, child) for gfid in todo])
+        todo = sorted(below & absent - out_of_reach)
+        out_of_reach |= below
+    return absent <= out_of_reach
+
+
+async def _inside(afr: ReplicaSet, gfid: Gfid, child: int) -> set[Gfid]:
+    """Return the objects that the replicas other than `child` have in a directory."""
+    others, found = [other for other in afr.copies.children_up() if afr.copies.index[other] != child], set[Gfid]()
+    for other in others:
+        with suppress(OSError):  # not a directory
+            found |= {iatt.gfid for iatt in await inside(other, afr.copies.own_call(), gfid)}
+    return found
+
+
+async def _can_list(afr: ReplicaSet, directory: Gfid, child: int) -> bool:
+    try:
+        await entries_of(afr.children[child], afr.copies.own_call(), directory)
+    except OSError as error:
+        return error.errno not in DAMAGED
+    return True
+
+
+async def _damaged_in(afr: ReplicaSet, directory: Gfid, child: int) -> set[Gfid]:
+    """Return the directory and the other replicas' objects at the journaled names that are damaged on `child`.
+
+    Return an empty set if the child has missed other names too.
+    """
+    call, found, others = afr.copies.own_call(), {directory}, list[Gfid | None]()
+    names = [name for name, copies in (await missed_by_copies(afr, call, directory)).items() if child in copies]
+    for name in names if len(names) <= DAMAGE_CHECKS_MAX else ():
+        outcomes = await look(afr, call, Loc(parent=directory, name=name))
+        if (here := outcomes.pop(child, None)) is None:
+            return set()  # it has gone offline
+        gfids = {outcome.value.iatt.gfid for outcome in outcomes.values() if outcome.value is not None}
+        by_gfid = [await look(afr, call, Loc(gfid)) for gfid in gfids]
+        errors = [here.errno, *(each[child].errno for each in by_gfid if child in each)]
+        if DAMAGED.isdisjoint(errors):  # it may hold an object that could not move to a damaged name
+            others.append(here.value.iatt.gfid if here.value is not None and not gfids else None)
+        else:
+            found |= gfids
+    return found if 0 < len(names) <= DAMAGE_CHECKS_MAX and found.issuperset(others) else set()
+
+
+async def damaged_names(afr: ReplicaSet, directories: Sequence[Gfid]) -> dict[str, tuple[str, ...]]:
+    """Return the damaged paths of each replica, as far as they are journaled and cheap to find."""
+    call, found = afr.copies.own_call(), dict[str, tuple[str, ...]]()
+    for directory in directories[:DIRECTORIES_MAX]:
+        missed = await first_missed(afr, call, directory)
+        for name, copies in islice(missed.items(), NAMES_MAX):
+            outcomes = await look(afr, call, Loc(parent=directory, name=name))
+            for child in sorted(copies):
+                if child in outcomes and outcomes[child].errno in DAMAGED:
+                    copy, path = afr.copies.name_of(child), os.path.join(await path_of_directory(afr, directory), name)
+                    found[copy] = (*found.get(copy, ()), os.fsdecode(path))
+    return found
+
+
+# --- waiting (main) ---------------------------------------------------------------------------------------------------
+
+ASKED_AT_ONCE = 128
+LOCKED_MAX = 32
+"""Maximum number of objects on servers that are locked briefly to check for dirty flags of dead clients."""
+BLOCK_BYTES = 512
+"""The unit of `st_blocks`."""
+LOOKED_AT_MAX = 2000
+"""The sample size from which larger totals are estimated. Gfids are random, so any subset is representative."""
+
+
+@frozen
+class Waiting:
+    """The heal backlog of one afr.
+
+    - `pending`: the total number of objects.
+    - `conflicts`: how many of them need the operator's decision.
+    - `unfinished`: how many were being changed when a process was killed, so that no replica is blamed.
+    - `missed`: by replica name, how many objects it has missed.
+    - `lacks`: by replica name, how many bytes of file data it lacks.
+    - `removes`: by replica name, how many entries a heal will remove, as far as that is cheap to find.
+    - `damaged`: by replica name, the paths that its file system cannot read.
+    """
+
+    pending: int = 0
+    conflicts: int = 0
+    unfinished: int = 0
+    missed: Mapping[str, int] = field(factory=dict)
+    lacks: Mapping[str, int] = field(factory=dict)
+    removes: Mapping[str, int] = field(factory=dict)
+    damaged: Mapping[str, Sequence[str]] = field(factory=dict)
+
+
+def is_local(afr: ReplicaSet) -> bool:
+    """Return whether no replica is remote. On a server, a dirty flag may belong to another, live client."""
+    return not any(node.remote for node in children_first(afr))
+
+
+async def marked_copies(
+    afr: ReplicaSet, gfids: Sequence[Gfid], on: Collection[int] | None = None
+) -> AsyncGenerator[tuple[Gfid, Mapping[int, Copy]], None]:
+    """Yield each of the `gfids` that has changelog counters, with its copies. Lookups are batched.
+
+    `on` selects the children to ask; the default is those online.
+    """
+    waiting = iter(gfids)
+    while some := list(islice(waiting, ASKED_AT_ONCE)):
+        await anyio.lowlevel.checkpoint()  # yield, since local bricks may never suspend
+        asked = afr.copies.up if on is None else on
+        children, answers = [afr.children[child] for child in sorted(asked)], Answers[LookedUp]()
+        asking = afr.copies.own_call().with_xdata(dict(afr.copies.keys.asked))
+        for gfid in some:
+            answers.wind(children, Translator.lookup, asking, Loc(gfid))
+        outcomes = await afr.laggards.gather(answers, asked)
+        for number, gfid in enumerate(some):
+            of_one = outcomes[number * len(children) : (number + 1) * len(children)]
+            copies = copies_of(afr.copies.keys, {afr.copies.index[outcome.child]: outcome for outcome in of_one})
+            if any(copy.record.marked for copy in copies.values()):
+                yield gfid, copies
+
+
+def is_conflict(afr: ReplicaSet, copies: Mapping[int, Copy]) -> bool:
+    """Return whether every copy is blamed for data or for metadata.
+
+    Differing entries are merged, so entry counters never make a split-brain. A file of which only a part is available
+    waits for the other replicas.
+    """
+    partial = stand_ins(copies) or any(any(copy.record.incomplete) for copy in copies.values())
+    if partial and len(copies) < len(afr.copies.keys.pending):
+        return False
+    kinds = set(contents_of(next(iter(copies.values())).iatt)) - {Kind.ENTRY}
+    return any(direction(copies, kind, afr.copies.quorum.majority).split for kind in kinds)
+
+
+async def _has_name_in_conflict(afr: ReplicaSet, gfid: Gfid, copies: Mapping[int, Copy], blamed: set[int]) -> bool:
+    """Return whether the copies of a directory have different objects at a name that the volume has not changed.
+
+    No heal resolves that by itself.
+    """
+    if not copies.keys() <= blamed or not next(iter(copies.values())).iatt.is_dir:
+        return False
+    call = afr.copies.own_call()
+    with suppress(OSError):
+        for name, parts in islice((await first_missed(afr, call, gfid)).items(), NAMES_MAX):
+            if name and len(parts) > 1 and all(stood == LACKED for stood in parts.values()):
+                found = copies_of(afr.copies.keys, await look(afr, call, Loc(parent=gfid, name=name)))
+                if conflict([copy.iatt for copy in found.values()]):
+                    return True
+    return False
+
+
+async def count(afr: ReplicaSet, candidates: Collection[Gfid], unmarked: Mapping[Gfid, Collection[int]]) -> Waiting:
+    """Compute the backlog from the `candidates`, the objects that may have changelog counters.
+
+    `unmarked` gives, by directory, the replicas that lack something in it although it may have no counters.
+    """
+    looked_at = sorted(candidates)[:LOOKED_AT_MAX]
+    marked, conflicts, unfinished, missed, lacks = 0, 0, list[Gfid](), Counter[str](), Counter[str]()
+    directories, unmarked = list[Gfid](), {gfid: unmarked[gfid] for gfid in unmarked if gfid in candidates}
+    to_lock: dict[Gfid, Collection[Copy]] = {}
+    async for gfid, copies in marked_copies(afr, looked_at):
+        unmarked.pop(gfid, None)
+        blamed = lacking(copies)
+        if not blamed and afr.transactions.is_open(gfid):
+            continue  # a caller is changing it now
+        marked += 1
+        if is_conflict(afr, copies) or await _has_name_in_conflict(afr, gfid, copies, blamed):
+            conflicts += 1
+        elif blamed:
+            if next(iter(copies.values())).iatt.is_dir:
+                directories.append(gfid)
+            missed.update(map(afr.copies.name_of, blamed))
+            lacks.update({afr.copies.name_of(child): _lacking(copies, child, blamed) for child in blamed})
+        else:
+            unfinished.append(gfid)
+            if len(to_lock) < LOCKED_MAX:
+                to_lock[gfid] = copies.values()
+    left = 0
+    if is_local(afr):  # otherwise another client may be changing it
+        # Check again: a change that was in progress the first time and has since ended leaves no dirty flag.
+        async for gfid, copies in marked_copies(afr, unfinished):
+            left += not lacking(copies) and not afr.transactions.is_open(gfid)
+        marked += left - len(unfinished)
+    else:
+        left = sum([await has_abandoned_change(afr, gfid, copies) for gfid, copies in to_lock.items()])
+        left = left and left * len(unfinished) // len(to_lock)
+    scale = len(candidates) / max(1, len(looked_at))
+
+    def all_of(number: int) -> int:
+        return round(number * scale)
+
+    all_missed = Counter({name: all_of(number) for name, number in missed.items()})
+    all_missed.update(afr.copies.name_of(child) for children in unmarked.values() for child in children)
+    return Waiting(
+        all_of(marked) + len(unmarked),
+        all_of(conflicts),
+        all_of(left),
+        dict(all_missed),
+        {name: all_of(size) for name, size in lacks.items()},
+        await names_to_remove(afr, directories),
+        await damaged_names(afr, directories),
+    )
+
+
+def _lacking(copies: Mapping[int, Copy], child: int, blamed: Collection[int]) -> int:
+    """Return the disk space, in bytes, that healing this copy will take."""
+    if child in stand_ins(copies):
+        return 0
+    right = max(
+        (copy.iatt.blocks for good, copy in copies.items() if good not in blamed and copy.iatt.is_file), default=0
+    )
+    here = copies[child].iatt.blocks if child in copies else 0
+    return max(0, right - here) * BLOCK_BYTES

@@ -1,0 +1,431 @@
+"""Detection of files that were renamed out of band on an offline replica, and since written through the volume.
+
+They are two files now: `mv x x.old` is a common way to make a backup. But both have the same gfid, and no counter shows
+the rename. So before overwriting an old version on a local disk, the heal checks that it still has the name that the
+file has on a source. If not, the directory is healed first, which gives one of the two a new gfid.
+"""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Awaitable, Callable, Collection, Iterable
+from contextlib import suppress
+
+import attrs
+
+from volgraph.graph import (
+    NULL_GFID,
+    ROOT_GFID,
+    ROOT_LOC,
+    Call,
+    Gfid,
+    Iatt,
+    Loc,
+    Translator,
+    XattropKind,
+    children_first,
+)
+from volgraph.graph.xdata import PATH_KEY
+from volgraph.translators.common.missed_changes import LACKED, MISSED_KEY, NOTHING, copy_tag, pack
+
+from ..changelog import ZEROS, Kind, Record, taken_back
+from ..journal import LONG, OnRecord, forget, missed_at, missed_by_copies, missed_nothing_at, owe_contents, read_record
+from ..listing import ASIDE, inside
+from ..locks.held import held
+from ..locks.internal import InodeLock
+from ..read.inspection import ABSENT, copies_of, look, look_for_moves, moved_copies
+from ..replica_set import ReplicaSet
+from ..scan import MISSED, index_of, stands
+from .context import AfterOthers, Healing, Run
+
+
+async def name_it_lacks(healing: Healing, source: int, sinks: Collection[int]) -> Loc | None:
+    """Return the file's location on the source if a sink has its old contents under another name, or else None.
+
+    The result is also None if the name is not found quickly (see `Whereabouts.find_soon`).
+    """
+    old = [healing.child(sink) for sink in sorted(sinks) if healing.copies[sink].iatt.size]
+    local = list(filter(_is_local, old))
+    if not local or healing.copies[source].iatt.nlink > 1 or healing.gfid in healing.run.renamed:
+        return None
+    with suppress(OSError):
+        place = await healing.run.whereabouts.find_soon(healing.child(source), healing.call, healing.gfid)
+        for child in local:
+            if place is not None and not await stands(child, healing.call, place, healing.gfid):
+                return place
+    return None
+
+
+async def require_same_name(
+    healing: Healing, source: int, sinks: Collection[int], found: Callable[[Gfid], None]
+) -> None:
+    """Raise AfterOthers, once per heal, if a sink has the file under another name.
+
+    A partial copy is not a version worth keeping. It is completed first, and the directory is healed afterwards.
+    """
+    if (place := await name_it_lacks(healing, source, sinks)) is not None:
+        healing.run.renamed.add(healing.gfid)
+        for directory in await _way_that_differs(healing, source, sinks, place.parent):
+            healing.look_into(directory)
+            found(directory)
+        if any(map(healing.has_version, sinks)):
+            healing.progress = True
+            raise AfterOthers("a copy has it at another name: its directory must be healed first")
+
+
+async def _way_that_differs(healing: Healing, source: int, sinks: Collection[int], directory: Gfid) -> list[Gfid]:
+    """Return the directories down to `directory`, from the deepest that all sinks have at the same location.
+
+    The others may have been moved away out of band, and no counter leads to them.
+    """
+    way, call = [directory], healing.call
+    while way[0] != ROOT_GFID:
+        place = await healing.run.whereabouts.find_soon(healing.child(source), call, way[0])
+        if place is None or all([await stands(healing.child(sink), call, place, way[0]) for sink in sorted(sinks)]):
+            break
+        way.insert(0, place.parent)
+    return way
+
+
+async def has_name_from_a_person(healing: Healing, child: int, gfid: Gfid) -> bool:
+    """Return whether a file that the volume moved while the child was offline was also renamed there out of band.
+
+    Its name there is then in no journal, so nothing would remove it, and both names would stay one file forever. Return
+    False in case of doubt.
+    """
+    afr, node, call = healing.afr, healing.child(child), healing.call
+    if healing.away or afr.suspects.children or afr.afrs_below:
+        return False
+    if not _is_local(node) and not await was_used_alone(healing, child):
+        return False
+    place = await healing.run.whereabouts.find_soon(node, call, gfid)
+    if place is None or place.name.startswith(ASIDE) or not await stands(node, call, place, gfid):
+        return False
+    others = [other for other in healing.members if other != child]
+    if any([await stands(healing.child(other), call, place, gfid) for other in others]):
+        return False
+    copies = copies_of(afr.copies.keys, await look(afr, call, Loc(place.parent)))
+    if len(copies) < len(healing.members) or any(any(copy.record.dirty) for copy in copies.values()):
+        return False
+    if any(copy.record.pending[child][Kind.ENTRY] for copy in copies.values()):
+        return bool(await missed_nothing_at(afr, call, place.parent, place.name, [child]))
+    return (await missed_at(afr, call, place.parent, place.name)).get(child, LACKED) == LACKED
+
+
+async def was_used_alone(healing: Healing, child: int) -> bool:
+    """Return whether this replica has changes that another lacks. That is rare, and justifies a tree search."""
+    afr, known = healing.afr, healing.run.used_alone
+    if afr.copies.quorum.overlaps or not afr.has_only_our_bricks:
+        return False
+    if child not in known:
+        known[child] = bool(await index_of(healing.child(child), healing.call, [MISSED]))
+    return known[child]
+
+
+def _is_local(child: Translator) -> bool:
+    return not any(node.remote for node in children_first(child))
+
+
+# --- deadlocks --------------------------------------------------------------------------------------------------------
+# Tie-break for rename cycles, in which directories wait for each other to be healed.
+#
+# The change journal records what the volume changed at each name. If two replicas were used separately, their journals
+# may contradict each other: both moved the same object away, or each moved one of two directories into the other. The
+# object is then misplaced on every replica, and no pass can make progress.
+#
+# One replica, the leader, then decides where these objects belong. All directories use the same ranking of leaders, so
+# that none ends up inside itself. Nothing is removed, and whatever is in the way is saved as a conflict copy.
+
+
+def without_place(run: Run) -> set[Gfid]:
+    """Return the objects whose location the last pass could not settle."""
+    return {gfid for _, gfid in run.strays} | run.with_two_places
+
+
+async def forget_those_that_have_left(afr: ReplicaSet, run: Run) -> None:
+    """Forget the misplaced objects that have since been moved, for example by another heal."""
+    for (child, gfid), place in list(run.strays.items()):
+        if not await stands(afr.children[child], afr.copies.own_call(), place, gfid):
+            del run.strays[child, gfid]
+
+
+async def homes_of(afr: ReplicaSet, run: Run, objects: Iterable[tuple[int, Gfid]]) -> set[Gfid]:
+    """Return all ancestor directories of the given (child, gfid) pairs."""
+    return {home for child, gfid in objects for home in await way_up(afr, run, child, gfid)}
+
+
+async def way_up(afr: ReplicaSet, run: Run, child: int, gfid: Gfid) -> list[Gfid]:
+    """Return the ancestors of an object on one child, starting with its parent."""
+    call, way = afr.copies.own_call(), list[Gfid]()
+    with suppress(OSError):  # the child lacks it, or the next heal retries
+        while gfid != ROOT_GFID:
+            gfid = (await run.whereabouts.find(afr.children[child], call, gfid)).parent
+            way.append(gfid)
+    return way
+
+
+async def is_below(afr: ReplicaSet, run: Run, gfid: Gfid, names: Collection[tuple[Gfid, bytes]]) -> bool:
+    """Return whether any replica has the object at or below one of these (directory, name) pairs."""
+    for child in sorted(afr.copies.up):
+        here = gfid
+        with suppress(OSError):  # the child lacks it, or the next heal retries
+            while here != ROOT_GFID:
+                place = await run.whereabouts.find(afr.children[child], afr.copies.own_call(), here)
+                if (place.parent, place.name) in names:
+                    return True
+                here = place.parent
+    return False
+
+
+async def choose_leaders(afr: ReplicaSet, run: Run, gfids: Collection[Gfid]) -> bool:
+    """Choose the replica that decides the location of each object.
+
+    Return False if there was none left to choose, which means that the earlier choices did not help.
+    """
+    copies = {gfid: await _copies_of(afr, gfid) for gfid in sorted(gfids) if gfid not in run.leaders}
+    copies = {gfid: having for gfid, having in copies.items() if having}
+    directories = {gfid: having for gfid, having in copies.items() if next(iter(having.values())).is_dir}
+    if directories and not run.ranks:
+        run.ranks = _ranked(afr, run, directories)
+    for gfid, having in copies.items():
+        ranks = run.ranks if gfid in directories else _ranked(afr, run, {gfid: having})
+        if gfid not in directories:  # a file that was moved out of a brick is still found by its gfid
+            having = {child: having[child] for child in having if await _has_name(afr, run, child, gfid)} or having
+        leader = run.leaders[gfid] = next(child for child in ranks if child in having)
+        run.strays.pop((leader, gfid), None)
+    return bool(copies)
+
+
+async def _has_name(afr: ReplicaSet, run: Run, child: int, gfid: Gfid) -> bool:
+    return (child, gfid) in run.strays or bool(await way_up(afr, run, child, gfid))
+
+
+async def _copies_of(afr: ReplicaSet, gfid: Gfid) -> dict[int, Iatt]:
+    outcomes = await look(afr, afr.copies.own_call(), Loc(gfid))
+    return {child: outcome.value.iatt for child, outcome in outcomes.items() if outcome.value is not None}
+
+
+def _ranked(afr: ReplicaSet, run: Run, objects: dict[Gfid, dict[int, Iatt]]) -> list[int]:
+    """Rank all children: first the one that the policy names, then complete ones, then by latest ctime of `objects`.
+
+    Parked objects do not count, because the heal's own rename was their latest change.
+    """
+
+    def merit(child: int) -> tuple[bool, bool, int]:
+        shown = [gfid for gfid in objects if not run.strays.get((child, gfid), Loc()).name.startswith(ASIDE)]
+        latest = max((objects[gfid][child].ctime_ns for gfid in shown if child in objects[gfid]), default=-1)
+        is_complete = child not in afr.copies.unfilled and child not in afr.suspects.children
+        return run.policy.source == afr.children[child].name, is_complete, latest
+
+    return sorted(range(len(afr.children)), key=merit, reverse=True)
+
+
+# --- marks_of_moves ---------------------------------------------------------------------------------------------------
+# Clearing of the counters that blame a replica for a missed move between directories.
+#
+# These counters are on the moved object, and nothing records which directories were involved. So they stay until every
+# other object with counters is healed, which includes both directories.
+
+
+def speaks_of_moves(healing: Healing) -> bool:
+    """Return whether any copy blames a replica for a missed move of this object."""
+    return any(Record.of_moves(healing.afr.copies.keys, xattrs).marked for xattrs in healing.xattrs.values())
+
+
+async def forget_moves(
+    afr: ReplicaSet, call: Call, gfids: Collection[Gfid], heal_the_rest: Callable[[], Awaitable[bool]]
+) -> None:
+    """Clear the move counters of these objects, provided that `heal_the_rest` leaves nothing unhealed.
+
+    It is called after the counters have been read, so that newer blame stays. Only one healer does this at a time,
+    since two would subtract the same values twice.
+    """
+    everywhere, domain = range(len(afr.children)), f"{afr.name}:moves"
+    try:
+        async with held(afr, everywhere, call, InodeLock.for_metadata(ROOT_LOC), domain, wait=False):
+            marks = {gfid: await _marks_of(afr, call, gfid) for gfid in sorted(gfids)}
+            if await heal_the_rest():
+                for gfid, records in marks.items():
+                    for child, record in records.items():
+                        await _take_back(afr, call, gfid, child, record)
+    except OSError as error:
+        if error.errno != errno.EAGAIN:
+            raise
+
+
+async def _marks_of(afr: ReplicaSet, call: Call, gfid: Gfid) -> dict[int, Record]:
+    """Return the move counters of an object on each child that has any."""
+    outcomes = await look_for_moves(afr, call, gfid)
+    for outcome in outcomes.values():
+        if outcome.error is not None and outcome.errno not in ABSENT:
+            raise outcome.error
+    return {child: copy.record for child, copy in moved_copies(afr.copies.keys, outcomes).items() if copy.record.marked}
+
+
+async def _take_back(afr: ReplicaSet, call: Call, gfid: Gfid, child: int, record: Record) -> None:
+    marks = zip(afr.copies.keys.moved, record.pending, strict=True)
+    values = {key: taken_back(counters) for key, counters in marks if any(counters)}
+    try:
+        await afr.children[child].xattrop(call, Loc(gfid), XattropKind.ADD_ARRAY, values)
+    except OSError as error:
+        if error.errno not in ABSENT:  # otherwise the object is gone, along with its counters
+            raise
+
+
+# --- removed_directories ----------------------------------------------------------------------------------------------
+# Cleanup of the change journals of directories that the volume has removed and no replica has any more.
+#
+# A directory's journal outlives it, so that a returning replica loses exactly the entries whose removal it missed, and
+# then the directory. A replacement disk never had the directory. If the journal stayed in that case, and an older disk
+# later brought the directory back, the files in it would be removed again while those next to it would not.
+
+
+async def forget_removed_directories(healing: Healing, names: OnRecord, copies: Collection[int]) -> None:
+    """Delete the journals of the removed directories that `names` refers to.
+
+    `names` is the journal of what these `copies` missed in a directory whose entries are now healed.
+    """
+    todo = _directories(names, copies)
+    while todo:
+        gfid, child = todo.pop()
+        if await _is_anywhere(healing, gfid):
+            continue
+        missed = await missed_by_copies(healing.afr, healing.call, gfid)
+        todo += _directories(missed, [child])
+        if any(child in parts for parts in missed.values()):
+            await forget(healing.afr, healing.call, gfid, [child], copies)
+
+
+async def has_removed(healing: Healing, child: int, gfid: Gfid) -> bool:
+    """Return whether the volume emptied and removed a directory on this replica while another was offline."""
+    return not await healing.has(child, gfid) and bool(await read_record(healing.child(child), healing.call, gfid))
+
+
+async def forget_tree(healing: Healing, gfid: Gfid, holders: Collection[int]) -> None:
+    """Delete the journal entries about the `holders` for a directory and its former subdirectories.
+
+    The deepest come first, so that the next heal still finds the rest if this one is killed.
+    """
+    others = set(healing.members).difference(holders)
+    found = {gfid: None}
+    todo = [gfid]
+    while todo:
+        missed = await missed_by_copies(healing.afr, healing.call, todo.pop())
+        below = [each for each, _ in _directories(missed, holders) if each not in found]
+        below = [each for each in dict.fromkeys(below) if not await healing.any_has(others, each)]
+        found |= dict.fromkeys(below)
+        todo += below
+    for each in reversed(found):
+        await forget(healing.afr, healing.call, each, sorted(holders), healing.members)
+
+
+def _directories(names: OnRecord, copies: Collection[int]) -> list[tuple[Gfid, int]]:
+    """Return the directories among the pre-images, each with the replica that missed the change."""
+    return [
+        (stood.gfid, child)
+        for name, parts in names.items()
+        for child, stood in parts.items()
+        if name and stood.is_directory and child in copies
+    ]
+
+
+async def _is_anywhere(healing: Healing, gfid: Gfid) -> bool:
+    outcomes = await healing.on_each(healing.members, Translator.lookup, healing.call, Loc(gfid))
+    return any(outcome.errno not in ABSENT for outcome in outcomes.values())
+
+
+# --- archives ---------------------------------------------------------------------------------------------------------
+# Protection of archives: objects that were renamed on one replica and replaced at their old name.
+#
+# Meanwhile another replica was used alone and still had the object at the old name. Changes made there were meant for
+# that name, but a heal applies them to the renamed object. They must not destroy anything in it: what they overwrite or
+# replace is saved as a conflict copy, and what they remove is kept.
+
+
+async def spare_archive(healing: Healing, child: int, old: Iatt, others: Collection[int]) -> None:
+    """Protect the tree `old`, which `child` has at a name where the `others` have a different object.
+
+    The others may have renamed `old` rather than removed it.
+    """
+    todo = [old] if await was_used_alone(healing, child) else []
+    while todo:
+        iatt = todo.pop()
+        if iatt.is_file:
+            await _spare_bytes(healing, child, iatt.gfid, others)
+        elif iatt.is_dir:
+            for other in sorted(others):
+                await _spare_names(healing, child, iatt.gfid, other, old.gfid)
+            todo += await inside(healing.child(child), healing.call, iatt.gfid)
+
+
+async def spare_if_archived(healing: Healing) -> bool:
+    """Protect an archived directory that is healed before the directory it was moved out of.
+
+    Return whether its change journal was modified.
+    """
+    changed = False
+    for child, copy in sorted(healing.copies.items()):
+        for other in healing.members:
+            is_blamed = copy.record.pending[other][Kind.ENTRY]
+            if is_blamed and await was_used_alone(healing, other) and (top := await _archived(healing, other, child)):
+                changed = await _spare_names(healing, child, healing.gfid, other, top) or changed
+    return changed
+
+
+async def _archived(healing: Healing, other: int, child: int) -> Gfid | None:
+    """Return the directory on the path to this one on `child` that was replaced on `other`, or None."""
+    call, parent = healing.call, ROOT_GFID
+    with suppress(OSError):
+        for name in filter(None, (await _path_on(healing, child, healing.gfid)).split(b"/")):
+            place = Loc(parent=parent, name=name)
+            own, others = [(await healing.child(each).lookup(call, place)).iatt.gfid for each in (child, other)]
+            if own != others:
+                stood = (await missed_at(healing.afr, call, parent, name)).get(child, LACKED)
+                return own if stood.gfid == own else None
+            parent = own
+    return None
+
+
+async def _spare_bytes(healing: Healing, child: int, gfid: Gfid, others: Collection[int]) -> None:
+    afr = healing.afr
+    copies = copies_of(afr.copies.keys, await look(afr, healing.call, Loc(gfid)))
+    for other in sorted(copies.keys() & others) if child in copies else ():
+        if copies[child].record.pending[other][Kind.DATA] and not any(copies[other].record.incomplete):
+            await owe_contents(afr, healing.call, gfid, other, [child], [Kind.DATA])
+
+
+async def _spare_names(healing: Healing, child: int, directory: Gfid, other: int, archive: Gfid) -> bool:
+    """Drop the removals of files from the change journal of `directory` on `child`, if `other` has it inside `archive`.
+
+    This includes removals further down. The files on `other` then count as created out of band. Removed directories
+    stay journaled, or they would be merged with their replacements. Return whether the journal was modified.
+    """
+    afr, call, key = healing.afr, healing.call, healing.afr.copies.keys.pending[other]
+    entries = [each for each in await read_record(healing.child(child), call, directory) if each.copy == copy_tag(key)]
+    if not any(each.name for each in entries) or afr.below_a_unify:
+        return False
+    top, path = [await _path_on(healing, other, each) for each in (archive, directory)]
+    if not top or not (path + b"/").startswith(top + b"/"):
+        return False
+    moved = f"{healing.name(other)} has moved it to {path.decode(errors='replace')}"
+    told = f"{moved}, so that is where the changes are that {healing.name(child)} has made in it"
+    healing.remark(await _path_on(healing, child, directory), told)  # new entries are merged into the archive
+    stood = [each.stood for each in entries if each.name and each.stood.gfid != NULL_GFID]
+    gone = [each for each in stood if not await healing.has(child, each.gfid)]
+    for each in gone:
+        await forget_tree(healing, each.gfid, [other])
+    files = {each.gfid for each in gone if not each.is_directory}
+    if files:
+        entries = [attrs.evolve(each, stood=NOTHING) if each.stood.gfid in files else each for each in entries]
+        await forget(afr, call, directory, [other], [child])
+        for start in range(0, len(entries), LONG):
+            telling = call.with_xdata({MISSED_KEY: pack(entries[start : start + LONG])})
+            await healing.child(child).xattrop(telling, Loc(directory), XattropKind.ADD_ARRAY, {key: ZEROS})
+    return bool(gone)
+
+
+async def _path_on(healing: Healing, child: int, directory: Gfid) -> bytes:
+    """Return the path of a directory on one replica, or `b""` if the replica does not report it."""
+    with suppress(OSError):
+        return bytes((await healing.child(child).getxattr(healing.call, Loc(directory), PATH_KEY)).values[PATH_KEY])
+    return b""

@@ -1,0 +1,251 @@
+"""Enforcement of the per-file replica count that `option replicate` sets.
+
+A file gains copies as soon as it is renamed to a name that requires them. All files are checked by a heal that the
+operator requests, if the option or the children have changed since the last one, or if it is a scrub:
+
+1. Everything that is pending is healed.
+2. Arbiters that should hold data are blamed for it, and healed.
+3. Surplus copies are emptied last, while every child is online and no copy is stale. Their contents are first compared
+   with those of the copies that stay.
+
+If step 1 fails, the heal drops the unfinished copies that the option does not require, and retries once.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import AsyncIterator, Collection, Mapping
+
+import anyio.lowlevel
+
+from volgraph.graph import ROOT_GFID, ROOT_LOC, Fd, Gfid, Loc, Translator
+from volgraph.graph._attrs import define
+from volgraph.translators.common.missed_changes import NOTHING, Missed, copy_tag
+
+from ..changelog import STANDS_IN, STANDS_IN_COUNT, Kind, Record, packed
+from ..listing import HIDDEN, entries_if_present
+from ..quorum import stand_ins, unblamed
+from ..read.inspection import copies_of
+from ..reconcile.inode import contents_seem_alike
+from ..replica_set import ReplicaSet
+from .context import Healing, NotNow
+
+# --- stand_ins --------------------------------------------------------------------------------------------------------
+# Agreement on the per-file arbiters: the replicas that are meant to hold none of a file's data.
+#
+# Every copy must record the same set. They may disagree if a replica was offline when the set changed, or if a process
+# died while changing it.
+
+
+async def agree_on_stand_ins(healing: Healing) -> None:
+    """Make all copies agree on the arbiters. Call this under the file's lock, before its data is healed.
+
+    The sources decide; if there are none, the arbiters that have missed nothing do. If those disagree about a replica,
+    a change was interrupted, and that replica is to hold the data.
+    """
+    if not any(copy.record.stand_ins for copy in healing.found.values()):
+        return
+    telling = healing.directed(Kind.DATA).sources or healing.stand_ins & unblamed(healing.found, (Kind.DATA,))
+    said = [healing.found[child].record.stand_ins for child in telling]
+    if said:
+        await say_who_stands_in(healing, frozenset.intersection(*said))
+
+
+async def say_who_stands_in(healing: Healing, right: frozenset[int]) -> None:
+    """Record on all copies that exactly the replicas in `right` are arbiters.
+
+    A former arbiter is blamed for the data, so that the heal copies it. Anything written there out of band in the
+    meantime is saved as a conflict copy. An offline replica learns of the change when it is healed.
+    """
+    keys, changed = healing.afr.copies.keys, False
+    for witness, copy in sorted(healing.found.items()):
+        said = copy.record.stand_ins
+        values = {keys.pending[child]: packed(Kind.DATA, 1 - STANDS_IN_COUNT) for child in said - right}
+        values |= {keys.pending[child]: STANDS_IN for child in right - said}
+        if values:
+            away = {*healing.away, *healing.afr.copies.left_out}
+            unaware = [child for child in sorted(away) if not any(copy.record.pending[child])]
+            values |= {key: value for key, value in keys.owed(unaware, [Kind.DATA]).items() if key not in values}
+            missed = [Missed(b"", copy_tag(keys.pending[child]), NOTHING) for child in said - right]
+            await healing.add(witness, healing.loc, values, missed)
+            changed = True
+    if changed:
+        await healing.inspect()
+        healing.require_all()  # a client may have removed the file meanwhile
+        healing.afr.copies.ask_again(healing.gfid)
+
+
+async def said_of_stand_ins(healing: Healing, gfid: Gfid, holders: Collection[int]) -> Mapping[str, bytes]:
+    """Return the xattrs that give a new copy of a file the arbiters on which all `holders` agree.
+
+    Without them, a client would write data to every replica until the file is healed, and it would stay there.
+    `healing` is that of the parent directory.
+    """
+    keys = healing.afr.copies.keys
+    if healing.afr.wanted_copies.everywhere:
+        return {}
+    outcomes = await healing.on_each(holders, Translator.lookup, healing.call.with_xdata(dict(keys.asked)), Loc(gfid))
+    said = [copy.record.stand_ins for copy in copies_of(keys, outcomes).values()]
+    return keys.standing_in(frozenset.intersection(*said) - keys.arbiters) if said else {}
+
+
+async def nobody_has_bytes(healing: Healing, gfid: Gfid) -> bool:
+    """Return whether only arbiters have this file, which means that its creation or removal failed midway.
+
+    Return False if the data may be on a disk that is offline or was replaced. `healing` is that of the parent
+    directory.
+    """
+    copies = healing.afr.copies
+    if healing.away or copies.left_out or copies.unfilled or healing.afr.suspects.children:
+        return False
+    asking = healing.call.with_xdata(dict(copies.keys.asked))
+    having = copies_of(copies.keys, await healing.on_each(healing.members, Translator.lookup, asking, Loc(gfid)))
+    return having.keys() <= stand_ins(having)
+
+
+# --- number_of_copies (main) ------------------------------------------------------------------------------------------
+
+CHANGING = b"changing"
+
+
+@define
+class Holding:
+    """The actual arbiters of a file, and the number of replicas that should hold its data."""
+
+    stand_ins: frozenset[int]
+    wanted: int
+    names_left: int
+    """The number of its hard links that have not been seen yet."""
+
+    def has_surplus(self, children: int) -> bool:
+        return not self.names_left and not self.stand_ins.issuperset(range(self.wanted, children))
+
+
+class NumberOfCopies:
+    """Tracks whether all files have the configured replica count."""
+
+    def __init__(self, afr: ReplicaSet) -> None:
+        self._afr = afr
+
+    @property
+    def _asked(self) -> bytes:
+        return self._afr.wanted_copies.noted(self._afr.copies.keys.pending)
+
+    async def is_settled(self) -> bool:
+        """Return whether the last heal left every file with the replica count that is configured now."""
+        afr, key = self._afr, self._afr.copies.keys.wanted
+        for child in afr.copies.children_up():
+            found = await child.lookup(afr.copies.own_call().with_xdata({key: 1}), ROOT_LOC)
+            if (found.xdata or {}).get(key, b"") != self._asked:
+                return False
+        return True
+
+    async def settled(self) -> None:
+        """Record that every file has the configured replica count."""
+        await self._note(self._asked)
+
+    async def unsettled(self) -> None:
+        """Invalidate that record before the first file changes. It would be wrong if the option were reverted."""
+        await self._note(CHANGING)
+
+    async def _note(self, value: bytes) -> None:
+        for child in self._afr.copies.children_up():
+            await child.setxattr(self._afr.copies.own_call(), ROOT_LOC, {self._afr.copies.keys.wanted: value})
+
+    async def wrong(self) -> Mapping[Gfid, Holding]:
+        """Return the files with too many or too few copies.
+
+        A file with several names gets the highest count that any of them requires.
+        """
+        found = dict[Gfid, Holding]()
+        async for gfid, name, names, arbiters in self._files():
+            wanted = self._afr.wanted_copies.of(name)
+            known = found.setdefault(gfid, Holding(arbiters, wanted, names))
+            known.wanted, known.names_left = max(known.wanted, wanted), known.names_left - 1
+            if not known.names_left and self._fits(known):
+                del found[gfid]
+        return found
+
+    def _fits(self, file: Holding) -> bool:
+        return file.stand_ins == frozenset(range(file.wanted, len(self._afr.children)))
+
+    async def _files(self) -> AsyncIterator[tuple[Gfid, bytes, int, frozenset[int]]]:
+        """Yield the gfid, name, link count and arbiters for each name of each file on the first online child."""
+        child, keys, directories = self._afr.copies.first_up(), self._afr.copies.keys, [ROOT_GFID]
+        call = self._afr.copies.own_call().with_xdata(dict(keys.asked))
+        while directories:
+            await anyio.lowlevel.checkpoint()  # yield, since local bricks may never suspend
+            for entry in await entries_if_present(child, call, directories.pop()):
+                if entry.iatt is None or entry.name.startswith(HIDDEN):
+                    continue
+                if entry.iatt.is_dir:
+                    directories.append(entry.iatt.gfid)
+                elif entry.iatt.is_file:
+                    yield entry.iatt.gfid, entry.name, entry.iatt.nlink, Record.read(keys, entry.xdata).stand_ins
+
+
+async def want_copies(afr: ReplicaSet, gfid: Gfid, number: int) -> bool:
+    """Turn the arbiters among the first `number` replicas of a file into sinks for its data.
+
+    Return whether there were any. Raises NotNow if too few children are online.
+    """
+    healing = Healing(afr, gfid, afr.copies.own_call(), some_copies=True)
+    await healing.inspect()
+    if all(child >= number for child in healing.stand_ins):
+        return False
+    async with healing.holding(Kind.DATA, waits=True):
+        await healing.inspect()
+        if not afr.copies.quorum.met(healing.found):
+            raise NotNow(f"{healing.names(healing.away)} must be up first")
+        await say_who_stands_in(healing, frozenset(child for child in healing.stand_ins if child >= number))
+    return True
+
+
+async def give_up_unfinished(afr: ReplicaSet, gfid: Gfid, number: int) -> bool:
+    """Drop the unfinished copies of a file beyond the first `number` replicas. Return whether there were any.
+
+    Otherwise every heal would try to fill a full disk with data that the pattern does not require.
+    """
+    healing = Healing(afr, gfid, afr.copies.own_call())
+    await healing.inspect()
+    async with healing.holding(Kind.DATA, waits=True):
+        await healing.inspect()
+        healing.require_all()
+        judged = healing.directed(Kind.DATA)
+        unwanted = frozenset(child for child in judged.sinks if child >= number and not healing.has_version(child))
+        if not unwanted or healing.away or not judged.sources.issuperset(range(number)):
+            return False
+        await say_who_stands_in(healing, healing.stand_ins | unwanted)
+        await healing.on_each(unwanted, Translator.ftruncate, healing.call, Fd(gfid, os.O_RDWR), 0)
+    return True
+
+
+async def remove_surplus(afr: ReplicaSet, gfid: Gfid, number: int) -> frozenset[int]:
+    """Turn the replicas of a file beyond the first `number` into arbiters, and return those that held data.
+
+    Raises NotNow if a child is offline, or if a copy that is to stay is not known to be good.
+    """
+    healing = Healing(afr, gfid, afr.copies.own_call())
+    healing.turn_to(Kind.DATA)
+    await healing.inspect()
+    healing.require_all()
+    if afr.suspects.children or not await contents_seem_alike(healing):
+        raise NotNow("its copies differ, or one may have lost something: volgraph heal --verify comes first")
+    async with healing.holding(Kind.DATA, waits=True):
+        await healing.inspect()
+        healing.require_all()
+        away = [*healing.away, *sorted(afr.copies.left_out)]
+        if away:
+            raise NotNow(f"a surplus copy stays until {healing.names(away)} is back")
+        surplus = frozenset(child for child in healing.copies if child >= number)
+        if healing.marked(Kind.DATA) or len(healing.copies) - len(surplus) < number:
+            raise NotNow("the copies that stay must be healed first")
+        await say_who_stands_in(healing, healing.stand_ins | surplus)
+        emptied = await healing.on_each(surplus, Translator.ftruncate, healing.call, Fd(gfid, os.O_RDWR), 0)
+        for outcome in emptied.values():
+            if outcome.error is not None:
+                raise outcome.error
+    return surplus
+
+
+__all__ = ["Holding", "NumberOfCopies", "give_up_unfinished", "remove_surplus", "want_copies"]

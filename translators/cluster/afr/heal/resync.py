@@ -1,0 +1,343 @@
+"""The full heal after a power loss, which leaves children unclean (see `Suspects`).
+
+1. If some children are unclean, they are rebuilt: everything is copied to them.
+2. If all are unclean, each has kept only part of what was not fsynced, and may have lost counters. Copies may then
+   differ without any counter, so the last change is in doubt. Such objects are first flagged as dirty, and then healed
+   like any in-doubt change.
+
+Once nothing remains to heal, the unclean children are told that they are trusted again.
+"""
+
+from __future__ import annotations
+
+import errno
+import logging
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Mapping, Sequence
+
+import anyio.lowlevel
+
+from volgraph.graph import (
+    ROOT_GFID,
+    ROOT_LOC,
+    Acknowledged,
+    Call,
+    Gfid,
+    Iatt,
+    Loc,
+    LookedUp,
+    Outcome,
+    Translator,
+    XattropKind,
+    fail,
+    fan_out,
+)
+from volgraph.graph._attrs import define, field
+from volgraph.graph.graph import own_nodes
+from volgraph.graph.xdata import SUSPECT_KEY
+
+from ..changelog import Kind, Record, about, packed
+from ..listing import list_directory
+from ..membership.state import UNRECONCILED
+from ..quorum import Copy, conflict, contents_of, direction
+from ..read.inspection import ABSENT, copies_of, look
+from ..replica_set import ReplicaSet
+from .compare import compare_bytes, device, keep_keys_from_above, own_xattrs, targets, without_dirty_flags
+from .context import Healing
+
+log = logging.getLogger("volgraph.afr")
+
+TRUSTED = b"0"
+"""The value of `SUSPECT_KEY` that clears the unclean state when it is set on a brick's root."""
+
+
+async def before_full_heal(afr: ReplicaSet) -> None:
+    """Prepare the full heal of unclean children, if all children are online.
+
+    If some are unclean, they will be rebuilt. If all are, the objects that differ are flagged as dirty. Raises the
+    error of a child that cannot be queried.
+    """
+    suspects, copies = afr.suspects, afr.copies
+    children = [copies.children[child] for child in sorted(suspects.children & copies.up)]
+    for outcome in await fan_out(children, Translator.lookup, copies.own_call(), ROOT_LOC):
+        if outcome.value is not None:  # another client may have healed the child meanwhile
+            suspects.learn(copies.index[outcome.child], bool((outcome.value.xdata or {}).get(SUSPECT_KEY)))
+    if len(copies.up) < len(copies.children):
+        return
+    if len(suspects.children) == len(copies.children):
+        await mark_what_differs(afr)
+    else:
+        suspects.being_refilled |= suspects.children
+
+
+async def after_full_heal(afr: ReplicaSet) -> None:
+    """Tell the unclean children that they are trusted again, if all children are online.
+
+    Call this once nothing remains to heal. If the unclean children form a quorum by themselves, only an afr above can
+    know what they have lost, so it is left to that afr to tell them.
+    """
+    suspects, copies = afr.suspects, afr.copies
+    if len(copies.up) < len(copies.children):
+        return
+    all_suspect = len(suspects.children) == len(copies.children)
+    suspects.refilled |= suspects.children if all_suspect else suspects.children & suspects.being_refilled
+    if suspects.decisive and afr.below_another:
+        return
+    if suspects.decisive and suspects.refilled and afr.is_inner:
+        await suspects.report_to_mirror_above(copies.up)
+    for child in sorted(suspects.refilled):
+        try:
+            await _trust(afr, child)
+        except OSError as error:
+            log.warning("%s: %s stays suspect: %s", afr.name, copies.children[child].name, error)
+
+
+async def trusted_from_above(afr: ReplicaSet, call: Call, values: Mapping[str, bytes]) -> Acknowledged:
+    """Handle the notice from an afr above that it has healed this one and trusts it again.
+
+    That afr has seen only the clean replicas, so the unclean ones are rebuilt from those before any brick is told.
+    Raises EPERM unless this is an internal call, EINVAL for any other value, and EIO if something could not be healed.
+    """
+    if call.pid >= 0:
+        raise fail(errno.EPERM, SUSPECT_KEY)
+    if dict(values) != {SUSPECT_KEY: TRUSTED}:
+        raise fail(errno.EINVAL, SUSPECT_KEY)
+    suspects = afr.suspects
+    if not suspects.children <= suspects.refilled:
+        await afr.heal(full=True)
+    if not suspects.children <= suspects.refilled:
+        raise fail(errno.EIO, f"{afr.name}: some of what was lost is not healed yet")
+    for child in sorted(suspects.children):
+        await _trust(afr, child)
+    for outcome in await afr.laggards.fan_out(Translator.removexattr, call, ROOT_LOC, afr.copies.keys.suspect):
+        if outcome.error is not None and outcome.errno != errno.ENODATA:
+            raise outcome.error
+    return Acknowledged()
+
+
+async def _trust(afr: ReplicaSet, child: int) -> None:
+    await afr.children[child].setxattr(afr.copies.own_call(), ROOT_LOC, {SUSPECT_KEY: TRUSTED})
+    afr.suspects.learn(child, False)
+
+
+# --- all replicas are unclean ----------------------------------------------------------------------------------------
+
+
+async def mark_what_differs(afr: ReplicaSet) -> None:
+    """Flag every object whose good copies differ as dirty, since its last change is in doubt.
+
+    Raises EBUSY if an inner afr must be healed first. Errors of children propagate.
+    """
+    await _heal_below(afr)
+    seen, waiting = {ROOT_GFID}, [ROOT_GFID]
+    while waiting:
+        gfid = waiting.pop()
+        for iatt in await _compare_and_mark(afr, gfid):
+            if iatt.gfid not in seen:
+                seen.add(iatt.gfid)
+                waiting.append(iatt.gfid)
+
+
+async def _heal_below(afr: ReplicaSet) -> None:
+    """Heal the inner afrs first. Until then, such an afr may show a different replica from one call to the next."""
+    for node in afr.afrs_below:
+        if not (await node.heal(full=True)).clean:
+            raise fail(errno.EBUSY, f"{node.name} is not healed yet")
+    for child in afr.children:  # an afr behind a server heals itself
+        if ((await child.lookup(afr.copies.own_call(), ROOT_LOC)).xdata or {}).get(SUSPECT_KEY) == UNRECONCILED:
+            raise fail(errno.EBUSY, f"{child.name} is not healed yet")
+
+
+async def _compare_and_mark(afr: ReplicaSet, gfid: Gfid) -> list[Iatt]:
+    """Compare the good copies of one object, and flag it as dirty if they differ.
+
+    A missing copy is noticed when its parent is compared. Return the objects in it, if it is a directory.
+    """
+    await anyio.lowlevel.checkpoint()  # yield, since local bricks may never suspend
+    asking = afr.copies.own_call().with_xdata({**afr.copies.keys.asked, "list-xattr": 1})
+    outcomes = await fan_out(afr.children, Translator.lookup, asking, Loc(gfid))
+    found = {
+        afr.copies.index[outcome.child]: reply for outcome in outcomes if (reply := _reply_of(outcome)) is not None
+    }
+    copies = {child: Copy(reply.iatt, Record.read(afr.copies.keys, reply.xdata)) for child, reply in found.items()}
+
+    def good(kind: Kind) -> list[int]:
+        return sorted(direction(copies, kind, afr.copies.quorum.majority).sources)
+
+    if not copies:
+        return []
+    first = next(iter(copies.values())).iatt
+    inside: list[Iatt] = []
+    different: set[Kind] = set()
+    if _differ([_attributes(afr, found[child]) for child in good(Kind.METADATA)]):
+        different.add(Kind.METADATA)
+    if conflict([copy.iatt for copy in copies.values()]):
+        pass  # they are different objects, so their contents cannot be compared
+    elif first.is_dir:
+        listings = {
+            child: dict(await list_directory(afr.children[child], afr.copies.own_call(), gfid)) for child in found
+        }
+        inside = [iatt for listing in listings.values() for iatt in listing.values()]
+        names = [{name: (iatt.gfid, iatt.kind) for name, iatt in listings[child].items()} for child in good(Kind.ENTRY)]
+        if _differ(names):
+            different.add(Kind.ENTRY)
+    elif first.is_file:
+        if await _bytes_differ(afr, {child: copies[child].iatt for child in good(Kind.DATA)}):
+            different.add(Kind.DATA)
+    elif first.is_symlink and len(set(await targets(afr.copies.own_call(), _nodes(afr, copies), gfid))) > 1:
+        different.add(Kind.METADATA)
+    marked = {kind for kind in different if any(any(about(copy.record.dirty, kind)) for copy in copies.values())}
+    await _mark_outcome_unknown(afr, _nodes(afr, copies), gfid, different - marked)
+    return inside
+
+
+def _nodes(afr: ReplicaSet, children: Iterable[int]) -> list[Translator]:
+    return [afr.children[child] for child in sorted(children)]
+
+
+def _reply_of(outcome: Outcome[LookedUp]) -> LookedUp | None:
+    """Return the reply, or None if the child does not have the object. Other errors are raised."""
+    if outcome.error is not None and outcome.errno not in ABSENT:
+        raise outcome.error
+    return outcome.value
+
+
+def _differ(things: Sequence[object]) -> bool:
+    return any(thing != things[0] for thing in things)
+
+
+def _attributes(afr: ReplicaSet, copy: LookedUp) -> object:
+    """Return the attributes that must be equal on all copies. Times are excluded, since each brick sets its own."""
+    iatt, xattrs = copy.iatt, without_dirty_flags(own_xattrs(afr.copies.keys, copy.xdata or {}))
+    return iatt.kind, iatt.mode, device(iatt), iatt.uid, iatt.gid, xattrs
+
+
+async def _bytes_differ(afr: ReplicaSet, iatts: Mapping[int, Iatt]) -> bool:
+    return len(iatts) > 1 and not (await compare_bytes(afr, afr.copies.own_call(), iatts)).alike
+
+
+async def _mark_outcome_unknown(
+    afr: ReplicaSet, holders: Sequence[Translator], gfid: Gfid, kinds: Collection[Kind]
+) -> None:
+    for kind in kinds:
+        mark = {afr.copies.keys.dirty: packed(kind, 1)}
+        call = afr.copies.own_call()
+        for outcome in await fan_out(holders, Translator.xattrop, call, Loc(gfid), XattropKind.ADD_ARRAY, mark):
+            if outcome.error is not None:
+                raise outcome.error
+        afr.copies.ask_again(gfid)
+
+
+# --- below ------------------------------------------------------------------------------------------------------------
+# Nested split-brain: healing a split-brain in an inner afr from the afr above it.
+#
+# The replicas below one child, the *torn* child, blame each other, while another child has missed nothing. All replicas
+# below the torn child will be overwritten, so it does not matter which of them wins in the meantime. The steps are:
+#
+# 1. The good child blames the torn child as a whole.
+# 2. One replica of the torn child is declared good, and its siblings are healed from it.
+# 3. The torn child is healed like any other stale child.
+#
+# If the healer is killed between two steps, the torn child is known to be stale.
+#
+# Nothing is done in three cases:
+#
+# - A replica below the torn child also blames the other child. Then no child is known to be good.
+# - A replica below the torn child is offline. It may blame the other child.
+# - The split-brain concerns directory entries. An entry that only one replica has may be the last link to a file that no
+#   other child has.
+
+HEALED_FROM_ABOVE = (Kind.METADATA, Kind.DATA)
+"""Metadata comes first, because a file in metadata split-brain cannot be written."""
+
+
+@define
+class Torn:
+    """The children that have a split-brain below them."""
+
+    nodes: dict[Kind, dict[int, list[ReplicaSet]]] = field(factory=lambda: defaultdict(dict))
+    """The inner afrs that are in split-brain, by kind of change and by child."""
+    records: list[Record] = field(factory=list)
+    """The outer afr's changelog counters, as stored on each replica below these children."""
+
+    @property
+    def children(self) -> set[int]:
+        return {child for nodes in self.nodes.values() for child in nodes}
+
+
+async def overrule(healing: Healing) -> None:
+    """Heal a split-brain below one child, provided that another child has missed nothing."""
+    if not healing.afr.afrs_below:
+        return
+    torn, good = await _find_torn(healing)
+    for kind in [kind for kind in HEALED_FROM_ABOVE if torn.nodes[kind]] if good else ():
+        async with healing.holding(kind):
+            await healing.inspect()
+            torn, good = await _find_torn(healing)
+            if good and torn.nodes[kind]:
+                await healing.blame(kind, good, sorted(torn.nodes[kind]))
+                for node in [each for nodes in torn.nodes[kind].values() for each in nodes]:
+                    await _take_one_copy(node, healing.gfid, kind)
+        await healing.inspect()
+
+
+def _afrs_by_child(afr: ReplicaSet) -> list[tuple[int, ReplicaSet]]:
+    """Return every afr below each child, lowest first, paired with the index of that child."""
+    nodes = [(child, node) for child, top in enumerate(afr.children) for node in own_nodes(top)]
+    return [(child, node) for child, node in nodes if isinstance(node, ReplicaSet)]
+
+
+async def _find_torn(healing: Healing) -> tuple[Torn, frozenset[int]]:
+    """Return the nested split-brains, and the children that no replica blames."""
+    afr, torn = healing.afr, Torn()
+    if len(healing.copies) < len(afr.children) or conflict([copy.iatt for copy in healing.copies.values()]):
+        return torn, frozenset()
+    kinds = contents_of(next(iter(healing.copies.values())).iatt)
+    records: dict[int, list[Record]] = defaultdict(list)
+    unsure: set[int] = set()  # a replica below did not reply, or lacks the object
+    for child, node in _afrs_by_child(afr):
+        outcomes = await look(node, healing.call, healing.loc, afr.copies.keys.asked)
+        copies = copies_of(node.copies.keys, outcomes)
+        if len(node.children) not in (len(copies), sum(each.errno in ABSENT for each in outcomes.values())):
+            unsure.add(child)
+        records[child] += [
+            Record.read(afr.copies.keys, each.value.xdata) for each in outcomes.values() if each.value is not None
+        ]
+        for kind in kinds if copies else ():
+            if direction(node.suspects.as_if_blamed(copies, kind), kind, node.copies.quorum.majority).split:
+                torn.nodes[kind].setdefault(child, []).append(node)
+    torn.records = [record for child in torn.children for record in records[child]]
+    good = _right(healing, torn, kinds)
+    for nodes in torn.nodes.values():
+        for child in unsure & nodes.keys():
+            del nodes[child]  # the child may turn out to be the good one
+    return torn, good
+
+
+def _right(healing: Healing, torn: Torn, kinds: Sequence[Kind]) -> frozenset[int]:
+    """Return the children that are blamed neither at this level nor by a replica below a torn child."""
+    afr = healing.afr
+    good = frozenset(healing.copies) - torn.children
+    for kind in kinds:
+        good &= direction(afr.suspects.as_if_blamed(healing.copies, kind), kind, afr.copies.quorum.majority).sources
+    return frozenset(child for child in good if not any(record.blames(child, kinds) for record in torn.records))
+
+
+async def _take_one_copy(node: ReplicaSet, gfid: Gfid, kind: Kind) -> None:
+    """Resolve an inner afr's split-brain in favor of its first replica, preferring one that is not unclean."""
+    healing = Healing(node, gfid, node.copies.own_call())
+    await healing.inspect()
+    async with healing.holding(kind):
+        await healing.inspect()
+        healing.require_all()
+        copies = healing.copies
+        if direction(node.suspects.as_if_blamed(copies, kind), kind, node.copies.quorum.majority).split:
+            taken = min(node.suspects.prefer_trusted(copies))
+            if kind is Kind.METADATA:
+                await keep_keys_from_above(healing, taken)
+            await healing.blame(kind, [taken], copies.keys() - {taken})
+            for witness, copy in sorted(copies.items()):
+                blame = copy.record.pending[taken][kind]
+                if blame:
+                    await healing.add(witness, healing.loc, {node.copies.keys.pending[taken]: packed(kind, -blame)})
+    await node.heal(gfid)

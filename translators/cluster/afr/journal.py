@@ -1,0 +1,465 @@
+"""Access to the change journal, which lists the entries each replica missed and their pre-images.
+
+The replicas that applied a change store the journal entries for those that missed it. A replica whose journal is being
+consulted is called a witness here. `volgraph.translators.common.missed_changes` defines the encoding.
+"""
+
+from __future__ import annotations
+
+import errno
+from collections import Counter
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from itertools import islice
+from typing import TypeAlias
+
+import attrs
+
+from volgraph.graph import (
+    NULL_GFID,
+    ROOT_GFID,
+    ROOT_LOC,
+    Call,
+    Gfid,
+    Iatt,
+    Loc,
+    Translator,
+    XattropKind,
+    Xattrs,
+    fail,
+    fan_out,
+    wind,
+)
+from volgraph.graph.errors import DAMAGED
+from volgraph.graph.types import NAME_BYTES_MAX
+from volgraph.graph.xdata import DRIFT_KEY, UNCHANGED
+from volgraph.translators.common.missed_changes import (
+    EVERY_COPY,
+    LACKED,
+    MISSED_KEY,
+    NOTHING,
+    ONE_NAME_KEY,
+    UNKNOWN,
+    Missed,
+    Stood,
+    addressed_to,
+    copy_tag,
+    pack,
+    page_of,
+    part_of,
+    unpack,
+)
+from volgraph.translators.storage.changelog import ENTRY_CHANGES_KEY
+
+from .changelog import COUNTERS, Kind, Record
+from .listing import entries_of
+from .locks.held import held
+from .locks.internal import EntryLock
+from .quorum import Copy, combined_error, later_than_accusers, stamp_rules_out_edit
+from .read.inspection import ABSENT, copies_of, look
+from .replica_set import ReplicaSet
+
+LONG = 1000
+"""The maximum number of journal entries that one xattrop may delete. More would stall the brick's other callers."""
+NO_RECORD = (errno.ENODATA, errno.EOPNOTSUPP, *ABSENT)
+"""The errnos that mean a child keeps no journal."""
+
+OnRecord = dict[bytes, dict[int, Stood]]
+"""Pre-images by name and replica. The name `b""` stands for the contents of a file."""
+
+
+About: TypeAlias = tuple[Missed, Sequence[int]]
+"""A journal entry and the replicas it applies to."""
+
+
+async def missed_by_copies(afr: ReplicaSet, call: Call, gfid: Gfid) -> OnRecord:
+    """Return an object's journal, merged from all online replicas."""
+    return _joined(await _told(afr, call, gfid, read_record))
+
+
+async def first_missed(afr: ReplicaSet, call: Call, gfid: Gfid) -> OnRecord:
+    """Like `missed_by_copies`, but read only the first page of each journal."""
+    return _joined(await _told(afr, call, gfid, partial(_page, after=None)))
+
+
+def _joined(told: Sequence[About]) -> OnRecord:
+    found: dict[bytes, dict[int, Stood]] = {}
+    for entry, children in told:
+        for child in children:
+            parts = found.setdefault(entry.name, {})
+            parts[child] = parts.get(child, entry.stood).joined(entry.stood)
+    return found
+
+
+async def _told(
+    afr: ReplicaSet, call: Call, gfid: Gfid, read: Callable[[Translator, Call, Gfid], Awaitable[list[Missed]]]
+) -> list[About]:
+    """Read the journal entries of all online replicas.
+
+    A replica that goes offline meanwhile is skipped while a quorum remains, so that a directory listing does not fail
+    because of it.
+    """
+    found = list[About]()
+    for witness in sorted(afr.copies.up):
+        try:
+            entries = await read(afr.children[witness], call, gfid)
+            found += await _meant(afr, call, gfid, witness, entries)
+        except OSError:
+            if witness in afr.copies.up or not afr.copies.quorum.met(afr.copies.up):
+                raise
+    return found
+
+
+async def missed_at(afr: ReplicaSet, call: Call, gfid: Gfid, name: bytes) -> Mapping[int, Stood]:
+    """Return the journaled pre-images of one directory entry, by replica."""
+    before = Missed(name[:-1] + bytes((name[-1] - 1,)) + b"\xff" * (NAME_BYTES_MAX - len(name)), EVERY_COPY, NOTHING)
+
+    async def read(node: Translator, call: Call, gfid: Gfid) -> list[Missed]:
+        return [entry for entry in await _page(node, call, gfid, before, name) if entry.name == name]
+
+    return _joined(await _told(afr, call, gfid, read)).get(name, {})
+
+
+async def is_stamped(afr: ReplicaSet, child: int, iatt: Iatt, stood: Stood, may_be_newer: bool = False) -> bool:
+    """Ask a replica whether the volume itself last wrote its file, and apply `stamp_rules_out_edit`."""
+    facts = iatt, stood, child in afr.copies.unfilled, may_be_newer
+    if not stamp_rules_out_edit(UNCHANGED, *facts):
+        return False  # no reply would count
+    try:
+        reply = await afr.children[child].stat(afr.copies.own_call().with_xdata({DRIFT_KEY: 1}), Loc(iatt.gfid))
+    except OSError as error:
+        if error.errno not in ABSENT:
+            raise
+        return False
+    return stamp_rules_out_edit((reply.xdata or {}).get(DRIFT_KEY), *facts)
+
+
+async def _is_unedited(afr: ReplicaSet, child: int, iatt: Iatt, stood: Stood, may_be_newer: bool = False) -> bool:
+    """Return whether a replica holds the journaled object without an out-of-band edit.
+
+    The comparison of size and mtime needs no round trip, and also covers unstamped files, older servers and GlusterFS.
+    Callers that need to know which version a replica holds must use that comparison alone.
+    """
+    return await afr.clocks.is_still(child, iatt, stood) or await is_stamped(afr, child, iatt, stood, may_be_newer)
+
+
+async def is_as_left(afr: ReplicaSet, child: int, copies: Mapping[int, Copy], stood: Stood | None) -> bool:
+    """Return whether a replica's file still holds what the volume left there, so that a heal may overwrite it.
+
+    `stood` is the journal entry for its contents. A heal may have created the file after that entry was written.
+    """
+    copy = copies[child]
+    if stood is None or stood == UNKNOWN:
+        return not copy.record.was_made_whole or copy.record.is_as_made(copy.iatt)
+    # With a dirty flag, a later mtime is that of a write which the replica executed late.
+    may_be_newer = child in later_than_accusers(copies) and not copy.record.dirty[Kind.DATA]
+    return copy.record.is_as_made(copy.iatt) or await _is_unedited(afr, child, copy.iatt, stood, may_be_newer)
+
+
+async def is_what_it_missed(afr: ReplicaSet, child: int, iatt: Iatt, stood: Stood) -> bool:
+    """Return whether a replica still holds the journaled pre-image of a directory entry.
+
+    The volume may have changed the file's contents on that replica since. In that case the file's own journal entry
+    gives its state at removal, or the copy is flagged as created by a heal.
+    """
+    if await _is_unedited(afr, child, iatt, stood):
+        return True
+    if stood == LACKED:
+        return False
+    at_last = (await missed_by_copies(afr, afr.copies.own_call(), iatt.gfid)).get(b"", {}).get(child)
+    if at_last is not None and await _is_unedited(afr, child, iatt, at_last):
+        return True
+    is_on_record = at_last is not None or any(iatt.gfid == each.gfid for each in stood.each)
+    return iatt.is_file and is_on_record and await _is_as_made(afr, child, iatt.gfid)
+
+
+async def was_removed(afr: ReplicaSet, child: int, iatt: Iatt) -> bool:
+    """Return whether a file that no other replica has still matches its journaled state at removal."""
+    at_last = (await missed_by_copies(afr, afr.copies.own_call(), iatt.gfid)).get(b"", {}).get(child)
+    return at_last is not None and at_last != UNKNOWN and await afr.clocks.is_still(child, iatt, at_last)
+
+
+async def _is_as_made(afr: ReplicaSet, child: int, gfid: Gfid) -> bool:
+    asking = afr.copies.own_call().with_xdata({afr.copies.keys.incomplete: COUNTERS.size})
+    found = await afr.children[child].lookup(asking, Loc(gfid))
+    return Record.read(afr.copies.keys, found.xdata).is_as_made(found.iatt)
+
+
+async def missed_nothing_at(
+    afr: ReplicaSet, call: Call, gfid: Gfid, name: bytes, children: Collection[int]
+) -> frozenset[int]:
+    """Return those of `children` that have journal entries in this directory but missed nothing at `name`.
+
+    Resyncing replicas are excluded, because the journal does not list everything they lack.
+    """
+    missed, named = await missed_at(afr, call, gfid, name), set[int]()
+    unchanged = frozenset(child for child in children if missed.get(child, LACKED) == LACKED)
+    for _, blamed in await _told(afr, call, gfid, partial(_page, after=None)) if unchanged else ():
+        named.update(blamed)
+    return (unchanged & named) - afr.copies.unfilled
+
+
+async def keeps_record(node: Translator, call: Call) -> bool:
+    """Return whether the node keeps a change journal, as volgraph bricks do. For a cluster this is best effort."""
+    try:
+        await node.getxattr(call.with_xdata({MISSED_KEY: page_of(ROOT_GFID)}), ROOT_LOC, MISSED_KEY)
+    except OSError as error:
+        return error.errno not in NO_RECORD
+    return True
+
+
+async def read_record(node: Translator, call: Call, gfid: Gfid) -> list[Missed]:
+    """Return all journal entries that one child stores for an object."""
+    entries: list[Missed] = []
+    while page := await _page(node, call, gfid, entries[-1] if entries else None):
+        if entries and page[-1].name <= entries[-1].name:
+            break  # a faulty peer repeated a page
+        entries += page
+    return entries
+
+
+async def _list(node: Translator, call: Call, gfid: Gfid) -> Loc:
+    """Return the directory in which a GlusterFS brick indexes the missed entries of `gfid`, or raise ENOENT."""
+    lists = Gfid((await node.getxattr(call, ROOT_LOC, ENTRY_CHANGES_KEY)).values[ENTRY_CHANGES_KEY])
+    place = Loc(parent=lists, name=gfid.text.encode())
+    try:
+        return attrs.evolve(place, gfid=(await node.lookup(call, place)).iatt.gfid)
+    except OSError as error:
+        if error.errno == errno.EPERM:  # a server of volgraph's first release, which has no such index
+            raise fail(errno.ENOENT, gfid.text) from error
+        raise
+
+
+async def forget_list(node: Translator, call: Call, gfid: Gfid) -> None:
+    """Delete a GlusterFS brick's index of the missed entries of `gfid`, once all replicas have all entries.
+
+    If the index remained, the next heal would treat those entries as missed.
+    """
+    try:
+        names = await _list(node, call, gfid)
+        for entry in await entries_of(node, call, names.gfid):
+            await node.unlink(call, Loc(parent=names.gfid, name=entry.name))
+        await node.rmdir(call, names)
+    except OSError as error:
+        if error.errno not in (*NO_RECORD, errno.EPERM):  # EPERM: a volgraph brick, which has no such index
+            raise
+
+
+async def _listed(node: Translator, call: Call, gfid: Gfid, name: bytes) -> list[Missed]:
+    """Return the missed entries in a GlusterFS brick's index; with `name`, only that entry if it is listed."""
+    try:
+        names = (await _list(node, call, gfid)).gfid
+        if name:
+            await node.lookup(call, Loc(parent=names, name=name))
+        found = [name] if name else sorted(entry.name for entry in await entries_of(node, call, names))
+        return [Missed(each, EVERY_COPY, UNKNOWN) for each in found]
+    except OSError as error:
+        if error.errno in NO_RECORD:
+            return []
+        raise
+
+
+async def _page(node: Translator, call: Call, gfid: Gfid, after: Missed | None, name: bytes = b"") -> list[Missed]:
+    asked = {MISSED_KEY: page_of(gfid, after), **({ONE_NAME_KEY: name} if name else {})}
+    try:
+        reply = await node.getxattr(call.with_xdata(asked), ROOT_LOC, MISSED_KEY)
+    except OSError as error:
+        if error.errno in NO_RECORD:
+            return await _listed(node, call, gfid, name) if name or after is None else []
+        raise
+    return list(unpack(reply.values.get(MISSED_KEY)))
+
+
+async def _meant(afr: ReplicaSet, call: Call, gfid: Gfid, witness: int, entries: Sequence[Missed]) -> list[About]:
+    """Pair each of a witness's journal entries with the replicas it applies to.
+
+    An entry that names no replica applies to those that the witness blames. With three replicas the two good ones list
+    the same names, so if each entry applied to all others, every replica would count as stale and nothing could be
+    healed.
+
+    Such an entry has no pre-image. It proves a removal only if the witness had all of that replica's entries. A witness
+    that the replica blames in turn may be a new brick, on which a client found the name free.
+    """
+    about = {copy_tag(key): [child] for child, key in enumerate(afr.copies.keys.pending)}
+    unnamed = [entry for entry in entries if entry.copy == EVERY_COPY]
+    blamed = await _blamed(afr, call, gfid, witness) if unnamed else []
+    ahead = [child for child in blamed if await _says_it_lacks_names(afr, call, gfid, child, witness)]
+    about[EVERY_COPY] = [child for child in blamed if child not in ahead]
+    doubted = [(attrs.evolve(entry, stood=NOTHING), ahead) for entry in unnamed] if ahead else []
+    return [*((entry, about.get(entry.copy, ())) for entry in entries), *doubted]
+
+
+async def _says_it_lacks_names(afr: ReplicaSet, call: Call, gfid: Gfid, child: int, witness: int) -> bool:
+    """Return whether `child` blames the witness for the directory's entries, or is online but cannot be read."""
+    if child not in afr.copies.up:
+        return False
+    try:
+        reply = await afr.children[child].lookup(call.with_xdata(afr.copies.keys.asked), Loc(gfid))
+    except OSError as error:
+        return error.errno not in ABSENT
+    return bool(Record.read(afr.copies.keys, reply.xdata).pending[witness][Kind.ENTRY])
+
+
+async def _blamed(afr: ReplicaSet, call: Call, gfid: Gfid, witness: int) -> list[int]:
+    """Return the replicas that a witness blames for an object, or all others if it lacks the object."""
+    try:
+        reply = await afr.children[witness].lookup(call.with_xdata(afr.copies.keys.asked), Loc(gfid))
+    except OSError as error:
+        if error.errno not in ABSENT:
+            raise
+        return [child for child in range(len(afr.children)) if child != witness]
+    record = Record.read(afr.copies.keys, reply.xdata)
+    return [child for child in range(len(afr.children)) if any(record.pending[child])]
+
+
+def told_again(afr: ReplicaSet, missed: OnRecord, copies: Collection[int]) -> list[Missed]:
+    """Return the journal entries for the given replicas, ready to be stored on other children."""
+    return [
+        Missed(name, copy_tag(afr.copies.keys.pending[child]), stood)
+        for name, parts in missed.items()
+        for child, stood in parts.items()
+        if child in copies
+    ]
+
+
+async def forget(afr: ReplicaSet, call: Call, gfid: Gfid, copies: Iterable[int], witnesses: Iterable[int]) -> None:
+    """Delete an object's journal entries for replicas that have been healed."""
+    nodes = [afr.children[witness] for witness in sorted(witnesses)]
+    for child in copies:
+        asking = call.with_xdata({MISSED_KEY: part_of(gfid, copy_tag(afr.copies.keys.pending[child]))})
+        more = nodes
+        while more:
+            outcomes = await fan_out(more, Translator.removexattr, asking, ROOT_LOC, MISSED_KEY)
+            more = [outcome.child for outcome in outcomes if outcome.errno == errno.EAGAIN]
+            for outcome in outcomes:
+                if outcome.error is not None and outcome.errno not in (*NO_RECORD, errno.EPERM, errno.EAGAIN):
+                    raise outcome.error
+
+
+async def owe_contents(
+    afr: ReplicaSet,
+    call: Call,
+    gfid: Gfid,
+    child: int,
+    witnesses: Iterable[int],
+    kinds: Sequence[Kind] = (Kind.DATA, Kind.METADATA),
+) -> None:
+    """Blame a replica for an object's contents, and journal its copy as written out of band.
+
+    The heal then compares the contents and saves a conflict copy if they differ. Earlier journal entries for the
+    replica no longer apply and are deleted.
+    """
+    witnesses = sorted(set(witnesses) - {child})
+    await forget(afr, call, gfid, [child], witnesses)
+    blaming = call.with_xdata({MISSED_KEY: pack([Missed(b"", copy_tag(afr.copies.keys.pending[child]), NOTHING)])})
+    for witness in witnesses:
+        await afr.children[witness].xattrop(
+            blaming, Loc(gfid), XattropKind.ADD_ARRAY, afr.copies.keys.owed([child], kinds)
+        )
+
+
+async def record_of_another(afr: ReplicaSet, call: Call) -> Xattrs:
+    """Return one page of the journal that a mirror above keeps here.
+
+    Each replica may have missed a part, so the page is the union of all. If they have different entries for one name,
+    the reader gets all of them: nothing tells which was written first.
+    """
+    answers = wind(afr.copies.children_up(), Translator.getxattr, call, ROOT_LOC, MISSED_KEY)
+    outcomes = await afr.laggards.gather(answers, frozenset(afr.copies.up))
+    replies = [outcome.value for outcome in outcomes if outcome.value is not None]
+    if not replies:
+        raise combined_error(outcomes)
+    pages = [page for reply in replies if (page := list(unpack(reply.values.get(MISSED_KEY))))]
+    end = min((page[-1].name for page in pages), default=b"")
+    found = dict.fromkeys(entry for page in pages for entry in page if entry.name <= end)
+    return Xattrs({MISSED_KEY: pack(sorted(found, key=lambda each: (each.name, each.copy, not each.stood.is_ours)))})
+
+
+async def journal_from_above(afr: ReplicaSet, call: Call, child: int, gfid: Gfid) -> list[Missed]:
+    """Return the entries that mirrors above have journaled on a replica for an object, ready to be sent to another.
+
+    The entries of the removed directories that they name are included, since no heal visits those.
+    """
+    node, own = afr.children[child], {EVERY_COPY, *map(copy_tag, afr.copies.keys.pending)}
+    found, todo, seen = list[Missed](), [gfid], {gfid}
+    while todo:
+        owner = todo.pop()
+        entries = [entry for entry in await read_record(node, call, owner) if entry.copy not in own]
+        found += entries if owner == gfid else [addressed_to(owner, entry) for entry in entries]
+        directories = {entry.stood.gfid for entry in entries if entry.stood.is_directory} - seen
+        seen |= directories
+        todo += sorted(directories)
+    return found
+
+
+# --- missing_names ----------------------------------------------------------------------------------------------------
+# Journaling of entries that only some replicas of a directory have, so that the next heal creates them on the rest.
+
+LACKING = frozenset((errno.ENOENT, *DAMAGED))
+"""The errors of a replica that needs to receive the entry. If it is damaged there, the heal reports that."""
+
+
+async def owe_names(afr: ReplicaSet, gfid: Gfid, found: Mapping[int, bytes]) -> None:
+    """Blame the replicas that lack these entries, so that the next heal checks the directory.
+
+    `found` maps some children to one name that they have and others lack.
+
+    The directory is locked first and the names are looked up again, because an entry that is being created exists on
+    only some replicas. If a client died during that, its dirty flag triggers the heal. Blame would then spoil the vote:
+    a different replica would win in each directory of a move.
+    """
+    call, held_by = afr.copies.own_call(), sorted(afr.copies.up)
+    with suppress(OSError), afr.transactions.released((gfid,)):
+        async with held(afr, held_by, call, EntryLock(Loc(gfid), None), afr.name, wait=True):
+            copies = copies_of(afr.copies.keys, await look(afr, call, Loc(gfid)))
+            for holder, name in found.items():
+                if holder in copies and copies[holder].record.dirty[Kind.ENTRY]:
+                    continue
+                outcomes = await look(afr, call, Loc(parent=gfid, name=name))
+                lacking = [child for child, outcome in outcomes.items() if outcome.errno in LACKING]
+                told = copies[holder].record.pending if holder in copies else ()
+                lacking = [child for child in lacking if not (told and told[child][Kind.ENTRY])]
+                there = holder in outcomes and outcomes[holder].errno in (0, errno.ENODATA)
+                if lacking and there:
+                    values = afr.copies.keys.owed(lacking, [Kind.ENTRY])
+                    missed = pack(Missed(name, copy_tag(afr.copies.keys.pending[child]), LACKED) for child in lacking)
+                    # Without this journal entry, all entries of the blamed replica would count as outdated.
+                    saying = call.with_xdata({MISSED_KEY: missed})
+                    await afr.children[holder].xattrop(saying, Loc(gfid), XattropKind.ADD_ARRAY, values)
+                    afr.copies.ask_again(gfid)
+    afr.healer.wake()
+
+
+# --- forecast ---------------------------------------------------------------------------------------------------------
+# A forecast, for `status`, of what a heal will remove from a stale replica, so that the operator can save it first.
+#
+# Only what is cheap to find is counted: the entries themselves, not the trees below them.
+
+DIRECTORIES_MAX = 20
+NAMES_MAX = 200
+
+
+async def names_to_remove(afr: ReplicaSet, directories: Sequence[Gfid]) -> Counter[str]:
+    """Count, by replica, the remaining entries whose objects the volume has removed. There may be more."""
+    found = Counter[str]()
+    for directory in directories[:DIRECTORIES_MAX]:
+        missed = await first_missed(afr, afr.copies.own_call(), directory)
+        for name, parts in islice(missed.items(), NAMES_MAX):
+            for child, stood in parts.items():
+                if child not in afr.copies.up or stood.gfid == NULL_GFID:
+                    continue
+                others = sorted(afr.copies.up - parts.keys())
+                # If the name or the gfid still exists, the object was replaced or moved.
+                places = (Loc(parent=directory, name=name), Loc(stood.gfid))
+                gone = [await _is_gone(afr, other, place) for other in others for place in places]
+                found[afr.copies.name_of(child)] += bool(gone) and all(gone)
+    return +found
+
+
+async def _is_gone(afr: ReplicaSet, child: int, place: Loc) -> bool:
+    try:
+        await afr.children[child].lookup(afr.copies.own_call(), place)
+    except OSError as error:
+        return error.errno in ABSENT
+    return False

@@ -1,0 +1,129 @@
+"""Complete listings of a directory on one child, and the name prefixes that healers reserve."""
+
+from __future__ import annotations
+
+import errno
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+
+from volgraph.graph import Call, Entry, Gfid, Iatt, Loc, Translator
+from volgraph.graph._attrs import define, field
+from volgraph.graph.errors import DAMAGED, UNUSABLE
+from volgraph.graph.helpers import entries_of as entries_of
+from volgraph.graph.runtime.seams import Clock
+
+from .membership.state import Copies
+
+ASIDE = b".volgraph-healing-"
+"""Name prefix of a parked object: one that was in the way of a heal and has not reached its new location."""
+COPYING = b".volgraph-copying-"
+"""Name prefix of a duplicate that a heal has not finished. If the healer is killed, the next one removes it."""
+GLUSTERFS_OWN = b".glusterfs-anonymous-inode-"
+"""Name prefix of the directory in which GlusterFS's healer keeps what it has yet to remove.
+
+Its contents differ on each brick, and only that healer may change them.
+"""
+HIDDEN = (ASIDE, COPYING, GLUSTERFS_OWN)
+"""Names with these prefixes are hidden from callers."""
+
+
+async def list_directory(
+    child: Translator, call: Call, gfid: Gfid, needs_all: bool = False
+) -> list[tuple[bytes, Iatt]]:
+    """Return the names and attributes of all entries of a directory.
+
+    Objects without a gfid, which were created out of band, are omitted. So are damaged and unusable ones, unless the
+    caller `needs_all`, as before removing the directory; their error is raised then.
+    """
+    return [(name, iatt) for name, iatt in await list_all(child, call, gfid, needs_all) if iatt is not None]
+
+
+async def inside(child: Translator, call: Call, gfid: Gfid) -> list[Iatt]:
+    """Return the attributes of all objects in a directory on a child, or nothing if it has no such directory."""
+    try:
+        return [iatt for _, iatt in await list_directory(child, call, gfid)]
+    except OSError as error:
+        if error.errno in (errno.ENOENT, errno.ESTALE, errno.ENOTDIR):
+            return []
+        raise
+
+
+async def list_all(
+    child: Translator, call: Call, gfid: Gfid, needs_all: bool = False
+) -> list[tuple[bytes, Iatt | None]]:
+    """Return the names and attributes of all entries of a directory.
+
+    The attributes are None for an object that has no gfid yet. Unless the caller `needs_all`, they are also None for
+    one that is removed out of band meanwhile, and for a damaged or unusable one.
+    """
+    found = list[tuple[bytes, Iatt | None]]()
+    for entry in await entries_of(child, call, gfid, attributes=True):
+        iatt = entry.iatt
+        if iatt is None:
+            try:
+                iatt = await attributes_of(child, call, Loc(parent=gfid, name=entry.name))
+            except OSError as error:
+                if needs_all or error.errno not in (*DAMAGED, *UNUSABLE, errno.ENOENT):
+                    raise
+        found.append((entry.name, iatt))
+    return found
+
+
+async def attributes_of(child: Translator, call: Call, loc: Loc) -> Iatt | None:
+    """Return the attributes of an object, or None if it has no gfid yet."""
+    try:
+        return (await child.lookup(call, loc)).iatt
+    except OSError as error:
+        if error.errno == errno.ENODATA:
+            return None
+        raise
+
+
+async def entries_if_present(child: Translator, call: Call, gfid: Gfid) -> list[Entry]:
+    """List a directory with attributes, for a walk of the tree. Return nothing if it has been removed meanwhile."""
+    try:
+        return await entries_of(child, call, gfid, attributes=True)
+    except OSError as error:
+        if error.errno in (errno.ENOENT, errno.ESTALE):
+            return []
+        raise
+
+
+# --- names_beside -----------------------------------------------------------------------------------------------------
+# A cache of the names that a replica has for an object in one directory.
+#
+# Finding them takes a listing, and after an outage every entry that the replica missed may need one. So recent listings
+# are kept while the directory's ctime on that replica is unchanged.
+
+DIRECTORIES_MAX = 8
+SECONDS_MAX = 10.0
+"""The lifetime of a cached listing. A disk's ctime is coarse and may hide a change."""
+
+
+@define(eq=False)
+class Listed:
+    state: tuple[int, int]
+    """The membership epoch (`Copies.generation`) and the ctime of the directory."""
+    until: float
+    names: Mapping[Gfid, Sequence[bytes]]
+
+
+@define(eq=False)
+class NamesBeside:
+    _copies: Copies
+    _clock: Clock
+    _listed: dict[tuple[int, Gfid], Listed] = field(init=False, factory=dict)
+
+    async def of(self, gfid: Gfid, child: int, directory: Iatt) -> Sequence[bytes]:
+        """Return the child's names for `gfid` in a directory, given the attributes it has just reported for that."""
+        key, state = (child, directory.gfid), (self._copies.generation, directory.ctime_ns)
+        listed = self._listed.get(key)
+        if listed is None or listed.state != state or listed.until < self._clock.monotonic():
+            names = defaultdict[Gfid, list[bytes]](list)
+            for name, iatt in await list_directory(self._copies.children[child], self._copies.own_call(), key[1]):
+                names[iatt.gfid].append(name)
+            self._listed.pop(key, None)
+            listed = self._listed[key] = Listed(state, self._clock.monotonic() + SECONDS_MAX, names)
+            if len(self._listed) > DIRECTORIES_MAX:
+                del self._listed[next(iter(self._listed))]
+        return listed.names.get(gfid, ())

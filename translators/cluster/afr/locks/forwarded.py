@@ -1,0 +1,331 @@
+"""Forwarded locks, which callers above take through an afr. Each is held on all online replicas or on none."""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from functools import partial
+from typing import Any
+
+from volgraph.graph import (
+    Acknowledged,
+    Answers,
+    Call,
+    EntryLockCommand,
+    LockCommand,
+    LockType,
+    Outcome,
+    ReplyFuture,
+    fail,
+)
+from volgraph.graph._attrs import define, field
+from volgraph.translators.storage.locks import WITHDRAW_KEY
+
+from ..membership.state import Copies
+from ..quorum import combined_error
+from ..replica_set import ReplicaSet
+from .held import give, given
+from .internal import EntryLock, FcntlLock, InodeLock, Lock
+
+
+@define
+class Granted:
+    """A held lock, with the first replica's reply."""
+
+    reply: Any
+    children: list[int]
+    """The replicas that granted it."""
+    since: dict[int, int]
+    """Each replica's `Copies.departures` count when it was asked. One that has disconnected since lost the lock."""
+
+    def on(self, copies: Copies) -> frozenset[int]:
+        """Return the replicas that granted the lock and have not disconnected since."""
+        return frozenset(child for child in self.children if copies.departures[child] == self.since[child])
+
+
+@define(eq=False)
+class Waiter:
+    """A caller whose lock is being acquired on one replica after another.
+
+    The caller gives up by unlocking before it has the lock, or by being cancelled.
+    """
+
+    gave_up: bool = False
+    waits_on: int | None = None
+    """The replica on which it is blocked."""
+    kept: Granted = field(factory=lambda: Granted(None, [], {}))
+    """What the other replicas had granted when this wait began."""
+    after_wait: Callable[[], Awaitable[object]] | None = None
+    """Awaited after each blocking wait, before the next replica is asked."""
+    since: dict[int, int] = field(factory=dict)
+    """As in `Granted`."""
+    giving_back: ReplyFuture[Any] | None = None
+    """After a cancellation: settled when everything has been released."""
+    holds: list[int] = field(factory=list)
+    """Once the lock is fully acquired: the replicas that granted it, and fenced ones that still may."""
+
+
+class Waiters:
+    """The callers waiting for locks, by request."""
+
+    def __init__(self) -> None:
+        self._waiters: dict[tuple[object, ...], list[Waiter]] = {}
+
+    @contextmanager
+    def waiting(self, waiter: Waiter, call: Call, lock: Lock, domain: str) -> Iterator[None]:
+        """Register the waiter for `give_up` and `gone` for the duration of the block."""
+        key = _key(call, lock, domain)
+        self._waiters.setdefault(key, []).append(waiter)
+        try:
+            yield
+        finally:
+            self._waiters[key].remove(waiter)
+            if not self._waiters[key]:
+                del self._waiters[key]
+
+    def give_up(self, call: Call, lock: Lock, domain: str) -> None:
+        """Cancel a wait because the caller unlocked. Of several identical waits only the last ends, as on a brick."""
+        for waiter in self._waiters.get(_key(call, lock, domain), ())[-1:]:
+            waiter.gave_up = True
+
+    def gone(self, client: str) -> None:
+        """Cancel a disconnected client's waits, so that they do not proceed to the next replica."""
+        for key, waiters in self._waiters.items():
+            if key[0] == client:
+                for waiter in waiters:
+                    waiter.gave_up = True
+
+
+def _key(call: Call, lock: Lock, domain: str) -> tuple[object, ...]:
+    """Return a key that is the same for a lock request and its unlock."""
+    return (call.client, call.lk_owner, domain, *lock.covers)
+
+
+TURNS_MAX = 64
+"""How many times `wait_in_turn` restarts before it falls back to `wait_in_order`."""
+
+
+@define(eq=False)
+class Asking:
+    """The acquisition of one caller's lock on the online replicas."""
+
+    afr: ReplicaSet
+    call: Call
+    lock: Lock
+    domain: str
+    waiter: Waiter
+    outcomes: dict[int, Outcome[Any]] = field(factory=dict)
+
+    @property
+    def granted(self) -> Granted:
+        children = [child for child, outcome in sorted(self.outcomes.items()) if outcome.ok]
+        return Granted(None, children, self.waiter.since)
+
+    @property
+    def busy(self) -> list[int]:
+        """The replicas on which another client holds the lock."""
+        return sorted(child for child, outcome in self.outcomes.items() if outcome.errno == errno.EAGAIN)
+
+    @property
+    def asked(self) -> list[int]:
+        """The replicas that granted the lock, and fenced ones that still may."""
+        fenced = self.afr.laggards.fenced
+        return [child for child, outcome in self.outcomes.items() if outcome.ok or child in fenced]
+
+    async def give(self) -> None:
+        """Release the lock on all replicas in `asked`, and wait for the replies."""
+        await given(self.afr, give(self.afr, self.asked, self.call, self.lock, self.domain))
+        self.outcomes = {}
+
+    async def everywhere(self) -> None:
+        """Try the lock on all online replicas concurrently."""
+        await self._take(sorted(self.afr.copies.up), wait=False)
+
+    async def wait_in_order(self) -> None:
+        """Block on one replica after another. All clients use the same order, which prevents deadlock."""
+        await self.give()
+        for child in sorted(self.afr.copies.up):
+            await self._wait_on(child)
+
+    async def wait_in_turn(self) -> None:
+        """Wait for the lock without holding it on any replica before the first busy one.
+
+        1. Block on the first busy replica.
+        2. Try the replicas before it. If one is busy, restart from there.
+        3. Block on the replicas after it, in order.
+
+        A replica that was down has dropped its locks. When it returns, the client that holds the lock on the others
+        reacquires it there. If a waiter held it on that replica, the holder would lose its lock.
+        """
+        for _ in range(TURNS_MAX):
+            first = self.busy[0]
+            await self.give()
+            await self._wait_on(first)
+            await self._take([child for child in self.afr.copies.up if child < first], wait=False)
+            if not self.busy:
+                for child in sorted(child for child in self.afr.copies.up if child > first):
+                    await self._wait_on(child)
+                # Cover replicas that connected or reconnected meanwhile.
+                await self._take(list(self.afr.copies.up - self.granted.on(self.afr.copies)), wait=False)
+            if self.waiter.gave_up or (not self.busy and self._decided):
+                return
+            if not self.busy:
+                await self.give()
+                await self.everywhere()
+                if not self.busy:
+                    return
+        await self.wait_in_order()
+
+    @property
+    def _decided(self) -> bool:
+        """False if a retry is worthwhile: a quorum is online and none refused, but reconnects left too few holders."""
+        quorum = self.afr.copies.quorum
+        gone = {child for child, outcome in self.outcomes.items() if outcome.errno == errno.ENOTCONN}
+        refused = self.outcomes.keys() - gone - set(self.granted.children)
+        return quorum.met(self.granted.on(self.afr.copies)) or bool(refused) or not quorum.met(self.afr.copies.up)
+
+    async def _wait_on(self, child: int) -> None:
+        """Block for the lock on one replica.
+
+        EDEADLK is raised immediately. The next replica could not detect the deadlock, because the clients waiting for
+        this one are blocked here.
+        """
+        if not self.waiter.gave_up:
+            self.waiter.kept, self.waiter.waits_on = self.granted, child
+            await self._take([child], wait=True)
+            self.waiter.waits_on = None
+            await self._run_after_wait()
+            outcome = self.outcomes.get(child)
+            if outcome is not None and outcome.error is not None and outcome.errno == errno.EDEADLK:
+                await self.give()
+                raise outcome.error
+
+    async def _run_after_wait(self) -> None:
+        try:
+            if self.waiter.after_wait is not None:
+                await self.waiter.after_wait()
+        except OSError:
+            await self.give()
+            raise
+
+    async def _take(self, children: Sequence[int], wait: bool) -> None:
+        """Request the lock on these replicas and record their outcomes."""
+        afr, answers = self.afr, Answers[Any]()
+        for child in sorted(set(children) - afr.laggards.fenced):
+            self.waiter.since[child] = afr.copies.departures[child]
+            self.lock.take(answers, (afr.children[child],), self.call, self.domain, wait)
+        # A replica that blocks the caller is not a straggler. The wait ends if it is fenced for another reason.
+        withdrawal = partial(withdraw, afr, self.waiter, self.call, self.lock, self.domain) if wait else None
+        try:
+            outcomes = await afr.laggards.gather(answers, frozenset(afr.copies.up), (), withdrawal)
+        except Exception:  # a bug in a child, which may nevertheless have granted the lock
+            unsure = {afr.copies.index[each.child] for each in answers.outcomes if each.errno in (0, errno.EIO)}
+            with suppress(Exception):
+                await given(afr, give(afr, sorted(unsure.union(self.asked)), self.call, self.lock, self.domain))
+            raise
+        self.outcomes |= {afr.copies.index[outcome.child]: outcome for outcome in outcomes}
+
+
+def withdraw(afr: ReplicaSet, waiter: Waiter, call: Call, lock: Lock, domain: str) -> None:
+    """Withdraw the waiter's blocked request, at most once: a second unlock could release a lock held earlier."""
+    child, waiter.waits_on = waiter.waits_on, None
+    if child is not None:
+        withdrawing = call.with_xdata({**(call.xdata or {}), WITHDRAW_KEY: 1})
+        lock.give(Answers(), (afr.children[child],), withdrawing, domain)
+
+
+class CallerLocks:
+    """The locks that an afr's callers take on all replicas, and the callers waiting for them."""
+
+    def __init__(self, afr: ReplicaSet) -> None:
+        self._afr = afr
+        self.waiters = Waiters()
+
+    async def hold(self, call: Call, lock: Lock, domain: str, wait: bool, waiter: Waiter | None = None) -> Granted:
+        """Acquire a caller's lock on all online replicas or on none.
+
+        All replicas are tried concurrently. If another client holds the lock on one of them and `wait` is true, block
+        on one replica after another. Without `wait`, release the others and raise EAGAIN.
+
+        Raise ENOTCONN without a quorum, and ECANCELED if the caller gave up waiting. If the caller is cancelled, a task
+        of the graph releases whatever was or will be granted.
+        """
+        afr, waiter = self._afr, waiter or Waiter()
+        work = afr.tasks.start(self._hold(call, lock, domain, wait, waiter))
+        try:
+            return await work
+        except Exception:
+            raise
+        except BaseException:
+            waiter.gave_up = True
+            withdraw(afr, waiter, call, lock, domain)
+            waiter.giving_back = work
+            if work.settled:
+                waiter.giving_back = afr.tasks.start(given(afr, give(afr, waiter.holds, call, lock, domain)))
+            raise
+
+    async def _hold(self, call: Call, lock: Lock, domain: str, wait: bool, waiter: Waiter) -> Granted:
+        copies = self._afr.copies
+        if not copies.quorum.met(copies.up):
+            raise fail(errno.ENOTCONN, f"{copies.name}: too few children are up")
+        asking = Asking(self._afr, call, lock, domain, waiter)
+        with self.waiters.waiting(waiter, call, lock, domain):
+            await asking.everywhere()
+            if asking.busy:
+                refused = asking.outcomes[asking.busy[0]].error
+                assert refused is not None
+                if not wait:
+                    await asking.give()
+                    raise refused
+                await (asking.wait_in_turn() if isinstance(lock, FcntlLock) else asking.wait_in_order())
+        if waiter.gave_up:
+            await asking.give()
+            raise fail(errno.ECANCELED, copies.name)
+        granted = asking.granted
+        if not copies.quorum.met(granted.on(copies)):
+            error = combined_error([outcome for outcome in asking.outcomes.values() if not outcome.ok])
+            await asking.give()
+            raise error
+        waiter.holds = asking.asked
+        granted.reply = asking.outcomes[granted.children[0]].value
+        return granted
+
+    async def give_back(self, call: Call, lock: Lock, domain: str) -> Any:
+        """Unlock on all replicas and withdraw blocked requests. Fail only if no replica held the lock.
+
+        Children that are down get the unlock too, because a cluster may have children that are up and still hold the
+        lock.
+        """
+        self.waiters.give_up(call, lock, domain)
+        outcomes = await given(self._afr, give(self._afr, range(len(self._afr.children)), call, lock, domain))
+        for outcome in outcomes:
+            if outcome.ok:
+                return outcome.value
+        raise combined_error(outcomes)
+
+    async def lock_range(self, call: Call, domain: str, lock: InodeLock, command: LockCommand) -> Acknowledged:
+        """Handle `inodelk` and `finodelk`."""
+        unlocks, waits = lock.flock.type == LockType.UNLOCK, command == LockCommand.WAIT
+        return await self._answer(call, domain, lock, unlocks, waits)
+
+    async def lock_names(self, call: Call, domain: str, lock: EntryLock, command: EntryLockCommand) -> Acknowledged:
+        """Handle `entrylk` and `fentrylk`."""
+        unlocks, waits = command == EntryLockCommand.UNLOCK, command == EntryLockCommand.LOCK
+        return await self._answer(call, domain, lock, unlocks, waits)
+
+    async def _answer(self, call: Call, domain: str, lock: Lock, unlocks: bool, waits: bool) -> Acknowledged:
+        """Lock or unlock. Raise EINVAL for a domain that this afr uses itself.
+
+        A caller above could otherwise hold a lock that its own change needs here, and deadlock.
+        """
+        if domain in (self._afr.name, self._afr.healing_domain):
+            error = fail(errno.EINVAL, domain)
+            error.add_note(f"an afr above {self._afr.name} needs another name: both would lock in the same domain")
+            raise error
+        reply: Acknowledged
+        if unlocks:
+            reply = await self.give_back(call, lock, domain)
+        else:
+            reply = (await self.hold(call, lock, domain, waits)).reply
+        return reply

@@ -1,0 +1,689 @@
+"""Detection of outdated local replicas, which get a marker on their own root until they are healed.
+
+Only the other replicas record what a returning replica missed. If they went offline before the heal, a newly started
+client would take it for complete, read stale files and see removed ones. Its root therefore gets the resync marker,
+which keeps it from serving alone. This is unnecessary if any two quorums overlap. Remote replicas get no marker,
+because GlusterFS's healer would not clear it.
+
+The client that made the changes already knows which replica is outdated (see `Behind`). Other clients see at startup
+that one of two replicas blames the other. If they blame each other, the objects with pending counters show which one is
+outdated. Split-brain does not count: no heal resolves it, and it must not make the other files unavailable.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import struct
+from collections.abc import Awaitable, Collection, Mapping, Sequence
+from contextlib import aclosing, suppress
+from typing import TypeAlias
+
+import anyio.lowlevel
+
+from volgraph.graph import ROOT_GFID, ROOT_LOC, Gfid, Iatt, Loc, Translator, XattropKind, Xdata, children_first
+from volgraph.graph._attrs import define, field, frozen
+from volgraph.graph.errors import CopiesDiffer
+from volgraph.graph.xdata import HANDLE_TIME_KEY
+from volgraph.translators.common.cluster import synced
+from volgraph.translators.common.missed_changes import (
+    ALIKE_NS,
+    CLOCKS_DIFFER_NS,
+    LACKED,
+    MISSED_KEY,
+    NOTHING,
+    Missed,
+    Stood,
+    copy_tag,
+    pack,
+)
+
+from ..changelog import Kind, Record
+from ..heal.context import MANY, lacking
+from ..heal.pending import LOOKED_AT_MAX, is_conflict, marked_copies
+from ..journal import first_missed, forget, read_record
+from ..listing import inside, list_directory
+from ..quorum import direction
+from ..read.inspection import ABSENT, copies_of, look, nothing_is_marked
+from ..read.lookup import lookup
+from ..reconcile.votes import disagree
+from ..replica_set import ReplicaSet
+from ..report import HealReport
+from ..superblock import history_of
+
+Blaming: TypeAlias = Mapping[int, bool]
+"""Whether each child's root reports any object that needs a heal on another replica."""
+
+
+def left_behind(afr: ReplicaSet, blaming: Blaming) -> Mapping[int, frozenset[int]]:
+    """Return the online replicas that are outdated, each with the replicas that have its missed changes."""
+    if not _get_marks(afr):
+        return {}
+    up = afr.copies.up
+    found = {child: have_it & up for child, have_it in afr.behind.being_healed()}
+    if len(afr.copies.names) == len(up) == 2:
+        one, other = sorted(up)
+        if blaming.get(one) != blaming.get(other):
+            behind, whole = (other, one) if blaming.get(one) else (one, other)
+            found.setdefault(behind, frozenset([whole]))
+    return found
+
+
+def blame_each_other(afr: ReplicaSet, blaming: Blaming) -> bool:
+    """Return whether both replicas of a pair are online and may both be outdated."""
+    up = afr.copies.up
+    return len(afr.copies.names) == len(up) == 2 and all(map(blaming.get, up)) and _get_marks(afr)
+
+
+def may_blame_unseen_copy(afr: ReplicaSet, blaming: Blaming) -> bool:
+    """Return whether one replica of a pair is online with pending heals and this client never saw the other."""
+    copies = afr.copies
+    is_alone = len(copies.names) == 2 and len(copies.up) == 1 and not any(copies.departures)
+    return is_alone and all(map(blaming.get, copies.up)) and _get_marks(afr)
+
+
+async def remember_blamed_copy(afr: ReplicaSet) -> None:
+    """Treat the offline replica as outdated if it missed changes of an earlier client.
+
+    A client that has read the newer files must not get the older ones when the disks are swapped.
+    """
+    with suppress(OSError):
+        marked = sorted(await afr.healer.marked() or ())[:LOOKED_AT_MAX]
+        async with aclosing(marked_copies(afr, marked)) as found:
+            async for _, copies in found:
+                if away := lacking(copies) - afr.copies.up - copies.keys():
+                    afr.behind.missed(away, frozenset(copies))
+                    return
+
+
+def _get_marks(afr: ReplicaSet) -> bool:
+    return not (afr.copies.quorum.overlaps or any(node.remote for node in children_first(afr)))
+
+
+async def behind_beside_conflicts(afr: ReplicaSet) -> set[int]:
+    """Return the replicas that lack something that a heal would give them.
+
+    An object that exists on only one replica may be part of an entry split-brain, so its directory decides.
+    """
+    behind, marked = set[int](), sorted(await afr.healer.marked() or ())
+    if len(marked) > LOOKED_AT_MAX:
+        return set(afr.copies.up)
+    for gfid in marked:
+        copies = copies_of(afr.copies.keys, await look(afr, afr.copies.own_call(), Loc(gfid)))
+        if len(copies) < 2 or is_conflict(afr, copies) or behind >= (blamed := lacking(copies)):
+            continue
+        are_joined = direction(copies, Kind.ENTRY, afr.copies.quorum.majority).split
+        behind |= await _behind_in_names(afr, gfid) if are_joined else blamed
+        if behind >= afr.copies.up:
+            break
+    return behind
+
+
+async def _behind_in_names(afr: ReplicaSet, directory: Gfid) -> set[int]:
+    """Like `behind_beside_conflicts`, for a directory in which every replica is blamed.
+
+    Its journal is kept until its last conflict is resolved, so it also lists entries that are already healed.
+    """
+    call, behind = afr.copies.own_call(), set[int]()
+    for name, parts in (await first_missed(afr, call, directory)).items():
+        missing = {child for child, stood in parts.items() if stood != LACKED}
+        place = Loc(parent=directory, name=name)
+        if name and not behind >= missing and disagree(await look(afr, call, place)):
+            with suppress(CopiesDiffer):
+                with suppress(FileNotFoundError):
+                    await lookup(afr, call, place)
+                behind |= missing
+    return behind
+
+
+# --- filling ----------------------------------------------------------------------------------------------------------
+# The resync marker, which keeps an incomplete replica from serving on its own.
+#
+# After the operator accepts a new, emptied or restored disk, it lacks entries and has empty or partial files until it
+# is resynced. Only the other replicas blame it for this, so without them it would look like a complete replica whose
+# files had been removed. Its own root is therefore marked, under `trusted.afr.<afr>.filling.volgraph-id`. A marked
+# replica serves only alongside a complete one.
+#
+# 1. The marker is set and synced before the first entry is created on the replica.
+# 2. It is removed once a heal leaves nothing to do on the replica.
+#
+# A root without the marker is complete. The marker is separate from the changelog counters, in which no replica blames
+# itself.
+#
+# Two other cases use the marker. If quorums need not overlap, a replica that returns outdated is marked until it is
+# healed. A rolled-back disk is marked as soon as a client detects it, since only the other replicas show that it is
+# old.
+
+NOT_COMPLETE = "it is not complete"
+"""The prefix of the reason for a replica that cannot serve without a complete one."""
+SEPARATOR = b"\0"
+ALL_OWED = b"all"
+"""The marker's first field if the others blame this replica for everything it may lack."""
+BEHIND = b"behind"
+"""The marker's first field if the replica was complete and has since missed changes."""
+
+
+@frozen
+class Unfilled:
+    """The decoded resync marker of one root."""
+
+    sources: tuple[str, ...] = ()
+    """The names of the replicas from which it is resynced."""
+    began_ns: int = 0
+    """When the resync began, by the replica's clock. Objects finished by a heal have the source's older times.
+
+    On a rolled-back disk that is not yet accepted, this is instead the root's ctime before the marker was set.
+    """
+    all_owed: bool = False
+    """Whether the others blame this replica for everything it may lack, so that an index heal completes it.
+
+    Otherwise the whole tree must be compared.
+    """
+    is_behind: bool = False
+    """Whether the replica is only outdated: it was complete and has since missed changes."""
+
+    @classmethod
+    def read(cls, value: object) -> Unfilled | None:
+        """Decode a marker. Return None if there is none."""
+        if not isinstance(value, (bytes, bytearray, memoryview)) or not value:
+            return None
+        word, _, rest = bytes(value).partition(SEPARATOR)
+        began, *names = rest.split(SEPARATOR)
+        sources = tuple(name.decode("utf-8", "surrogateescape") for name in names)
+        return cls(
+            sources,
+            int(began) if began.isdigit() and len(began) < 20 else 0,
+            word in (ALL_OWED, BEHIND),
+            word == BEHIND,
+        )
+
+    def is_behind_only(self, name: str) -> bool:
+        """Return whether the replica is outdated and `name` is its only source."""
+        return self.is_behind and self.sources == (name,)
+
+    @property
+    def packed(self) -> bytes:
+        names = [name.encode("utf-8", "surrogateescape") for name in self.sources]
+        word = BEHIND if self.is_behind else ALL_OWED if self.all_owed else b""
+        return SEPARATOR.join((word, b"%d" % self.began_ns, *names))
+
+    @property
+    def why(self) -> str:
+        """Why the replica cannot serve alone, with a hint. It must have no comma, since callers join with commas."""
+        names = " and ".join(self.sources) or "another copy"
+        lost = f"if {names} is lost for good: heal --forget {self.sources[0] if self.sources else 'COPY'}"
+        what = f"it misses changes that {names} has" if self.is_behind else f"it was being filled from {names}"
+        return f"{NOT_COMPLETE}: {what} (bring back {names} and heal; {lost})"
+
+
+class Filling:
+    """Tracks the resync markers that the replicas last reported, and sets and clears them."""
+
+    def __init__(self, afr: ReplicaSet) -> None:
+        self._afr = afr
+        self.marks: dict[int, Unfilled] = {}
+        self.notes: list[Awaitable[None]] = []
+        """Marker writes that may be in flight. A heal awaits them, or it could finish first and leave a marker set."""
+        self._being_marked: set[int] = set()
+
+    @property
+    def key(self) -> str:
+        return self._afr.copies.keys.filling
+
+    def learn(self, child: int, xdata: Xdata) -> bool:
+        """Update from the reply to a root lookup. Return whether a marker appeared or disappeared."""
+        return self._know(child, Unfilled.read(xdata.get(self.key)))
+
+    def _know(self, child: int, mark: Unfilled | None) -> bool:
+        news = (mark is None) == (child in self.marks)
+        if mark is None:
+            self.marks.pop(child, None)
+            self._afr.copies.unfilled.discard(child)
+        else:
+            self.marks[child] = mark
+            if not mark.is_behind:
+                self._afr.copies.unfilled.add(child)
+        return news
+
+    @property
+    def behind_each_other(self) -> frozenset[int]:
+        """The marked replicas, if they are outdated only relative to each other.
+
+        They must be admitted, or no heal could ever clear their markers.
+        """
+        names = {self._afr.copies.name_of(child) for child in self.marks}
+        are_so = all(mark.is_behind and mark.sources and names.issuperset(mark.sources) for mark in self.marks.values())
+        return frozenset(self.marks if are_so else ())
+
+    @property
+    def advice(self) -> str:
+        """A hint naming each resyncing replica and the command that continues its resync, or "" if there is none.
+
+        An index heal is enough, unless the accepting process was killed before it had recorded all the blame.
+        """
+        words = []
+        for child, mark in sorted(self.marks.items()):
+            if mark.is_behind:
+                continue
+            name = self._afr.copies.name_of(child)
+            command = "heal" if mark.all_owed else f"heal --accept {name}"
+            words.append(f"{name} is being filled and not complete: {command} goes on")
+        return "; ".join(words)
+
+    async def begin(self, child: int, sources: Collection[int], all_owed: bool) -> None:
+        """Durably mark a replica before its resync starts."""
+        await self._noted()
+        names = tuple(self._afr.copies.name_of(source) for source in sorted(sources))
+        known = self.marks.get(child)
+        began = known.began_ns if known is not None and not known.is_behind else await self._afr.clocks.time_on(child)
+        await self._mark(child, Unfilled(names, began, all_owed))
+
+    async def note_behind(self, child: int, sources: Collection[int]) -> None:
+        """Mark a replica as outdated. If it cannot store the marker, it is used as before."""
+        names = tuple(self._afr.copies.name_of(source) for source in sorted(sources))
+        with suppress(OSError):
+            await self._mark(child, Unfilled(names, all_owed=True, is_behind=True))
+            if await nothing_is_marked(self._afr):  # another client healed everything meanwhile
+                await self.end([child])
+
+    def note_older(self, child: int, sources: Sequence[int]) -> None:
+        """Mark a rolled-back replica in the background."""
+        if sources and child not in self.marks and child not in self._being_marked:
+            self._being_marked.add(child)
+            self.notes.append(self._afr.tasks.start(self._mark_older(child, sources)))
+
+    async def _mark_older(self, child: int, sources: Sequence[int]) -> None:
+        """Set the marker on a rolled-back replica, unless it has one: another client may have just accepted it.
+
+        A replica that cannot store the marker is rejected only while the others are present.
+        """
+        names = tuple(map(self._afr.copies.name_of, sources))
+        try:
+            with suppress(OSError):
+                root = (await self._afr.children[child].lookup(self._afr.copies.own_call(), ROOT_LOC)).iatt
+                mark = Unfilled(names, max(0, root.ctime_ns), all_owed=True, is_behind=True)
+                await self._mark(child, mark, os.XATTR_CREATE)
+        finally:
+            self._being_marked.discard(child)
+
+    async def _mark(self, child: int, mark: Unfilled, flags: int = 0) -> None:
+        node = self._afr.children[child]
+        await node.setxattr(self._afr.copies.own_call(), ROOT_LOC, {self.key: mark.packed}, flags)
+        await synced(node)
+        self._know(child, mark)
+
+    def under_way(self) -> Mapping[int, tuple[int, Unfilled | None]]:
+        """Return each online replica's departure count and marker before a heal, for `end_if_filled`."""
+        return {child: (self._afr.copies.departures[child], self.marks.get(child)) for child in self._afr.copies.up}
+
+    async def end_behind(self) -> None:
+        """Clear the markers of outdated replicas. Call when another client has healed everything that was pending."""
+        await self.end([child for child in sorted(self._afr.copies.up) if self.is_behind(child)])
+
+    def is_behind(self, child: int) -> bool:
+        return child in self.marks and self.marks[child].is_behind
+
+    async def end_if_filled(
+        self, under_way: Mapping[int, tuple[int, Unfilled | None]], report: HealReport, compared: bool
+    ) -> None:
+        """After a full heal, clear the marker of each replica that is now complete.
+
+        `compared` means that the heal compared the whole tree, not only the indexed objects.
+        """
+        await self._noted()
+        for child, (departures, mark) in under_way.items():
+            is_whole = self._lacks_nothing(child, report) or await self._only_waits_for_decisions(child, report)
+            if self._afr.copies.departures[child] != departures or not is_whole:
+                continue
+            mark = self.marks.get(child) if mark is not None else await self._told_behind(child)
+            if mark is None or not (compared or mark.all_owed):
+                continue
+            if mark.is_behind or not report.split_brain:  # each replica records a file's split-brain itself
+                await self.end([child])
+
+    async def _noted(self) -> None:
+        while self.notes:
+            await self.notes.pop()
+
+    async def _told_behind(self, child: int) -> Unfilled | None:
+        """Read the replica's outdated marker, which another client may have set in the meantime."""
+        call = self._afr.copies.own_call().with_xdata({self.key: 1})
+        with suppress(OSError):
+            mark = Unfilled.read(((await self._afr.children[child].lookup(call, ROOT_LOC)).xdata or {}).get(self.key))
+            return mark if mark is not None and mark.is_behind else None
+        return None
+
+    def _lacks_nothing(self, child: int, report: HealReport) -> bool:
+        """Return whether all remaining heals concern other replicas.
+
+        Objects that this replica's own disk reports as damaged are ignored. They cannot be read there, so nobody will
+        mistake them for the right version.
+        """
+        name = self._afr.copies.name_of(child)
+        left = [item for item in (*report.pending, *report.failed) if name not in item.damaged]
+        return all(item.blamed and name not in item.blamed for item in left)
+
+    async def _only_waits_for_decisions(self, child: int, report: HealReport) -> bool:
+        """Return whether an outdated replica lacks only entries that are in split-brain."""
+        may_be = self.is_behind(child) and report.split_brain and not report.failed and len(self._afr.copies.up) == 2
+        return bool(may_be) and child not in await behind_beside_conflicts(self._afr)
+
+    async def end(self, children: Sequence[int]) -> None:
+        """Sync each replica and then remove its marker. If a power loss restores it, a heal removes it again."""
+        for child in children:
+            node = self._afr.children[child]
+            await synced(node)
+            try:
+                await node.removexattr(self._afr.copies.own_call(), ROOT_LOC, self.key)
+            except OSError as error:
+                if error.errno != errno.ENODATA:  # ENODATA: another client healed the replica first
+                    raise
+            self._know(child, None)
+
+
+# --- older_disks ------------------------------------------------------------------------------------------------------
+# Classification of the files on a disk that holds an earlier state of the volume.
+#
+# Such a disk was restored from a backup, or has returned after being replaced or removed. Most of its files are earlier
+# versions of the volume's files, which a heal overwrites without saving a conflict copy. But some may have been edited
+# since, and exist nowhere else. So before the heal, each file is journaled as one or the other. A file counts as an
+# earlier version only if all of these hold:
+#
+# 1. It was written before the disk's time of last use, which is stored on its root. A tool such as `cp -p` can give a
+#    file an old mtime, so the ctime is checked too (see `_touched`).
+# 2. It is not newer than the volume's file.
+# 3. It blames no other replica. If it does, it has a change that only this disk received.
+#
+# Any other file that differs from the volume's is saved as a conflict copy. That can include old files if the backup
+# was taken while the volume was in use, because the time of last use lags by up to ten minutes.
+#
+# Most applications save a file by renaming a new one over it, so many names on such a disk refer to a different object
+# than in the volume. The same rule applies to those.
+
+AT_ONCE = 500
+"""The number of entries journaled per message."""
+
+TIME = struct.Struct(">Q")
+
+
+async def time_of_use(afr: ReplicaSet, child: int) -> bytes:
+    """Return the encoded current time by the replica's clock, for its root. A local disk uses our clock."""
+    is_remote = any(node.remote for node in children_first(afr.children[child]))
+    return TIME.pack(max(0, await afr.clocks.time_on(child) if is_remote else afr.seams.clock.time_ns()))
+
+
+@frozen
+class LastUse:
+    """When a replica was last in use, by its own clock."""
+
+    time_ns: int = 0
+    """0 if unknown, because only an older release has used the disk."""
+    has_own_ctimes: bool = False
+    """Whether this is the original disk or a clone. A disk restored by copying has ctimes from the restore."""
+    touched: Collection[Gfid] = ()
+    """On a disk restored by copying, the files that were changed after the restore."""
+
+    def is_later_than_last_change(self, file: Iatt) -> bool:
+        """Return whether the file is unchanged since the last use.
+
+        If that time is unknown, this is a heuristic: a restore sets an old mtime and so leaves a later ctime, whereas
+        an edit does not.
+        """
+        if not self.time_ns:
+            return file.ctime_ns > file.mtime_ns + CLOCKS_DIFFER_NS
+        # A client clears its last counters just after it stores the time of use.
+        is_touched = file.gfid in self.touched
+        if self.has_own_ctimes:
+            is_touched = file.ctime_ns > self.time_ns + CLOCKS_DIFFER_NS
+        return file.mtime_ns <= self.time_ns and not is_touched
+
+
+async def last_use(afr: ReplicaSet, child: int) -> LastUse:
+    node, call, key = afr.children[child], afr.copies.own_call(), afr.copies.keys.used
+    value = b""
+    with suppress(OSError):
+        value = (await node.getxattr(call, ROOT_LOC, key)).values[key]
+    if len(value) != TIME.size:
+        return LastUse()
+    (time_ns,) = TIME.unpack(value)
+    at_the_top = await list_directory(node, call, ROOT_GFID)
+    if any(iatt.ctime_ns <= time_ns for _, iatt in at_the_top):
+        return LastUse(time_ns, has_own_ctimes=True)
+    return LastUse(time_ns, touched=await _touched(afr, child, time_ns))
+
+
+async def _touched(afr: ReplicaSet, child: int, used_ns: int) -> Collection[Gfid]:
+    """Return the files of a copied disk that were changed in place after the restore, for example by `cp -p`.
+
+    Tools that copy a tree (`cp -a`, rsync, tar) set a directory's attributes after its contents. A file is in two
+    directories, its parent and that of its handle, so a ctime later than both means it was changed afterwards. A
+    directory modified since `used_ns` may have a ctime later than the restore; for its files, the end of the whole
+    restore is used as well.
+
+    Return nothing if the files found are both numerous and the majority, since something like `chmod -R` has then
+    touched them all.
+    """
+    node, call = afr.children[child], afr.copies.own_call()
+    directories, files, restored_ns = [await _root_as_restored(afr, child)], 0, 0
+    later, in_modified = list[Iatt](), list[Iatt]()
+    while directories:
+        await anyio.lowlevel.checkpoint()  # yield to other tasks even if the brick replies immediately
+        directory = directories.pop()
+        if not (is_modified := directory.mtime_ns > used_ns):
+            restored_ns = max(restored_ns, directory.ctime_ns)
+        for iatt in await inside(node, call, directory.gfid):
+            files += not iatt.is_dir
+            if iatt.is_dir:
+                directories.append(iatt)
+            elif iatt.ctime_ns > directory.ctime_ns:
+                later.append(iatt)
+            elif is_modified:
+                in_modified.append(iatt)
+    found = {iatt.gfid for iatt in later if iatt.ctime_ns > await _handle_time(afr, child, iatt)}
+    for iatt in sorted(in_modified, key=lambda iatt: iatt.ctime_ns):
+        earlier_ns = iatt.ctime_ns - CLOCKS_DIFFER_NS
+        if earlier_ns > restored_ns and earlier_ns > await _handle_time(afr, child, iatt):
+            found.add(iatt.gfid)
+        else:  # a restore copies one file after another without a pause
+            restored_ns = max(restored_ns, iatt.ctime_ns)
+    return () if len(found) > max(MANY, files // 2) else found
+
+
+async def _handle_time(afr: ReplicaSet, child: int, file: Iatt) -> int:
+    """Return the ctime of the directory with a file's handle, or the file's own if the brick has no handles."""
+    with suppress(OSError):
+        reply = await afr.children[child].getxattr(afr.copies.own_call(), Loc(file.gfid), HANDLE_TIME_KEY)
+        return int(reply.values[HANDLE_TIME_KEY])
+    return file.ctime_ns
+
+
+async def _root_as_restored(afr: ReplicaSet, child: int) -> Iatt:
+    """Return the root's attributes, with its ctime from before it was marked as rolled back."""
+    key = afr.copies.keys.filling
+    root = await afr.children[child].lookup(afr.copies.own_call().with_xdata({key: 1}), ROOT_LOC)
+    mark = Unfilled.read((root.xdata or {}).get(key))
+    return root.iatt.replaced(ctime_ns=mark.began_ns) if mark and mark.is_behind and mark.began_ns else root.iatt
+
+
+@define(eq=False)
+class OlderDisk:
+    """Journals, on the other replicas (`witnesses`), what a child with an earlier state holds."""
+
+    afr: ReplicaSet
+    child: int
+    witnesses: Collection[int]
+    last_use: LastUse
+    _own_changes: dict[Gfid, Sequence[Missed]] = field(init=False, factory=dict)
+    """This disk's journal for each directory in which it has changes that the witnesses missed."""
+
+    def _is_earlier(self, old: Iatt, now: Iatt) -> bool:
+        is_newer = old.mtime_ns > now.mtime_ns + CLOCKS_DIFFER_NS
+        return not is_newer and self.last_use.is_later_than_last_change(old)
+
+    def _is_same_write(self, old: Iatt, now: Iatt) -> bool:
+        """Return whether two copies have the mtime of the same write.
+
+        False for a file modified in the last minute, where two separate writes are more likely than corruption.
+        """
+        is_recent = self.afr.seams.clock.time_ns() - now.mtime_ns < 60 * 10**9
+        return abs(old.mtime_ns - now.mtime_ns) <= ALIKE_NS and not is_recent
+
+    async def state_of(self, old: Iatt, record: Record) -> Stood:
+        """Return the pre-image to journal for a file before the witnesses blame this replica for it.
+
+        That is the file's own state if it is an earlier version, or `NOTHING` if it may have been edited out of band.
+        `record` is its changelog.
+
+        Existing journal entries predate this disk's return and may describe another disk in its position. They are
+        deleted, because an entry saying that the volume wrote this copy would let a heal overwrite data that only this
+        disk has.
+        """
+        call, keys = self.afr.copies.own_call(), self.afr.copies.keys
+        try:
+            asking = call.with_xdata(keys.asked)
+            found = await self.afr.children[min(self.witnesses)].lookup(asking, Loc(old.gfid))
+        except OSError as error:
+            if error.errno in ABSENT:
+                return Stood.of(old)  # removed from the volume: it is restored, and nothing is overwritten
+            raise
+        if any(Record.read(keys, found.xdata).pending[self.child]):
+            await forget(self.afr, call, old.gfid, [self.child], self.witnesses)
+        if any(record.pending[other][Kind.DATA] for other in self.witnesses):
+            return NOTHING
+        if self._is_same_write(old, found.iatt):
+            return NOTHING  # if the data differs, one disk has corrupted it, possibly the other one
+        return Stood.of(old) if self._is_earlier(old, found.iatt) else NOTHING
+
+    async def is_ahead(self, old: Iatt, record: Record) -> bool:
+        """Return whether this disk has the latest change of a file and no witness has changed it since.
+
+        This happens when the operator accepted an empty mount point while the disk was merely unmounted. The disk
+        blames the witnesses, and they still match its journaled pre-images. Its version is then the newer one and is
+        healed to them.
+        """
+        if not all(record.pending[other][Kind.DATA] for other in self.witnesses):
+            return False
+        call, keys = self.afr.copies.own_call(), self.afr.copies.keys
+        missed = {entry.copy: entry.stood for entry in await read_record(self.afr.children[self.child], call, old.gfid)}
+        for witness in self.witnesses:
+            stood = missed.get(copy_tag(keys.pending[witness]))
+            try:
+                found = await self.afr.children[witness].lookup(call.with_xdata(keys.asked), Loc(old.gfid))
+            except OSError as error:
+                if error.errno in ABSENT:
+                    return False
+                raise
+            now = Record.read(keys, found.xdata)
+            if (
+                stood is None
+                or any(now.pending[self.child])
+                or not await self.afr.clocks.is_still(witness, found.iatt, stood)
+            ):
+                return False
+        return True
+
+    async def know_directory(self, gfid: Gfid, record: Record) -> None:
+        """Save a directory's journal if its changelog, `record`, blames a witness. Both are about to be deleted."""
+        if any(record.pending[other][Kind.ENTRY] for other in self.witnesses):
+            call, node = self.afr.copies.own_call(), self.afr.children[self.child]
+            self._own_changes[gfid] = await read_record(node, call, gfid)
+
+    async def tell_replaced_files(self, directory: Gfid) -> None:
+        """Journal the files in a directory that the volume has since replaced."""
+        if directory in self._own_changes:
+            await self._tell_own_files(directory)
+            return
+        old, now = await self._files(self.child, directory), await self._files(min(self.witnesses), directory)
+        tag = copy_tag(self.afr.copies.keys.pending[self.child])
+        missed = [
+            Missed(name, tag, Stood.of(iatt))
+            for name, iatt in sorted(old.items())
+            if name in now and iatt.gfid != now[name].gfid and self._is_earlier(iatt, now[name])
+        ]
+        owed = self.afr.copies.keys.owed([self.child], [Kind.ENTRY])
+        for start in range(0, len(missed), AT_ONCE):
+            telling = self.afr.copies.own_call().with_xdata({MISSED_KEY: pack(missed[start : start + AT_ONCE])})
+            for witness in sorted(self.witnesses):
+                await self.afr.children[witness].xattrop(telling, Loc(directory), XattropKind.ADD_ARRAY, owed)
+
+    async def _tell_own_files(self, directory: Gfid) -> None:
+        """Journal the files that only this disk has replaced (see `is_ahead`).
+
+        Each witness that still has the previous file is blamed, so that it receives the new one.
+        """
+        own, node = await self._files(self.child, directory), self.afr.children[self.child]
+        for witness in sorted(self.witnesses):
+            there, tag = await self._files(witness, directory), copy_tag(self.afr.copies.keys.pending[witness])
+            missed = [
+                entry
+                for entry in self._own_changes[directory]
+                if entry.copy == tag
+                and entry.name in own.keys() & there.keys()
+                and await self.afr.clocks.is_still(witness, there[entry.name], entry.stood)
+            ]
+            owed = self.afr.copies.keys.owed([witness], [Kind.ENTRY])
+            for start in range(0, len(missed), AT_ONCE):
+                telling = self.afr.copies.own_call().with_xdata({MISSED_KEY: pack(missed[start : start + AT_ONCE])})
+                await node.xattrop(telling, Loc(directory), XattropKind.ADD_ARRAY, owed)
+
+    async def _files(self, child: int, directory: Gfid) -> dict[bytes, Iatt]:
+        node: Translator = self.afr.children[child]
+        try:
+            found = await list_directory(node, self.afr.copies.own_call(), directory)
+        except OSError as error:
+            if error.errno in ABSENT:
+                return {}
+            raise
+        return {name: iatt for name, iatt in found if iatt.is_file}
+
+
+# --- used_alone -------------------------------------------------------------------------------------------------------
+# Evidence for the operator on whether two replicas may have diverged.
+#
+# Without overlapping quorums, each replica of a pair can be used alone, and the other cannot know of the changes made
+# then. But a replica does know until when both were identical: if it has never blamed the other, both received every
+# change that it received. The operator is shown that time and can tell whether the other replica was used since.
+
+
+async def last_change(afr: ReplicaSet) -> float | None:
+    """Return the Unix time at which an online replica was last changed or fully compared, or None if unknown."""
+    used = [(await last_use(afr, child)).time_ns / 1e9 for child in sorted(afr.copies.up)]
+    return max(*used, (await history_of(afr)).compared_at, 0.0) or None
+
+
+async def has_missed_something(afr: ReplicaSet, child: int, marked: Collection[Gfid]) -> bool:
+    """Return whether the online replicas took a change without this one, meaning someone chose to continue.
+
+    `marked` holds the objects that may have changelog counters.
+    """
+    async with aclosing(marked_copies(afr, sorted(marked)[:LOOKED_AT_MAX])) as found:
+        async for _, copies in found:
+            if any(any(copy.record.pending[child]) for copy in copies.values()):
+                return True
+    return False
+
+
+# --- healed_by_others -------------------------------------------------------------------------------------------------
+# Polling to detect that another client has healed an outdated replica.
+#
+# Until this client knows of the heal, it does not use that replica alone. If the newer replica went offline, calls
+# would fail and locks would be lost even though a complete replica is available. So the replicas are polled every
+# second until none has changelog counters set.
+
+ASK_SECONDS = 1.0
+
+
+async def watch(afr: ReplicaSet) -> None:
+    """Poll until no outdated replica can currently be healed. Call when a replica comes back online."""
+    if afr.behind.is_watched:
+        return
+    afr.behind.is_watched = True
+    while afr.behind.being_healed():
+        await afr.seams.clock.sleep(ASK_SECONDS)
+        behind = afr.behind.being_healed()
+        # The counters of a change in flight may not be on disk yet.
+        if not afr.copies.under_way and not afr.transactions.any_open and await nothing_is_marked(afr):
+            afr.behind.healed(behind, HealReport())
+            with suppress(OSError):
+                await afr.filling.end_behind()
+    afr.behind.is_watched = False

@@ -1,0 +1,677 @@
+"""Shared replica state: which replicas are online, the quorum, and the cache of each object's good copies.
+
+All other components of afr build on this state.
+"""
+
+from __future__ import annotations
+
+import errno
+import itertools
+import logging
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from itertools import product
+from typing import Protocol, TypeAlias, TypeVar
+
+import attrs
+
+from volgraph.graph import ROOT_LOC, Call, Gfid, Iatt, Inodes, Outcome, Translator, Xdata, copies_below, fail
+from volgraph.graph._attrs import define, field
+from volgraph.graph.helpers import clocks_below
+from volgraph.graph.runtime.seams import Clock
+from volgraph.graph.xdata import SUSPECT_KEY
+from volgraph.translators.common.cluster import synced
+from volgraph.translators.common.missed_changes import Stood
+
+from ..changelog import NOBODY, NONE, Counters, Keys, Kind, added, one_miss
+from ..quorum import Copy, Quorum, combined_error, contents_of, readable, stand_ins, unblamed
+from ..report import HealReport
+
+R = TypeVar("R")
+
+HEALER_PID = -6
+"""The pid by which a brick recognizes a healer."""
+NO_GENERATION = -1
+"""An invalid membership epoch, which forces an inspection before the next read."""
+SAME_TIME_NS = 2_000_000_000
+"""Timestamps closer than this are treated as equal, because FAT has a resolution of two seconds."""
+
+QUICK_BYTES_MAX = 64 << 20
+"""Larger files are not compared or copied while a caller waits."""
+
+
+@define
+class InodeState:
+    """This client's cached knowledge of the copies of one object."""
+
+    generation: int = NO_GENERATION
+    """The membership epoch (`Copies.generation`) for which `readable` is valid."""
+    readable: frozenset[int] = frozenset()
+    """The replicas with a good copy."""
+    stand_ins: frozenset[int] = NOBODY
+    """The arbiters, which hold no data and are never read."""
+    witnesses: frozenset[int] = NOBODY
+    """The arbiters that have missed nothing."""
+    incomplete: frozenset[int] = frozenset()
+    """The replicas with a partial copy."""
+    missed_removal: frozenset[int] = NOBODY
+    """The replicas that missed this client's removal or replacement of a name of the object."""
+    missed_link: frozenset[int] = NOBODY
+    """The replicas that missed a new hard link made by this client."""
+    split: bool = False
+    """For a directory: whether each replica has missed entries that another one has."""
+    in_doubt: frozenset[int] = NOBODY
+    """For a directory with another client's dirty flag: the replicas that are not blamed for entries."""
+    changed_at: int = 0
+    """The value of `Copies.moment` when this client last learned that a replica missed, or may have missed, a change.
+    """
+
+    def learn(self, inspection: Inspection) -> bool:
+        """Cache the result of an inspection. Return False, caching nothing, if a change has outdated it."""
+        if self.changed_at > inspection.moment:
+            return False
+        self.readable, self.incomplete = inspection.readable, inspection.incomplete
+        self.stand_ins, self.witnesses = inspection.stand_ins, inspection.witnesses
+        self.split, self.in_doubt = inspection.split, inspection.in_doubt
+        # A change in flight, perhaps by another client, may blame a replica as soon as it ends.
+        self.generation = NO_GENERATION if inspection.changing else inspection.generation
+        return True
+
+    def learn_that_all_are_good(self, generation: int, moment: int, copies: frozenset[int]) -> None:
+        """Like `learn`, for an inspection that found all of `copies` alike and no counters set."""
+        if self.changed_at <= moment:
+            self.generation, self.readable, self.split = generation, copies, False
+            self.stand_ins = self.witnesses = self.incomplete = self.in_doubt = NOBODY
+
+
+@define
+class Inspection:
+    """The replies of all replicas to one concurrent probe of an object."""
+
+    generation: int
+    moment: int
+    copies: Mapping[int, Copy]
+    readable: frozenset[int]
+    """The replicas with a good copy."""
+    own_marks: Mapping[int, Counters]
+    """The dirty counters set by this client's own transaction, by replica. They are not evidence of other changes."""
+    changing: bool = field(init=False)
+    """Whether another client is changing the object or has left dirty flags."""
+    stand_ins: frozenset[int] = field(init=False)
+    """The arbiters."""
+
+    def __attrs_post_init__(self) -> None:
+        self.stand_ins = stand_ins(self.copies)
+        self.changing = self._marked(self.copies)
+
+    def _marked(self, copies: Mapping[int, Copy]) -> bool:
+        return any(copy.record.dirty != self.own_marks.get(child, NONE) for child, copy in copies.items())
+
+    @property
+    def may_change(self) -> bool:
+        """Like `changing`, but ignoring the dirty flags of stale copies, which remain until a heal."""
+        return self._marked(self.good or self.copies)
+
+    @property
+    def good(self) -> dict[int, Copy]:
+        return {child: self.copies[child] for child in self.readable}
+
+    @property
+    def witnesses(self) -> frozenset[int]:
+        """The arbiters that have missed nothing."""
+        return self.stand_ins & unblamed(self.copies) if self.stand_ins else NOBODY
+
+    @property
+    def incomplete(self) -> frozenset[int]:
+        return frozenset(child for child, copy in self.copies.items() if any(copy.record.incomplete)) - self.stand_ins
+
+    def looks_edited(self, shared: frozenset[int]) -> bool:
+        """Return whether the good copies of an idle file show signs of an out-of-band edit or a restore.
+
+        A difference in size indicates an edit. An older mtime on a replica that has other users (`shared`) is the only
+        sign that its disk was restored. The mtime check leaves large files to the healer, since a wrong clock would
+        cause them to be read on every lookup.
+        """
+        if len(self.readable) < 2 or self.changing or self.own_marks:
+            return False
+        iatts = [self.copies[child].iatt for child in self.readable]
+        if not iatts[0].is_file:
+            return False
+        if any(iatt.size != iatts[0].size for iatt in iatts):
+            return True
+        if not shared or iatts[0].size > QUICK_BYTES_MAX:
+            return False
+        times = [self.copies[child].iatt.mtime_ns for child in self.readable if child in shared]
+        return bool(times) and max(iatt.mtime_ns for iatt in iatts) - min(times) > SAME_TIME_NS
+
+    @property
+    def in_doubt(self) -> frozenset[int]:
+        """See `InodeState.in_doubt`."""
+        if not self.changing or not self.may_change:
+            return NOBODY
+        of_each = zip(*(copy.record.pending for copy in self.copies.values()), strict=True)
+        return frozenset(child for child, said in enumerate(of_each) if not any(each[Kind.ENTRY] for each in said))
+
+    @property
+    def split(self) -> bool:
+        """Whether even a readable copy is blamed for entries, as when each replica lacks entries that another has."""
+        return any(copy.record.pending[child][Kind.ENTRY] for copy in self.copies.values() for child in self.readable)
+
+
+class UnderWay(Protocol):
+    """A change in flight."""
+
+    live: set[int]
+    """The replicas that are still participating."""
+
+
+@define(eq=False)
+class Copies:
+    """The replicas of an afr, identified by child index, and the cached state of their objects."""
+
+    name: str
+    """The afr's name."""
+    children: Sequence[Translator]
+    quorum: Quorum
+    keys: Keys
+    """The xattr keys. `keys.pending` lists the children first, then the replicas missing from the spec."""
+    owner_salt: bytes
+    """The prefix of all this client's lock owners, which distinguishes them from other clients'."""
+
+    index: dict[Translator, int] = field(init=False)
+    up: set[int] = field(init=False, factory=set)
+    """The online replicas: connected, admitted and not fenced."""
+    admitted: frozenset[int] = field(init=False, default=frozenset())
+    """The replicas in `up` plus the fenced ones."""
+    unfilled: set[int] = field(init=False, factory=set)
+    """The replicas that are being resynced. They serve only alongside a complete one."""
+    generation: int = field(init=False, default=0)
+    """The membership epoch, incremented when a child comes or goes. Cached object state is valid for one epoch."""
+    departures: list[int] = field(init=False)
+    """How often each child has gone down. Each time, it lost all its locks along with the connection."""
+    went_at: dict[int, int] = field(init=False, factory=dict)
+    """When each previously admitted replica went offline, in nanoseconds since the Unix epoch."""
+    moment: int = field(init=False, default=0)
+    """A sequence number of the changes that a replica missed or may have missed.
+
+    An inspection that started at a lower number does not reflect the change.
+    """
+    inodes: Inodes[InodeState] = field(init=False, factory=lambda: Inodes(InodeState))
+    under_way: set[UnderWay] = field(init=False, factory=set)
+    """Changes that have their own transaction, until its last step completes."""
+    announcing: dict[Gfid, set[UnderWay]] = field(init=False, factory=dict)
+    """This client's transactions that have sent their pre-op but not their post-op, by directory."""
+    forgotten: frozenset[int] = field(init=False, default=NOBODY)
+    """Replicas missing from the spec that the operator has permanently removed since this process started."""
+    told_of_moves: bool = field(init=False, default=False)
+    """Whether the warning that listings may lack directories until a heal has been logged."""
+    skipped_mounts: set[tuple[Gfid, bytes, int]] = field(init=False, factory=set)
+    """The mount points inside bricks that have been logged, as directory, name and child."""
+    parted: set[Gfid] = field(init=False, factory=set)
+    """Large files that have several names because they were renamed out of band on some replicas.
+
+    They cannot be written until a heal has created a separate file for each name.
+    """
+    saved_anew: set[Gfid] = field(init=False, factory=set)
+    """Files that were replaced out of band on one replica, or placed on several.
+
+    A heal or lookup has given their copies one gfid but has not yet compared them.
+    """
+    unverified: dict[Gfid, int] = field(init=False, factory=dict)
+    """The sizes of the files that were seen with `Record.unverified`. Each is compared before it is changed."""
+    _owners: Iterator[int] = field(init=False, factory=lambda: itertools.count(1))
+
+    def __attrs_post_init__(self) -> None:
+        self.index = {child: number for number, child in enumerate(self.children)}
+        self.departures = [0] * len(self.children)
+
+    # --- replicas ----------------------------------------------------------------------------------------------------
+
+    def children_up(self) -> list[Translator]:
+        if len(self.up) == len(self.children):
+            return [*self.children]
+        return [self.children[child] for child in sorted(self.up)]
+
+    def first_up(self) -> Translator:
+        """Return the first online child. Raise ENOTCONN if there is none."""
+        if not self.up:
+            raise fail(errno.ENOTCONN, f"{self.name}: no child is up")
+        return self.children[min(self.up)]
+
+    def turned(self, child: int, up: bool) -> None:
+        """Record that a replica went online or offline."""
+        for change in self.under_way:
+            change.live.discard(child)  # it no longer holds the change's locks
+        if up:
+            self.up.add(child)
+        else:
+            self.up.discard(child)
+
+    @property
+    def left_out(self) -> frozenset[int]:
+        """Members of this afr that are missing from the spec. They miss every change."""
+        return frozenset(range(len(self.children), len(self.keys.pending))) - self.forgotten
+
+    def name_of(self, copy: int) -> str:
+        if copy < len(self.children):
+            return self.children[copy].name
+        return self.keys.pending[copy].removeprefix("trusted.afr.")
+
+    @property
+    def names(self) -> list[str]:
+        """The names of all replicas, with those missing from the spec last."""
+        return [self.name_of(copy) for copy in range(len(self.keys.pending))]
+
+    def quorum_reply(self, outcomes: Sequence[Outcome[R]]) -> R:
+        """Return the first successful reply if a quorum succeeded; otherwise raise the combined error."""
+        replies = {self.index[o.child]: o.value for o in outcomes if o.value is not None}
+        if not self.quorum.met(replies):
+            raise combined_error(outcomes)
+        return replies[min(replies)]
+
+    # --- cached object state -----------------------------------------------------------------------------------------
+
+    def known_readable(self, gfid: Gfid) -> frozenset[int]:
+        """Return the replicas known to have a good copy. Empty if the object must be inspected first."""
+        state = self.inodes.known(gfid)
+        return state.readable if state is not None and state.generation == self.generation else NOBODY
+
+    def last_readable(self, gfid: Gfid) -> frozenset[int]:
+        """Return the replicas that were good at the last inspection, even if the object was dirty then.
+
+        A stale copy may have been healed since, so this is not sufficient for the next read.
+        """
+        state = self.inodes.known(gfid)
+        valid = state is not None and state.generation in (self.generation, NO_GENERATION)
+        return state.readable if state is not None and valid else frozenset()
+
+    def stand_ins(self, gfid: Gfid) -> frozenset[int]:
+        """Return the object's arbiters, as far as this client knows."""
+        state = self.inodes.known(gfid)
+        return NOBODY if state is None else state.stand_ins
+
+    def all_good(self, gfid: Gfid) -> bool:
+        """Return whether all online replicas are known to be current and no comparison is pending."""
+        state = None if gfid in self.unverified else self.inodes.known(gfid)
+        return state is not None and state.generation == self.generation and self._are_all(state)
+
+    def all_good_at_last(self, gfid: Gfid) -> bool:
+        """Return whether all online replicas were current at the last inspection (see `last_readable`)."""
+        state = self.inodes.known(gfid)
+        return state is not None and state.generation in (self.generation, NO_GENERATION) and self._are_all(state)
+
+    def _are_all(self, state: InodeState) -> bool:
+        return (state.readable | state.witnesses if state.witnesses else state.readable) == self.up
+
+    def missed(self, gfid: Gfid, children: Collection[int]) -> None:
+        """Stop reading from replicas that just missed a change. If none is left, the next read inspects all."""
+        if children:
+            state = self._changed(gfid)
+            state.readable -= frozenset(children)
+            state.witnesses -= frozenset(children)
+            if not state.readable:
+                state.generation = NO_GENERATION
+
+    def ask_again(self, gfid: Gfid) -> None:
+        """Force an inspection before the next read, as after a change with an unknown outcome."""
+        self._changed(gfid).generation = NO_GENERATION
+
+    def _changed(self, gfid: Gfid) -> InodeState:
+        state = self.inodes[gfid]
+        self.moment += 1
+        state.changed_at = self.moment
+        return state
+
+    # --- internal calls ----------------------------------------------------------------------------------------------
+
+    def new_lock_owner(self) -> bytes:
+        """Return a lock owner that is unique across this and other processes."""
+        return self.owner_salt + next(self._owners).to_bytes(8, "big")
+
+    def own_call(self) -> Call:
+        """Return a new internal call, as opposed to one made for an application."""
+        return Call(pid=HEALER_PID, lk_owner=self.new_lock_owner())
+
+
+# --- absences ---------------------------------------------------------------------------------------------------------
+# Logging of replicas that go offline and return, one line per transition.
+#
+# A process that keeps a mirror open continues on the remaining replicas and would otherwise not notice. Replicas that
+# are already offline when the mirror is opened are reported by the code that opens it. Each log record carries
+# structured facts (see `volgraph.daemon.events`).
+
+log = logging.getLogger("volgraph")
+
+
+class Absences:
+    def __init__(self, copies: Copies) -> None:
+        self._copies = copies
+        self._away: set[int] = set()
+        self._told: set[int] = set()
+        """The offline replicas that have been logged."""
+        self._closed = False
+
+    def went(self, child: int, reason: str) -> None:
+        """Record that a child went down, and log it if it was admitted."""
+        if self._closed:
+            return
+        if child in self._copies.admitted:
+            self._tell("has lost", child, reason or "down")
+        self._away.add(child)
+
+    def tell_missing(self, kept_out: Collection[str], why: Callable[[str], str]) -> None:
+        """Log the replicas that are offline when the mirror is opened. `why` maps a child's name to the reason.
+
+        Rejected replicas (`kept_out`) are reported elsewhere, with the command that accepts them.
+        """
+        for child in sorted(set(range(len(self._copies.children))) - self._copies.admitted - self._told):
+            if (name := self._copies.name_of(child)) not in kept_out:
+                self._tell("works without", child, why(name))
+            self._away.add(child)
+
+    def take_part(self, children: Collection[int]) -> None:
+        """Log the return of those among the admitted `children` that were offline."""
+        for child in sorted(self._away.intersection(children)):
+            self._away.discard(child)
+            self._told.discard(child)
+            mirror, copy = self._copies.name, self._copies.name_of(child)
+            facts = {"event": "back", "mirror": mirror, "copy": copy}
+            log.warning("%s has %s back", mirror, copy, extra={"facts": facts})
+
+    def close(self) -> None:
+        """Stop logging departures, because the graph is shutting down."""
+        self._closed = True
+
+    def _tell(self, what: str, child: int, reason: str) -> None:
+        mirror, copy = self._copies.name, self._copies.name_of(child)
+        facts = {"event": "lost", "mirror": mirror, "copy": copy, "reason": reason}
+        log.warning("%s %s %s: %s", mirror, what, copy, reason, extra={"facts": facts})
+        self._told.add(child)
+
+
+# --- suspects ---------------------------------------------------------------------------------------------------------
+# Unclean replicas (suspects): bricks that were in use when their host lost power.
+#
+# Anything not fsynced may be lost there, including changelog counters. A brick reports that it is unclean when its root
+# is looked up. There are three cases:
+#
+# - Another replica is trusted. Reads and heals use only trusted replicas. A full heal copies everything from them to the
+#   unclean ones without comparing, and then tells those bricks that they are trusted again.
+# - All online replicas are unclean. The changelog alone decides which copies are good. A full heal first compares the
+#   copies and records blame for what differs.
+# - Unclean replicas may have acknowledged a change without any trusted one. This afr then reports itself as unclean to an
+#   afr above (`decisive`). An afr behind a server cannot know when that one will connect, so it trusts its bricks once
+#   they are equal, and stays unclean to the afr above through a key on their roots (`Keys.suspect`).
+#
+# The same key is set when the operator abandons a replica that may have acknowledged a change without the remaining
+# ones.
+#
+# An unclean replica is not blamed on disk for everything, since it reports its own state. Such blame would be harmful
+# if the trusted replicas went offline and it continued alone: it would blame them for its new changes while they blamed
+# it for everything, which is split-brain.
+
+SUSPECT, UNRECONCILED = 1, 2
+"""The values of `SUSPECT_KEY` in a reply. `UNRECONCILED` means that the afr's replicas may still differ."""
+
+
+class Suspects:
+    """The unclean replicas of an afr, according to their last replies."""
+
+    def __init__(self, copies: Copies) -> None:
+        self._copies = copies
+        self.children: set[int] = set()
+        self.being_refilled: set[int] = set()
+        """The unclean replicas to which the current full heal is copying everything."""
+        self.refilled: set[int] = set()
+        """The unclean replicas that a full heal has completely repaired since they last came up."""
+
+    def learn(self, child: int, suspect: bool) -> bool:
+        """Record whether a child reports itself as unclean. Return whether that changed."""
+        if suspect == (child in self.children):
+            return False
+        self._copies.generation += 1
+        if suspect:
+            self.children.add(child)
+        else:
+            self.children.discard(child)
+            self.refilled.discard(child)
+        return True
+
+    def went(self, child: int) -> None:
+        """Handle a child going down. It may lose power again, and with it whatever a heal copied to it."""
+        self.being_refilled.discard(child)
+        self.refilled.discard(child)
+
+    @property
+    def decisive(self) -> bool:
+        """Whether the unclean and the offline replicas together form a quorum.
+
+        They may then have acknowledged, and lost, a change that no trusted replica saw. No replica can tell, so this
+        afr counts as unclean to an afr above.
+        """
+        copies = self._copies
+        trusted = copies.up - self.children
+        return bool(self.children) and copies.quorum.met(set(range(len(copies.children))) - trusted)
+
+    async def report_to_mirror_above(self, children: Collection[int]) -> None:
+        """Set `Keys.suspect` on the roots of these children. Raises the error of a child that cannot store it."""
+        copies = self._copies
+        for child in sorted(children):
+            await copies.children[child].setxattr(copies.own_call(), ROOT_LOC, {copies.keys.suspect: b"1"})
+            await synced(copies.children[child])
+
+    def shown(self, xdata: Xdata | None) -> Xdata | None:
+        """Adjust the xdata of a root lookup to report the state of this whole afr, not of the replying child."""
+        if self.decisive or self._copies.keys.suspect in (xdata or {}):
+            return {**(xdata or {}), SUSPECT_KEY: SUSPECT if self.children <= self.refilled else UNRECONCILED}
+        if xdata is None or SUSPECT_KEY not in xdata:
+            return xdata
+        return {name: value for name, value in xdata.items() if name != SUSPECT_KEY}
+
+    def prefer_trusted(self, copies: Collection[int]) -> frozenset[int]:
+        """Return the trusted replicas among some good ones, or all of them if none is trusted."""
+        return frozenset(copies) - self.children or frozenset(copies)
+
+    def readable(self, copies: Mapping[int, Copy]) -> frozenset[int]:
+        """Return the copies of an object that may be read.
+
+        An unclean copy qualifies only if there is no trusted copy, or if it blames all trusted copies and so has
+        something they lack.
+        """
+        good = readable(copies)
+        if good.isdisjoint(self.children):
+            return good
+        trusted = copies.keys() - self.children - stand_ins(copies)
+        return good - self.children or frozenset(
+            child for child in good if _blames_all(copies[child], trusted, contents_of(copies[child].iatt))
+        )
+
+    def silent(self, directory: Mapping[int, Copy]) -> frozenset[int]:
+        """Return the unclean replicas that have no vote on a directory's entries, given the directory's copies.
+
+        On such a replica, removed entries may have reappeared and new ones may be lost. It keeps its vote if:
+
+        - there is no complete trusted copy, or
+        - it blames all trusted copies for entries, and so has some that they lack.
+        """
+        trusted = directory.keys() - self.children - self._copies.unfilled
+        if not self.children or not trusted:
+            return frozenset()
+        names = (Kind.ENTRY,)
+        return frozenset(
+            child
+            for child in self.children
+            if child not in directory or not _blames_all(directory[child], trusted, names)
+        )
+
+    def holds(self, child: int, iatt: Iatt, stood: Stood, ahead_ns: int = 0) -> bool:
+        """Return whether a replica's copy matches the pre-image, or an earlier state if the replica is unclean.
+
+        See `Stood.is_still` for `ahead_ns`.
+        """
+        return (stood.is_no_newer if child in self.children else stood.is_still)(iatt, ahead_ns)
+
+    def as_if_blamed(self, copies: Mapping[int, Copy], kind: Kind) -> Mapping[int, Copy]:
+        """Return the copies with in-memory blame of each unclean replica by each trusted one.
+
+        A trusted copy that the unclean one blames gets no such blame, because it may have missed changes that the
+        unclean one holds.
+        """
+        suspects, trusted = copies.keys() & self.children, copies.keys() - self.children
+        if kind is Kind.DATA:
+            trusted -= stand_ins(copies)
+        as_if = dict(copies)
+        for witness in trusted if suspects else ():
+            pending = list(copies[witness].record.pending)
+            for suspect in suspects:
+                if not copies[suspect].record.pending[witness][kind]:
+                    pending[suspect] = added(pending[suspect], one_miss(kind))
+            record = attrs.evolve(copies[witness].record, pending=pending)
+            as_if[witness] = Copy(copies[witness].iatt, record)
+        return as_if
+
+
+def _blames_all(copy: Copy, others: Collection[int], kinds: Sequence[Kind]) -> bool:
+    return all(copy.record.blames(other, kinds) for other in others)
+
+
+# --- behind -----------------------------------------------------------------------------------------------------------
+# In-memory tracking of outdated replicas: those that missed changes made by this client.
+#
+# What a replica missed while offline is recorded only on the others. If they go offline and the outdated replica
+# returns, it cannot know that it is stale. The client would read old contents of a file it has just written, and its
+# next write would cause split-brain.
+#
+# The client therefore remembers which replicas have the missed changes until the outdated one is healed, and uses it
+# only alongside one of them. This is unnecessary if any two quorums overlap. Another client may do the heal; until this
+# client detects that, `status` reports the replica as not in use by all clients.
+#
+# A client that starts with one of two local disks also adopts the blame it finds there (`remember_blamed_copy`).
+
+Debt: TypeAlias = tuple[int, frozenset[int]]
+"""An outdated replica, and the replicas that have all the changes it missed."""
+
+
+class Behind:
+    def __init__(self, copies: Copies, ends_with_heal: bool, changed: Callable[[], None]) -> None:
+        self._copies = copies
+        self._changed = changed
+        """Called when `children` may have changed."""
+        self._remembers = ends_with_heal and not copies.quorum.overlaps
+        """False without a self-heal daemon, since this client would not learn that a replica is current again."""
+        self._debts: dict[Debt, int] = {}
+        """The sequence number of the last missed change, for each `Debt`."""
+        self._count = 0
+        self.told: Mapping[int, str] = {}
+        """By replica, the message explaining why other clients do not use it alone (see `ToldBehind`)."""
+        self.is_watched = False
+        """Whether the replicas are being polled to detect a heal by another client."""
+
+    def missed(self, away: Collection[int], have_it: frozenset[int]) -> None:
+        """Record a change that the replicas `away` missed and the replicas `have_it` applied."""
+        if self._remembers:
+            self._count += 1
+            known = len(self._debts)
+            self._debts |= {(child, have_it): self._count for child in away}
+            if len(self._debts) > known:
+                self._changed()
+
+    @property
+    def children(self) -> set[int]:
+        """The outdated replicas."""
+        return {child for child, _ in self._debts}
+
+    def may_serve(self, children: Collection[int]) -> frozenset[int]:
+        """Return those of `children` whose missed changes, if any, are available from another of them."""
+        return frozenset(children) - {child for child, have_it in self._debts if have_it.isdisjoint(children)}
+
+    def newer_than(self, child: int) -> frozenset[int]:
+        """Return the replicas that have the changes that this one missed."""
+        return frozenset(each for behind, have_it in self._debts if behind == child for each in have_it)
+
+    def reasons(self, children: Collection[int]) -> Iterator[str]:
+        """Yield messages explaining why some of these replicas cannot serve without others."""
+        name_of = self._copies.name_of
+        for child, have_it in self._debts:
+            if child in children and have_it.isdisjoint(children):
+                others = " or ".join(map(name_of, sorted(have_it)))
+                yield f"{name_of(child)} misses changes that {others} has: bring that back"
+        yield from (why for child, why in self.told.items() if child in children)
+
+    def being_healed(self) -> Mapping[Debt, tuple[int, ...]]:
+        """Return a snapshot of what a full heal could repair now, to be passed to `healed` afterwards."""
+        up = self._copies.up
+        return {debt: self._mark(debt) for debt in self._debts if debt[0] in up and not debt[1].isdisjoint(up)}
+
+    def healed(self, before: Mapping[Debt, tuple[int, ...]], report: HealReport) -> None:
+        """Drop what a full heal repaired. A replica that disconnected or missed more meanwhile stays outdated."""
+        left = [item.blamed for item in (*report.pending, *report.failed) if not item.damaged]
+        for debt, mark in before.items():
+            name = self._copies.name_of(debt[0])
+            if debt in self._debts and self._mark(debt) == mark and all(who and name not in who for who in left):
+                del self._debts[debt]
+                self._changed()
+
+    def given_up(self, child: int) -> None:
+        """Stop waiting for changes held by a replica that the operator has replaced or removed."""
+        self._debts = {debt: count for debt, count in self._debts.items() if child not in debt[1]}
+        self._changed()
+
+    def _mark(self, debt: Debt) -> tuple[int, ...]:
+        """Return a token that changes when a replica involved disconnects or another change is missed."""
+        return self._debts[debt], *(self._copies.departures[child] for child in (debt[0], *sorted(debt[1])))
+
+
+# --- clocks -----------------------------------------------------------------------------------------------------------
+# Clock skew between replicas.
+#
+# Each replica timestamps writes with its own clock. Without a correction, a wrong clock would make every file look
+# edited out of band.
+
+
+@define(eq=False)
+class Clocks:
+    _copies: Copies
+    _suspects: Suspects
+    _clock: Clock
+    _ahead: dict[int, tuple[object, frozenset[int]]] = field(factory=dict)
+    """By child: the state in which its clocks were read, and their offsets from ours in ns.
+
+    A child that is a cluster has several bricks, any of which may hold the file.
+    """
+
+    async def is_still(self, child: int, iatt: Iatt, stood: Stood) -> bool:
+        """Return whether a copy still matches the pre-image, or an earlier state if the replica is unclean.
+
+        The journaled mtime may come from another replica's clock.
+        """
+        for each in stood.each:
+            if await self._is_still(child, iatt, each):
+                return True
+        return False
+
+    async def _is_still(self, child: int, iatt: Iatt, stood: Stood) -> bool:
+        if self._suspects.holds(child, iatt, stood):
+            return True
+        sized = iatt.size in [size for size, _ in stood.states] or child in self._suspects.children
+        if stood.gfid != iatt.gfid or not sized:
+            return False
+        own = await self.ahead_of_ours(child)
+        for other in sorted(self._copies.up - {child}):
+            differences = {mine - its for mine, its in product(own, await self.ahead_of_ours(other))}
+            if any(self._suspects.holds(child, iatt, stood, ahead_ns) for ahead_ns in differences):
+                return True
+        return False
+
+    async def time_on(self, child: int) -> int:
+        """Return the current time on the child's bricks in ns; the earliest if they differ."""
+        return self._clock.time_ns() + min(await self.ahead_of_ours(child), default=0)
+
+    async def ahead_of_ours(self, child: int) -> frozenset[int]:
+        """Return how many ns each of the child's brick clocks is ahead of ours. Empty if no brick is reachable."""
+        node = self._copies.children[child]
+        now = self._copies.generation, [disk.state for disk in copies_below(node)]
+        when, ahead = self._ahead.get(child, (None, frozenset[int]()))
+        if when != now:
+            ahead = await clocks_below(node)
+            self._ahead[child] = now, ahead
+        return ahead

@@ -1,0 +1,188 @@
+"""Synchronous stat by path, a fast path for objects whose copies are all good and agree."""
+
+from __future__ import annotations
+
+import errno
+import stat as mode_bits
+from collections.abc import Collection, Mapping, Sequence
+
+from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Iatt, Loc, LookedUp, Outcome, Translator, Xdata, wind
+from volgraph.graph.features import Paths, Seen
+from volgraph.graph.translator import NO_OBJECT
+
+from ..changelog import ZEROS, Keys
+from ..listing import GLUSTERFS_OWN
+from ..membership.state import SAME_TIME_NS, Copies
+from ..replica_set import ReplicaSet
+from ..superblock import without_own
+
+
+def glance(afr: ReplicaSet, call: Call, loc: Loc, path: bytes) -> Iatt | None:
+    """See `Translator.glance`.
+
+    The afr knows the changelog counters, because it alone changes them. It does not know the state of the copies,
+    because one may have been changed out of band, so every online replica is asked. All must be good and agree on the
+    gfid, the type and, for a file, the size. Otherwise a lookup determines what has happened.
+    """
+    copies = afr.copies
+    up = copies.up
+    if afr.strict_reads or not afr.is_alone or not copies.quorum.met(up):
+        return None
+    if path and copies.known_readable(loc.parent) != up:
+        return None
+    found: dict[int, Iatt] = {}
+    first: Iatt | None = None
+    for child in up:
+        iatt = afr.children[child].glance(call, loc, path)
+        if iatt is None:
+            return None
+        if not (first is None or first is iatt or alike(first, iatt) or _may_stand_in(copies, first, iatt)):
+            return None
+        first = found[child] = iatt
+    if first is NO_OBJECT or first is None:
+        return first
+    readable = copies.known_readable(first.gfid)
+    if not readable:  # only arbiters are online
+        return None
+    if readable != up and not (copies.all_good(first.gfid) and _are_alike([found[child] for child in readable])):
+        return None
+    return found[afr.choice.of(readable, first.gfid)]
+
+
+def alike(one: Iatt, other: Iatt) -> bool:
+    st, other_st = one.st, other.st
+    if st.st_mode == other_st.st_mode and st.st_size == other_st.st_size:
+        return one.gfid == other.gfid
+    return _same_object(one, other) and (st.st_size == other_st.st_size or not one.is_file)
+
+
+def _same_object(one: Iatt, other: Iatt) -> bool:
+    return one.gfid == other.gfid and mode_bits.S_IFMT(one.st.st_mode) == mode_bits.S_IFMT(other.st.st_mode)
+
+
+def _may_stand_in(copies: Copies, one: Iatt, other: Iatt) -> bool:
+    """Return whether these copies may differ in size because the counters show that the file has arbiters.
+
+    Which replicas those are is checked once all have replied.
+    """
+    return _same_object(one, other) and bool(copies.stand_ins(one.gfid))
+
+
+def _are_alike(iatts: Sequence[Iatt]) -> bool:
+    return all(alike(iatts[0], other) for other in iatts[1:])
+
+
+# --- glances ----------------------------------------------------------------------------------------------------------
+# Batched stat by path, for replicas that other clients may also use.
+#
+# A path is answered only if all replicas agree and none has changelog counters.
+
+
+def takes_glances(afr: ReplicaSet) -> bool:
+    return all(child.takes_glances for child in afr.children) and is_plain(afr)
+
+
+def is_plain(afr: ReplicaSet) -> bool:
+    """Return whether all replicas are online and a lookup would depend on nothing but their replies."""
+    if len(afr.copies.up) < len(afr.children) or afr.suspects.children or afr.copies.keys.arbiters:
+        return False
+    if afr.strict_reads or afr.laggard_timeout or afr.choice.shared or not afr.wanted_copies.everywhere:
+        return False
+    return afr.copies.quorum.met(afr.copies.up)
+
+
+async def glances(afr: ReplicaSet, call: Call, paths: Paths) -> Seen:
+    """See `Translator.glances`. As after a lookup, all copies of a returned object are then known to be good.
+
+    The counters of the ancestors do not matter: whichever replica is good there gave the same reply as the others.
+    """
+    if not is_plain(afr):
+        return [None] * len(paths)
+    copies = afr.copies
+    generation, moment, everyone = copies.generation, copies.moment, frozenset(copies.up)
+    asking = call.with_xdata({**call.xdata, **copies.keys.asked} if call.xdata else copies.keys.asked)
+    told = [outcome.reply for outcome in await wind(afr.children, Translator.glances, asking, paths).all()]
+    if generation != copies.generation or afr.suspects.children:
+        return [None] * len(paths)
+    seen: list[Iatt | None] = []
+    for (_, path), found in zip(paths, zip(*told, strict=True), strict=True):
+        iatt = _agreed(afr, everyone, found) if GLUSTERFS_OWN not in path else None
+        if iatt is not None and iatt is not NO_OBJECT:
+            copies.inodes[iatt.gfid].learn_that_all_are_good(generation, moment, everyone)
+        seen.append(iatt)
+    return seen
+
+
+def _agreed(afr: ReplicaSet, everyone: frozenset[int], found: Sequence[Iatt | None]) -> Iatt | None:
+    """Return the read replica's reply if all replicas have `found` the same, and None otherwise."""
+    first = found[0]
+    if first is None:
+        return None
+    for other in found[1:]:
+        if other is None or not alike(first, other):
+            return None
+    if first.gfid in afr.copies.saved_anew:
+        return None
+    return found[afr.choice.of(everyone, first.gfid)]
+
+
+# --- usual_answer -----------------------------------------------------------------------------------------------------
+# The lookup fast path, for the common case in which all replicas agree and there is nothing to decide.
+
+NO_MARK = frozenset((None, ZEROS))
+"""The values of a counter that was never set, or has been cleared."""
+
+
+def usual_answer(
+    afr: ReplicaSet,
+    loc: Loc,
+    generation: int,
+    moment: int,
+    outcomes: Mapping[int, Outcome[LookedUp]],
+    voters: Collection[int],
+) -> LookedUp | None:
+    """Return the reply if every online replica has the object, all copies agree, and none has counters.
+
+    Return None if `lookup` has to evaluate the copies. `generation` and `moment` are the values in `Copies` when the
+    children were asked.
+    """
+    copies = afr.copies
+    up = copies.up
+    if voters != up or outcomes.keys() != up or generation != copies.generation:
+        return None
+    if afr.strict_reads or afr.suspects.children or copies.keys.arbiters:
+        return None
+    first: Iatt | None = None
+    for outcome in outcomes.values():
+        reply = outcome.value
+        if reply is None or (reply.xdata and _marked(copies.keys, reply.xdata)):
+            return None
+        if first is None:
+            first = reply.iatt
+        elif not alike(first, reply.iatt):
+            return None
+        elif afr.choice.shared and first.is_file and abs(first.mtime_ns - reply.iatt.mtime_ns) > SAME_TIME_NS:
+            return None  # see `looks_edited`
+    assert first is not None
+    gfid, good = first.gfid, frozenset(voters)
+    if (loc.name and loc.gfid not in (NULL_GFID, gfid)) or gfid in copies.saved_anew:
+        return None
+    if afr.transactions.own_marks(gfid, moment) or afr.laggards.readable(gfid, good) != good:
+        return None
+    copies.inodes[gfid].learn_that_all_are_good(generation, moment, good)
+    answer = outcomes[afr.choice.of(good, gfid)].reply
+    xdata = afr.suspects.shown(answer.xdata) if gfid == ROOT_GFID else answer.xdata
+    return LookedUp(answer.iatt, answer.postparent, without_own(copies.keys, xdata))
+
+
+def usual_absence(outcomes: Mapping[int, Outcome[LookedUp]], voters: Collection[int]) -> OSError | None:
+    """Return the ENOENT error if all replicas asked are good for the directory and none has the name."""
+    for outcome in outcomes.values():
+        if outcome.error is None or outcome.error.errno != errno.ENOENT:
+            return None
+    return outcomes[min(voters)].error if outcomes.keys() == voters else None
+
+
+def _marked(keys: Keys, xdata: Xdata) -> bool:
+    """Return whether a copy has any nonzero changelog counter."""
+    return not NO_MARK.issuperset(map(xdata.get, keys.asked))

@@ -1,0 +1,223 @@
+"""Reading from one good copy, with failover to the next."""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence, Set
+from contextlib import asynccontextmanager
+from typing import TypeVar
+
+from volgraph.graph import Call, Fd, Flock, Gfid, Iatt, Loc, LockType, Translator, fail
+from volgraph.graph.errors import DAMAGED, CopiesDiffer
+
+from ..changelog import Kind
+from ..locks.held import held
+from ..locks.internal import EntryLock, InodeLock, Lock
+from ..membership.state import Inspection
+from ..quorum import Quorum, certain
+from ..replica_set import ReplicaSet
+from .inspection import ABSENT, INSPECTIONS_MAX, inspect, readable_copies, readable_for
+
+# --- strict -----------------------------------------------------------------------------------------------------------
+# Strict reads: once any client has read a change, no client reads an older version.
+#
+# By default, any copy that is not blamed may be read, and the set of such copies is cached for a while. That allows two
+# anomalies that `strict-reads` rules out:
+#
+# - A client reads a copy that has just missed another client's write.
+# - A failed write is visible, then disappears, and then is visible again.
+#
+# With `strict-reads`, each read first asks all children, and returns only what a quorum agrees on:
+#
+# - If the object is being changed, the read waits for the change to end.
+# - If a change has failed and left counters, the object is healed first. If that is impossible, the read fails with EIO.
+# - If the file changes before the copy is read, all children are asked again. If it keeps changing, it is read under a
+#   lock.
+# - A file that has lost its last name cannot be looked up. A caller that has it open reads it by the default rule.
+
+
+async def certain_for(afr: ReplicaSet, call: Call, target: Loc | Fd) -> Mapping[int, Iatt | None]:
+    """Return the copies that may be read, with their attributes.
+
+    For a file that was unlinked while open, the attributes are None.
+    """
+    try:
+        return await certain_attributes(afr, call, target.gfid)
+    except OSError as error:
+        if isinstance(target, Loc) or error.errno not in ABSENT:
+            raise
+    return dict.fromkeys(await readable_for(afr, call, target))
+
+
+def was_certain(reply: object, copies: Mapping[int, Iatt | None]) -> bool:
+    """Return whether a reply was read from a copy in the state that the quorum agreed on.
+
+    Another client may since have begun to change the file, and if that change fails, a heal may undo what was read. The
+    mtime and size reveal this. They come with the data, so no extra call is needed.
+    """
+    read: Iatt | None = getattr(reply, "iatt", None)
+    if read is None or not read.is_file or None in copies.values():
+        return True
+    return any(
+        iatt is not None and (iatt.mtime_ns, iatt.size) == (read.mtime_ns, read.size) for iatt in copies.values()
+    )
+
+
+async def certain_copies(afr: ReplicaSet, call: Call, gfid: Gfid) -> frozenset[int]:
+    """Return the copies that a quorum agrees on."""
+    return frozenset(await certain_attributes(afr, call, gfid))
+
+
+async def certain_attributes(afr: ReplicaSet, call: Call, gfid: Gfid) -> dict[int, Iatt]:
+    """Return the copies that a quorum agrees on, with their attributes.
+
+    Raises EIO if there is no such quorum and a heal cannot establish one now.
+    """
+    inspection = await inspect(afr, call, gfid)
+    if _may_change(inspection):  # a client locks what it changes, so a dirty flag seen under the lock was abandoned
+        async with _read_locked(afr, gfid, next(iter(inspection.copies.values())).iatt.is_dir):
+            inspection = await inspect(afr, call, gfid)
+    good = _agreed(afr, call, inspection)
+    if not good:
+        await afr.heal(gfid)
+        inspection = await inspect(afr, call, gfid)
+        good = _agreed(afr, call, inspection)
+    if not good:
+        raise _no_quorum(afr, gfid)
+    return {child: inspection.copies[child].iatt for child in good}
+
+
+@asynccontextmanager
+async def certain_under_lock(afr: ReplicaSet, call: Call, gfid: Gfid) -> AsyncIterator[frozenset[int]]:
+    """Lock a file against changes, and yield the copies that a quorum agrees on. Raises EIO if there are none."""
+    async with _read_locked(afr, gfid, is_dir=False):
+        good = _agreed(afr, call, await inspect(afr, call, gfid))
+        if not good:
+            raise _no_quorum(afr, gfid)
+        yield good
+
+
+def _agreed(afr: ReplicaSet, call: Call, inspection: Inspection) -> frozenset[int]:
+    """Return the inspected copies that a quorum agrees on, if any.
+
+    For internal calls one good copy is enough. If the other replicas are unclean, only an afr above can restore them,
+    and to do so it has to read what is here.
+    """
+    quorum = afr.copies.quorum if call.pid >= 0 else Quorum(len(afr.children), 1)
+    return certain(inspection.good, _may_change(inspection), quorum, inspection.witnesses)
+
+
+def _no_quorum(afr: ReplicaSet, gfid: Gfid) -> CopiesDiffer:
+    return CopiesDiffer(f"{afr.name}: too few copies of {gfid.text} are known to be good")
+
+
+def may_be_undone(afr: ReplicaSet, inspection: Inspection) -> bool:
+    """Return whether the copies may show an unconfirmed change that a later reader would not see.
+
+    For a directory this concerns only its attributes, since its entries are read separately.
+    """
+    copies = inspection.copies.values()
+    if any(copy.iatt.is_dir and not copy.record.speaks_of(Kind.METADATA) for copy in copies):
+        return False
+    return not certain(inspection.good, _may_change(inspection), afr.copies.quorum, inspection.witnesses)
+
+
+def _may_change(inspection: Inspection) -> bool:
+    """Return whether a change is in progress or was interrupted.
+
+    A copy of a file that missed a change, for example on a full disk, stays dirty until it is healed, which says
+    nothing about the others. The entries of a directory are settled first.
+    """
+    is_directory = any(copy.iatt.is_dir for copy in inspection.copies.values())
+    return inspection.changing if is_directory else inspection.may_change
+
+
+@asynccontextmanager
+async def _read_locked(afr: ReplicaSet, gfid: Gfid, is_dir: bool) -> AsyncIterator[None]:
+    """Hold a read lock on a whole file or directory, on all online children."""
+    lock: Lock = EntryLock(Loc(gfid), None, LockType.READ) if is_dir else InodeLock(Loc(gfid), Flock(LockType.READ))
+    with afr.transactions.released((gfid,)):
+        async with held(
+            afr, sorted(afr.copies.up), Call(lk_owner=afr.copies.new_lock_owner()), lock, afr.name, wait=True
+        ):
+            yield
+
+
+# --- reading (main) ---------------------------------------------------------------------------------------------------
+
+R = TypeVar("R")
+
+ABOUT_THE_REQUEST = frozenset(
+    (errno.ENODATA, errno.EINVAL, errno.EACCES, errno.EPERM, errno.ENOTDIR, errno.EISDIR, errno.ENXIO, errno.EOPNOTSUPP)
+)
+"""Errors that cause no failover, because every good copy would return the same."""
+
+
+async def good_copies(afr: ReplicaSet, call: Call, gfid: Gfid) -> frozenset[int]:
+    """Return the authoritative copies of an object. With `strict-reads`, only those that a quorum agrees on."""
+    return await (certain_copies if afr.strict_reads else readable_copies)(afr, call, gfid)
+
+
+async def read(afr: ReplicaSet, call: Call, target: Loc | Fd, ask: Callable[[Translator], Awaitable[R]]) -> R:
+    """Call `ask` on one good copy of `target`, and on the next if that fails."""
+    if afr.strict_reads:
+        return await _read_strictly(afr, call, target, ask)
+    good = afr.copies.known_readable(target.gfid) or await readable_for(afr, call, target)
+    first = afr.choice.of(good, target.gfid)
+    under_way = afr.choice.under_way
+    under_way[first] += 1
+    try:
+        if afr.laggard_timeout:
+            return await afr.laggards.ask_one(first, ask, good - {first})
+        return await ask(afr.children[first])
+    except OSError as error:
+        if error.errno in ABOUT_THE_REQUEST:
+            raise
+        if error.errno in DAMAGED and isinstance(target, Fd) and not target.is_dir:
+            afr.healer.compare_soon(target.gfid)
+        last = error
+    finally:
+        under_way[first] -= 1
+    others = await readable_for(afr, call, target, fresh=True) - {first}
+    return await _ask_in_turn(afr, sorted(others), ask, last)
+
+
+async def _read_strictly(afr: ReplicaSet, call: Call, target: Loc | Fd, ask: Callable[[Translator], Awaitable[R]]) -> R:
+    """Read from a copy that a quorum agrees on.
+
+    If the file changed before the copy replied, a quorum must agree on that change too, or the read is repeated. After
+    `INSPECTIONS_MAX` attempts, a file that keeps changing is read under a lock.
+    """
+
+    async def ask_one_of(copies: Set[int]) -> R:
+        chosen = afr.choice.of(copies, target.gfid)
+        return await _ask_in_turn(afr, (chosen, *sorted(copies - {chosen})), ask, fail(errno.EIO, target.gfid))
+
+    certain = await certain_for(afr, call, target)
+    for _ in range(INSPECTIONS_MAX):
+        reply = await ask_one_of(certain.keys())
+        if was_certain(reply, certain):
+            return reply
+        certain = await certain_for(afr, call, target)
+        if was_certain(reply, certain):
+            return reply
+    async with certain_under_lock(afr, call, target.gfid) as copies:
+        return await ask_one_of(copies)
+
+
+async def _ask_in_turn(
+    afr: ReplicaSet, copies: Sequence[int], ask: Callable[[Translator], Awaitable[R]], error: OSError
+) -> R:
+    """Return the reply of the first of these good copies that can serve the request.
+
+    An error in `ABOUT_THE_REQUEST` is raised immediately. If all copies fail, the last error is raised, or `error` if
+    there are no copies.
+    """
+    for place, child in enumerate(copies):
+        try:
+            return await afr.laggards.ask_one(child, ask, copies[place + 1 :])
+        except OSError as refusal:
+            if refusal.errno in ABOUT_THE_REQUEST:
+                raise
+            error = refusal
+    raise error

@@ -1,0 +1,283 @@
+"""Inspection: reading the changelog counters of an object to determine which copies are good."""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Collection, Mapping
+from typing import NoReturn
+
+from volgraph.graph import ROOT_LOC, Call, Fd, Gfid, Loc, LookedUp, Outcome, Translator, Xdata, fail, wind
+from volgraph.graph.errors import DAMAGED, CopiesDiffer
+from volgraph.graph.features import Way
+from volgraph.translators.common.cluster import OutOfReach, Remembered
+from volgraph.translators.storage.changelog import COUNT_KEY, COUNT_VALUE, XATTROP_KEY
+
+from ..changelog import NOBODY, Keys, Record
+from ..membership.state import Inspection
+from ..quorum import Copy, combined_error, conflict, stand_ins
+from ..replica_set import ReplicaSet
+
+# --- damaged_copies ---------------------------------------------------------------------------------------------------
+# Protection against stale reads when the newest copy is damaged, or is on an offline disk of a unify.
+#
+# The counters of a damaged copy cannot be read, but its brick's heal index still shows whether it blames any replica.
+
+
+async def may_be_newer(afr: ReplicaSet, gfid: Gfid, damaged: Collection[int], others: Mapping[int, Copy]) -> list[int]:
+    """Return the damaged copies that may have changes which all `others` lack.
+
+    There are none if the others are a majority, since every change reached one of them. A copy that the others blame is
+    not newer either.
+    """
+    quorum = afr.copies.quorum
+    if quorum.overlaps and quorum.met(others):
+        return []
+    unblamed = [child for child in damaged if not any(any(copy.record.pending[child]) for copy in others.values())]
+    return [child for child in sorted(unblamed) if gfid in (await afr.healer.marked([XATTROP_KEY], [child]) or ())]
+
+
+async def refuse_older(
+    afr: ReplicaSet, gfid: Gfid, outcomes: Mapping[int, Outcome[LookedUp]], copies: Mapping[int, Copy]
+) -> None:
+    """Raise an error if the readable `copies` may be stale.
+
+    The error is EUCLEAN if the newest copy is damaged, and ENOTCONN if it is unreachable.
+    """
+    for child, outcome in outcomes.items():
+        if isinstance(error := outcome.error, OutOfReach) and _is_newest(afr, error.remembered, copies):
+            why = f"its newest version is on {afr.copies.name_of(child)} alone ({error.filename})"
+            raise OSError(errno.ENOTCONN, why)
+    damaged = [child for child, outcome in outcomes.items() if outcome.errno in DAMAGED]
+    if damaged and (newer := await may_be_newer(afr, gfid, damaged, copies)):
+        names = " and ".join(map(afr.copies.name_of, newer))
+        raise OSError(errno.EUCLEAN, f"its newest version is damaged on {names}: repair that disk (fsck)")
+
+
+def _is_newest(afr: ReplicaSet, away: Remembered, copies: Mapping[int, Copy]) -> bool:
+    return all(away.is_newer_than(afr.copies.keys.pending[child], copy.iatt) for child, copy in copies.items())
+
+
+# --- removed_files ----------------------------------------------------------------------------------------------------
+# Open files that were unlinked while a replica was offline.
+#
+# A replica that missed the unlink still has the file under its name, and is the only one that finds it by gfid. It is
+# excluded nevertheless:
+#
+# - It is not read. It may have missed writes, and the counters that showed this disappeared with the file on the other
+#   replicas.
+# - It is not written. A heal would take the change for an out-of-band edit and resurrect the file.
+
+
+async def left_with_a_name(afr: ReplicaSet, target: Loc | Fd) -> frozenset[int]:
+    """Return the replicas that still have a name for this open file, although it is unlinked on the others.
+
+    They no longer count as good from now on, even if the others are then not a quorum.
+    """
+    state = afr.copies.inodes.known(target.gfid)
+    if state is None or not isinstance(target, Fd) or state.missed_removal.isdisjoint(afr.copies.up):
+        return NOBODY
+    others, is_removed = frozenset(afr.copies.up - state.missed_removal), False
+    for child in sorted(others):
+        try:
+            found = await afr.laggards.ask_one(child, lambda node: node.fstat(Call(pid=-1), target), others)
+        except OSError as error:  # a replica on which the file was not open has deleted it with its last name
+            had_every_name = child not in state.missed_link and child not in afr.copies.unfilled
+            is_removed = is_removed or (had_every_name and error.errno in (errno.ENOENT, errno.ESTALE))
+        else:
+            if found.iatt.nlink:
+                return NOBODY
+            is_removed = True
+    if not is_removed:
+        return NOBODY
+    state.readable -= state.missed_removal
+    return state.missed_removal
+
+
+# --- inspecting (main) ------------------------------------------------------------------------------------------------
+
+ABSENT = (errno.ENOENT, errno.ESTALE)
+"""The errors with which a child reports that it has no such object."""
+INSPECTIONS_MAX = 8
+"""Maximum number of attempts while concurrent changes keep invalidating the result."""
+
+
+async def look(
+    afr: ReplicaSet, call: Call, loc: Loc, asked: Xdata | None = None, way: Way = ()
+) -> dict[int, Outcome[LookedUp]]:
+    """Look an object up on every online child, with its changelog counters. Return the outcomes by child index.
+
+    With the ancestor chain `way`, ESTALE may also mean that the chain does not lead to the object on that child.
+    """
+    counters, children = afr.copies.keys.asked, afr.copies.children_up()
+    asking = call.with_xdata({**asked, **counters} if asked else counters)
+    if way:
+        answers = wind(children, Translator.lookup_along, asking, way)
+    else:
+        answers = wind(children, Translator.lookup, asking, loc)
+    if afr.laggard_timeout:
+        good = afr.copies.known_readable(loc.gfid) or frozenset(afr.copies.up)
+        outcomes = await afr.laggards.gather(answers, good)
+    else:
+        outcomes = await answers.all()
+    return {afr.copies.index[outcome.child]: outcome for outcome in outcomes}
+
+
+def copies_of(keys: Keys, outcomes: dict[int, Outcome[LookedUp]]) -> dict[int, Copy]:
+    """Return the copies that the children found, with their changelog counters."""
+    return {
+        child: Copy(outcome.value.iatt, Record.read(keys, outcome.value.xdata))
+        for child, outcome in outcomes.items()
+        if outcome.value is not None
+    }
+
+
+async def nothing_is_marked(afr: ReplicaSet) -> bool:
+    """Return whether no online replica blames another for any object.
+
+    Return False if one cannot report that, such as a volume that is distributed over several bricks.
+    """
+    asking = afr.copies.own_call().with_xdata({COUNT_KEY: COUNT_VALUE})
+    outcomes = await afr.laggards.fan_out(Translator.lookup, asking, ROOT_LOC)
+    return all(outcome.value is not None and (outcome.value.xdata or {}).get(COUNT_KEY) == 0 for outcome in outcomes)
+
+
+async def look_for_moves(afr: ReplicaSet, call: Call, gfid: Gfid) -> dict[int, Outcome[LookedUp]]:
+    """Look an object up by gfid, with its counters for missed moves."""
+    return await look(afr, call, Loc(gfid), afr.copies.keys.asked_moves)
+
+
+def moved_copies(keys: Keys, outcomes: dict[int, Outcome[LookedUp]]) -> dict[int, Copy]:
+    """Return the copies that the children found, with their counters for missed moves."""
+    return {
+        child: Copy(outcome.value.iatt, Record.of_moves(keys, outcome.value.xdata))
+        for child, outcome in outcomes.items()
+        if outcome.value is not None
+    }
+
+
+def placing_copies(keys: Keys, outcomes: dict[int, Outcome[LookedUp]]) -> dict[int, Copy]:
+    """Return the `moved_copies` that have a say in the object's location.
+
+    For a file these are the copies that hold its data, since it could not be read anywhere else. Arbiters count only
+    while a replica that may have the data is offline.
+    """
+    found, without_bytes = moved_copies(keys, outcomes), stand_ins(copies_of(keys, outcomes))
+    holding = {child: copy for child, copy in found.items() if child not in without_bytes}
+    everyone_told = sum(each.ok or each.errno in ABSENT for each in outcomes.values()) == len(keys.pending)
+    return holding if holding or everyone_told else found
+
+
+async def readable_copies(afr: ReplicaSet, call: Call, gfid: Gfid, fresh: bool = False) -> frozenset[int]:
+    """Return the children that an object may be read from.
+
+    The cached result is used unless membership has changed or `fresh` is set. Raises ENOTCONN if too few children are
+    online, and EIO if there are copies but none is known to be good. Other errors are those of the children.
+    """
+    if not afr.copies.quorum.met(afr.copies.up):
+        raise fail(errno.ENOTCONN, f"{afr.name}: too few children are up")
+    state = afr.copies.inodes.known(gfid)
+    if state is not None and state.generation == afr.copies.generation and not fresh:
+        found = state.readable
+    else:
+        found = (await inspect(afr, call, gfid)).readable
+    return found or none_is_good(afr, gfid)
+
+
+def only_a_part(afr: ReplicaSet, gfid: Gfid, incomplete: Collection[int]) -> OSError:
+    """Return the error for a file with no complete copy online. It names the replica to bring back."""
+    copies = afr.copies
+    away = [name for copy, name in enumerate(copies.names) if copy not in copies.up and copy not in incomplete]
+    here = " and ".join(map(copies.name_of, sorted(incomplete)))
+    where = f"is on {here}" + (f"; {' or '.join(away)} has it whole: bring that back" if away else "")
+    return CopiesDiffer(f"{afr.name}: only a part of {gfid.text} {where}", f"only a part of it {where}")
+
+
+def refuse_without_bytes(afr: ReplicaSet, gfid: Gfid, stand_ins: Collection[int]) -> None:
+    """Raise ENOTCONN if an offline replica may have the file's data. The others hold none, or stale data."""
+    copies = afr.copies
+    away = [name for copy, name in enumerate(copies.names) if copy not in copies.up and copy not in stand_ins]
+    if away:
+        where = " or ".join(away)
+        raise fail(errno.ENOTCONN, f"{afr.name}: only {where} has the bytes of {gfid.text}: bring that back")
+
+
+def none_is_good(afr: ReplicaSet, gfid: Gfid) -> NoReturn:
+    """Raise the error for an object that has no good copy."""
+    state = afr.copies.inodes.known(gfid)
+    if state is not None and state.incomplete:
+        raise only_a_part(afr, gfid, state.incomplete)
+    if state is not None and state.stand_ins:
+        refuse_without_bytes(afr, gfid, state.stand_ins)
+    raise CopiesDiffer(f"{afr.name}: no copy of {gfid.text} is known to be good")
+
+
+async def inspect(afr: ReplicaSet, call: Call, gfid: Gfid) -> Inspection:
+    """Ask every child which replicas it blames.
+
+    Retry if something changed meanwhile, since the replies may not show how that change ended.
+    """
+    for _ in range(INSPECTIONS_MAX):
+        generation, moment = afr.copies.generation, afr.copies.moment
+        outcomes = await look(afr, call, Loc(gfid))
+        if not afr.copies.quorum.met({child for child, outcome in outcomes.items() if outcome.errno != errno.ENOTCONN}):
+            raise fail(errno.ENOTCONN, f"{afr.name}: too few children answer")
+        require_quorum(afr, outcomes)
+        copies = copies_of(afr.copies.keys, outcomes)
+        if not copies:
+            error = combined_error(list(outcomes.values()))
+            raise fail(errno.ESTALE, gfid) if error.errno == errno.ENOENT else error
+        if len(copies) < len(outcomes):
+            await refuse_older(afr, gfid, outcomes, copies)
+        inspection = inspection_of(afr, gfid, generation, moment, copies)
+        if afr.copies.inodes[gfid].learn(inspection):
+            break
+    return inspection
+
+
+def inspection_of(afr: ReplicaSet, gfid: Gfid, generation: int, moment: int, copies: Mapping[int, Copy]) -> Inspection:
+    """Evaluate the copies. `generation` and `moment` are the values in `Copies` when the children were asked."""
+    alike = not conflict([copy.iatt for copy in copies.values()])
+    good = afr.suspects.readable(copies) if alike else frozenset[int]()
+    good = afr.laggards.readable(gfid, good)
+    for copy in copies.values():
+        if any(copy.record.unverified):
+            afr.copies.unverified[gfid] = copy.iatt.size
+    return Inspection(generation, moment, copies, good, afr.transactions.own_marks(gfid, moment))
+
+
+def require_quorum(afr: ReplicaSet, outcomes: dict[int, Outcome[LookedUp]]) -> None:
+    """Raise an error unless a quorum has reported what it has.
+
+    A child with a failing disk may be the only one that blames another replica.
+    """
+    answers = (*ABSENT, errno.ENODATA)  # ENODATA: an object without a gfid
+    if not afr.copies.quorum.met(
+        {child for child, outcome in outcomes.items() if outcome.ok or outcome.errno in answers}
+    ):
+        raise combined_error([outcome for outcome in outcomes.values() if outcome.errno not in ABSENT])
+
+
+async def readable_for(afr: ReplicaSet, call: Call, target: Loc | Fd, fresh: bool = False) -> frozenset[int]:
+    """Return the children that an object may be read from, including a file that was unlinked while open.
+
+    The children cannot find such a file by gfid. So this client's cached state is used, less the copies that have since
+    missed a change. The open fd keeps that state in the cache.
+
+    Raises ENOTCONN if the good replicas are offline, and EIO if no copy is known to be good.
+    """
+    gone: OSError | None = None
+    try:
+        if not await left_with_a_name(afr, target):
+            return await readable_copies(afr, call, target.gfid, fresh)
+    except OSError as error:
+        if isinstance(target, Loc) or error.errno not in ABSENT:
+            raise
+        gone = error
+    state = afr.copies.inodes.known(target.gfid)
+    if state is None:
+        raise gone or fail(errno.ESTALE, target.gfid)
+    if not state.readable:
+        none_is_good(afr, target.gfid)
+    if not state.readable & afr.copies.up:
+        raise fail(errno.ENOTCONN, f"{afr.name}: no good copy of {target.gfid.text} is up")
+    return state.readable & afr.copies.up

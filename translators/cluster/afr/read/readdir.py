@@ -1,0 +1,339 @@
+"""Merged directory listings: the entries of one good replica, followed by those that only other replicas have.
+
+Other replicas may have more entries because files were added to one out of band, or because two existing directories
+were combined into a mirror. Those entries are listed from the start. But a stale replica may also have entries that the
+volume has removed. Those are in the change journal, and are not listed.
+"""
+
+from __future__ import annotations
+
+import errno
+import logging
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+
+import attrs
+
+from volgraph.graph import (
+    NULL_GFID,
+    Answers,
+    Call,
+    Entries,
+    Entry,
+    Fd,
+    Gfid,
+    Iatt,
+    Loc,
+    LookedUp,
+    Outcome,
+    ReplyFuture,
+    Translator,
+    wind,
+)
+from volgraph.graph._attrs import define, field
+from volgraph.graph.replies import DIRECTORY
+
+from ..changelog import Kind, Record
+from ..journal import OnRecord, missed_by_copies, owe_names
+from ..listing import ASIDE, HIDDEN, entries_of
+from ..quorum import Copy
+from ..replica_set import ReplicaSet
+from .fast_path import alike
+from .inspection import ABSENT, copies_of, inspect, inspection_of, look, readable_copies
+from .lookup import lookup
+
+log = logging.getLogger("volgraph.afr")
+
+ENTRY_BYTES = 24
+"""How much of the caller's size limit an entry uses, excluding its name."""
+
+Ask = Callable[[Translator, int], Awaitable[Entries]]
+"""Asks a child for the entries after an offset."""
+
+Compare = Callable[["JoinedListing", Sequence[Entry]], Awaitable[None]]
+"""Compares the first replica's entries with those of the other replicas."""
+
+
+@define(eq=False)
+class JoinedListing:
+    """One pass over the entries of an open directory.
+
+    The pass starts on one good replica and stays there, because offsets are specific to each child. Entries that only
+    other replicas have come last, with offsets that follow the first replica's last one. With `strict-reads` they are
+    omitted.
+    """
+
+    afr: ReplicaSet
+    first: int
+    """The child on which the pass started."""
+    learns: bool = True
+    """True if the last page had objects whose good copies were not known. The next may have more."""
+    has_marks: bool = False
+    """True if a replica was blamed for something when last asked."""
+    _seen: set[bytes] | None = field(factory=set)
+    """The names that the first replica has listed. None if the pass started before this object was created."""
+    _last_offset: int = 0
+    """The offset of the last entry that the first replica has listed."""
+    _others: list[Entry] | None = None
+    """The entries that only other replicas have. None until the first replica has listed all of its own."""
+    _asked: dict[int, ReplyFuture[list[Entry]]] = field(factory=dict)
+    """The listings requested from other replicas while the first is still being listed."""
+    _so_far: dict[int, list[Entry]] = field(factory=dict)
+    """Their entries so far. A distributed volume with an offline brick lists the other bricks and then fails."""
+
+    async def page(
+        self,
+        call: Call,
+        fd: Fd,
+        size: int,
+        offset: int,
+        ask: Ask,
+        compare: Compare | None,
+        reply: Entries | None = None,
+    ) -> Entries:
+        """Return the next page. `reply` is given if the first replica has already been asked."""
+        if offset and not self._last_offset:
+            self._seen = None
+        reply = reply or await self._next(fd, offset, ask)
+        while [entry for entry in reply.entries if entry.name.startswith(HIDDEN)]:
+            last, hidden = reply.entries[-1].offset, await self._hidden_from(call, fd.gfid)
+            reply.entries = [entry for entry in reply.entries if not entry.name.startswith(hidden)]
+            if reply.entries or reply.end:
+                break
+            reply = await self._next(fd, last, ask)
+        if compare is not None:
+            await compare(self, reply.entries)
+        if self._seen is not None:
+            self._seen.update([entry.name for entry in reply.entries])
+        if reply.entries:
+            self._last_offset = reply.entries[-1].offset
+        if not reply.end or self.afr.strict_reads:  # a heal may remove what only a minority has
+            return reply
+        if self._others is None:
+            self._others = await self._names_of_others(call, fd.gfid)
+        if not self._others:
+            return reply
+        return attrs.evolve(reply, end=False) if reply.entries else self.rest(size, offset)
+
+    async def _hidden_from(self, call: Call, gfid: Gfid) -> tuple[bytes, ...]:
+        """Return the name prefixes that are hidden from this caller.
+
+        An object parked on a good replica was put there by the healer of an afr above, whose internal calls must find
+        it again.
+        """
+        if call.pid < 0:
+            found = await inspect(self.afr, self.afr.copies.own_call(), gfid)
+            if self.first in found.readable and not found.split:
+                return tuple(each for each in HIDDEN if each != ASIDE)
+        return HIDDEN
+
+    async def _next(self, fd: Fd, offset: int, ask: Ask) -> Entries:
+        afr = self.afr
+        others = afr.copies.known_readable(fd.gfid) or afr.copies.up
+        try:
+            return await afr.laggards.ask_one(self.first, lambda child: ask(child, offset), others)
+        except OSError as error:
+            if error.errno != errno.ENOTCONN or not await self._other_copy_has_the_rest(fd.gfid):
+                raise
+            return Entries([], end=True)
+
+    async def _other_copy_has_the_rest(self, gfid: Gfid) -> bool:
+        """Return whether another good replica can supply the rest of the listing.
+
+        A distributed volume with an offline brick lists what it has and then fails.
+        """
+        afr = self.afr
+        if self.first not in afr.choice.shared & afr.copies.up or afr.strict_reads or self._seen is None:
+            return False
+        self.ask_others(gfid)
+        for child in sorted(await readable_copies(afr, afr.copies.own_call(), gfid) & self._asked.keys()):
+            with suppress(OSError):
+                await self._asked[child]
+                return True
+        return False
+
+    def ended(self, offset: int) -> bool:
+        """Return whether the first replica has no entries after this offset."""
+        return self._others is not None and offset >= self._last_offset
+
+    def rest(self, size: int, offset: int) -> Entries:
+        """Return a page of the entries that only other replicas have."""
+        assert self._others is not None
+        found: list[Entry] = []
+        for entry in self._others[max(offset - self._last_offset, 0) :]:
+            size -= ENTRY_BYTES + len(entry.name)
+            if size < 0 and found:
+                return Entries(found)
+            found.append(entry)
+        return Entries(found, end=True)
+
+    def has_heard(self, child: int, entries: list[Entry]) -> None:
+        """Store the complete listing of another replica, so that it need not be asked again."""
+        if self._tells_names(child):
+            self._asked.setdefault(child, ReplyFuture()).resolve(entries)
+
+    def _tells_names(self, child: int) -> bool:
+        """Return whether a replica's entries count. An unclean one may have entries that were removed long ago."""
+        return child not in self.afr.suspects.children
+
+    def ask_others(self, gfid: Gfid) -> None:
+        """Request the listings of the other replicas, unless that has been done."""
+        afr = self.afr
+        for child in sorted(afr.copies.up - {self.first} - self._asked.keys()):
+            if self._tells_names(child):
+                self._so_far[child] = []
+                names = entries_of(afr.children[child], afr.copies.own_call(), gfid, into=self._so_far[child])
+                self._asked[child] = afr.tasks.start(names)
+
+    async def _names_of_others(self, call: Call, gfid: Gfid) -> list[Entry]:
+        """Return the entries that only other replicas have. Replicas that lack entries are blamed for the next heal."""
+        afr, internal = self.afr, self.afr.copies.own_call()
+        self.ask_others(gfid)
+        if self._seen is None:
+            self._seen = {entry.name for entry in await entries_of(afr.children[self.first], internal, gfid)}
+        found: dict[bytes, tuple[int, Entry]] = {}
+        differ: dict[int, bytes] = {}
+        for child, coming in self._asked.items():
+            try:
+                entries = {entry.name: entry for entry in await coming}
+                lacking = self._seen - entries.keys()
+            except OSError:  # its other entries are listed next time, if it replies then
+                listed = self._so_far[child] if child in afr.choice.shared & afr.copies.up else ()
+                entries, lacking = {entry.name: entry for entry in listed}, set()
+            if lacking and child in afr.copies.last_readable(gfid):  # a blamed replica is already pending
+                differ[self.first] = min(lacking)
+            for name, entry in entries.items():
+                if name not in self._seen and not name.startswith(HIDDEN):
+                    found.setdefault(name, (child, entry))
+        standing = await _not_removed(afr, call, gfid, found) if found else []
+        if any(found[name][1].kind == DIRECTORY for name in found.keys() - set(standing)):
+            await _warn_if_used_apart(afr, gfid)
+        differ |= {found[name][0]: name for name in standing}
+        if differ:
+            afr.tasks.start(owe_names(afr, gfid, differ))
+        return [
+            Entry(name, self._last_offset + number, found[name][1].kind)
+            for number, name in enumerate(sorted(standing), 1)
+        ]
+
+
+async def _not_removed(afr: ReplicaSet, call: Call, gfid: Gfid, found: dict[bytes, tuple[int, Entry]]) -> list[bytes]:
+    """Return the names in `found` that the volume has not removed: all, if the directory has no entry counters."""
+    internal = afr.copies.own_call()
+    copies = copies_of(afr.copies.keys, await look(afr, internal, Loc(gfid)))
+    if not any(copy.record.speaks_of(Kind.ENTRY) for copy in copies.values()):
+        return list(found)
+    missed: OnRecord = await missed_by_copies(afr, internal, gfid)
+    changing = any(copy.record.dirty[Kind.ENTRY] for copy in copies.values())
+    return [
+        name
+        for name, (child, _) in found.items()
+        if not (changing or child in missed.get(name, {})) or await _exists(afr, call, Loc(parent=gfid, name=name))
+    ]
+
+
+async def _warn_if_used_apart(afr: ReplicaSet, gfid: Gfid) -> None:
+    """Warn once if a moved or removed directory is omitted from a listing whose replicas blame each other.
+
+    If each replica has moved one of two directories into the other, neither is listed anywhere until a heal has
+    decided.
+    """
+    if not afr.copies.told_of_moves and (await inspect(afr, afr.copies.own_call(), gfid)).split:
+        afr.copies.told_of_moves = True
+        log.warning("%s: its copies were used apart: until `volgraph heal`, directories may be missing", afr.name)
+
+
+async def _exists(afr: ReplicaSet, call: Call, loc: Loc) -> bool:
+    try:
+        await lookup(afr, call.with_xdata(None), loc)
+    except OSError as error:
+        return error.errno not in ABSENT  # an entry in split-brain is listed, since the operator must resolve it
+    return True
+
+
+# --- listed_copies ----------------------------------------------------------------------------------------------------
+# Inspection of copies from a directory listing.
+#
+# One `readdirp` per child replaces a lookup per entry, which costs several times as much.
+
+
+async def compare_listed(
+    listing: JoinedListing, call: Call, fd: Fd, size: int, offset: int, entries: Sequence[Entry]
+) -> None:
+    """Compare one page of a listing with what the other replicas list.
+
+    An entry whose good copies differ loses its attributes: a copy was edited out of band, and a lookup determines what
+    that means. So does an object that may have been moved out of band on another replica, since a write to it could
+    reach a file of another name.
+
+    That applies to local replicas. Others are asked only about objects whose good copies are not known. These become
+    known if every online child has the object at this name and all copies agree. `call` also requests the changelog
+    counters if there may be such objects.
+    """
+    afr, first = listing.afr, listing.first
+    copies = afr.copies
+    listing.has_marks = True
+    unknown = {each.name: each.gfid for each in entries if each.gfid and not copies.known_readable(each.gfid)}
+    listing.learns = bool(unknown)
+    if not (unknown or afr.is_alone) or not entries:
+        return
+    generation, moment, up = copies.generation, copies.moment, frozenset(copies.up)
+    others = [copies.children[child] for child in sorted(up - {first})]
+    by_name = {entry.name: entry for entry in entries}
+    found: dict[Gfid, dict[int, Copy]] = {gfid: {} for gfid in unknown.values()}
+
+    def learn(child: int, entry: Entry, iatt: Iatt) -> None:
+        gfid = unknown.get(entry.name)
+        if gfid is not None and iatt.gfid == gfid:
+            found[gfid][child] = Copy(iatt, Record.read(copies.keys, entry.xdata))
+
+    for outcome in await afr.laggards.gather(wind(others, Translator.readdirp, call, fd, size, offset), up):
+        if outcome.value is None:
+            continue
+        if outcome.value.end and not offset:
+            listing.has_heard(copies.index[outcome.child], outcome.value.entries)
+        listed = {(other.name, other.gfid) for other in outcome.value.entries}
+        unlisted = [each for each in entries if (each.name, each.gfid) not in listed and each.iatt is not None]
+        await _doubt_moved(afr, outcome.child, fd.gfid, unlisted)
+        for other in outcome.value.entries:
+            entry = by_name.get(other.name)
+            if entry is not None and entry.iatt is not None and other.iatt is not None:
+                child = copies.index[outcome.child]
+                if alike(entry.iatt, other.iatt):
+                    learn(child, other, other.iatt)
+                elif child in copies.known_readable(entry.iatt.gfid):
+                    entry.iatt = None
+    for entry in entries:
+        if entry.iatt is not None:
+            learn(first, entry, entry.iatt)
+    for gfid, told in found.items():
+        if told.keys() == up:
+            inspection = inspection_of(afr, gfid, generation, moment, told)
+            if inspection.readable == up:
+                copies.inodes[gfid].learn(inspection)
+
+
+async def _doubt_moved(afr: ReplicaSet, child: Translator, parent: Gfid, entries: Sequence[Entry]) -> None:
+    """Check the entries that the child did not list, though it may in another page.
+
+    Two kinds lose their attributes:
+
+    - directories that a good replica lacks here;
+    - files that a local replica has only under another name.
+    """
+    is_good = afr.copies.index[child] in afr.copies.last_readable(parent)
+    directories = [entry for entry in entries if entry.kind == DIRECTORY and is_good]
+    files = [entry for entry in entries if entry.kind != DIRECTORY and afr.is_alone]
+    by_gfid = await _looked_up(afr, child, [Loc(entry.gfid or NULL_GFID) for entry in files])
+    doubted = directories + [entry for entry, outcome in zip(files, by_gfid, strict=True) if outcome.ok]
+    by_name = await _looked_up(afr, child, [Loc(parent=parent, name=entry.name) for entry in doubted])
+    for entry, outcome in zip(doubted, by_name, strict=True):
+        if outcome.errno in (errno.ENOENT, errno.ENODATA) or (outcome.ok and outcome.reply.iatt.gfid != entry.gfid):
+            entry.iatt = None
+
+
+async def _looked_up(afr: ReplicaSet, child: Translator, locs: Sequence[Loc]) -> Sequence[Outcome[LookedUp]]:
+    answers = Answers[LookedUp]()
+    for loc in locs:
+        answers.wind((child,), Translator.lookup, afr.copies.own_call(), loc)
+    return await afr.laggards.gather(answers, afr.copies.up) if locs else ()

@@ -1,0 +1,98 @@
+"""Split-brain policies: how the operator chooses between versions of which none is known to be right.
+
+A policy applies to split-brains and nothing else. The losing version is saved as a conflict copy, unless the policy
+discards it.
+"""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Collection, Mapping, Sequence
+
+from volgraph.graph import Iatt
+from volgraph.graph._attrs import frozen
+
+SOURCE = "source="
+RULES = ("newest", "largest", "majority")
+FORMS = f"{SOURCE}CHILD, {', '.join(RULES[:-1])} or {RULES[-1]}"
+GLUSTERFS = {"mtime": "newest", "ctime": "newest", "size": "largest", "none": ""}
+"""Maps the values of GlusterFS's option favorite-child-policy to the rules here."""
+
+CLOCKS_DIFFER_NS = 60 * 10**9
+"""A timestamp further in the future than this is considered wrong, and is not compared."""
+
+
+def refused(text: str, children: Collection[str]) -> OSError:
+    """Return the EINVAL error for an invalid policy, listing the valid forms."""
+    return OSError(
+        errno.EINVAL, f"'{text}' decides nothing: write {FORMS}; the children are {', '.join(children) or 'none'}"
+    )
+
+
+class Undecided(Exception):
+    """The policy cannot resolve this split-brain. The message says why."""
+
+
+@frozen
+class Policy:
+    """A rule for resolving split-brains.
+
+    `source` is the name of the child that wins. If it is empty, `rule` decides; if both are empty, the operator has to.
+    With `discard`, losing versions are not saved.
+    """
+
+    rule: str = ""
+    source: str = ""
+    discard: bool = False
+
+    @classmethod
+    def parse(cls, text: str, children: Collection[str], discard: bool = False) -> Policy:
+        """Parse a policy. Raises EINVAL, listing the valid forms, if `text` is invalid."""
+        text = GLUSTERFS.get(text, text)
+        if text in RULES or not text:
+            return cls(text, "", discard)
+        source = text.removeprefix(SOURCE)
+        if source == text or source not in children:
+            raise refused(text, children)
+        return cls("", source, discard)
+
+    @property
+    def decides(self) -> bool:
+        return bool(self.rule or self.source)
+
+    def choose(
+        self, versions: Mapping[int, Iatt], groups: Sequence[frozenset[int]], names: Sequence[str], now_ns: int
+    ) -> frozenset[int]:
+        """Return the winner among the `groups` of identical copies. Raises Undecided if the policy cannot decide."""
+        if not self.decides:
+            raise Undecided
+        if self.source:
+            for group in groups:
+                if any(names[child] == self.source for child in group):
+                    return group
+            raise Undecided(f"{self.source} has no copy of it")
+        if self.rule == "majority":
+            return _most({group: len(group) for group in groups}, "two versions have equally many copies")
+        if self.rule == "largest":
+            return _most({group: _file_of(versions, group).size for group in groups}, "the versions are of one size")
+        times = {group: _file_of(versions, group).mtime_ns for group in groups}
+        if max(times.values()) > now_ns + CLOCKS_DIFFER_NS:
+            raise Undecided("the newest one has a time in the future")
+        return _most(times, "the versions are of one time")
+
+
+def _file_of(versions: Mapping[int, Iatt], group: frozenset[int]) -> Iatt:
+    """Return the attributes of a group's file. Raises Undecided for a directory, whose size and time mean nothing."""
+    iatt = versions[min(group)]
+    if iatt.is_dir:
+        raise Undecided("one version is a directory: decide with source=CHILD")
+    return iatt
+
+
+def _most(groups: Mapping[frozenset[int], int], tie: str) -> frozenset[int]:
+    """Return the group with the highest value. Raises Undecided with the message `tie` if there are several."""
+    most = max(groups.values())
+    best = [group for group, value in groups.items() if value == most]
+    if len(best) > 1:
+        raise Undecided(tie)
+    return best[0]

@@ -1,0 +1,183 @@
+"""Heal indices: reading those of a child, and serving their union to a mirror above.
+
+A mirror in the same graph reads the bricks below an afr directly. One that reaches the afr through a server, or through
+a translator such as a cipher, reads the afr's joined index. Without it, that mirror would walk the whole tree for every
+heal and every `status`.
+"""
+
+from __future__ import annotations
+
+import errno
+import math
+from collections import deque
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+
+import anyio.lowlevel
+
+from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Entries, Entry, Fd, Gfid, Loc, State, Translator, fail
+from volgraph.graph._attrs import define, field
+from volgraph.graph.xdata import PATH_KEY
+from volgraph.translators.storage.changelog import DIRTY_KEY, INDEX_GFID_OF_KEY, XATTROP_KEY
+
+from .listing import entries_of, list_directory
+from .read.inspection import ABSENT
+from .replica_set import ReplicaSet
+
+MISSED, UNDER_CHANGE = XATTROP_KEY, DIRTY_KEY
+INDICES = (MISSED, UNDER_CHANGE)
+"""The virtual directories in which a brick lists the objects that have changelog counters."""
+INDEX_AT = {INDEX_GFID_OF_KEY[index]: index for index in INDICES}
+"""The index keys, by the gfid of their virtual directory."""
+ENTRY_BYTES = 256
+"""An upper bound for the size of one index entry in a reply."""
+
+
+async def index_of(node: Translator, call: Call, indices: Sequence[str] = INDICES) -> set[Gfid] | None:
+    """Return the objects in the indices of the bricks below `node`, or None if one has no accessible index.
+
+    Below a cluster, only online children are asked. What an offline one knows is healed when it returns.
+    """
+    if len(node.below) > 1:
+        everything: set[Gfid] = set()
+        for below in node.below:
+            if below.state is not State.UP:
+                continue
+            part = await index_of(below, call, indices)
+            if part is None:
+                return None
+            everything |= part
+        return everything
+    gfids: set[Gfid] = set()
+    for index in indices:
+        try:
+            where = Gfid((await node.getxattr(call, ROOT_LOC, index)).values[index])
+            gfids |= _gfids_of(await entries_of(node, call, where))
+        except OSError as error:
+            if error.errno in (errno.ENODATA, errno.EOPNOTSUPP, errno.ENOENT, errno.ESTALE):
+                return None
+            raise
+    return gfids
+
+
+def _gfids_of(entries: Iterable[Entry]) -> set[Gfid]:
+    """Return the gfids among the entries of an index. The name of its base file is not a gfid."""
+    found: set[Gfid] = set()
+    for entry in entries:
+        try:
+            found.add(Gfid.from_text(entry.name.decode()))
+        except ValueError:
+            continue
+    return found
+
+
+class JoinedIndices:
+    """The indices of an afr as read-only directories. Each lists what the online replicas list."""
+
+    def __init__(self, afr: ReplicaSet) -> None:
+        self._afr = afr
+
+    async def open(self, fd: Fd, gfid: Gfid) -> None:
+        """Take a snapshot of the index directory `gfid`.
+
+        Raises ENODATA if a replica has no index or is a GlusterFS brick, which indexes only its own volume's keys.
+        """
+        afr = self._afr
+        if not afr.copies.quorum.met(afr.copies.up):
+            raise fail(errno.ENOTCONN, f"{afr.name}: too few children are up")
+        indexes_all_keys = not any(node.state is State.UP for node in afr.servers) or afr.reaches_only_our_servers
+        marked = await afr.healer.marked([INDEX_AT[gfid]]) if indexes_all_keys else None
+        if marked is None:
+            raise fail(errno.ENODATA, INDEX_AT[gfid])
+        fd.slots[self] = sorted(marked)
+
+    def page(self, fd: Fd, size: int, offset: int) -> Entries:
+        """List a part of the snapshot. Raises EBADF if `fd` was not opened here."""
+        marked: list[Gfid] | None = fd.slots.get(self)
+        if marked is None:
+            raise fail(errno.EBADF, fd.gfid)
+        end = offset + max(1, size // ENTRY_BYTES)
+        entries = [Entry(gfid.text.encode(), after) for after, gfid in enumerate(marked[offset:end], offset + 1)]
+        return Entries(entries, end >= len(marked))
+
+
+# --- whereabouts ------------------------------------------------------------------------------------------------------
+# Gfid-to-path search on one child. An object does not record its names, so the tree has to be walked.
+
+SOON_NAMES = 100_000
+"""The number of names that `find_soon` reads per child and heal. That takes a few seconds."""
+
+
+@define(eq=False)
+class Walk:
+    """A breadth-first walk of a child's tree that advances only as far as needed."""
+
+    child: Translator
+    places: dict[Gfid, Loc] = field(init=False, factory=dict)
+    _directories: deque[Gfid] = field(init=False, factory=lambda: deque([ROOT_GFID]))
+    _turn: anyio.Lock = field(init=False, factory=lambda: anyio.Lock(fast_acquire=True))
+    """Overlapping heals share the walk."""
+
+    async def to(self, call: Call, gfid: Gfid, names_max: float = math.inf) -> Loc | None:
+        """Continue until the object is found or `names_max` objects are known. Return its location or None."""
+        async with self._turn:
+            while gfid not in self.places and self._directories and len(self.places) < names_max:
+                await anyio.lowlevel.checkpoint()  # yield, since local bricks may never suspend
+                await self._read(call, self._directories[0])
+                self._directories.popleft()
+        return self.places.get(gfid)
+
+    async def _read(self, call: Call, parent: Gfid) -> None:
+        try:
+            listed = await list_directory(self.child, call, parent)
+        except OSError as error:
+            if error.errno not in ABSENT:  # ABSENT: removed since the walk saw its name
+                raise
+            return
+        for name, iatt in listed:
+            if iatt.gfid not in self.places:
+                self.places[iatt.gfid] = Loc(parent=parent, name=name)
+                if iatt.is_dir:
+                    self._directories.append(iatt.gfid)
+
+
+@define(eq=False)
+class Whereabouts:
+    """Finds the locations of objects, with one walk per child for a whole heal.
+
+    The walk is restarted if an object is no longer at the name that was found.
+    """
+
+    _walks: dict[Translator, Walk] = field(factory=dict)
+
+    async def find(self, child: Translator, call: Call, gfid: Gfid) -> Loc:
+        """Return a current location of the object. Raises ENOENT if the child has no name for it."""
+        for fresh in (False, True):
+            if fresh or child not in self._walks:
+                self._walks[child] = Walk(child)
+            place = await self._walks[child].to(call, gfid)
+            if place is not None and await stands(child, call, place, gfid):
+                return place
+        raise fail(errno.ENOENT, f"{child.name} has no name for {gfid.text}")
+
+    async def find_soon(self, child: Translator, call: Call, gfid: Gfid) -> Loc | None:
+        """Return a location that the object had during this heal, or None if not among the first `SOON_NAMES`."""
+        if child not in self._walks:
+            self._walks[child] = Walk(child)
+        return await self._walks[child].to(call, gfid, SOON_NAMES)
+
+
+async def stands(child: Translator, call: Call, place: Loc, gfid: Gfid) -> bool:
+    try:
+        return (await child.lookup(call, place)).iatt.gfid == gfid
+    except OSError:
+        return False
+
+
+async def path_of_directory(afr: ReplicaSet, directory: Gfid) -> bytes:
+    """Return the path of a directory, or `b""` if no replica reports it."""
+    for child in afr.copies.children_up():
+        with suppress(OSError):
+            values: Mapping[str, bytes] = (await child.getxattr(afr.copies.own_call(), Loc(directory), PATH_KEY)).values
+            return bytes(values[PATH_KEY])
+    return b""

@@ -1,0 +1,335 @@
+"""A single change within a transaction: send the fop to all replicas, evaluate the replies and assign blame."""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
+from typing import Any, Generic, TypeVar
+
+from volgraph.graph import (
+    Answers,
+    Call,
+    Gfid,
+    Iatt,
+    Loc,
+    Made,
+    Outcome,
+    Removed,
+    Renamed,
+    Xdata,
+    is_outcome_unknown,
+    outcome_unknown,
+    wind,
+)
+from volgraph.graph._attrs import define, field
+from volgraph.translators.common.missed_changes import NOTHING, STOOD_KEY, Missed, Standing, Stood, copy_tag, ours
+
+from ..changelog import Kind
+from ..quorum import contents_of, judge, shortest_fails, strangers_fail, unanimous
+from .runner import Outcomes, Phase, Phases
+from .transaction import Transaction
+
+R = TypeVar("R")
+
+DATA, _, ENTRY = Kind
+NOT_TOLD: Mapping[str, Stood] = {}
+
+
+@define(eq=False)
+class Change(Generic[R]):
+    """One fop in a transaction. Afterwards `error` is None on success, and `done_on` are the good replicas with it."""
+
+    transaction: Transaction
+    call: Call
+    fop: Callable[..., Awaitable[R]]
+    args: Sequence[Any]
+    """The fop's arguments after the call, the same for every replica."""
+    makes_object: bool = False
+    asks: Xdata | None = None
+    """Extra xdata requests, in addition to those of the call."""
+
+    generation: int = field(init=False)
+    """The membership epoch (`Copies.generation`) when the fop was sent."""
+    done_on: frozenset[int] = field(init=False, default=frozenset())
+    blame: frozenset[int] = field(init=False, default=frozenset())
+    """The replicas that missed the change."""
+    owed: frozenset[int] = field(init=False, default=frozenset())
+    """`blame` plus the replicas missing from the spec."""
+    error: OSError | None = field(init=False, default=None)
+    over: bool = field(init=False, default=False)
+    """Whether the last phase is done. Used only in an open transaction."""
+    _answers: Answers[R] = field(init=False)
+    _outcomes: Sequence[Outcome[R]] | dict[int, Outcome[R]] = field(init=False, default=())
+    """The outcomes by child index; a list if every child replied."""
+    _reply: R | None = field(init=False, default=None)
+
+    @property
+    def reply(self) -> R:
+        """The reply for the caller. Raises the change's error if it failed."""
+        if self.error is not None:
+            raise self.error
+        if self._reply is None and not self.call.attributes and self.transaction.kind is DATA:
+            self._reply = self._outcomes[min(self.done_on)].value  # without attributes all are identical
+        if self._reply is None:
+            about = self.transaction.marked[0].gfid
+            if self.transaction.kind is ENTRY and isinstance(any_reply := self.any_reply, (Made, Renamed)):
+                about = any_reply.iatt.gfid
+            copies = self.transaction.afr.copies
+            telling = self.done_on - copies.stand_ins(about) or self.done_on  # arbiters do not know the size
+            self._reply = self._outcomes[self.transaction.afr.choice.of(telling, about)].reply
+        return self._reply
+
+    def tell_from(self, copies: frozenset[int]) -> None:
+        """Restrict the replicas whose reply may be returned to the caller."""
+        self.done_on, self._reply = self.done_on & copies, None
+
+    @property
+    def behind(self) -> frozenset[int]:
+        """The stale replicas, which get the change only after a good replica has applied it."""
+        return self.transaction.behind
+
+    @property
+    def any_reply(self) -> R:
+        """The reply of one of the good replicas that applied the change."""
+        return self._outcomes[min(self.done_on)].reply
+
+    def outcome_on(self, child: int) -> Outcome[R]:
+        return self._outcomes[child]
+
+    @property
+    def object_is_new(self) -> bool:
+        """Whether a creating fop made a new object. `create` may instead have opened an existing one."""
+        return bool(self.any_reply.iatt.gfid == self.call.asked("gfid-req"))  # type: ignore[attr-defined]
+
+    def operate(self) -> Phases[None]:
+        """Send the fop to all participating replicas and evaluate the replies."""
+        if not self.done_at_once():
+            yield from self.judged()
+
+    def done_at_once(self) -> bool:
+        """Send the fop to all participating replicas.
+
+        Return True if all replicas replied immediately and identically, which leaves nothing to evaluate or record.
+        Otherwise `judged` must be run.
+        """
+        transaction = self.transaction
+        self.generation = transaction.afr.copies.generation
+        live, every = transaction.live, transaction.afr.children
+        if transaction.stand_ins or self.behind:
+            live = live - transaction.stand_ins - self.behind
+        nodes = every if len(live) == len(every) else [every[child] for child in sorted(live)]
+        answers = self._answers = wind(nodes, self.fop, transaction.owned(self.call, self.asks), *self.args)
+        return answers.flawless and self._done_everywhere(answers.outcomes)
+
+    def was_wound(self, generation: int, answers: Answers[R]) -> None:
+        """Adopt the replies to a fop that the caller sent to every child itself, in place of `done_at_once`."""
+        self.generation, self._answers = generation, answers
+
+    def judged(self) -> Phases[None]:
+        """Wait for the replies and evaluate them."""
+        answers, transaction = self._answers, self.transaction
+        if answers.ready:
+            index = transaction.afr.copies.index
+            outcomes = {index[outcome.child]: outcome for outcome in answers.outcomes}
+        else:
+            outcomes = yield Phase("op", lambda: answers, before=transaction.witnesses)
+            if self._done_everywhere([*outcomes.values()]):
+                return
+        if behind := self.behind & transaction.live:
+            outcomes |= yield from self.done_behind(outcomes, sorted(behind))
+        yield from self.look_before_verdict(outcomes)
+        yield from self._judge(outcomes)
+
+    def done_behind(self, outcomes: Outcomes, behind: Sequence[int]) -> Phases[Outcomes]:
+        """Apply the change to the stale replicas, provided that a good replica has applied it."""
+        if not any(outcome.ok for outcome in outcomes.values()):
+            return {}
+        call = self.transaction.owned(self.call, self.asks)
+        nodes = [self.transaction.afr.children[child] for child in behind]
+        return (yield Phase("op", lambda: wind(nodes, self.fop, call, *self.args)))
+
+    def look_before_verdict(self, outcomes: Outcomes) -> Phases[None]:
+        """Hook for subclasses to fetch what `note_missed` needs when the replicas' outcomes differ."""
+        yield from ()
+
+    def conclude(self) -> None:
+        """Finish the change after its last phase."""
+        self.over = True
+
+    def note_missed(self) -> None:
+        """Hook for subclasses to journal, with `note`, the pre-images on replicas that missed this change."""
+
+    def note(self, gfid: Gfid, name: bytes, stood: Stood, told: Mapping[str, Stood] = NOT_TOLD) -> None:
+        """Queue a journal entry at `name` of object `gfid` for each replica that missed this change.
+
+        The pre-image is `told[tag]` for replicas listed there and `stood` for the others. The entries are written
+        together with the blame.
+        """
+        entries = self.transaction.missed.setdefault(gfid, [])
+        for child in sorted(self.owed):
+            tag = copy_tag(self.transaction.afr.copies.keys.pending[child])
+            entries.append(Missed(name, tag, told.get(tag, stood)))
+
+    def _tags_of_unknown(self) -> list[str]:
+        """Return the tags of the blamed replicas whose outcome is unknown, which may have applied the change anyway."""
+        known = self._outcomes if isinstance(self._outcomes, dict) else {}
+        errors = {child: known[child].error for child in known.keys() & self.blame}
+        unknown = [child for child, error in errors.items() if error is not None and is_outcome_unknown(error)]
+        return [copy_tag(self.transaction.afr.copies.keys.pending[child]) for child in unknown]
+
+    def _done_everywhere(self, outcomes: Sequence[Outcome[R]]) -> bool:
+        """Return whether no replica is missing or blamed and all had the same result, and if so record the success."""
+        transaction = self.transaction
+        copies = transaction.afr.copies
+        missing = len(copies.keys.pending) - len(outcomes) - len(transaction.stand_ins)
+        if missing > 0 or transaction.blamed or not unanimous(outcomes):
+            return False
+        if transaction.stand_ins and not copies.quorum.met(transaction.live):
+            return False
+        self._outcomes, self.done_on = outcomes, transaction.good_in_all or transaction.good
+        if transaction.stand_ins:
+            self._outcomes = {copies.index[outcome.child]: outcome for outcome in outcomes}
+        return bool(self.done_on)
+
+    def _judge(self, outcomes: Outcomes) -> Phases[None]:
+        """Decide whether the change succeeded, and blame the replicas that missed it."""
+        transaction = self.transaction
+        for child in outcomes.keys() & transaction.blamed:
+            del outcomes[child]  # it missed another change while this one was in flight
+        shortest_fails(outcomes)
+        strangers_fail(outcomes, transaction.good, self.call.asked("gfid-req"))
+        quorum, stand_ins = transaction.afr.copies.quorum, transaction.stand_ins
+        verdict = judge(outcomes, transaction.good, quorum, transaction.witnesses, stand_ins)
+        self.error = verdict.error
+        if verdict.error is not None:
+            if verdict.outcome_unknown:
+                transaction.leave_unknown()
+                self.error = outcome_unknown(verdict.error)
+            return
+        succeeded = verdict.succeeded
+        self._outcomes, self.done_on = outcomes, succeeded & transaction.good_in_all or succeeded & transaction.good
+        self.blame, self.owed = verdict.blame, verdict.blame | transaction.afr.copies.left_out
+        if self.blame:
+            transaction.afr.behind.missed(self._unaware(outcomes), self.done_on)
+        if self.owed:
+            self.note_missed()
+        transaction.happened(self.owed)
+        if self.owed and self.makes_object and self.object_is_new:
+            yield from self._mark_new_object()
+        elif self.owed and len(transaction.marked) > 1:
+            yield from self._mark_moved_object()
+
+    def _unaware(self, outcomes: Outcomes) -> frozenset[int]:
+        """Return the blamed replicas that cannot know that they are stale.
+
+        Only a replica that refused data gets its copy flagged as partial (see `Transaction`). One that refused the lock
+        or an entry operation looks complete on its own.
+        """
+        if self.transaction.kind is not DATA:
+            return self.blame
+        up = self.transaction.afr.copies.up
+        told = {child for child, outcome in outcomes.items() if child in up and outcome.errno != errno.ENOTCONN}
+        self.transaction.refused_bytes |= self.blame & told
+        return self.blame - self.transaction.refused_bytes
+
+    def _mark_new_object(self) -> Phases[None]:
+        """Blame the replicas that missed an object's creation for its metadata and contents as well.
+
+        Symlinks are skipped, since they are complete once created. GlusterFS's healer would interpret blame on a
+        symlink as a second name that the blamed replica lacks, search for that name, and give up on the directory.
+        """
+        iatt: Iatt = self.any_reply.iatt  # type: ignore[attr-defined]
+        if iatt.is_symlink:
+            return
+        if iatt.is_file:
+            self.note(iatt.gfid, b"", NOTHING, {tag: ours(iatt.gfid) for tag in self._tags_of_unknown()})
+        keys = self.transaction.afr.copies.keys
+        owed = keys.owed(self.owed, contents_of(iatt))
+        if self.done_on <= (stand_ins := keys.said_to_stand_in(self.call.xdata)):
+            owed |= keys.hold_all(stand_ins)  # no intended data replica has the file
+        yield from self._mark(Loc(iatt.gfid), owed)
+
+    def _mark_moved_object(self) -> Phases[None]:
+        """Record a missed rename on the moved object, before the two directories are updated in turn.
+
+        If the client dies between the two, the object's counter decides for both directories.
+        """
+        iatt: Iatt = self.any_reply.iatt  # type: ignore[attr-defined]
+        self.transaction.moved = Loc(iatt.gfid)
+        yield from self._mark(self.transaction.moved, self.transaction.afr.copies.keys.owed_move(self.owed))
+
+    def _mark(self, target: Loc, values: dict[str, bytes]) -> Phases[None]:
+        """Update an object's counters on the replicas that applied the change, and drop any that fail."""
+        transaction = self.transaction
+        outcomes = yield transaction.phase(
+            "post-op", transaction.live, partial(transaction.xattrop, target=target, values=values)
+        )
+        transaction.live &= {child for child, outcome in outcomes.items() if outcome.ok}
+
+
+async def carried_out_alone(change: Change[R]) -> Change[R]:
+    """Run a change in a transaction of its own, and raise its error if it fails."""
+    transaction = change.transaction
+    under_way = transaction.afr.copies.under_way
+    under_way.add(transaction)
+    try:
+        await transaction.run(_alone(change))
+    finally:
+        transaction.steps.when_over(partial(under_way.discard, transaction))
+    error = change.error or transaction.error
+    if error is not None:
+        raise error
+    return change
+
+
+def _alone(change: Change[Any]) -> Phases[None]:
+    if (yield from change.transaction.begin()):
+        yield from change.operate()
+        if change.transaction.ends_unwatched:
+            change.transaction.new_steps().start(change.transaction.end())
+        else:
+            yield from change.transaction.end()
+
+
+# --- plain_reply ------------------------------------------------------------------------------------------------------
+# The fast path for entry operations in which every replica was good and replied immediately and identically.
+#
+# This is nearly always the case on local disks, and leaves nothing to evaluate.
+
+
+def plain_reply(transaction: Transaction, call: Call, generation: int, replies: Sequence[Any]) -> Any | None:
+    """Choose the caller's reply from one per child, or return None if `Change` must evaluate them.
+
+    `generation` is the membership epoch in which the fop was sent.
+    """
+    afr, everywhere, first = transaction.afr, transaction.good_in_all, replies[0]
+    copies = afr.copies
+    if type(first) is Removed:
+        told = afr.choice.of(everywhere, transaction.gfids[0]) if call.attributes else 0  # else all are identical
+        return without_stood(call, replies[told])
+    gfid = first.iatt.gfid
+    for reply in replies:
+        if reply.iatt.gfid != gfid:
+            return None
+    if type(first) is not Made:  # a replica that missed a write would report stale attributes after a rename
+        is_good = copies.known_readable(gfid) == everywhere
+        return without_stood(call, replies[afr.choice.of(everywhere, gfid)]) if is_good else None
+    if gfid != call.asked("gfid-req") or copies.keys.arbiters or copies.keys.said_to_stand_in(call.xdata):
+        return None
+    state = copies.inodes[gfid]
+    if state.changed_at > transaction.began:
+        return None
+    state.generation, state.readable = generation, everywhere
+    return replies[afr.choice.of(everywhere, gfid)]
+
+
+def without_stood(call: Call, reply: R) -> R:
+    """Remove the pre-images from a reply if only this afr, and not the caller, asked for them."""
+    xdata: Xdata | None = reply.xdata  # type: ignore[attr-defined]
+    if type(xdata) is Standing and call.xdata is None:
+        reply.xdata = None  # type: ignore[attr-defined]
+    elif xdata is not None and STOOD_KEY in xdata and call.asked(STOOD_KEY) is None:
+        others = {key: xdata[key] for key in xdata if key != STOOD_KEY} if len(xdata) > 1 else None
+        reply.xdata = others  # type: ignore[attr-defined]
+    return reply

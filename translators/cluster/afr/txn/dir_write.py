@@ -1,0 +1,747 @@
+"""Entry operations: creating, renaming and removing directory entries on all replicas.
+
+Locking depends on the case:
+
+- Operations in one directory normally share an open transaction that locks the whole directory, so each costs one round
+  trip.
+- For a while after another client has contended for the directory, each operation has its own transaction and locks
+  only the names it touches.
+- An operation on two directories has its own transaction. So does the removal of a directory, unless that directory is
+  still eagerly locked.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any, Concatenate, ParamSpec, TypeVar
+
+import attrs
+
+from volgraph.graph import (
+    NULL_GFID,
+    Answers,
+    Call,
+    Gfid,
+    Iatt,
+    Loc,
+    Made,
+    Outcome,
+    Removed,
+    Renamed,
+    ReplyFuture,
+    Translator,
+    fail,
+    is_outcome_unknown,
+    outcome_unknown,
+)
+from volgraph.graph._attrs import define, field
+from volgraph.graph.fanout import answers_of, replies_at_once
+from volgraph.graph.features import CONTENTS_KEY, FREE_PATH_KEY
+from volgraph.translators.common.missed_changes import (
+    MOVED,
+    NOTHING,
+    STOOD_KEY,
+    UNKNOWN,
+    Stood,
+    copy_tag,
+    empty,
+    expected_by,
+    expecting,
+    ours,
+    unpack,
+)
+
+from ..changelog import NOBODY, Keys, Kind
+from ..locks.internal import EntryLock
+from ..membership.state import NO_GENERATION
+from ..read.inode_read import read
+from ..read.inspection import look, readable_for
+from ..read.lookup import lookup
+from ..reconcile.votes import disagree
+from ..replica_set import ReplicaSet
+from .change import Change, carried_out_alone, plain_reply, without_stood
+from .eager_lock import Claim, OpenTransaction, OpenTransactions
+from .runner import Outcomes, Phase, Phases
+from .transaction import Transaction, may_lock_and_mark
+
+# --- last_names -------------------------------------------------------------------------------------------------------
+# Protection of a file's last name on a replica that missed a hard link.
+#
+# Applications, including `mv` in a mount, may move a file by linking a new name and unlinking the old one. A full
+# replica may miss the link. If it applied the unlink, it would lose a complete file and other files would take the
+# space. It therefore keeps the old name and is blamed, and the heal moves the file.
+
+
+async def would_lose_it(afr: ReplicaSet, call: Call, directory: Gfid, gfid: Gfid) -> frozenset[int]:
+    """Return the replicas that missed a link and would lose their last name of a file that the others keep.
+
+    The result is empty if the unlink needs one of them for a quorum, or as the directory's only good copy.
+    """
+    copies, state = afr.copies, afr.copies.inodes[gfid]
+    outcomes = await afr.laggards.fan_out(Translator.stat, copies.own_call(), Loc(gfid))
+    names = {copies.index[each.child]: each.value.iatt.nlink for each in outcomes if each.value is not None}
+    if len(names) == len(afr.children) and len(set(names.values())) == 1:
+        state.missed_link = NOBODY  # a heal has created the link
+    losing = frozenset(child for child in state.missed_link if names.get(child) == 1)
+    others = copies.up - losing
+    if not losing or max(names.values()) == 1 or not copies.quorum.met(others):
+        return NOBODY
+    return NOBODY if others.isdisjoint(await readable_for(afr, call, Loc(directory))) else losing
+
+
+# --- names (main) -----------------------------------------------------------------------------------------------------
+
+R = TypeVar("R")
+M = TypeVar("M", Made, Renamed)
+P = ParamSpec("P")
+
+MAKERS = (Translator.create, Translator.mknod, Translator.mkdir, Translator.symlink)
+MAY_BE_DECLINED = frozenset((CONTENTS_KEY, FREE_PATH_KEY))
+"""The xdata keys of file-creation shortcuts, which a replica may decline."""
+GONE = b""
+"""The entry name under which bricks report the object that a change removed or replaced (`volgraph.stood`)."""
+
+
+class HalfMade(OSError):
+    """Nothing was changed, because an in-doubt operation on these names must be resolved first."""
+
+
+@define(eq=False)
+class NameChange(Change[R]):
+    """An entry operation on `touched`: one name, or the old and new names of a rename."""
+
+    touched: Sequence[Loc] = ()
+    removed: Sequence[Gfid] = ()
+    """The directory that the operation removes or replaces, if any."""
+    begin_newborn: Callable[[Gfid], None] | None = None
+    """For a `create`: called with the new file's gfid once the fop has been sent."""
+    settled: bool = field(kw_only=True, default=False)
+    """Whether the healer has just done what it can to resolve in-doubt operations."""
+    let_go: Callable[[], None] | None = field(init=False, default=None)
+    """When removing a directory within an open transaction: releases the eager lock on the removed directory."""
+
+    @property
+    def behind(self) -> frozenset[int]:
+        """Also includes replicas that missed entries in the directory to be removed, which may be empty only there."""
+        behind = self.transaction.behind
+        for gfid in self.removed:
+            good = self.transaction.afr.copies.last_readable(gfid) - behind
+            if good & self.transaction.live:
+                behind |= self.transaction.live - good
+        return behind
+
+    def operate(self) -> Phases[None]:
+        if self.transaction.in_doubt and not self.settled and (yield from self._may_be_half_made()):
+            self.error = HalfMade(errno.ESTALE, os.strerror(errno.ESTALE))
+        else:
+            yield from super().operate()
+
+    def _may_be_half_made(self) -> Phases[bool]:
+        """Return whether an earlier operation on these names may have been interrupted.
+
+        The names are locked, so that is the only way in which good replicas can differ on them.
+        """
+        transaction = self.transaction
+
+        def ask(place: Loc, to: Answers[Any], nodes: Sequence[Translator]) -> None:
+            to.wind(nodes, Translator.lookup, transaction.afr.copies.own_call(), place)
+
+        for place in [Loc(parent=loc.parent, name=loc.name) for loc in self.touched]:
+            if disagree((yield transaction.phase("look", transaction.good & transaction.live, partial(ask, place)))):
+                return True
+        return transaction.has_unblamed_away
+
+    def conclude(self) -> None:
+        self.over = True
+        if self.let_go is not None:
+            self.let_go()
+
+    def done_at_once(self) -> bool:
+        if self.call.asked(FREE_PATH_KEY) and len(self.transaction.live) < len(self.transaction.afr.children):
+            # a replica lacks the directory; a lookup will find out why
+            self.error = fail(errno.EOPNOTSUPP, FREE_PATH_KEY)
+            return True
+        done = Change.done_at_once(self)
+        if self.begin_newborn is not None and (gfid := self.call.asked("gfid-req")) is not None:
+            self.begin_newborn(Gfid(gfid))
+        return done
+
+    def done_behind(self, outcomes: Outcomes, behind: Sequence[int]) -> Phases[Outcomes]:
+        """Repeat the good replicas' operation on the stale ones.
+
+        They may remove or move only the same object as the good replicas did. A `create` is repeated only if it made a
+        new file, and must not open or truncate whatever still has the name there.
+        """
+        done: list[Any] = [outcome.reply for outcome in outcomes.values() if outcome.ok]
+        if done and self.makes_object and done[0].iatt.gfid != self.call.asked("gfid-req"):
+            return {}
+        copies = self.transaction.afr.copies
+        if stood := _told_by_bricks(copies.keys, {child: each.reply for child, each in outcomes.items() if each.ok}):
+            gone = stood.get(GONE, {}).get("", NOTHING).gfid
+            if gone != NULL_GFID:  # they may have it under another name
+                copies.inodes[gone].missed_removal |= frozenset(behind)
+            moved = done[0].iatt.gfid if isinstance(done[0], Renamed) else None
+            self.asks = {STOOD_KEY: expecting(gone, moved)}
+        if self.fop is Translator.create:
+            loc, flags, *others = self.args
+            self.args = loc, flags | os.O_EXCL, *others
+        return (yield from super().done_behind(outcomes, behind))
+
+    def _judge(self, outcomes: Outcomes) -> Phases[None]:
+        if self.makes_object and not MAY_BE_DECLINED.isdisjoint(self.call.xdata or ()):
+            yield from self._everywhere_or_nowhere(outcomes)
+        yield from super()._judge(outcomes)
+
+    def _everywhere_or_nowhere(self, outcomes: Outcomes) -> Phases[None]:
+        """Undo a creation on all replicas if any of them declined a shortcut.
+
+        A healthy replica may be unable to create a file with its contents because the directory passes on its group, or
+        may find that the path is not free. The caller then falls back to the regular path. Without the undo, the file
+        would have too few copies or would take another file's name.
+        """
+        refusal = next((each.error for each in outcomes.values() if each.errno == errno.EOPNOTSUPP), None)
+        made = [child for child, outcome in outcomes.items() if outcome.ok]
+        if refusal is None or not made:
+            return
+        call, place = self.transaction.call, Loc(parent=self.touched[0].parent, name=self.touched[0].name)
+        undo = self.transaction.phase("op", made, lambda to, nodes: to.wind(nodes, Translator.unlink, call, place))
+        for child, undone in (yield undo).items():
+            error = refusal if undone.error is None else outcome_unknown(undone.error)
+            outcomes[child] = Outcome(undone.child, error=error)
+
+    @property
+    def reply(self) -> R:
+        return without_stood(self.call, super().reply)
+
+    def note_missed(self) -> None:
+        """Journal the pre-image of each name for the replicas that missed the operation.
+
+        The pre-image is what the bricks report, if they can. Otherwise it is `NOTHING` for an operation that created an
+        object, and `UNKNOWN` for the rest.
+        """
+        done: Any = self.any_reply
+        if self.makes_object and not self.object_is_new:
+            return  # `create` opened an existing file, so no entry changed
+        stood = self._told_by(self._done_anywhere())
+        if (gone := stood.get(GONE, {}).get("")) is not None:
+            self.transaction.afr.copies.inodes[gone.gfid].missed_removal |= self.blame
+        for loc, which in zip(self.touched, (MOVED, GONE) if isinstance(done, Renamed) else (GONE,), strict=True):
+            told = self._with_stand_ins(which, stood.get(which, {}))
+            otherwise = NOTHING if stood or isinstance(done, Made) else UNKNOWN
+            self.note(loc.parent, loc.name, told.get("", otherwise), told)
+
+    def _done_anywhere(self) -> frozenset[int]:
+        """Return all replicas that applied the operation. One with a stale directory may have the newest file."""
+        answered = self._outcomes if isinstance(self._outcomes, dict) else ()
+        return self.done_on | frozenset(answered) - self.blame
+
+    def _told_by(self, children: Iterable[int]) -> dict[bytes, dict[str, Stood]]:
+        replies = {child: self.outcome_on(child).reply for child in children}
+        return _told_by_bricks(self.transaction.afr.copies.keys, replies)
+
+    def _with_stand_ins(self, which: bytes, told: Mapping[str, Stood]) -> Mapping[str, Stood]:
+        """Adjust the pre-images of a file that has arbiters: its size must come from the data replicas."""
+        copies = self.transaction.afr.copies
+        stand_ins = copies.stand_ins(told[""].gfid) if "" in told else NOBODY
+        if not stand_ins:
+            return told
+        gfid, holders = told[""].gfid, self._done_anywhere() - stand_ins
+        told = self._told_by(holders).get(which, {})
+        without_bytes = {copy_tag(copies.keys.pending[child]): empty(gfid) for child in stand_ins}
+        return {"": ours(gfid), **told, **without_bytes}
+
+
+def _told_by_bricks(keys: Keys, replies: Mapping[int, Any]) -> dict[bytes, dict[str, Stood]]:
+    """Return the pre-images that the bricks reported, by name and replica tag.
+
+    The tag `""` covers all replicas that had missed nothing before. A replica that missed a change to the file itself
+    had stale contents, so the others' reports take precedence. GlusterFS bricks report nothing.
+    """
+    told = {
+        child: [*unpack(reply.xdata[STOOD_KEY])]
+        for child, reply in sorted(replies.items())
+        if reply.xdata and STOOD_KEY in reply.xdata
+    }
+    behind = {(entry.name, entry.copy) for entries in told.values() for entry in entries}
+    found: dict[bytes, dict[str, Stood]] = {}
+    for name in {name for name, _ in behind}:
+        parts = found[name] = {}
+        for child in sorted(told, key=lambda child: (name, copy_tag(keys.pending[child])) in behind):
+            for entry in told[child]:
+                if entry.name == name:
+                    parts[entry.copy] = parts.get(entry.copy, entry.stood).joined(entry.stood)
+        if "" in parts:  # a heal that the reporting replica has not seen may have brought a copy up to date
+            parts |= {tag: parts[tag].joined(parts[""]) for tag in parts if not parts[tag].is_ours}
+    return found
+
+
+def _marked(touched: Sequence[Loc]) -> list[Gfid]:
+    """Return the directories that carry the changelog, with the destination of a rename first.
+
+    After a crash between the two, the `moved` counter on the object decides.
+    """
+    return [*dict.fromkeys(loc.parent for loc in reversed(touched))]
+
+
+class LookFirst(Exception):
+    """A rename must look up its destination before it takes its locks.
+
+    The destination is a directory, which must be locked too; or an object with versions that the caller may not have
+    seen; or another client changed it during the lookup.
+    """
+
+
+def _is_stale(error: OSError) -> bool:
+    """Return whether the replicas refused an operation because the names refer to other objects than expected."""
+    return error.errno == errno.ESTALE and not is_outcome_unknown(error)
+
+
+@define(eq=False)
+class Move(NameChange[Renamed]):
+    """A rename that starts while the lookup of its destination is still in flight."""
+
+    seen: Gfid | None = field(kw_only=True)
+    """The gfid that the caller saw at the destination, or None to replace all versions of whatever is there."""
+    old: Loc = field(kw_only=True)
+    looking: ReplyFuture[Iatt | None] = field(kw_only=True)
+    in_the_way: bool = field(init=False, default=False)
+    """Whether the rename changed nothing and must be retried with the lookup first."""
+
+    def operate(self) -> Phases[None]:
+        answers: Answers[Iatt | None] = Answers()
+        answers.expect(self.transaction.afr.children[0], self.looking)
+        found = (yield Phase("look", lambda: answers))[0]
+        self.error, replaced = found.error, found.value
+        if replaced is not None:
+            unseen = self.seen is not None and _may_be_unseen(self.transaction.afr, replaced, self.seen)
+            self.in_the_way = replaced.is_dir or unseen
+        if self.error is None and not self.in_the_way:
+            gone = NULL_GFID if replaced is None else replaced.gfid
+            self.asks = {STOOD_KEY: expected_by(self.call) or expecting(gone, self.old.gfid)}
+            yield from super().operate()
+
+
+def _may_be_unseen(afr: ReplicaSet, replaced: Iatt, seen: Gfid) -> bool:
+    """Return whether a replica may hold a version that the caller has not seen. The lookup may have found an edit."""
+    return replaced.gfid != seen or not afr.copies.all_good(replaced.gfid)
+
+
+@define(eq=False)
+class SomeNames:
+    """The names that an operation touches."""
+
+    names: Sequence[bytes | None]
+    """One or two names, or None for all names in the directory."""
+
+    def overlaps(self, other: Claim) -> bool:
+        assert isinstance(other, SomeNames)
+        return None in self.names or None in other.names or any(name in other.names for name in self.names)
+
+
+ALL_NAMES = SomeNames([None])
+
+
+class NameChanges:
+    """Applies entry operations on all replicas of an afr."""
+
+    def __init__(self, afr: ReplicaSet, transactions: OpenTransactions, begin_newborn: Callable[[Gfid], None]) -> None:
+        self._afr = afr
+        self._transactions = transactions
+        self._begin_newborn = begin_newborn
+
+    async def make(self, loc: Loc, fop: Callable[..., Awaitable[Made]], call: Call, *args: Any) -> Made:
+        """Create a new object at `loc`."""
+        done = self.attempt((loc,), None, fop, call, args)
+        return done if isinstance(done, Made) else self.learn(await done)
+
+    async def link(self, call: Call, old: Loc, new: Loc) -> Made:
+        done = await self.change((new,), None, None, Translator.link, call, old, new)
+        if done.blame:
+            self._afr.copies.inodes[old.gfid].missed_link |= done.blame
+        return await self.about_older_object(call, done)
+
+    async def unlink(self, call: Call, loc: Loc, gfid: Gfid, xflags: int) -> Removed:
+        """Remove an entry. `gfid` is the object at the name, if known."""
+        afr = self._afr
+        seen, state = expected_by(call) or expecting(loc.gfid), afr.copies.inodes.known(gfid)
+        if state is not None and state.missed_link and (losing := await would_lose_it(afr, call, loc.parent, gfid)):
+            how = call, Translator.unlink, (loc, xflags), False, {STOOD_KEY: seen}, (loc,)
+            spared: Change[Removed] = await self._change_alone(call, (loc,), None, how, losing)
+            return spared.reply
+        done = self.attempt((loc,), seen, Translator.unlink, call, (loc, xflags))
+        return done if isinstance(done, Removed) else (await done).reply
+
+    async def about_older_object(self, call: Call, done: Change[M]) -> M:
+        """Return the reply about an existing object, with attributes from a replica that is good for that object.
+
+        A replica that is good for the directory may have missed a write to the object, and would report stale
+        attributes.
+        """
+        there = Loc(done.any_reply.iatt.gfid)
+        try:
+            good = self._afr.copies.known_readable(there.gfid) or await readable_for(self._afr, call, there)
+            if done.done_on & good:
+                done.tell_from(good)
+                return done.reply
+            found = await read(self._afr, call.with_xdata(None), there, lambda child: child.stat(call, there))
+        except OSError:
+            return done.reply  # the operation succeeded, and no better attributes are available
+        return attrs.evolve(done.reply, iatt=found.iatt)
+
+    def attempt(
+        self,
+        touched: Sequence[Loc],
+        seen: bytes | None,
+        fop: Callable[..., Awaitable[R]],
+        call: Call,
+        args: Sequence[Any],
+    ) -> R | Awaitable[Change[R]]:
+        """Like `change`, for operations that remove no directory.
+
+        On the fast path the operation completes synchronously and its reply is returned. Otherwise the result is an
+        awaitable, which the caller must await immediately.
+        """
+        afr, directory = self._afr, touched[0].parent
+        shared = self._transactions.joined_plainly(directory) if touched[-1].parent == directory else None
+        if shared is None:
+            return self.change(touched, None, seen, fop, call, *args)
+        asks, generation = None if seen is None else {STOOD_KEY: seen}, afr.copies.generation
+        replies = replies_at_once(afr.children, fop.__name__, (shared.owned(call, asks), *args))
+        try:
+            reply: R | None = plain_reply(shared, call, generation, replies) if type(replies) is list else None
+        except Exception:  # a bug: keep the dirty flags so that a healer compares the replicas
+            shared.leave_unknown()
+            self._transactions.count_out(shared)
+            raise
+        if reply is not None:
+            self._transactions.count_out(shared)
+            return reply
+        change: Change[R] = NameChange(shared, call, fop, args, fop in MAKERS, asks, touched)
+        change.was_wound(generation, answers_of(afr.children, replies))
+        names = SomeNames((touched[0].name, touched[-1].name))
+        shared.enter_at_once(names)
+        return self._finished(shared, names, change)
+
+    async def _finished(self, shared: OpenTransaction, names: SomeNames, change: Change[R]) -> Change[R]:
+        await self._transactions.finish(shared, names, change)
+        if change.error is not None:
+            raise change.error
+        return change
+
+    async def change(
+        self,
+        touched: Sequence[Loc],
+        emptied: Loc | None,
+        seen: bytes | None,
+        fop: Callable[Concatenate[Any, Call, P], Awaitable[R]],
+        call: Call,
+        *args: P.args,
+        **_: P.kwargs,
+    ) -> Change[R]:
+        """Apply an operation to one name, or to the old and new names of a rename. Raise its error if it fails.
+
+        `emptied` is the directory being removed or replaced, if any; no other operation may touch its entries
+        meanwhile. `seen` encodes the objects that the caller expects at the names, if the operation removes or moves
+        something.
+
+        An entry that was added out of band may exist only on a replica that is blamed for other entries. A lookup shows
+        it, but the good replicas cannot remove or move it. Then the entry is healed and the change is retried.
+        """
+        try:
+            return await self._change(touched, emptied, seen, fop, call, args)
+        except FileNotFoundError as error:
+            if seen is None or is_outcome_unknown(error) or self._afr.copies.all_good(touched[0].parent):
+                raise
+            if not await self._settle(touched[:1]):
+                raise
+        return await self._change(touched, emptied, seen, fop, call, args)
+
+    async def _change(
+        self,
+        touched: Sequence[Loc],
+        emptied: Loc | None,
+        seen: bytes | None,
+        fop: Callable[..., Awaitable[R]],
+        call: Call,
+        args: Sequence[Any],
+    ) -> Change[R]:
+        first, last = touched[0], touched[-1]
+        directory, names = last.parent, SomeNames((first.name, last.name))
+        asks = None if seen is None else {STOOD_KEY: seen}
+        removed = () if emptied is None else (emptied.gfid,)
+        how: tuple[Any, ...] = call, fop, args, fop in MAKERS, asks, touched, removed
+        if fop is Translator.create and self._afr.servers:
+            how += (self._begin_newborn,)
+        if first.parent == directory and self._sharing_is_on and self._transactions.may_keep(directory):
+            if seen is not None and self._transactions.goes_on_without_a_child(directory):
+                # That replica may have the file's newest data. If it missed the removal, the file would be resurrected.
+                await self._transactions.close(directory)
+            if emptied is None:
+                shared = self._transactions.entered(directory, names) or await self._enter(call, Loc(directory), names)
+                settled_in = NO_GENERATION
+                while shared.needs_blamed_copy and settled_in != self._afr.copies.generation:
+                    self._transactions.leave(shared, names)
+                    settled_in = self._afr.copies.generation
+                    await self._settle(touched)
+                    shared = await self._enter(call, Loc(directory), names)
+                if shared.in_doubt:
+                    self._transactions.leave(shared, names)
+                    self._transactions.contended(directory, is_dir=True)
+                    self._afr.healer.wake_later()
+                    return await self._change_alone(call, touched, emptied, how)
+                change: Change[R] = NameChange(shared, *how)
+                if not self._transactions.try_at_once(shared, names, change):
+                    await self._transactions.finish(shared, names, change)
+                if change.error is not None:
+                    raise change.error
+                return change
+            if (both := await self._enter_both(call, Loc(directory), names, emptied.gfid)) is not None:
+                return await self._remove_directory(*both, names, NameChange(both[0], *how))
+        return await self._change_alone(call, touched, emptied, how)
+
+    async def _know_and_settle(self, call: Call, touched: Sequence[Loc]) -> None:
+        """Find the good copies of the directories, and heal the touched names where necessary."""
+        copies = self._afr.copies
+        while True:
+            generation = copies.generation
+            for gfid in _marked(touched):
+                await readable_for(self._afr, call, Loc(gfid))
+            states = [(loc, copies.inodes[loc.parent]) for loc in touched]
+            unsettled = [loc for loc, state in states if state.split or not copies.quorum.met(state.readable)]
+            await self._settle(unsettled)
+            await self._make_one_copy_good_in_both(call, _marked(touched))
+            if generation == copies.generation:  # otherwise the membership changed meanwhile
+                return
+
+    async def _make_one_copy_good_in_both(self, call: Call, directories: Sequence[Gfid]) -> None:
+        """Heal the directories of a rename until one replica is good in both, if none is yet."""
+        afr = self._afr
+        for gfid in directories if len(directories) > 1 else ():
+            one, other = [await readable_for(afr, call, Loc(each)) for each in directories]
+            if one and other and one.isdisjoint(other):
+                await afr.healer.heal_now(gfid)
+
+    async def _settle(self, touched: Sequence[Loc]) -> bool:
+        """Heal the touched names on which the replicas disagree. Return whether anything was healed.
+
+        This is needed when the operation depends on a replica that missed entries here, because the others are not a
+        quorum or have missed some too. Otherwise one replica would apply the operation and another refuse it.
+        """
+        healed = False
+        for loc in touched:
+            outcomes = await look(self._afr, self._afr.copies.own_call(), Loc(parent=loc.parent, name=loc.name))
+            if disagree(outcomes):
+                # A directory has only one location, so its other name must be healed with it.
+                is_dir = any(each.value is not None and each.value.iatt.is_dir for each in outcomes.values())
+                healed |= await self._afr.healer.settle(loc.parent, b"" if is_dir else loc.name, frees=True)
+        return healed
+
+    async def _change_alone(
+        self,
+        call: Call,
+        touched: Sequence[Loc],
+        emptied: Loc | None,
+        how: Sequence[Any],
+        without: frozenset[int] = NOBODY,
+        settled: bool = False,
+    ) -> Change[Any]:
+        """Apply an entry operation in a transaction of its own.
+
+        `how` holds the arguments of `NameChange` after the transaction. `without` are replicas that must miss the
+        operation.
+        """
+        locks = [*map(EntryLock.on, touched), *([] if emptied is None else [EntryLock(emptied, None)])]
+        directories = _marked(touched)
+        locked = sorted({lock.target.gfid for lock in locks})
+        with self._transactions.released(() if len(locked) == 1 and emptied is None else locked):
+            for gfid in locked:
+                await self._transactions.close(gfid)
+            if not may_lock_and_mark(self._afr, directories):  # otherwise the pre-op reveals the good copies
+                await self._know_and_settle(call, touched)
+            if emptied is not None:
+                await readable_for(self._afr, call, Loc(emptied.gfid))
+            transaction = Transaction(self._afr, Kind.ENTRY, locks, [*map(Loc, directories)])
+            transaction.live -= without
+            with suppress(HalfMade):
+                return await carried_out_alone(NameChange(transaction, *how, settled=settled))
+        await self._afr.healer.settle_half_made(directories)
+        return await self._change_alone(call, touched, emptied, how, without, settled=True)
+
+    async def move(
+        self, call: Call, old: Loc, new: Loc, spare: Callable[[Gfid], Awaitable[None]] | None = None
+    ) -> Renamed:
+        """Rename an object.
+
+        A good replica is asked what the rename replaces. If that is a directory, no client may add an entry to it until
+        it is gone. `spare` is called with the replaced object's gfid, unless the caller has seen all its versions.
+
+        If the caller saw nothing at the destination, volgraph bricks are not asked first, because they refuse the
+        rename if the name is taken.
+        """
+        afr, place = self._afr, Loc(NULL_GFID, new.parent, new.name)
+        are_good = self._transactions.holds_good_copies(new.parent) or may_lock_and_mark(afr, (new.parent,))
+        is_taken_for_free = new.gfid == NULL_GFID and are_good and afr.children_refuse_others
+        # A strict read of a directory waits for its lock, which this rename would hold, so it would deadlock.
+        at_once = afr.servers and not afr.strict_reads and not self._sharing_is_on and not is_taken_for_free
+        if at_once and may_lock_and_mark(afr, (old.parent, new.parent)):
+            try:
+                looking = self.replaced(call, place, may_wait=False)
+                return await self._move_while_looking(call, old, new, looking, spare is not None)
+            except LookFirst:
+                pass
+        replaced = None if is_taken_for_free else await self.replaced(call, place)
+        while True:
+            if spare is not None and replaced is not None and _may_be_unseen(self._afr, replaced, new.gfid):
+                await spare(replaced.gfid)
+            folder = Loc(replaced.gfid) if replaced is not None and replaced.is_dir else None
+            gone = NULL_GFID if replaced is None else replaced.gfid
+            touched, seen = (old, new), expected_by(call) or expecting(gone, old.gfid)
+            try:
+                if folder is None:
+                    done = self.attempt(touched, seen, Translator.rename, call, touched)
+                else:
+                    done = self.change(touched, folder, seen, Translator.rename, call, old, new)
+                return done if isinstance(done, Renamed) else await self.about_older_object(call, await done)
+            except OSError as error:
+                if not _is_stale(error):
+                    raise
+                replaced = await self.replaced(call, place)
+                if gone == (NULL_GFID if replaced is None else replaced.gfid):
+                    raise  # the destination is unchanged, so the caller must look up the source again
+
+    async def _move_while_looking(
+        self, call: Call, old: Loc, new: Loc, looking: Coroutine[Any, Any, Iatt | None], spares: bool
+    ) -> Renamed:
+        """Lock the names and look up the destination in the same round trip."""
+        locks, marked = [EntryLock.on(old), EntryLock.on(new)], [*map(Loc, _marked((old, new)))]
+        move = Move(
+            Transaction(self._afr, Kind.ENTRY, locks, marked),
+            call,
+            Translator.rename,
+            (old, new),
+            touched=(old, new),
+            old=old,
+            seen=new.gfid if spares else None,
+            looking=self._afr.tasks.start(looking),
+        )
+        try:
+            done = await carried_out_alone(move)
+        except OSError as error:
+            if not _is_stale(error):
+                raise
+            raise LookFirst from None
+        if move.in_the_way:
+            raise LookFirst
+        return await self.about_older_object(call, done)
+
+    def learn(self, done: Change[Made]) -> Made:
+        """Cache the good copies of a new object, and return the reply.
+
+        If `create` opened an existing object, or a replica has already missed a later change, the next read inspects
+        the replicas first.
+        """
+        afr, made = self._afr, done.reply
+        state = afr.copies.inodes[made.iatt.gfid]
+        if made.iatt.gfid == done.call.asked("gfid-req") and state.changed_at <= done.transaction.began:
+            state.generation, state.readable = done.generation, done.done_on
+            keys = afr.copies.keys
+            stand_ins = keys.arbiters | keys.said_to_stand_in(done.call.xdata)
+            if stand_ins and made.iatt.is_file and not done.done_on <= stand_ins:
+                state.stand_ins, state.witnesses = stand_ins, stand_ins & done.done_on
+                state.readable -= stand_ins
+        else:
+            if state.generation == NO_GENERATION and not state.readable:
+                # Used until the next inspection, which is impossible if the object loses its last name first.
+                state.readable = done.done_on
+            state.generation = NO_GENERATION
+        return made
+
+    async def replaced(self, call: Call, place: Loc, may_wait: bool = True) -> Iatt | None:
+        """Return the object that a rename would replace at `place`, or None.
+
+        Usually there is none, and only one good replica is asked. See `lookup` for `may_wait`.
+        """
+        call = call.with_xdata(None)
+
+        async def stands(child: Translator) -> bool:
+            try:
+                await child.lookup(call, place)
+            except FileNotFoundError:
+                return False
+            return True
+
+        try:
+            if await read(self._afr, call, Loc(place.parent), stands):
+                return (await lookup(self._afr, call, place, may_wait=may_wait)).iatt
+        except FileNotFoundError:
+            pass
+        return None
+
+    # --- in an open transaction --------------------------------------------------------------------------------------
+
+    @property
+    def _sharing_is_on(self) -> bool:
+        """Whether entry operations share transactions. By default they do so only on volgraph bricks.
+
+        There the directory's dirty flag uses a key unknown to GlusterFS's healer. A brick that goes down keeps the
+        flag, and a healer that recognized it would merge the replicas and resurrect removed entries.
+        """
+        asked = self._afr.eager_entry_lock
+        return asked == "on" or (asked == "auto" and self._afr.has_only_our_bricks)
+
+    async def _enter(self, call: Call, directory: Loc, names: SomeNames) -> OpenTransaction:
+        """Join the open transaction of a directory, or begin one."""
+
+        def begin() -> OpenTransaction:
+            own_mark = bool(self._afr.servers) and self._afr.has_only_our_bricks
+            return OpenTransaction(self._afr, Kind.ENTRY, [EntryLock(directory, None)], [directory], own_mark=own_mark)
+
+        transactions = self._transactions
+        return transactions.entered(directory.gfid, names) or await transactions.enter(call, directory, names, begin)
+
+    # --- directory removal -------------------------------------------------------------------------------------------
+
+    async def _enter_both(
+        self, call: Call, directory: Loc, names: SomeNames, removed: Gfid
+    ) -> tuple[OpenTransaction, OpenTransaction] | None:
+        """Join the open transactions of a directory and of a subdirectory that is about to be removed.
+
+        The subdirectory's entries were usually just removed, so it is still locked and no other client can add one.
+        Return None if it is not locked or an earlier operation is active in it. Waiting for that while holding the
+        outer lock could deadlock with a client that locks in the opposite order.
+        """
+        transactions = self._transactions
+        if not (self._afr.has_only_our_bricks and transactions.is_open(removed)):
+            return None
+        outer = await self._enter(call, directory, names)
+        inner = transactions.entered(removed, ALL_NAMES)
+        if inner is not None and outer.live <= inner.live and not outer.in_doubt:
+            return outer, inner
+        if inner is not None:
+            transactions.leave(inner, ALL_NAMES)
+        transactions.leave(outer, names)
+        return None
+
+    async def _remove_directory(
+        self, outer: OpenTransaction, inner: OpenTransaction, names: SomeNames, change: NameChange[Any]
+    ) -> Change[Any]:
+        def let_go() -> None:
+            if change.error is None and change.done_on == inner.live:
+                inner.announced = False  # its dirty flags were removed with the directory
+            self._transactions.leave(inner, ALL_NAMES, closes=change.error is None)
+
+        change.let_go = let_go
+        try:
+            if not self._transactions.try_at_once(outer, names, change):
+                await self._transactions.finish(outer, names, change)
+        except Exception:
+            if not change.over:  # it failed to start or hit a bug, and nothing else would release the directory
+                let_go()
+            raise
+        if change.error is not None:
+            raise change.error
+        return change

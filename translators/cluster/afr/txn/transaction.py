@@ -1,0 +1,1006 @@
+"""The write transaction, which changes an object on all replicas.
+
+A transaction carries one `Change`, or several if it is an `OpenTransaction` on a file's data or a directory's entries.
+Each phase is sent to all replicas concurrently:
+
+    phase      on disk afterwards
+    lock       nothing
+    pre-op     `trusted.afr.dirty` is incremented on every replica: a change is in flight
+    changes    the new data, entries or attributes
+    post-op    no dirty flag; replicas that applied the change blame those that missed it
+    unlock     unchanged
+
+The pre-op replies also show which replicas were already blamed; only the others are good. Overwritten data is fsynced
+before the post-op.
+
+The caller gets its reply after the unlock, or before the post-op if all replicas had the same result and accept
+compound calls. In an open transaction it gets the reply right after its change, so the blame is written then too.
+Either way, blame is on disk before the caller gets its reply.
+
+A replica whose reply is lost may or may not have applied the change. The other replicas decide:
+
+- If a quorum that includes a good replica applied it, the change succeeded. The replica whose reply was lost is blamed,
+  is dropped from the transaction, and keeps its dirty flag.
+- Otherwise the outcome is unknown, and the caller gets an error that says so. No replica is blamed for the change, and
+  all keep their dirty flags until a healer has compared them.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import Callable, Collection, Mapping, Sequence
+from functools import partial
+from typing import Any, Protocol
+
+from volgraph.graph import (
+    ROOT_LOC,
+    Answers,
+    Call,
+    Fd,
+    Gfid,
+    Loc,
+    Outcome,
+    Translator,
+    XattropKind,
+    Xdata,
+    fail,
+    outcome_unknown,
+)
+from volgraph.graph._attrs import define, field
+from volgraph.graph.errors import CopiesDiffer
+from volgraph.graph.fanout import Chain, Chaining, answers_of, replies_at_once
+from volgraph.graph.xdata import BYPASS_KEY
+from volgraph.translators.common.missed_changes import MISSED_KEY, Missed, Stood, copy_tag, ours, pack, page_of, unpack
+
+from ..changelog import NOBODY, ZEROS, Kind, Record, packed
+from ..locks.internal import InodeLock, Lock
+from ..quorum import combined_error
+from ..read.inspection import only_a_part
+from ..replica_set import ReplicaSet
+from .runner import Outcomes, Phase, Phases, Steps, sent
+
+# --- one_message ------------------------------------------------------------------------------------------------------
+# Compound calls: lock with pre-op, and post-op with unlock, each in one message, which saves a round trip.
+#
+# The first message is used only while all replicas are online and, as far as this client knows, good. If another client
+# holds a lock or a replica lacks the object, the completed steps are undone and the transaction starts again stepwise.
+# Nothing has changed by then, except that some replicas briefly had a dirty flag.
+#
+# The change itself is never part of the message. If two clients each got the lock on one replica, they would create two
+# objects with the same name.
+
+
+class Transacting(Protocol):
+    """The interface of `Transaction` that compound calls use."""
+
+    afr: ReplicaSet
+    call: Call
+    locks: Sequence[Lock]
+    marked: Sequence[Loc | Fd]
+    live: set[int]
+    granted: list[tuple[Lock, int]]
+
+    @property
+    def domain(self) -> str: ...
+    @property
+    def announcement(self) -> dict[str, bytes]: ...
+    def settlement(self) -> dict[str, bytes]: ...
+    def xattrop(
+        self, to: Answers[Any], children: Sequence[Translator], target: Loc | Fd, values: dict[str, bytes]
+    ) -> None: ...
+    def drop(self, outcomes: Outcomes) -> None: ...
+
+
+def take_chains(afr: ReplicaSet, children: Collection[int]) -> bool:
+    """Return whether these children can be sent compound calls.
+
+    They are not used with `laggard-timeout`, which needs to know which step is late.
+    """
+    if not afr.servers or afr.laggard_timeout:
+        return False
+    return all(getattr(afr.children[child], "chains", False) for child in children)
+
+
+def may_lock_and_mark(afr: ReplicaSet, gfids: Collection[Gfid]) -> bool:
+    """Return whether all replicas are online, accept compound calls, and were good at the last inspection."""
+    up = afr.copies.up
+    if len(up) < len(afr.copies.keys.pending) or not take_chains(afr, up):
+        return False
+    return all(map(afr.copies.all_good_at_last, gfids))
+
+
+def lock_and_mark(transaction: Transacting) -> Phases[Sequence[tuple[int, Mapping[str, bytes]]]]:
+    """Lock and pre-op in one message. Return a (child, changelog) pair for each child and marked object.
+
+    An empty result means that a child refused a step and everything was undone, except on children that are now
+    unreachable.
+    """
+    locks, marked = transaction.locks, transaction.marked
+    chain = Chain()
+    for lock in locks:
+        lock.take(chain, (), transaction.call, transaction.domain, wait=False)
+    for target in marked:
+        transaction.xattrop(chain, (), target, transaction.announcement)
+    outcomes = yield _phase("lock and pre-op", transaction, dict.fromkeys(transaction.live, chain))
+    done = {child: _successes(outcome) for child, outcome in outcomes.items()}
+    transaction.granted = [
+        (lock, child) for child, steps in done.items() for lock, _ in zip(locks, steps, strict=False)
+    ]
+    if all(len(steps) == len(locks) + len(marked) for steps in done.values()):
+        return [(child, step.values) for child, steps in done.items() for step in steps[len(locks) :]]
+    marks = {child: max(0, len(steps) - len(locks)) for child, steps in done.items()}
+    yield from unmark_and_unlock(transaction, marks)
+    transaction.drop({child: outcome for child, outcome in outcomes.items() if _error(outcome) == errno.ENOTCONN})
+    return ()
+
+
+def unmark_and_unlock(transaction: Transacting, marks: Mapping[int, int]) -> Phases[None]:
+    """Post-op and unlock in one message, when no replica is to be blamed.
+
+    `marks` gives, by child, how many of the marked objects carry the pre-op's dirty flag.
+    """
+    values = transaction.settlement()
+    held = {child: [lock for lock, holder in transaction.granted if holder == child] for child in marks}
+    chains: dict[int, Chain] = {}
+    before = None
+    for child, count in marks.items():
+        if (count, held[child]) != before:  # usually all children get the same chain
+            chain, before = Chain(), (count, held[child])
+            for target in transaction.marked[:count]:
+                transaction.xattrop(chain, (), target, values)
+            for lock in held[child]:
+                lock.give(chain, (), transaction.call, transaction.domain)
+        if chain.steps:
+            chains[child] = chain
+    outcomes = yield _phase("post-op and unlock", transaction, chains)
+    transaction.granted = [(lock, child) for lock, child in transaction.granted if child not in marks]
+    for child, outcome in outcomes.items():
+        if _error(outcome):  # the steps after the failed one were not executed
+            tried = len(outcome.value or ()) - marks[child]
+            transaction.granted += [(lock, child) for lock in held[child][max(0, tried) :]]
+
+
+def _phase(name: str, transaction: Transacting, chains: Mapping[int, Chain]) -> Phase:
+    """Return a phase that sends each child its chain."""
+
+    def send() -> Answers[Any]:
+        answers: Answers[Any] = Answers()
+        for child in sorted(chains):
+            answers.wind((transaction.afr.children[child],), Chaining.chain, chains[child].steps)
+        return answers
+
+    return Phase(name, send)
+
+
+def _successes(outcome: Outcome[Sequence[Outcome[Any]]]) -> list[Any]:
+    """Return the replies of the steps that a child completed."""
+    return [step.value for step in outcome.value or () if step.error is None]
+
+
+def _error(outcome: Outcome[Sequence[Outcome[Any]]]) -> int:
+    """Return the errno of the failed step or of the whole message, or 0."""
+    return outcome.errno or (outcome.value[-1].errno if outcome.value else 0)
+
+
+# --- returned_copies --------------------------------------------------------------------------------------------------
+# Writes to stale copies on replicas that are back online but not yet healed.
+#
+# Such a copy takes new writes, but it may have been edited out of band while the replica was offline. Before its first
+# new write it is therefore compared with its journaled pre-image:
+#
+# - If it matches, the journal is updated to say that the volume writes this copy, so later differences are not mistaken
+#   for an edit.
+# - If it matches a good copy's current state, the same applies. It was healed while the replica with the journal was
+#   offline.
+# - Otherwise it was edited out of band, and is excluded until a heal has saved its contents.
+#
+# As in every phase, an unreachable child is dropped because it has lost its locks, and so is one that refuses the
+# journal update. If only stale copies then remain, they are dropped too.
+
+
+class Announced(Protocol):
+    """The interface of `Transaction`, after its pre-op, that this check uses."""
+
+    afr: ReplicaSet
+    call: Call
+    marked: Sequence[Loc | Fd]
+    live: set[int]
+    missed: dict[Gfid, list[Missed]]
+    failures: list[Outcome[Any]]
+
+    def phase(
+        self, name: str, children: Collection[int], wind: Callable[[Answers[Any], Sequence[Translator]], None]
+    ) -> Phase: ...
+    def xattrop(
+        self, to: Answers[Any], children: Sequence[Translator], target: Loc | Fd, values: dict[str, bytes]
+    ) -> None: ...
+
+
+def look_at_returned(transaction: Announced, behind: Collection[int], records: Mapping[int, Record]) -> Phases[None]:
+    """Compare the stale copies `behind` with their pre-images, and drop those that were edited out of band.
+
+    `records` holds the changelogs of the partial copies, which show whether a heal created a copy after its pre-image
+    was journaled.
+    """
+    target = transaction.marked[0]
+    tags = {child: copy_tag(transaction.afr.copies.keys.pending[child]) for child in behind}
+    asking = transaction.call.with_xdata({MISSED_KEY: page_of(target.gfid)})
+
+    def ask(to: Answers[Any], nodes: Sequence[Translator]) -> None:
+        for node in nodes:
+            if transaction.afr.copies.index[node] not in tags:
+                to.wind([node], Translator.getxattr, asking, ROOT_LOC, MISSED_KEY)
+            else:
+                _ask_for_attributes(transaction, to, [node])
+
+    outcomes = yield transaction.phase("look", transaction.live, ask)
+    _leave(transaction, {child: each for child, each in outcomes.items() if each.errno == errno.ENOTCONN}, behind)
+    witnesses = {child for child, outcome in outcomes.items() if outcome.ok and child not in tags}
+    stood: dict[str, Stood] = {}  # by replica tag, its state when it first missed a change
+    for witness in sorted(witnesses):
+        for entry in unpack(outcomes[witness].reply.values.get(MISSED_KEY)):
+            if not entry.name:
+                stood[entry.copy] = stood.get(entry.copy, entry.stood).joined(entry.stood)
+    holds = transaction.afr.suspects.holds
+    # A copy journaled as written by the volume was compared in an earlier transaction.
+    compared = [child for child, tag in tags.items() if tag in stood and not stood[tag].is_ours and child in outcomes]
+    iatts = {child: outcomes[child].reply.iatt for child in compared if outcomes[child].ok}
+    differing = [
+        child
+        for child, iatt in iatts.items()
+        if not (child in records and records[child].is_as_made(iatt))
+        and not any(holds(child, iatt, each) for each in stood[tags[child]].each)
+    ]
+    if differing and len(transaction.afr.copies.keys.pending) > 2:
+        now = yield transaction.phase("look", witnesses, partial(_ask_for_attributes, transaction))
+        present = [Stood.of(each.reply.iatt) for each in now.values() if each.ok]
+        differing = [child for child in differing if not any(each.is_still(iatts[child]) for each in present)]
+    transaction.live -= {child for child in compared if child in differing or child not in iatts}
+    unchanged = [tags[child] for child in iatts if child not in differing]
+    if unchanged:
+        recorded = yield from _record_as_ours(transaction, witnesses, unchanged)
+        _leave(transaction, {child: each for child, each in recorded.items() if not each.ok}, behind)
+
+
+def _ask_for_attributes(transaction: Announced, to: Answers[Any], nodes: Sequence[Translator]) -> None:
+    if isinstance(target := transaction.marked[0], Fd):
+        to.wind(nodes, Translator.fstat, transaction.call, target)
+    else:
+        to.wind(nodes, Translator.stat, transaction.call, target)
+
+
+def _leave(transaction: Announced, failed: Outcomes, behind: Collection[int]) -> None:
+    """Drop the children that failed, and also the stale copies `behind` if no other child remains."""
+    transaction.failures += failed.values()
+    transaction.live -= failed.keys()
+    if failed and transaction.live <= frozenset(behind):
+        transaction.live.clear()
+
+
+def _record_as_ours(transaction: Announced, witnesses: Collection[int], tags: Sequence[str]) -> Phases[Outcomes]:
+    """Journal that the volume itself writes these copies from now on."""
+    target, afr = transaction.marked[0], transaction.afr
+    transaction.missed.setdefault(target.gfid, []).extend(Missed(b"", tag, ours(target.gfid)) for tag in tags)
+    values = {key: ZEROS for key in afr.copies.keys.pending if copy_tag(key) in tags}
+    return (yield transaction.phase("pre-op", witnesses, partial(transaction.xattrop, target=target, values=values)))
+
+
+# --- transaction (main) -----------------------------------------------------------------------------------------------
+
+LATE_OBJECTS_MAX = 3
+"""How many times a transaction retakes its locks because the object has only just appeared on a replica."""
+
+
+@define(eq=False, repr=False)
+class Transaction:
+    """The locks and replica state held while an object is changed. Replicas are identified by child index."""
+
+    afr: ReplicaSet
+    kind: Kind
+    locks: Sequence[Lock]
+    """The locks to hold. Empty while the lock is deferred."""
+    marked: Sequence[Loc | Fd]
+    """The objects that carry the changelog: the file, or the directories whose entries change."""
+    own_mark: bool = field(kw_only=True, default=False)
+    """Whether the dirty flag goes under `Keys.own_dirty`, which only volgraph reads."""
+
+    gfids: list[Gfid] = field(init=False)
+    """The gfids of `marked`."""
+    call: Call = field(init=False)
+    """The call for locks and changelog updates.
+
+    It belongs to no client, because locks and counters must outlive the connection that requested the change.
+    """
+    steps: Steps = field(init=False)
+    began: int = field(init=False)
+    """The value of `Copies.moment` when the transaction was created."""
+    live: set[int] = field(init=False)
+    """The participating replicas: those that have not disconnected, failed a phase or missed a change."""
+    good: frozenset[int] = field(init=False)
+    """The replicas that are good for this kind of change."""
+    good_in_all: frozenset[int] = field(init=False)
+    """The good replicas that are not blamed for any kind of change, so their replies have correct attributes."""
+    behind: frozenset[int] = field(init=False, default=NOBODY)
+    """For entry operations: participating replicas that are stale for this directory (see docs/replication.md)."""
+    blamed: frozenset[int] = field(init=False, default=frozenset())
+    """The replicas that missed a successful change."""
+    on_record: frozenset[int] = field(init=False, default=frozenset())
+    """The replicas in `blamed` whose blame is stored on a quorum."""
+    announced: bool = field(init=False, default=False)
+    """Whether the pre-op was sent, perhaps not to all replicas, so that the post-op must clear its dirty flags."""
+    outcome_unknown: bool = field(init=False, default=False)
+    """Whether a change's outcome is unknown. The dirty flags then stay until a healer has compared the replicas."""
+    moved: Loc | None = field(init=False, default=None)
+    """The object of a cross-directory rename that some replicas missed, once that is recorded on the object."""
+    unstable: bool = field(init=False, default=False)
+    """Whether data was overwritten and not yet fsynced."""
+    unsaved: OSError | None = field(init=False, default=None)
+    """The error of a failed fsync. The written data may not be on any disk."""
+    error: OSError | None = field(init=False, default=None)
+    """Why the transaction could not begin, or why fewer than a quorum stored the blame."""
+    size: int | None = field(init=False, default=None)
+    """The size of the file if known, which is the offset for appends."""
+    failures: list[Outcome[Any]] = field(init=False, factory=list)
+    """The outcomes of the replicas that failed a phase."""
+    granted: list[tuple[Lock, int]] = field(init=False, factory=list)
+    """The (lock, replica) pairs that are held."""
+    missed: dict[Gfid, list[Missed]] = field(init=False, factory=dict)
+    """Queued journal entries, by the object that carries the blame. They are sent with that object's next xattrop."""
+    stand_ins: frozenset[int] = field(init=False, default=NOBODY)
+    """For data changes: the file's arbiters. They get no writes but count towards the quorum."""
+    pre_op_sent: Answers[Any] | None = field(init=False, default=None)
+    """The pre-op replies, if the lock and pre-op were sent before `begin`."""
+    _own_marks: int = field(init=False, default=1)
+    """For entry operations: the most dirty counts on a directory that can belong to this client at its pre-op."""
+    _left_marked: Mapping[int, Record] = field(init=False, default={})
+    """The changelogs of the replicas whose dirty count exceeds `_own_marks`."""
+    _asked: bool = field(init=False, default=False)
+    """Whether any replica has replied to the pre-op."""
+    _not_found: dict[int, Loc | Fd] = field(init=False, factory=dict)
+    """By replica, the object that it did not find when locking. The cause is checked before the pre-op."""
+    _unblamed: frozenset[int] = field(init=False)
+    """The replicas not blamed for this kind of change when the transaction began, including unclean ones."""
+    _lacking_bytes: frozenset[int] = field(init=False, default=frozenset())
+    """The replicas blamed for data that they missed before this transaction."""
+    _returned: frozenset[int] = field(init=False, default=frozenset())
+    """The replicas blamed for data or metadata before this transaction. Their size or mtime may be journaled."""
+    _incomplete: Mapping[int, Record] = field(init=False, default={})
+    """The changelogs of the replicas whose copies are flagged as partial."""
+    _refusing: frozenset[int] = field(init=False, default=frozenset())
+    """Reachable replicas that refused data, as a full disk does, and are not yet flagged as partial.
+
+    They may hold the first of several changes, or part of one. They are flagged when the blame is written.
+    """
+    refused_bytes: frozenset[int] = field(init=False, default=frozenset())
+    """All reachable replicas that refused data in this transaction. They get no further changes and no second flag."""
+    _last_call: Call | None = field(init=False, default=None)
+    """The last call passed to `owned`. `_last_call_owned` caches the result."""
+    _last_call_owned: Call = field(init=False)
+
+    def __attrs_post_init__(self) -> None:
+        self.gfids = [target.gfid for target in self.marked]
+        self._know_owner()
+        self.steps = self.new_steps()
+        self.began = self.afr.copies.moment
+        self.live = set(self.afr.copies.up)
+        self._unblamed = frozenset(self.live)
+        for gfid in self.gfids:  # a replica that blames another may be down now, but the cache remembers
+            self._unblamed &= self.afr.copies.last_readable(gfid) or self._unblamed
+        self.good = self.good_in_all = self.afr.suspects.prefer_trusted(self._unblamed)
+        if len(self.locks) > 1:
+            self.locks = sorted(self.locks, key=lambda lock: lock.order)
+
+    def _know_owner(self) -> None:
+        """Switch to a lock owner that no other transaction has used."""
+        self.call = Call(lk_owner=self.afr.copies.new_lock_owner(), attributes=False)
+
+    def new_steps(self) -> Steps:
+        """Return a new runner for phases of this transaction."""
+        afr = self.afr
+        wait = afr.laggards.wait_policy(self._good_by_now) if afr.laggard_timeout else None
+        return Steps(afr.copies.index, afr.tasks, afr.finishing, wait)
+
+    def _good_by_now(self) -> frozenset[int]:
+        """Return `good` without the replicas that have since missed a change of another kind."""
+        good = self.good
+        for gfid in self.gfids:
+            good = good & self.afr.copies.last_readable(gfid) or good
+        return good
+
+    @property
+    def needs_blamed_copy(self) -> bool:
+        """For entry operations: whether every replica is blamed, or the good ones are not a quorum."""
+        return not self._unblamed or (bool(self.behind) and not self.afr.copies.quorum.met(self.good & self.live))
+
+    @property
+    def in_doubt(self) -> bool:
+        """For entry operations: whether good replicas may differ because of another client's unfinished operation.
+
+        That client may be active or may have died.
+        """
+        if not self._left_marked or self.good.isdisjoint(self._left_marked):
+            return False
+        return len(self.good & self.live) > 1 or self.has_unblamed_away
+
+    @property
+    def has_unblamed_away(self) -> bool:
+        """For a transaction `in_doubt`: whether an offline server would count as a good replica when it returns."""
+        away = set(range(len(self.afr.children))) - self.afr.copies.up if self.afr.servers else ()
+        return any(not marks.pending[child][Kind.ENTRY] for marks in self._left_marked.values() for child in away)
+
+    @property
+    def witnesses(self) -> frozenset[int]:
+        """The participating arbiters."""
+        return self.stand_ins & self.live
+
+    def owned(self, call: Call, asks: Xdata | None = None) -> Call:
+        """Return `call` with this transaction as lock owner and the xdata `asks` added.
+
+        The last result is cached, because most changes to a file come from one caller.
+        """
+        if self.afr.is_inner and self.kind is not Kind.ENTRY and call.client not in self.afr.mirrors_above:
+            asks = {**(asks or {}), BYPASS_KEY: 1}
+        if asks:
+            return call.owned_by(self.call.lk_owner, {**call.xdata, **asks} if call.xdata else asks)
+        if call is not self._last_call:
+            self._last_call, self._last_call_owned = call, call.owned_by(self.call.lk_owner, call.xdata)
+        return self._last_call_owned
+
+    # --- lock --------------------------------------------------------------------------------------------------------
+
+    def begin(self) -> Phases[bool]:
+        """Lock and pre-op. Raise ENOTCONN if there is no quorum.
+
+        Return False if the transaction could not begin. `error` then says why, and no lock or dirty flag remains.
+        """
+        if self.pre_op_sent is None and not self._enough(self.live):
+            raise fail(errno.ENOTCONN, f"{self.afr.name}: too few children are up")
+        if self.afr.servers and may_lock_and_mark(self.afr, self.gfids) and not self._may_go_unannounced():
+            yield from self.begin_in_one_message()
+        if not self.announced and not (yield from self._begin_step_by_step()):
+            return False
+        if self._returned and (returned := (self._returned & self.live) - self.stand_ins):
+            yield from look_at_returned(self, returned, self._incomplete)
+            silent = (returned & self._lacking_bytes & self.live).difference(self._incomplete)
+            if silent and self.kind is Kind.DATA and self.good & self.live:
+                yield from self._have_say_incomplete(silent)
+        if not self._may_go_on():
+            yield from self._post_op(self.marked)
+            return False
+        if self.kind is Kind.ENTRY:
+            self.behind = frozenset(self.live - self.good)
+        return True
+
+    def begin_in_one_message(self) -> Phases[bool]:
+        """Lock and pre-op in one compound call.
+
+        Return False if a replica refused. No lock or dirty flag then remains, and the transaction may begin again
+        stepwise.
+        """
+        self._count_own_marks()
+        for child, changelog in (yield from lock_and_mark(self)):
+            self.announced = True
+            self._read_blame(child, changelog)
+        if not self.announced:
+            yield from self._unlock()  # whatever `lock_and_mark` could not release
+            self._know_owner()
+        return self.announced
+
+    def _begin_step_by_step(self) -> Phases[bool]:
+        if self.pre_op_sent is not None:
+            return (yield from self._pre_op())
+        yield from self._lock()
+        for _ in range(LATE_OBJECTS_MAX if self._not_found else 0):
+            if not self._not_found or not self._may_go_on() or not (yield from self._found_late()):
+                break
+            yield from self._lock()
+        if not self._may_go_on():
+            yield from self._unlock()
+            return False
+        return self._may_go_unannounced() or (yield from self._pre_op())
+
+    async def run(self, phases: Phases[object]) -> None:
+        """Run phases of this transaction.
+
+        An exception in the middle of them is a bug and is propagated. The outcome then counts as unknown, and all locks
+        are released.
+        """
+        try:
+            await self.steps.run(phases)
+        except Exception:
+            if self.steps.phase is not None or (self.granted and not self.steps.ended):
+                self.leave_unknown()
+                self.steps.start(self.end())
+            raise
+
+    def _lock(self) -> Phases[None]:
+        """Try each lock on all replicas concurrently. On contention, release all and block for them in order."""
+        for lock in self.locks:
+            answers: Answers[Any] = Answers()
+            asked = sorted(self.live - self.afr.laggards.fences.keys())
+            lock.take(answers, self.afr.laggards.unfenced(asked), self.call, self.domain, False)
+            if answers.flawless:
+                self.granted += [(lock, child) for child in asked]
+                continue
+            outcomes = yield sent("lock", answers)
+            failed = {child: outcome.errno for child, outcome in outcomes.items() if outcome.error is not None}
+            fenced = self.afr.laggards.fenced  # a fenced replica may still grant the lock
+            self.granted += [(lock, child) for child in outcomes if child not in failed or child in fenced]
+            busy = {child for child, code in failed.items() if code == errno.EAGAIN}
+            if busy:
+                yield from self._unlock()
+                yield from self._wait_for_locks(lock, busy, outcomes.keys() - failed.keys())
+                return
+            self._drop_refusing(lock.target, outcomes)
+
+    def _wait_for_locks(self, contended: Lock, busy: Collection[int], free: Collection[int]) -> Phases[None]:
+        """Acquire the locks one replica at a time. All clients use the same order, which prevents deadlock.
+
+        `contended` is the lock that another client holds; it was `free` on some replicas and `busy` on others. The busy
+        ones may be stragglers on which that client's fence keeps the lock. The free ones therefore count as holders: if
+        they are a quorum, the busy ones are waited for only as long as stragglers are.
+        """
+        for lock, child in [(lock, child) for lock in self.locks for child in sorted(self.live)]:
+            if self.steps.abandoned:
+                return
+            if child not in self.live:
+                continue
+            phase = self.phase("lock", [child], partial(lock.take, call=self.call, domain=self.domain, wait=True))
+            phase.withdraw = partial(lock.give, Answers(), (self.afr.children[child],), self.call, self.domain)
+            phase.before = {other for taken, other in self.granted if taken is lock}
+            if lock is contended and child in busy:
+                phase.before |= set(free)
+            outcomes = yield phase
+            if outcomes[child].ok or child in self.afr.laggards.fenced:
+                self.granted.append((lock, child))
+            self._drop_refusing(lock.target, outcomes)
+
+    def _drop_refusing(self, target: Loc | Fd, outcomes: Outcomes) -> None:
+        """Drop the replicas that refused the lock, noting those that lack the object."""
+        absent = [child for child, outcome in outcomes.items() if outcome.errno in (errno.ESTALE, errno.ENOENT)]
+        self._not_found |= dict.fromkeys(absent, target)
+        self._drop_stale(outcomes)
+
+    def _drop_stale(self, outcomes: Outcomes) -> None:
+        """Drop the replicas that failed.
+
+        ENOENT becomes ESTALE because the object was addressed by gfid. That makes the caller resolve the path again.
+        """
+        for outcome in outcomes.values():
+            if outcome.errno == errno.ENOENT:
+                outcome.error = fail(errno.ESTALE, outcome.child.name)
+        self.drop(outcomes)
+
+    def _found_late(self) -> Phases[bool]:
+        """Find out why some replicas lack an object that is locked on others.
+
+        - They missed its creation. The others continue without them.
+        - Another client removed it everywhere while this transaction waited for the lock, which a brick grants anyway.
+          Continuing on those bricks would blame replicas that missed nothing.
+        - Another client was creating it, and these replicas were the last to do so. They have it now, and for the same
+          reason the change must include them.
+
+        In the last case, release all locks and return True, so that the caller takes them again.
+        """
+        late: set[int] = set()
+        absent, self._not_found = self._not_found, {}
+        for target in {target.gfid: target for target in absent.values()}.values():
+            asked = self.live | {child for child in absent if absent[child].gfid == target.gfid}
+            ask = partial(self.ask_for_attributes, target=target)
+            outcomes = yield self.phase("look", asked & self.afr.copies.up, ask)
+            late |= {child for child, outcome in outcomes.items() if outcome.ok and child not in self.live}
+            self._drop_stale({child: outcome for child, outcome in outcomes.items() if child in self.live})
+        if not late or not self._may_go_on():
+            return False
+        yield from self._unlock()
+        self.live |= late & self.afr.copies.up
+        self.failures.clear()
+        return True
+
+    def ask_for_attributes(self, to: Answers[Any], children: Sequence[Translator], target: Loc | Fd) -> None:
+        if isinstance(target, Fd):
+            to.wind(children, Translator.fstat, self.call, target)
+        else:
+            to.wind(children, Translator.stat, self.call, target)
+
+    def _may_go_unannounced(self) -> bool:
+        """Return whether `optimistic-change-log` lets this transaction skip the pre-op.
+
+        That applies to entry and metadata changes while all replicas participate and are known to be good.
+        """
+        copies = self.afr.copies
+        if self.kind is Kind.DATA or not self.afr.optimistic_change_log or len(self.live) < len(copies.keys.pending):
+            return False
+        return all(copies.known_readable(gfid) == self.live for gfid in self.gfids)
+
+    def _may_go_on(self) -> bool:
+        """Return False and set `error` if the caller was cancelled, or no quorum or no good replica remains."""
+        if self.steps.abandoned:
+            self.error = self.error or fail(errno.ECANCELED, self.afr.name)
+            return False
+        if self.good and self.good.isdisjoint(self.live):
+            index = self.afr.copies.index  # a stale replica may have failed only because it lacks the object
+            of_good = [failure for failure in self.failures if index[failure.child] in self.good]
+            self.error = combined_error(of_good or self.failures)
+            return False
+        if self._incomplete and not self.good:
+            self.error = only_a_part(self.afr, self.gfids[0], self._incomplete)
+            return False
+        if self.stand_ins and not self.good:
+            self.error = fail(errno.ENOTCONN, f"{self.afr.name}: no good copy with bytes is up")
+            return False
+        if not self._enough(self.live):
+            return False
+        if not self.good:
+            self.error = CopiesDiffer(f"{self.afr.name}: no copy of {self.gfids[0].text} is known to be good")
+        return bool(self.good)
+
+    # --- pre-op ------------------------------------------------------------------------------------------------------
+
+    def _pre_op(self) -> Phases[bool]:
+        """Set the dirty flag on each object and read the existing blame.
+
+        Return False, after clearing the flags and unlocking, if the change may not proceed.
+        """
+        self.announced = True
+        self._count_own_marks()
+        values = self.announcement
+        for number, target in enumerate(self.marked, 1):
+            answers = self.pre_op_sent
+            if answers is None:
+                self.xattrop(answers := Answers(), self.afr.laggards.unfenced(self.live), target, values)
+            outcomes = self.steps.by_child(answers.outcomes) if answers.flawless else (yield sent("pre-op", answers))
+            if not answers.flawless:
+                self.drop(outcomes)
+            for child in self.live:
+                self._read_blame(child, outcomes[child].reply.values)
+            if not self._may_go_on():
+                yield from self._post_op(self.marked[:number])
+                return False
+        return True
+
+    def _count_own_marks(self) -> None:
+        """Register this transaction's dirty flags on directories, just before the pre-op is sent."""
+        for gfid in self.gfids if self.kind is Kind.ENTRY else ():
+            own = self.afr.copies.announcing.setdefault(gfid, set())
+            own.add(self)
+            self._own_marks = max(self._own_marks, len(own))
+
+    def _disown_marks(self) -> None:
+        """Unregister this transaction's dirty flags, which are about to be cleared or left to a healer."""
+        announcing = self.afr.copies.announcing
+        for gfid in self.gfids if announcing else ():
+            if (own := announcing.get(gfid)) is not None:
+                own.discard(self)
+                if not own:
+                    del announcing[gfid]
+
+    def _read_blame(self, child: int, changelog: Mapping[str, bytes]) -> None:
+        """Record from a replica's pre-op reply whom it blames and whether its own copy is partial."""
+        keys = self.afr.copies.keys
+        if changelog == self.announcement and not keys.arbiters:
+            self.stand_ins, self._asked = NOBODY, True
+            return  # it blames nobody, and no other change is in flight
+        record = Record.read(keys, changelog)
+        lacks = [*enumerate(record.pending)]
+        if self.kind is Kind.ENTRY and record.dirty[Kind.ENTRY] > self._own_marks:
+            self._left_marked = {**self._left_marked, child: record}
+        if self.kind is Kind.DATA and record.stand_ins:
+            self._unblamed -= record.stand_ins
+            self.good, self.good_in_all = self.good - record.stand_ins, self.good_in_all - record.stand_ins
+        if self.kind is Kind.DATA:  # a replica gets the data unless every copy lists it as an arbiter
+            self.stand_ins = record.stand_ins if not self._asked else self.stand_ins & record.stand_ins
+            self._asked = True
+        if any(record.incomplete) and child not in record.stand_ins:
+            self._incomplete = {**self._incomplete, child: record}
+            lacks.append((child, record.incomplete))
+        for other, counters in lacks:
+            if any(counters):
+                if counters[Kind.DATA] and self.kind is not Kind.ENTRY:
+                    self._lacking_bytes |= {other}
+                if (counters[Kind.DATA] or counters[Kind.METADATA]) and self.kind is not Kind.ENTRY:
+                    self._returned |= {other}
+                self.good_in_all -= {other}
+                if counters[self.kind]:
+                    self._unblamed -= {other}
+                    # If every replica of a directory is blamed, each lacks some entries. All then count as good, and
+                    # each entry is decided separately.
+                    unblamed = self._unblamed or frozenset(self.live if self.kind is Kind.ENTRY else ())
+                    self.good = self.afr.suspects.prefer_trusted(unblamed)
+
+    def _have_say_incomplete(self, children: frozenset[int]) -> Phases[None]:
+        """Flag copies that missed data as partial before they take new writes.
+
+        Otherwise a mixture of two versions would be read if no other replica were reachable.
+        """
+        values, target = {self.afr.copies.keys.incomplete: packed(Kind.DATA, 1)}, self.marked[0]
+        self.drop((yield self.phase("pre-op", children, partial(self.xattrop, target=target, values=values))))
+        if self.afr.ensure_durability:
+            self.drop((yield self._sync_phase(children & self.live)))
+
+    # --- results of changes ------------------------------------------------------------------------------------------
+
+    def happened(self, blame: frozenset[int]) -> None:
+        """Record a successful change that the replicas `blame` missed. They are dropped and no longer read."""
+        if blame - self.blamed:
+            self.blamed |= blame
+            if self.kind is Kind.DATA:
+                self._refusing |= blame & self.live
+            self.live -= blame
+            self.good -= blame
+            self.good_in_all -= blame
+            for gfid in self.gfids:
+                self.afr.copies.missed(gfid, blame)
+
+    def leave_unknown(self) -> None:
+        """Record that a change failed but may have been applied on some replicas.
+
+        The dirty flags then stay, so that a healer compares the replicas.
+        """
+        self.outcome_unknown = True
+        for gfid in self.gfids:
+            self.afr.copies.ask_again(gfid)
+
+    def put_on_record(self, blame: frozenset[int]) -> Phases[None]:
+        """Write the blame for the current change to disk while the transaction stays open.
+
+        A replica is blamed once per missed entry operation, but only once for all the data it misses.
+        """
+        if self.kind is Kind.ENTRY:
+            self.on_record -= blame
+        owed = (blame if self.kind is Kind.ENTRY else self.blamed) - self.on_record
+        if owed:
+            yield from self._add_to_counters(self.marked, owed, self.afr.copies.keys.owed(owed, (self.kind,)))
+
+    # --- post-op -----------------------------------------------------------------------------------------------------
+
+    def end(self) -> Phases[None]:
+        """Fsync overwritten data, then post-op and unlock. After an unknown outcome the dirty flags stay."""
+        yield from self._close()
+        if self.outcome_unknown or self.blamed & self.afr.copies.up:
+            self.afr.healer.wake_later()  # a replica that stays online would not otherwise wake the healer
+
+    @property
+    def ends_plainly(self) -> bool:
+        """Whether ending needs only the post-op and unlock: all replicas agreed and no fsync is due.
+
+        Always false with `laggard-timeout`, because the caller must learn of a late reply.
+        """
+        everywhere = len(self.live) == len(self.afr.copies.keys.pending)
+        return everywhere and not (self.outcome_unknown or self.blamed or self.unstable or self.afr.laggard_timeout)
+
+    @property
+    def ends_unwatched(self) -> bool:
+        """Whether the transaction ends plainly in one message, so that no caller has to wait for it.
+
+        If this client dies first, identical replicas keep a dirty flag. GlusterFS bricks need two messages, the second
+        after the reply to the first. A caller that did not wait for that and then computed for a long time would block
+        all other clients with its locks.
+        """
+        return self.ends_plainly and take_chains(self.afr, self.live)
+
+    def _close(self) -> Phases[None]:
+        self.afr.changed()
+        if self.outcome_unknown:
+            if not self.announced:  # there was no pre-op, but the healer still needs a dirty flag
+                yield from self._add_to_counters(
+                    self.marked, frozenset(), {self.afr.copies.keys.dirty: packed(self.kind, 1)}
+                )
+            yield from self._unlock()
+            return
+        if self.unstable and self.afr.ensure_durability and not (yield from self._fsync()):
+            yield from self._unlock()
+            return
+        yield from self._post_op(self.marked)
+
+    def _fsync(self) -> Phases[bool]:
+        """Fsync the file, and return whether a quorum made the data durable.
+
+        - If a quorum did, every other replica is blamed.
+        - Otherwise the outcome is unknown. If a good replica synced, the replicas that refused are blamed.
+
+        In the second case an unreachable replica is not blamed, because it received all the writes. Another client may
+        reach it, continue on it and blame the others, and the replicas would then blame each other.
+        """
+        outcomes = yield self._sync_phase(self.live - self.stand_ins)
+        kept = frozenset(child for child, outcome in outcomes.items() if outcome.ok)
+        if kept & self.good and self.afr.copies.quorum.met(kept | self.witnesses):
+            self.happened(frozenset(range(len(self.afr.copies.keys.pending))) - kept - self.stand_ins)
+            return True
+        refused = frozenset(outcomes) - kept - {c for c, each in outcomes.items() if each.errno == errno.ENOTCONN}
+        self.unsaved = combined_error([outcome for outcome in outcomes.values() if not outcome.ok])
+        self.leave_unknown()
+        if kept & self.good:
+            self.happened(refused)
+            yield from self.put_on_record(refused)
+        return False
+
+    def _sync_phase(self, children: Collection[int]) -> Phase:
+        fd = self.marked[0] if isinstance(self.marked[0], Fd) else Fd(self.marked[0].gfid, os.O_RDWR)
+        return self.phase("fsync", children, lambda to, nodes: to.wind(nodes, Translator.fsync, self.call, fd, 1))
+
+    def _post_op(self, marked: Sequence[Loc | Fd]) -> Phases[None]:
+        """Clear the dirty flags, blame the replicas that missed a change, and unlock."""
+        self._disown_marks()
+        owed = self.blamed - self.on_record
+        if self.announced and not owed and take_chains(self.afr, self.live):
+            yield from unmark_and_unlock(self, dict.fromkeys(self.live, len(marked)))
+        elif self.announced or owed:
+            keys = self.afr.copies.keys
+            values = self.settlement(owed) if self.announced else keys.owed(owed, (self.kind,))
+            yield from self._add_to_counters(marked, owed, values)
+        if self.granted:
+            yield from self._unlock()
+
+    def _add_to_counters(
+        self, marked: Sequence[Loc | Fd], owed: frozenset[int], values: dict[str, bytes]
+    ) -> Phases[None]:
+        """Update the counters of the marked objects, one object at a time.
+
+        The second update goes only to replicas that applied the first. If a rename is recorded in only one of its two
+        directories, the counter on the moved object decides.
+        """
+        children: Collection[int] = self.live
+        for target in marked:
+            answers: Answers[Any] = Answers()
+            self.xattrop(answers, self.afr.laggards.unfenced(children), target, values)
+            if answers.flawless and not owed and self.moved is None:
+                continue
+            outcomes = yield sent("post-op", answers)
+            self.drop(outcomes)  # a replica that fails here keeps its dirty flag
+            children = {child for child, outcome in outcomes.items() if outcome.ok}
+        if self._refusing:
+            # If a replica cannot store even this flag, the others' blame has to suffice.
+            refusing, self._refusing = self._refusing & self.afr.copies.up, frozenset()
+            told = {self.afr.copies.keys.incomplete: packed(self.kind, 1)}
+            yield self.phase("post-op", refusing, partial(self.xattrop, target=marked[0], values=told))
+        # Invalidate again: a reader may have inspected the replicas after the change but before the blame was stored.
+        for gfid in self.gfids if owed else ():
+            self.afr.copies.missed(gfid, owed)
+        if not owed or self._enough(children):
+            self.on_record |= owed
+            if self.moved is not None:
+                yield from self._forget_move(self.moved, children)
+        else:
+            self.leave_unknown()  # the change succeeded, but fewer than a quorum stored the blame
+            self.error = outcome_unknown(self.error or fail(errno.EIO))
+
+    def _forget_move(self, moved: Loc, children: Collection[int]) -> Phases[None]:
+        """Clear the moved object's counter now that both directories record the rename. A healer does it on failure."""
+        values = self.afr.copies.keys.owed_move(self.blamed, -1)
+        yield self.phase("post-op", children, partial(self.xattrop, target=moved, values=values))
+
+    # --- unlock ------------------------------------------------------------------------------------------------------
+
+    def _unlock(self) -> Phases[None]:
+        """Release all locks. An unreachable child drops its locks when its connection ends."""
+        self._disown_marks()
+        granted, self.granted = self.granted, []
+        answers: Answers[Any] = Answers()
+        for lock in self.locks:
+            holders = [child for taken, child in granted if taken is lock]
+            self.afr.laggards.give(answers, holders, lock, self.call, self.domain)
+        if not answers.flawless:
+            yield sent("unlock", answers)
+
+    # --- helpers for the phases --------------------------------------------------------------------------------------
+
+    @property
+    def domain(self) -> str:
+        return self.afr.name
+
+    @property
+    def announcement(self) -> dict[str, bytes]:
+        """The xattrop values of the pre-op."""
+        keys = self.afr.copies.keys
+        if self.kind is Kind.ENTRY and not self.own_mark and self.afr.reaches_only_our_servers:
+            return keys.beside_own_mark
+        return keys.pre_op(self.kind, self.own_mark)
+
+    def settlement(self, owed: Collection[int] = ()) -> dict[str, bytes]:
+        """Return the xattrop values of a post-op that blames the replicas `owed`."""
+        return self.afr.copies.keys.post_op(self.kind, owed, self.own_mark)
+
+    def phase(
+        self,
+        name: str,
+        children: Collection[int],
+        wind: Callable[[Answers[Any], Sequence[Translator]], None],
+    ) -> Phase:
+        """Return a phase that sends a fop to those of `children` that are not fenced."""
+
+        def send() -> Answers[Any]:
+            answers: Answers[Any] = Answers()
+            wind(answers, self.afr.laggards.unfenced(children))
+            return answers
+
+        return Phase(name, send)
+
+    def xattrop(
+        self, to: Answers[Any], children: Sequence[Translator], target: Loc | Fd, values: dict[str, bytes]
+    ) -> None:
+        """Add `values` to an object's counters, and send its queued journal entries along."""
+        missed = self.missed.pop(target.gfid, None)
+        call = self.call if missed is None else self.call.with_xdata({MISSED_KEY: pack(missed)})
+        if isinstance(target, Fd):
+            to.wind(children, Translator.fxattrop, call, target, XattropKind.ADD_ARRAY, values)
+        else:
+            to.wind(children, Translator.xattrop, call, target, XattropKind.ADD_ARRAY, values)
+
+    def drop(self, outcomes: Outcomes) -> None:
+        """Drop the replicas that failed a phase. They are blamed for any change they miss from now on."""
+        for child, outcome in outcomes.items():
+            if outcome.error is not None:
+                self.failures.append(outcome)
+                self.live.discard(child)
+
+    def _enough(self, children: Collection[int]) -> bool:
+        """Return whether `children` are a quorum. If not, set `error` from the failures so far."""
+        if self.afr.copies.quorum.met(children):
+            return True
+        self.error = combined_error(self.failures)
+        return False
+
+
+# --- unlocked ---------------------------------------------------------------------------------------------------------
+# Deferred locking for transactions on an open file on local bricks. The lock is usually never taken.
+#
+# The lock excludes other clients and healers. Bricks with `locks_at_once` have no client other than this afr, whose own
+# healers and strict reads announce themselves through `OpenTransactions.released`. The lock is taken only then, before
+# they can request it. The on-disk changelog is the same as in any other transaction.
+
+ADD = XattropKind.ADD_ARRAY
+
+
+def may_put_off_lock(afr: ReplicaSet, fd: Fd) -> bool:
+    """Return whether every replica is an exclusive local brick that is online, good and has the file open."""
+    for child in afr.children:
+        if not child.locks_at_once or child not in fd.slots:
+            return False
+    copies = afr.copies
+    if not afr.is_alone or afr.laggard_timeout or afr.suspects.children or copies.keys.arbiters:
+        return False
+    state = copies.inodes.known(fd.gfid)
+    if state is None or state.generation != copies.generation or state.missed_removal:
+        return False
+    return len(state.readable) == len(copies.up) == len(copies.keys.pending)
+
+
+def announce(transaction: Transaction) -> bool:
+    """Do the pre-op without the lock.
+
+    Return False if a replica refused or has other counters set. The lock is then taken, and `Transaction.begin`
+    evaluates the replies.
+    """
+    children, values = transaction.afr.children, transaction.announcement
+    replies = replies_at_once(children, "fxattrop", (transaction.call, transaction.marked[0], ADD, values))
+    if type(replies) is list and [reply.values for reply in replies].count(values) == len(children):
+        transaction.announced = True
+        return True
+    transaction.pre_op_sent = answers_of(children, replies)
+    take_lock(transaction)
+    return False
+
+
+def take_lock(transaction: Transaction) -> None:
+    """Take the deferred lock, which turns the transaction into an ordinary one."""
+    afr, answers = transaction.afr, Answers[Any]()
+    lock = InodeLock.for_data(transaction.marked[0])
+    lock.take(answers, afr.laggards.unfenced(transaction.live), transaction.call, transaction.domain, wait=False)
+    outcomes = transaction.steps.by_child(answers.outcomes)
+    transaction.locks = [lock]
+    transaction.granted = [(lock, child) for child, outcome in outcomes.items() if outcome.ok]
+    transaction.drop(outcomes)
+
+
+def settle(transaction: Transaction) -> Answers[Any] | None:
+    """Do the post-op of a transaction that `ends_plainly`. A replica that refuses keeps its dirty flag.
+
+    Return None if all replicas succeeded immediately, else their answers.
+    """
+    afr = transaction.afr
+    afr.changed()
+    args = transaction.call, transaction.marked[0], ADD, transaction.settlement()
+    replies = replies_at_once(afr.children, "fxattrop", args)
+    return replies if isinstance(replies, Answers) else None

@@ -1,0 +1,484 @@
+"""Find the object at a name, and the child that has it.
+
+The hashed child is queried first. It has the file, or a link file that points to it. If it has neither, all children
+are queried, as a file stays on its child when it is renamed or the volume grows.
+"""
+
+from __future__ import annotations
+
+import errno
+import logging
+import os
+import stat as mode_bits
+import time
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
+from typing import TypeVar
+
+from volgraph.graph import (
+    NULL_GFID,
+    Call,
+    Gfid,
+    Iatt,
+    Loc,
+    LookedUp,
+    NewAttributes,
+    Outcome,
+    State,
+    Translator,
+    fail,
+    fan_out,
+)
+from volgraph.graph._attrs import define
+from volgraph.graph.errors import with_errno
+from volgraph.graph.features import Way, look_along
+from volgraph.translators.common.cluster import version_of
+
+from . import dir_heal
+from .dir_heal import gfid_at
+from .layout import LINK_MODE, LINKTO_KEY, child_for, is_link, linkto_of, looks_copied, without_copied_mode
+from .locks import locked, name_locks
+from .members import ABSENT, OWN_PREFIX, Answers, Children, asking, by_system, without_own
+
+# --- linking ----------------------------------------------------------------------------------------------------------
+# Create and remove link files.
+
+R = TypeVar("R")
+
+ATTEMPTS_MAX = 4
+
+
+async def with_link(
+    children: Children, at: Translator, loc: Loc, file: Iatt, place: Translator, make: Callable[[], Awaitable[R]]
+) -> R:
+    """Run `make`, which creates a new name on `place`, and create a link file to it on child `at`.
+
+    The link file is created first, as some GlusterFS clients cannot find the file without it. But those clients remove
+    a dangling link file if they look the name up at that moment, so it is recreated if it is gone afterwards.
+    """
+    await make_link(children, at, loc, file, place)
+    try:
+        made = await make()
+    except OSError as error:
+        if error.errno != errno.ENOTCONN:  # after ENOTCONN the name may exist anyway
+            with suppress(OSError):
+                await remove_link(children, at, loc, file.gfid)
+        raise
+    with suppress(OSError):  # the file can be found without it
+        if await _object_at(children, at, loc) is None:
+            await make_link(children, at, loc, file, place)
+    return made
+
+
+async def make_link(children: Children, at: Translator, loc: Loc, file: Iatt, place: Translator) -> None:
+    """Create a link file on child `at` that points to `place`, replacing one that points elsewhere.
+
+    Raise EEXIST if another object has the name.
+    """
+    loc = Loc(parent=loc.parent, name=loc.name)
+    linkto = f"{place.name}\0".encode()
+    making = children.own_call({"gfid-req": file.gfid, LINKTO_KEY: linkto, "glusterfs-internal-fop": "yes"})
+    for attempt in range(ATTEMPTS_MAX):
+        try:
+            await at.mknod(making, loc, mode_bits.S_IFREG | LINK_MODE, 0, 0)
+            break
+        except FileExistsError:
+            if attempt == ATTEMPTS_MAX - 1:
+                raise
+        stands = await _object_at(children, at, loc)
+        if stands is not None:
+            if not is_link(stands.iatt, stands.xdata):
+                raise fail(errno.EEXIST, f"{at.name} has another file of that name")
+            if stands.iatt.gfid == file.gfid and linkto_of(stands.xdata) == place.name:
+                return
+            await at.unlink(children.own_call(), loc)
+        elif await _object_at(children, at, Loc(file.gfid)) is not None:
+            # The file has several names, and already has a link file here. volgraph's bricks allow only one inode per
+            # gfid, so add a hard link.
+            await at.setxattr(children.own_call(), Loc(file.gfid), {LINKTO_KEY: linkto})
+            await at.link(children.own_call(), Loc(file.gfid), loc)
+            return
+    if file.uid or file.gid:
+        await at.setattr(children.own_call(), Loc(file.gfid), NewAttributes(uid=file.uid, gid=file.gid))
+
+
+async def remove_link(children: Children, at: Translator, loc: Loc, gfid: Gfid | None = None) -> bool:
+    """Remove a link file, but never anything else. Return False if there is none, or it has another gfid."""
+    stands = await _object_at(children, at, loc)
+    if stands is None or not is_link(stands.iatt, stands.xdata) or gfid not in (None, stands.iatt.gfid):
+        return False
+    await at.unlink(children.own_call(), Loc(parent=loc.parent, name=loc.name))
+    return True
+
+
+async def _object_at(children: Children, at: Translator, loc: Loc) -> LookedUp | None:
+    try:
+        return await at.lookup(asking(children.own_call()), loc)
+    except FileNotFoundError:
+        return None
+
+
+# --- finding (main) ---------------------------------------------------------------------------------------------------
+
+UNCERTAIN = ABSENT | {errno.ENOTCONN}
+"""Errors after which another child may still have the object."""
+
+
+@define
+class Found:
+    """The result of looking up an object."""
+
+    answer: LookedUp
+    """The reply for the caller."""
+    place: Translator | None = None
+    """The child that has the file. None for a directory, which is on all children."""
+    others: Sequence[Translator] = ()
+    """Other children that have a link file with this name, or the target copy of a migration."""
+    hidden: Sequence[Translator] = ()
+    """Children that have a different file with this name (see `clear_hidden`)."""
+    copied_to: Translator | None = None
+    """The child to which GlusterFS is migrating the file."""
+
+    @property
+    def gfid(self) -> Gfid:
+        return self.answer.iatt.gfid
+
+    @property
+    def iatt(self) -> Iatt:
+        return self.answer.iatt
+
+    def require_expected(self, loc: Loc) -> None:
+        """Raise ESTALE if `loc` expects a different gfid."""
+        if loc.gfid not in (NULL_GFID, self.gfid):
+            raise fail(errno.ESTALE, loc.name)
+
+
+class Search:
+    """One lookup across several children, each of which is queried once.
+
+    A name is looked up without the gfid that the caller expects. Otherwise a child with a different file under this
+    name would return ESTALE, as if it had none.
+    """
+
+    def __init__(self, children: Children, call: Call, loc: Loc, answers: Answers | None = None) -> None:
+        self.children = children
+        self.call = asking(call)
+        self.loc = Loc(parent=loc.parent, name=loc.name) if loc.named else loc
+        self.answers: dict[Translator, Outcome[LookedUp]] = {**(answers or {})}
+
+    async def ask(self, children: Iterable[Translator | None]) -> None:
+        """Query those of `children` that are up and have not been queried yet."""
+        some = [each for each in children if each is not None and each not in self.answers and each.state is State.UP]
+        if len(some) == 1:  # fast path: no task needed
+            outcome: Outcome[LookedUp] = Outcome(some[0])
+            try:
+                outcome.value = await some[0].lookup(self.call, self.loc)
+            except OSError as error:
+                outcome.error = with_errno(error)
+            self.answers[outcome.child] = outcome
+        elif some:
+            for outcome in await fan_out(some, Translator.lookup, self.call, self.loc):
+                self.answers[outcome.child] = outcome
+
+    def target_of(self, child: Translator | None) -> Translator | None:
+        """Return the target of the link file on `child`, or None if there is no link file or no such child."""
+        reply = None if child is None or child not in self.answers else self.answers[child].value
+        if reply is None or not is_link(reply.iatt, reply.xdata):
+            return None
+        return self.children.called(linkto_of(reply.xdata))
+
+    def gfid_on(self, child: Translator) -> Gfid | None:
+        reply = self.answers[child].value if child in self.answers else None
+        return None if reply is None else reply.iatt.gfid
+
+    @property
+    def is_dir(self) -> bool:
+        return any(outcome.value is not None and outcome.value.iatt.is_dir for outcome in self.answers.values())
+
+    @property
+    def all_lack_it(self) -> bool:
+        """Whether every queried child has neither the object nor a link file with its name."""
+        return all(outcome.errno == errno.ENOENT for outcome in self.answers.values())
+
+    def file(self, hashed: Translator | None) -> Found | None:
+        """Return the file, if a queried child has it.
+
+        If two children have one, the hashed child wins, or else the child to which its link file points.
+        """
+        having = [
+            child
+            for child, outcome in self.answers.items()
+            if outcome.value is not None and not is_link(outcome.value.iatt, outcome.value.xdata)
+        ]
+        if not having:
+            return None
+        place = next((child for child in (hashed, self.target_of(hashed)) if child in having), having[0])
+        reply = self.answers[place].value
+        assert reply is not None
+        target = self.children.called(linkto_of(reply.xdata))
+        gfid = reply.iatt.gfid
+        hidden = [child for child in having if self.gfid_on(child) != gfid]
+        others = [
+            child
+            for child, outcome in self.answers.items()
+            if child is not place and child not in hidden and outcome.value is not None
+        ]
+        if target is not None and target not in (place, *others):
+            others.append(target)
+        iatt, copied = reply.iatt, target is not None and looks_copied(reply.iatt)
+        shown = LookedUp(without_copied_mode(iatt) if copied else iatt, reply.postparent, without_own(reply.xdata))
+        return Found(shown, place, others, hidden, target if copied else None)
+
+    def error(self, hashed: Translator | None) -> OSError:
+        """Return the error for a search that found nothing.
+
+        It is ENOTCONN if an offline child may have the file, and EIO if a child that is not in the spec has it.
+        """
+        errors = [outcome.error for outcome in self.answers.values() if outcome.error is not None]
+        for error in errors:
+            if error.errno not in UNCERTAIN:
+                return error
+        for child, outcome in self.answers.items():
+            reply = outcome.value
+            if reply is not None and is_link(reply.iatt, reply.xdata) and self.target_of(child) is None:
+                why = f"{linkto_of(reply.xdata)} has the file, and is not in the spec. Is it new? Open the volume again"
+                return fail(errno.EIO, f"{self.children.name}: {why}")
+        away = self.children.away
+        unsure = [child for child in self.answers if self.answers[child].errno == errno.ENOTCONN]
+        targets = [self.target_of(child) for child in self.answers]
+        may_have = [target for target in targets if target is not None and (target in away or target in unsure)]
+        if not may_have and (hashed is None or hashed in away or hashed in unsure):
+            may_have = [hashed] if hashed is not None else [*away, *unsure]
+        if may_have:
+            names = " and ".join(child.name for child in may_have)
+            return OSError(errno.ENOTCONN, f"{names} cannot be reached, and may have it")
+        if errors and all(error.errno == errno.ESTALE for error in errors):
+            return errors[0]
+        return fail(errno.ENOENT, self.loc.name or self.loc.gfid.text)
+
+
+async def hashed_child(children: Children, directory: Gfid, name: bytes) -> Translator | None:
+    """Return the hashed child of a name, or None if it is offline and its hash range is unknown."""
+    name_hash = children.hash_of(name)
+    child = child_for(await dir_heal.layout_of(children, directory), name_hash)
+    if child is None and not children.away:  # the cached layout predates the return of a child
+        child = child_for(await dir_heal.read_layout(children, directory), name_hash)
+    return child
+
+
+def where_it_belongs(children: Children, hashed: Translator, reply: LookedUp) -> LookedUp | None:
+    """Return the reply for the caller if the hashed child has the file itself, or None if `find` is needed."""
+    if reply.iatt.is_dir or linkto_of(reply.xdata):
+        return None
+    children.known[reply.iatt.gfid].place = hashed
+    return LookedUp(reply.iatt, reply.postparent, without_own(reply.xdata))
+
+
+async def find(
+    children: Children, call: Call, loc: Loc, *, everywhere: bool = False, answers: Answers | None = None
+) -> Found:
+    """Look up `loc`. Raise ENOENT, ESTALE or ENOTDIR, or ENOTCONN if an offline child may have the object.
+
+    With `everywhere`, all children are queried concurrently, which suits a caller that expects to find nothing.
+    `answers` has the replies that were already received.
+    """
+    if not loc.named:
+        return await find_object(children, call, loc.gfid)
+    hashed = await hashed_child(children, loc.parent, loc.name)
+    search = Search(children, call, loc, answers)
+    await search.ask(children.all if everywhere else [hashed])
+    first = None if hashed is None else search.answers.get(hashed)
+    if first is not None and first.error is not None and first.errno not in UNCERTAIN:
+        raise first.error  # an invalid name or missing permission
+    await search.ask([search.target_of(hashed)])
+    found = None if search.is_dir else search.file(hashed)
+    if found is None:
+        await search.ask(children.all)
+        if search.is_dir:
+            return await _directory(children, call, search.loc, search.answers)
+        found = search.file(hashed)
+    if found is None:
+        if len(search.answers) < len(children.all) or not search.all_lack_it:
+            raise search.error(hashed)
+        if not everywhere:
+            children.found_free(loc)  # the caller may be about to create it
+        raise fail(errno.ENOENT, loc.name)
+    if found.hidden and (first is None or first.errno == errno.ENOTCONN):
+        name = "a child" if hashed is None else hashed.name
+        raise OSError(errno.ENOTCONN, f"{name} cannot be reached, and knows which of two files has this name")
+    children.known[found.gfid].place = found.place
+    if hashed is not None and hashed.state is State.UP and hashed is not found.place:
+        await _mend_link(children, search, hashed, found)
+    return found
+
+
+async def _mend_link(children: Children, search: Search, hashed: Translator, found: Found) -> None:
+    """Repair a missing or wrong link file on the hashed child. Some clients need it to find the file."""
+    assert found.place is not None
+    if search.target_of(hashed) is found.place and search.gfid_on(hashed) == found.gfid:
+        return
+    with suppress(OSError):  # the file can still be found
+        await children.tasks.start(_link_again(children, search.loc, hashed, found))
+        found.others = [*{*found.others, hashed}]
+
+
+async def _link_again(children: Children, loc: Loc, hashed: Translator, found: Found) -> None:
+    """Create the link file, unless another client is changing the name, in which case `found` is already stale."""
+    async with locked(children, *name_locks(hashed, loc.parent, loc.name), wait=False):
+        search = Search(children, children.own_call(), loc)
+        await search.ask(children.all)
+        now = search.file(hashed)
+        if now is not None and now.place is found.place and now.gfid == found.gfid:
+            assert now.place is not None
+            await make_link(children, hashed, loc, now.iatt, now.place)
+
+
+async def find_or_none(children: Children, call: Call, loc: Loc) -> Found | None:
+    """Like `find`, for a name that is about to be created. Return None if it is free."""
+    try:
+        return await find(children, call, loc, everywhere=True)
+    except FileNotFoundError:
+        return None
+
+
+async def find_object(children: Children, call: Call, gfid: Gfid) -> Found:
+    """Look up an object by gfid, starting with the child on which it was last seen."""
+    known = children.known.known(gfid)
+    search = Search(children, call, Loc(gfid))
+    if known is not None and known.place is not None:
+        await search.ask([known.place])
+    if search.file(None) is None:
+        await search.ask(children.all)
+    if search.is_dir:
+        return await _directory(children, call, Loc(gfid), search.answers)
+    found = search.file(None)
+    if found is None:
+        raise search.error(None)
+    children.known[gfid].place = found.place
+    return found
+
+
+async def _directory(children: Children, call: Call, loc: Loc, answers: Answers) -> Found:
+    return Found(await dir_heal.look(children, call, loc, answers))
+
+
+async def found_by_gfid(children: Children, call: Call, gfid: Gfid) -> Found:
+    """Like `find_object`, for a fop on an object that was looked up earlier. Raise ESTALE if it is gone."""
+    try:
+        return await find_object(children, call.with_xdata(None), gfid)
+    except FileNotFoundError as error:
+        raise fail(errno.ESTALE, gfid.text) from error
+
+
+async def place_of(children: Children, call: Call, gfid: Gfid) -> Translator | None:
+    """Return the child that has a file, from the cache if possible, or None for a directory. May raise ESTALE."""
+    known = children.known.known(gfid)
+    if known is not None and known.place is not None:
+        return known.place
+    if known is not None and known.layout is not None:
+        return None
+    return (await found_by_gfid(children, call, gfid)).place
+
+
+# --- along_a_way ------------------------------------------------------------------------------------------------------
+# Look up a whole path in one round trip.
+#
+# The directories on the path exist on all children. So the hashed child of the last name can verify them and look up
+# that name in the same message.
+
+
+async def lookup_along(children: Children, call: Call, way: Way) -> LookedUp:
+    """See `Translator.lookup_along`."""
+    last = way[-1]
+    directory = children.known.known(last.parent)
+    hashed = None
+    if len(way) > 1 and directory is not None and directory.layout is not None:
+        hashed = child_for(directory.layout, children.hash_of(last.name))
+    if hashed is None or hashed.state is not State.UP:
+        return await look_along(children.node, call, way)
+    told: Outcome[LookedUp] = Outcome(hashed)
+    try:
+        told.value = await hashed.lookup_along(asking(call), way)
+    except FileNotFoundError as error:
+        told.error = error
+    except OSError as error:
+        if error.errno != errno.ENOTCONN:
+            raise
+        return await look_along(children.node, call, way)
+    if told.value is not None and (answer := where_it_belongs(children, hashed, told.value)) is not None:
+        return answer
+    return (await find(children, call, last, answers={hashed: told})).answer
+
+
+# --- hidden_files -----------------------------------------------------------------------------------------------------
+# Resolve different files that have one name on several children.
+#
+# Callers see one of the files, which hides the others for as long as it has the name. So a hidden file must be moved
+# before the name is removed, or it would reappear. One that was left by a client that crashed in a rename is deleted.
+# Any other may contain data that was written while a child or a replica was offline, so it is saved as a conflict copy.
+
+log = logging.getLogger("volgraph.distribute")
+
+REPLACED_KEY = f"{OWN_PREFIX}.volgraph-replaced-by"
+"""An xattr on a file that a rename is about to replace with a file on another child: the gfid of that file."""
+
+Kept = dict[Gfid, bytes]
+"""The name of each conflict copy, by gfid."""
+
+
+async def mark_replaced(children: Children, child: Translator, replaced: Gfid, by: Gfid) -> None:
+    """Set `REPLACED_KEY`, before a rename during which two children briefly have a file under the new name."""
+    with suppress(OSError):  # on failure a leftover is saved as a conflict copy
+        await child.setxattr(children.own_call(), Loc(replaced), {REPLACED_KEY: bytes(by)})
+
+
+async def _is_replaced(children: Children, child: Translator, gfid: Gfid, by: Gfid) -> bool:
+    with suppress(OSError):
+        return (await child.getxattr(children.own_call(), Loc(gfid), REPLACED_KEY)).values.get(REPLACED_KEY) == by
+    return False
+
+
+async def clear_hidden(children: Children, call: Call, found: Found, loc: Loc) -> Kept:
+    """Delete or rename the files that `found` hides.
+
+    The caller must hold the lock on the name. Otherwise another client may have created a file there since.
+    """
+    own, at, kept = by_system(call), Loc(parent=loc.parent, name=loc.name), Kept()
+    for child in found.hidden:
+        assert found.place is not None
+        gfid = await gfid_at(children, child, at)
+        if gfid is None:
+            continue
+        was_replaced = await _is_replaced(children, child, gfid, found.gfid)
+        if was_replaced or await _is_replaced(children, found.place, found.gfid, gfid):
+            await child.unlink(own, at)
+            continue
+        beside = await _free_name(children, child, at)
+        await child.rename(own, at, beside)
+        kept[gfid] = beside.name
+        name, version = os.fsdecode(at.name), os.fsdecode(beside.name)
+        log.warning("%s: %s had another file called %r. It is kept as %r", children.name, child.name, name, version)
+        with suppress(OSError):  # creates its link file, as any later lookup would
+            await find_or_none(children, children.own_call(), beside)
+    return kept
+
+
+async def _free_name(children: Children, child: Translator, at: Loc) -> Loc:
+    """Return a free name for a conflict copy, as a heal would: `name.conflict-photos-replicate-1-2025-12-31.jpg`."""
+    day = time.strftime("%Y-%m-%d", time.gmtime(children.node.seams.clock.time_ns() // 10**9))
+    tag = f".conflict-{child.name.replace('/', '-')[:64]}-{day}"
+    for number in range(1, 1000):
+        beside = Loc(parent=at.parent, name=version_of(at.name, tag if number == 1 else f"{tag}-{number}"))
+        if await find_or_none(children, children.own_call(), beside) is None:
+            return beside
+    raise fail(errno.EEXIST, "999 versions of this name are kept from today: remove some")
+
+
+async def settle_name(children: Children, loc: Loc) -> Kept:
+    """Leave only one file under a name. Must run in the graph's tasks."""
+    hashed = await hashed_child(children, loc.parent, loc.name)
+    if hashed is None:
+        return {}
+    async with locked(children, *name_locks(hashed, loc.parent, loc.name)):
+        found = await find_or_none(children, children.own_call(), loc)
+        return {} if found is None else await clear_hidden(children, children.own_call(), found, loc)

@@ -1,0 +1,243 @@
+"""Directory listings: the entries of one child after the other, without link files and duplicates.
+
+Files may migrate while a directory is listed, so a name that was seen only as a link file is looked up at the end. An
+offline child may have more entries. The listing then ends with ENOTCONN, as an application that took it for complete
+would delete those files from its own copy.
+"""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Collection, Sequence
+
+from volgraph.graph import Call, Entries, Entry, Fd, Gfid, Loc, ReplyFuture, Translator, fail
+from volgraph.graph.helpers import LISTING_BYTES
+from volgraph.graph.replies import DIRECTORY, FILE
+
+from .dir_heal import layout_of
+from .layout import Layout, child_for, linkto_of, looks_copied, looks_like_a_link, without_copied_mode
+from .lookup import find
+from .members import OF_FILES, Children, asking, without_own
+
+ENTRY_BYTES = 24
+"""The bytes that an entry takes from the caller's size limit, in addition to its name."""
+PAGE_BYTES = 64 << 20
+"""The page size for a caller that wants all entries: enough for over a million."""
+LOOKUPS_AT_ONCE = 256
+
+
+async def _names(child: Translator, call: Call, fd: Fd, size: int, offset: int) -> Entries:
+    """Return the next entries of one child. A large page is fetched in parts of a size that a brick accepts."""
+    reply = await _part(child, call, fd, min(size, LISTING_BYTES), offset)
+    entries = list(reply.entries)
+    while reply.entries and not reply.end and reply.entries[-1].offset != offset:
+        size, offset = size - _bytes_of(reply.entries), reply.entries[-1].offset
+        if size < LISTING_BYTES or not fd.slots:  # an fd without slots has been closed
+            break
+        try:
+            reply = await _part(child, call, fd, LISTING_BYTES, offset)
+        except OSError:  # the request for the next page reports it
+            break
+        entries += reply.entries
+    return Entries(entries, reply.end or not reply.entries)
+
+
+def _bytes_of(entries: Sequence[Entry]) -> int:
+    return ENTRY_BYTES * len(entries) + sum([len(entry.name) for entry in entries])
+
+
+async def _part(child: Translator, call: Call, fd: Fd, size: int, offset: int) -> Entries:
+    """Read one part of a listing, if possible with attributes, which identify the link files.
+
+    A GlusterFS brick returns EINVAL for readdirp on its heal index directories, which have only names.
+    """
+    try:
+        return await child.readdirp(asking(call, OF_FILES), fd, size, offset)
+    except OSError as error:
+        if error.errno != errno.EINVAL:
+            raise
+        return await child.readdir(call, fd, size, offset)
+
+
+async def _doubles(coming: Collection[ReplyFuture[Entries]]) -> set[bytes] | None:
+    """Return the names that several children have, or None unless every child has returned its whole listing.
+
+    Only these names need to be hashed, and hashing takes a tenth of the time of a listing.
+    """
+    met, doubles = set[bytes](), set[bytes]()
+    for answer in coming:
+        try:
+            reply = await answer
+        except OSError:
+            return None
+        if not reply.end:
+            return None
+        names = {entry.name for entry in reply.entries}
+        doubles |= names & met
+        met |= names
+    return doubles if coming else None
+
+
+class Listing:
+    """The state of one open directory. Offsets are entry sequence numbers, as each child has its own offsets."""
+
+    def __init__(self, children: Children, on: Sequence[Translator], lacking: Collection[Translator]) -> None:
+        self.children = children
+        self.on = on
+        """The children on which the directory is open."""
+        self.lacking = lacking
+        """The children that certainly lack the directory."""
+        self._begin()
+
+    def _begin(self) -> None:
+        self._shown: dict[bytes, int] = {}
+        """The sequence number of each name that was returned."""
+        self._behind: list[tuple[int, int]] = [(0, 0)]
+        """For each sequence number, the index of the child and the child's offset at which the listing resumes."""
+        self._links: dict[bytes, Gfid] = {}
+        self._elsewhere: dict[bytes, Entry] = {}
+        """Files that are not on their hashed child."""
+        self._late: list[Entry] | None = None
+        """The entries that are returned last (see `_rest`). None until all children have been listed."""
+
+    async def page(self, call: Call, fd: Fd, size: int, offset: int, *, plus: bool) -> Entries:
+        """Return the next entries. An offset that this listing never returned is treated as its end.
+
+        A pass starts by requesting a whole page from every child concurrently. If all their entries fit in one page,
+        that is the listing. Otherwise each page has the entries of one child. If the next child were asked to fill the
+        rest of a page, there might be no space for even one entry. A GlusterFS brick then returns none, which looks
+        like the end of its listing.
+        """
+        coming: dict[int, ReplyFuture[Entries]] = {}
+        if offset == 0:
+            self._begin()
+            if len(self.on) > 1:
+                start = self.children.tasks.start
+                coming = {place: start(_names(node, call, fd, size, 0)) for place, node in enumerate(self.on)}
+        if not 0 <= offset < len(self._behind):
+            return Entries([], end=True)
+        self._go_back(offset)
+        layout = await layout_of(self.children, fd.gfid)
+        doubles = await _doubles(coming.values())
+        child, behind = self._behind[offset]
+        entries: list[Entry] = []
+        room = size
+        while child < len(self.on):
+            answer = coming.pop(child, None)
+            try:
+                reply = await (_names(self.on[child], call, fd, size, behind) if answer is None else answer)
+            except OSError:
+                if entries:  # the request for the next page gets the error
+                    return Entries(entries)
+                raise
+            room -= _bytes_of(reply.entries)
+            if entries and room < 0:
+                return Entries(entries)
+            if reply.entries and reply.entries[-1].offset == behind:
+                raise fail(errno.EIO, f"{self.on[child].name}: a listing that does not go on")
+            files = [entry.name for entry in reply.entries if entry.kind != DIRECTORY]
+            hashes = self.children.hashes_of(files if doubles is None else doubles.intersection(files))
+            for entry in reply.entries:
+                behind = entry.offset
+                if (shown := self._shown_as(entry, plus)) is None:
+                    continue
+                if entry.name in hashes and self._belongs_elsewhere(layout, hashes[entry.name], self.on[child]):
+                    self._elsewhere.setdefault(entry.name, shown)
+                    continue
+                self._number(shown, child, behind)
+                entries.append(shown)
+            if reply.end or not reply.entries:
+                child, behind = child + 1, 0
+                self._behind[-1] = (child, 0)
+            elif entries:
+                return Entries(entries)
+            if entries and child not in coming and (offset or child < len(self.on)):
+                return Entries(entries)
+        return await self._rest(call, fd, size, entries, plus=plus, is_first=not offset)
+
+    def _go_back(self, offset: int) -> None:
+        """Forget the entries after `offset`, as the caller is listing them again."""
+        if offset < len(self._behind) - 1:
+            del self._behind[offset + 1 :]
+            self._shown = {name: number for name, number in self._shown.items() if number <= offset}
+            self._late = None
+
+    def _number(self, entry: Entry, child: int, behind: int) -> None:
+        entry.offset = len(self._behind)
+        self._behind.append((child, behind))
+        self._shown[entry.name] = entry.offset
+
+    def _shown_as(self, entry: Entry, plus: bool) -> Entry | None:
+        if entry.name in self._shown:
+            return None
+        iatt = entry.iatt
+        if iatt is not None and entry.xdata and linkto_of(entry.xdata):
+            if looks_like_a_link(iatt):
+                self._links[entry.name] = iatt.gfid
+                return None
+            if looks_copied(iatt):
+                iatt = without_copied_mode(iatt)
+        if not plus:
+            return Entry(entry.name, 0, entry.kind, entry.gfid)
+        return Entry(entry.name, 0, entry.kind, entry.gfid, iatt, entry.xdata and without_own(entry.xdata))
+
+    def _belongs_elsewhere(self, layout: Layout, name_hash: int, child: Translator) -> bool:
+        hashed = child_for(layout, name_hash)
+        return hashed is not child and hashed in self.on
+
+    async def _rest(self, call: Call, fd: Fd, size: int, page: list[Entry], *, plus: bool, is_first: bool) -> Entries:
+        """Return the last entries: files that are not on their hashed child, and files that migrated while listing.
+
+        They are appended to `page`. `is_first` means that all were seen during this call, so their attributes are
+        current.
+        """
+        if self._late is None:
+            for name in [name for name, gfid in self._links.items() if self._is_another(name, gfid)]:
+                del self._elsewhere[name]
+            moved = sorted(self._links - self._shown.keys() - self._elsewhere.keys())
+            found = [await self._found(call, fd, name, self._links[name]) for name in moved]
+            self._late = [*self._elsewhere.values(), *(entry for entry in found if entry is not None)]
+        left = [entry for entry in self._late if entry.name not in self._shown]
+        entries: list[Entry] = []
+        size -= _bytes_of(page)
+        for entry in left:
+            size -= ENTRY_BYTES + len(entry.name)
+            if size < 0 and (page or entries):
+                break
+            self._number(entry, len(self.on), 0)
+            attributes = (entry.iatt, entry.xdata) if plus and is_first else (None, None)
+            entries.append(Entry(entry.name, entry.offset, entry.kind, entry.gfid, *attributes))
+        if plus:
+            await self._as_of_now(call, fd, [entry for entry in entries if entry.iatt is None])
+        missing = [child.name for child in self.children.all if child not in (*self.on, *self.lacking)]
+        if missing and not page and not entries:
+            raise OSError(errno.ENOTCONN, f"{' and '.join(missing)} cannot be reached, and may have more of its files")
+        return Entries(page + entries, end=not missing and len(entries) == len(left))
+
+    def _is_another(self, name: bytes, gfid: Gfid) -> bool:
+        """Return whether the link file for `name` has another gfid than the file that was seen under that name.
+
+        An interrupted rename leaves both.
+        """
+        met = self._elsewhere.get(name)
+        return met is not None and met.gfid != gfid
+
+    async def _as_of_now(self, call: Call, fd: Fd, entries: list[Entry]) -> None:
+        """Fetch current attributes for these entries. Those received for an earlier page may be stale."""
+        for first in range(0, len(entries), LOOKUPS_AT_ONCE):
+            some = entries[first : first + LOOKUPS_AT_ONCE]
+            asked = [self.children.tasks.start(self._found(call, fd, entry.name, entry.gfid)) for entry in some]
+            for entry, answer in zip(some, asked, strict=True):
+                now = await answer
+                if now is not None and now.gfid == entry.gfid:
+                    entry.iatt, entry.xdata = now.iatt, now.xdata
+
+    async def _found(self, call: Call, fd: Fd, name: bytes, gfid: Gfid | None) -> Entry | None:
+        """Look up one name. Return None if it is gone, and an entry without attributes if the file is offline."""
+        try:
+            found = await find(self.children, call, Loc(parent=fd.gfid, name=name))
+        except FileNotFoundError:
+            return None
+        except OSError:
+            return Entry(name, 0, FILE, gfid)
+        return Entry(name, 0, found.iatt.kind >> 12, found.gfid, found.iatt, found.answer.xdata)

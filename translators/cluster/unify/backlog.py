@@ -1,0 +1,558 @@
+"""Labels: an xattr on each file's namespace entry that records the file's disk, size and mtime.
+
+The label lets a file be listed, renamed and removed while its disk is offline.
+"""
+
+from __future__ import annotations
+
+import errno
+import logging
+import os
+import stat
+import struct
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from contextlib import suppress
+from functools import lru_cache
+from typing import TypeVar
+
+import attrs
+
+from volgraph.graph import (
+    NULL_GFID,
+    ROOT_GFID,
+    Acknowledged,
+    Call,
+    Fd,
+    Gfid,
+    Iatt,
+    Loc,
+    LookedUp,
+    Made,
+    NewAttributes,
+    Outcome,
+    Translator,
+    fail,
+    fan_out,
+)
+from volgraph.graph._attrs import define, field, frozen
+from volgraph.graph.helpers import NO_FILES, entries_of
+from volgraph.graph.replies import DIRECTORY
+from volgraph.translators.common.cluster import with_tag
+from volgraph.translators.common.missed_changes import CLOCKS_DIFFER_NS
+
+from .attrs import ABSENT, merged
+from .intents import locked
+from .members import Members
+from .ondisk import DEBTS
+
+MOVED_KEY = "trusted.volgraph.moved"
+"""The xattr that flags the old copy of a migrated file. Only an fd opened before the migration can still see it."""
+
+_LABEL = struct.Struct(">B16sQq")
+_VERSION = 1
+START_BYTES = 17
+_TIME_MAX = (1 << 63) - 1
+
+
+@define
+class Label:
+    """The contents of a label.
+
+    `disk` is the holder's disk id in hexadecimal. Size and mtime are as of the last flush or fsync after a write, or
+    the last call that set them.
+    """
+
+    disk: str
+    size: int = 0
+    mtime_ns: int = 0
+
+    def encode(self) -> bytes:
+        return _encoded(self.disk, self.size, self.mtime_ns)
+
+    @classmethod
+    def of(cls, members: Members, entry: LookedUp) -> Label | None:
+        """Return the label of a namespace entry, or None if it has none or a later version of volgraph wrote it."""
+        raw = bytes((entry.xdata or {}).get(members.keys.label) or b"")
+        if len(raw) != _LABEL.size or raw[0] != _VERSION:
+            return None
+        _, disk, size, mtime_ns = _LABEL.unpack(raw)
+        return cls(disk.hex(), size, mtime_ns)
+
+    def outdates(self, file: Iatt, holder: Translator, its_disk: str) -> bool:
+        """Return whether the volume has had a later version than `file`.
+
+        If the label names another disk, `file` was left behind by a migration, and any difference in size or mtime
+        counts. Otherwise, and on a mirror or a server, only an earlier mtime counts, as the replicas of a mirror record
+        slightly different times for one write.
+        """
+        if its_disk != self.disk and self.mtime_ns and file.is_file and not (holder.below or holder.remote):
+            return (self.size, self.mtime_ns) != (file.size, file.mtime_ns)
+        return self.mtime_ns - file.mtime_ns > (0 if file.size != self.size else CLOCKS_DIFFER_NS)
+
+    def on(self, entry: Iatt) -> Iatt:
+        """Return the namespace attributes `entry` with the size and mtime of the label.
+
+        A file that was never written keeps the times of its entry. A cleanup job would take an mtime of 1970 at face
+        value.
+        """
+        if not self.size and not self.mtime_ns:
+            return entry
+        return entry.replaced(
+            size=self.size, blocks=-(-self.size // 512), mtime_ns=self.mtime_ns, ctime_ns=self.mtime_ns
+        )
+
+
+def _encoded(disk: str, size: int, mtime_ns: int) -> bytes:
+    if not -_TIME_MAX <= mtime_ns <= _TIME_MAX:  # file systems also accept times after the year 2262
+        mtime_ns = _TIME_MAX if mtime_ns > 0 else -_TIME_MAX
+    return _LABEL.pack(_VERSION, bytes.fromhex(disk), size, mtime_ns)
+
+
+def start_of_label(disk: str) -> bytes:
+    """Return the first `START_BYTES` of every label that names `disk`. Listings match this to avoid decoding labels."""
+    return Label(disk).encode()[:START_BYTES]
+
+
+@lru_cache(maxsize=1024)
+def label_of_new_file(disk: str) -> bytes:
+    return Label(disk).encode()
+
+
+def set_label(members: Members, gfid: Gfid, holder: Translator, iatt: Iatt) -> Awaitable[Acknowledged]:
+    """Write a label from the holder's attributes. The holder must have a disk id."""
+    members.change.resolve(None)
+    label = _encoded(members.disk_of(holder), iatt.st.st_size, iatt.st.st_mtime_ns)
+    return members.namespace.setxattr(members.brief, Loc(gfid), {members.keys.label: label})
+
+
+async def write_label(members: Members, gfid: Gfid, holder: Translator, iatt: Iatt) -> None:
+    """Best-effort `set_label`. If it fails, the next flush or `volgraph heal` writes the label."""
+    if members.disk_of(holder):
+        with suppress(OSError):
+            await set_label(members, gfid, holder, iatt)
+
+
+async def label_of(members: Members, gfid: Gfid) -> Label | None:
+    """Read a file's current label. Raise ENOENT or ESTALE if the file is not in the namespace."""
+    return Label.of(members, await members.namespace.lookup(members.own_call({members.keys.label: 0}), Loc(gfid)))
+
+
+async def label_written(members: Members, fd: Fd, holder: Translator) -> None:
+    """Update the label after a flush of a file that was written."""
+    with suppress(OSError):
+        await label_filled(members, fd.gfid, holder, (await holder.fstat(members.brief, fd)).iatt)
+
+
+async def label_filled(members: Members, gfid: Gfid, holder: Translator, iatt: Iatt) -> None:
+    """Count a newly written file against its holder's free space, and update its label."""
+    members.count_filled(holder, iatt.size)
+    await write_label(members, gfid, holder, iatt)
+
+
+# --- debts ------------------------------------------------------------------------------------------------------------
+# The backlog: operations that a child missed while it was offline, to be replayed when it returns (see `pay`).
+#
+# A backlog entry is an empty file in a hidden directory of the namespace. Its xattr identifies an object that the child
+# may still have under an old name, and where the object belongs. The entry is written before the name changes in the
+# namespace. It only says where to look, and the namespace decides what is done. So an entry is harmless if the
+# operation failed, and replay is idempotent.
+
+NO_NAME = Loc()
+
+ATTEMPTS_MAX = 5
+"""Maximum attempts to write an entry. Another client that has just emptied the backlog may remove its directory."""
+
+_DEBT = struct.Struct(">B16s16s16s16sB")
+
+
+@frozen
+class Debt:
+    """One backlog entry.
+
+    `disk` is the id of the offline disk, or "" if any offline disk may have the object. `at` is the old location on
+    that disk; its name is empty if only mode and owner changed. `to` is where the object belongs, or None if nowhere.
+    """
+
+    gfid: Gfid
+    disk: str
+    at: Loc = NO_NAME
+    to: Loc | None = None
+    written_ns: int = field(default=0, eq=False)
+    """When the entry was written: the mtime of its file."""
+
+    def encode(self) -> bytes:
+        at, to, disk = self.at, self.to or NO_NAME, bytes.fromhex(self.disk) or NULL_GFID
+        return _DEBT.pack(_VERSION, self.gfid, disk, at.parent, to.parent, len(at.name)) + at.name + to.name
+
+    @classmethod
+    def decode(cls, raw: bytes) -> Debt | None:
+        """Decode an entry. Return None for one that a later version of volgraph wrote; it is left untouched."""
+        if len(raw) < _DEBT.size or raw[0] != _VERSION:
+            return None
+        _, gfid, disk, at, to, length = _DEBT.unpack_from(raw)
+        old, new = raw[_DEBT.size : _DEBT.size + length], raw[_DEBT.size + length :]
+        target = Loc(parent=Gfid(to), name=new) if new else None
+        return cls(Gfid(gfid), "" if disk == NULL_GFID else disk.hex(), Loc(parent=Gfid(at), name=old), target)
+
+    @property
+    def names(self) -> tuple[Loc, ...]:
+        return tuple(loc for loc in (self.at, self.to) if loc is not None and loc.name)
+
+
+async def owe(members: Members, debt: Debt) -> None:
+    """Write a backlog entry. The caller holds the entry locks of the names, and has not changed the names yet."""
+    for _ in range(ATTEMPTS_MAX):
+        name = f"{debt.gfid.hex()}.{members.unify.seams.new_gfid().hex()}".encode()
+        call = members.own_call({"gfid-req": members.unify.seams.new_gfid(), members.keys.debt: debt.encode()})
+        try:
+            folder = await _folder(members)
+            await members.namespace.mknod(call, Loc(parent=folder, name=name), stat.S_IFREG | 0o600, 0, 0)
+            return
+        except OSError as error:
+            if error.errno not in ABSENT:
+                raise
+    raise fail(errno.EBUSY, f"{members.name}: other clients keep paying debts; try again")
+
+
+async def _folder(members: Members) -> Gfid:
+    """Return the gfid of the backlog directory, creating the directory if necessary."""
+    call = members.own_call({"gfid-req": members.unify.seams.new_gfid()})
+    with suppress(FileExistsError):
+        return (await members.namespace.mkdir(call, DEBTS, 0o700, 0)).iatt.gfid
+    return (await members.namespace.lookup(members.own_call(), DEBTS)).iatt.gfid
+
+
+async def owe_for(
+    members: Members, gfid: Gfid, away: Sequence[Translator], at: Loc = NO_NAME, to: Loc | None = None
+) -> None:
+    """Write one backlog entry for each child in `away`."""
+    for child in away:
+        await owe(members, Debt(gfid, members.disk_of(child), Loc(parent=at.parent, name=at.name), to))
+
+
+async def follow(members: Members, gfid: Gfid, to: Loc) -> None:
+    """Duplicate an object's backlog entries with `to` as the old location, before it is renamed on one child only.
+
+    Otherwise replay would look for the object under a name that it no longer has, and it would be left as an orphan.
+    """
+    try:
+        debts = await read_debts(members, await folder_of_debts(members), gfid)
+    except OSError as error:
+        if error.errno not in ABSENT:
+            raise
+        return  # the backlog is empty
+    for debt in debts.values():
+        await owe(members, Debt(gfid, debt.disk, to, debt.to))
+
+
+async def folder_of_debts(members: Members) -> Gfid:
+    """Return the gfid of the backlog directory. Raise FileNotFoundError if there is no backlog."""
+    return (await members.namespace.lookup(members.own_call(), DEBTS)).iatt.gfid
+
+
+async def read_debts(members: Members, folder: Gfid, gfid: Gfid | None = None) -> dict[bytes, Debt]:
+    """Return the backlog entries by file name: all of them, or only those for `gfid`."""
+    found: dict[bytes, Debt] = {}
+    for entry in await entries_of(members.namespace, members.own_call(), folder):
+        if gfid is not None and not entry.name.startswith(gfid.hex().encode()):
+            continue
+        with suppress(FileNotFoundError):
+            call = members.own_call({members.keys.debt: 0})
+            reply = await members.namespace.lookup(call, Loc(parent=folder, name=entry.name))
+            debt = Debt.decode(bytes((reply.xdata or {}).get(members.keys.debt) or b""))
+            if debt is not None:
+                found[entry.name] = attrs.evolve(debt, written_ns=reply.iatt.mtime_ns)
+    return found
+
+
+# --- strays -----------------------------------------------------------------------------------------------------------
+# Orphans: objects on a child that the namespace does not list.
+#
+# An orphan was created out of band, or resurrected by a power failure. It must not block a name. If a new object needs
+# the name, the orphan is renamed; nothing is overwritten.
+
+R = TypeVar("R")
+
+
+def is_of_disk(loc: Loc) -> bool:
+    """Return whether `loc` is `lost+found`, which belongs to the disk's file system and is not an orphan."""
+    return loc.parent == ROOT_GFID and loc.name in NO_FILES
+
+
+async def in_free_place(members: Members, child: Translator, loc: Loc, work: Callable[[], Awaitable[R]]) -> R:
+    """Run `work`, which creates `loc` on `child`. If an orphan has the name, rename the orphan and retry."""
+    try:
+        return await work()
+    except FileExistsError:
+        await make_way(members, child, loc)
+    return await work()
+
+
+async def free_names(
+    members: Members, children: Sequence[Translator], loc: Loc, ours: Collection[Gfid] = ()
+) -> list[Loc]:
+    """Rename aside the object at `loc` on each child, unless its gfid is in `ours`. Return the new locations.
+
+    A rename to `loc` would otherwise replace the object.
+    """
+    found: list[Loc | None] = []
+    for outcome in await fan_out(children, Translator.lookup, members.own_call(), loc):
+        if outcome.errno == errno.ENODATA or (outcome.value is not None and outcome.value.iatt.gfid not in ours):
+            found.append(await make_way(members, outcome.child, loc))
+    return [each for each in found if each is not None]
+
+
+async def make_way(members: Members, child: Translator, loc: Loc) -> Loc | None:
+    """Free a name on `child` by renaming its object, as from `film.mkv` to `film.from-b.mkv`. Return the new loc.
+
+    An empty directory, or the old copy of a migrated file, is removed instead, and None is returned.
+    """
+    call = members.own_call()
+    try:
+        await child.rmdir(call, loc)
+        return None
+    except FileNotFoundError:
+        return None
+    except OSError:
+        pass
+    with suppress(OSError):
+        if MOVED_KEY in ((await child.lookup(members.own_call({MOVED_KEY: 0}), loc)).xdata or {}):
+            await child.unlink(call, loc)
+            return None
+    await _with_gfid(members, child, loc, members.unify.seams.new_gfid())
+    taken = {entry.name for entry in await entries_of(child, call, loc.parent)}
+    taken |= {entry.name for entry in await entries_of(members.namespace, call, loc.parent)}
+    aside = Loc(parent=loc.parent, name=free_name(loc.name, child.name, taken))
+    await follow(members, (await child.lookup(call, loc)).iatt.gfid, aside)
+    await child.rename(call, loc, aside)
+    return aside
+
+
+def free_name(name: bytes, child: str, taken: set[bytes]) -> bytes:
+    """Return a variant of `name` that identifies the child and is not in `taken`."""
+    number = 1
+    while True:
+        candidate = with_tag(name, f".from-{child}{'' if number == 1 else f'-{number}'}")
+        if candidate not in taken:
+            return candidate
+        number += 1
+
+
+async def put_directory(members: Members, refused: Outcome[Made], call: Call, loc: Loc, mode: int, umask: int) -> None:
+    """Retry a mkdir that failed with EEXIST on a child, and update the outcome `refused`.
+
+    A directory that was created out of band becomes the volume's directory, with all its contents. Any other object is
+    renamed aside.
+    """
+    child, gfid = refused.child, call.asked("gfid-req")
+    assert isinstance(gfid, bytes)
+    try:
+        if not await _taken_over(members, child, loc, Gfid(gfid)):
+            refused.value = await in_free_place(members, child, loc, lambda: child.mkdir(call, loc, mode, umask))
+        refused.error = None
+    except OSError as error:
+        refused.error = error
+
+
+async def _taken_over(members: Members, child: Translator, loc: Loc, gfid: Gfid) -> bool:
+    """Assign `gfid` to a directory that was created out of band and has none. Return False for any other object.
+
+    Also return True if the object already has this gfid.
+    """
+    call = members.own_call()
+    try:
+        return (await child.lookup(call, loc)).iatt.gfid == gfid
+    except OSError as error:
+        if error.errno != errno.ENODATA:
+            return False
+    kinds = {entry.name: entry.kind for entry in await entries_of(child, call, loc.parent)}
+    if kinds.get(loc.name) != DIRECTORY:
+        return False
+    await _with_gfid(members, child, loc, gfid)
+    return True
+
+
+async def _with_gfid(members: Members, child: Translator, loc: Loc, gfid: Gfid) -> None:
+    """Assign the object a gfid if it has none."""
+    with suppress(OSError):
+        await child.lookup(Call(pid=members.own_call().pid, xdata={"gfid-req": gfid}), loc)
+
+
+# --- paying -----------------------------------------------------------------------------------------------------------
+# Replay the operations that a child missed while it was offline.
+#
+# | state of the object on the child | action |
+# |---|---|
+# | at the old name, where the namespace has it as well | set its mode and owner |
+# | a directory that the child lacks | create it |
+# | at the old name; the namespace has it at the recorded new name | rename it |
+# | at the old name; not in the namespace, or the child has another link to it | remove the old name |
+# | at the old name; its data has migrated to another child | remove the old name |
+#
+# A file that was modified out of band after the backlog entry was written is never removed. `volgraph heal` reports it.
+
+log = logging.getLogger("volgraph.unify")
+
+TICK_NS = 20_000_000
+"""The timestamps of two files on one machine may be out of order by this much."""
+
+
+async def pay(members: Members) -> int:
+    """Replay the backlog of every online child. Return the number of entries that remain.
+
+    This takes several passes: a directory can be removed only after the files in it, and a file can be moved into a
+    directory only once that exists.
+    """
+    try:
+        folder = await folder_of_debts(members)
+    except FileNotFoundError:
+        return 0
+    before, last = -1, False
+    while debts := await read_debts(members, folder):
+        if last:
+            break
+        last, before = len(debts) == before, len(debts)
+        due = {debt.gfid for debt in debts.values() if not (debt.disk and members.is_away(debt.disk))}
+        if not due:  # stop early: the drain of a failing disk leaves one entry per file
+            break
+        for gfid, names in _by_object(debts).items():
+            if gfid not in due:
+                continue
+            try:
+                await _pay_for(members, folder, gfid, {name: debts[name] for name in names})
+            except OSError as error:
+                if last and error.errno == errno.ENOTEMPTY:  # a removed directory contains orphans
+                    await _forgive(members, folder, names)
+    if not debts:
+        with suppress(OSError):  # ENOTEMPTY: another client has added an entry
+            await members.namespace.rmdir(members.own_call(), DEBTS)
+    return len(debts)
+
+
+async def _forgive(members: Members, folder: Gfid, names: Collection[bytes]) -> None:
+    for name in names:
+        with suppress(OSError):
+            await members.namespace.unlink(members.own_call(), Loc(parent=folder, name=name))
+
+
+def _by_object(debts: dict[bytes, Debt]) -> dict[Gfid, list[bytes]]:
+    names: dict[Gfid, list[bytes]] = defaultdict(list)
+    for name, debt in debts.items():
+        names[debt.gfid].append(name)
+    return names
+
+
+async def _pay_for(members: Members, folder: Gfid, gfid: Gfid, debts: dict[bytes, Debt]) -> None:
+    """Replay all backlog entries for one object."""
+    names = [loc for debt in debts.values() for loc in debt.names]
+    known = {parent for parent in {loc.parent for loc in names} if await _at(members, members.namespace, Loc(parent))}
+    targets = [debt.to for debt in debts.values() if debt.to is not None]
+    latest_ns = max(debt.written_ns for debt in debts.values())
+    async with locked(members, tuple(loc for loc in names if loc.parent in known)):
+        entry = await _at(members, members.namespace, Loc(gfid))
+        for name, debt in sorted(debts.items(), key=lambda each: each[1].to is None):  # renames first
+            for child in members.children_up:
+                if entry is not None and entry.is_dir:
+                    await _make_directory(members, child, entry, targets)
+                if debt.at.name:
+                    await _put_right(members, child, debt, targets, latest_ns)
+                if entry is not None and (held := await _at(members, child, Loc(gfid))) is not None:
+                    wanted = entry if entry.is_dir else merged(entry, held)
+                    await child.setattr(members.own_call(), Loc(gfid), mode_and_owner(wanted))
+            if not members.is_away(debt.disk):
+                members.change.resolve(None)
+                await members.namespace.unlink(members.own_call(), Loc(parent=folder, name=name))
+
+
+async def _make_directory(members: Members, child: Translator, entry: Iatt, targets: Collection[Loc]) -> None:
+    """Create a directory if this child lacks it."""
+    if await _at(members, child, Loc(entry.gfid)) is not None:
+        return
+    call = members.own_call({"gfid-req": entry.gfid})
+    for target in targets:
+        if await is_at(members, members.namespace, entry.gfid, target):
+            mode = stat.S_IMODE(entry.mode)
+            (made,) = await fan_out((child,), Translator.mkdir, call, target, mode, 0)
+            if made.errno == errno.EEXIST:
+                await put_directory(members, made, call, target, mode, 0)
+            if made.error is not None:
+                raise made.error
+            return
+
+
+async def _put_right(members: Members, child: Translator, debt: Debt, targets: Collection[Loc], owed_ns: int) -> None:
+    """Rename or remove an object that this child has under an old name.
+
+    An object that occupies the new name is renamed aside. It may itself be renamed or removed in the next pass.
+    """
+    gfid, at = debt.gfid, debt.at
+    there = await _at(members, child, at)
+    if there is None or there.gfid != gfid:
+        return
+    slack_ns = TICK_NS if members.is_alone else CLOCKS_DIFFER_NS
+    is_edited = there.is_file and min(there.mtime_ns, there.ctime_ns) > owed_ns + slack_ns
+    if debt.to is None and await _has_moved_on(members, child, gfid):
+        if is_edited:
+            _tell_of_edit(members, child, at)
+        else:
+            await drop_old_copy(members, child, gfid, at)
+        return
+    if await is_at(members, members.namespace, gfid, at):
+        return
+    for target in targets:
+        if await is_at(members, members.namespace, gfid, target) and not await is_at(members, child, gfid, target):
+            await free_names(members, (child,), target)
+            await child.rename(members.own_call(), at, target)
+            return
+    is_needless = there.nlink > 1 and not there.is_dir
+    if is_needless or await _at(members, members.namespace, Loc(gfid)) is None:
+        if is_edited and not is_needless:
+            _tell_of_edit(members, child, at)
+        else:
+            await (child.rmdir if there.is_dir else child.unlink)(members.own_call(), at)
+
+
+def _tell_of_edit(members: Members, child: Translator, at: Loc) -> None:
+    name = os.fsdecode(at.name)
+    log.warning("%s: the old %r on %s stays, as it was edited there (heal shows it)", members.name, name, child.name)
+
+
+async def drop_old_copy(members: Members, child: Translator, gfid: Gfid, loc: Loc) -> None:
+    """Remove a name of the old copy of a migrated file. Set `MOVED_KEY` first, for fds that are still open on it."""
+    await child.setxattr(members.own_call(), Loc(gfid), {MOVED_KEY: b"1"})
+    await child.unlink(members.own_call(), loc)
+
+
+async def _has_moved_on(members: Members, child: Translator, gfid: Gfid) -> bool:
+    """Return whether the label names another child and that child has the file. Raise ENOTCONN if it is offline."""
+    try:
+        label = await label_of(members, gfid)
+    except OSError as error:
+        if error.errno in ABSENT:
+            return False
+        raise
+    holder = None if label is None else members.child_with(label.disk)
+    if holder is None or holder is child:
+        return False
+    members.require_up(holder)
+    return await _at(members, holder, Loc(gfid)) is not None
+
+
+async def _at(members: Members, node: Translator, loc: Loc) -> Iatt | None:
+    """Return the attributes of the object at `loc` on this node, or None if there is none."""
+    try:
+        return (await node.lookup(members.own_call(), loc)).iatt
+    except OSError as error:
+        if error.errno in ABSENT or error.errno == errno.ENODATA:
+            return None
+        raise
+
+
+async def is_at(members: Members, node: Translator, gfid: Gfid, loc: Loc) -> bool:
+    there = await _at(members, node, loc)
+    return there is not None and there.gfid == gfid
+
+
+def mode_and_owner(iatt: Iatt) -> NewAttributes:
+    return NewAttributes(mode=stat.S_IMODE(iatt.mode), uid=iatt.uid, gid=iatt.gid)

@@ -1,0 +1,206 @@
+"""Recreate on lookup the directories that a child lacks, for example after its disk was replaced.
+
+Every directory exists on all children. Only directories are created, never files, and only those that the namespace
+has. So nothing that a client removed is resurrected.
+"""
+
+from __future__ import annotations
+
+import errno
+import stat
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+
+from volgraph.graph import (
+    ROOT_GFID,
+    ROOT_LOC,
+    Call,
+    Gfid,
+    Iatt,
+    Loc,
+    LookedUp,
+    NewAttributes,
+    Outcome,
+    Translator,
+    fail,
+    fan_out,
+)
+from volgraph.graph._attrs import define, field
+from volgraph.graph.errors import DAMAGED, UNUSABLE
+from volgraph.graph.helpers import entries_of
+
+from . import attrs
+from .attrs import ABSENT, DAMAGED_THERE, differing_type
+from .backlog import free_names, is_at, put_directory
+from .intents import locked
+from .locate import entry_at
+from .members import Members, why_maybe_old
+from .ondisk import LOST_AND_FOUND
+from .scheduler import LEAST_FREE
+from .transaction import change_names
+
+
+async def compare(members: Members, loc: Loc, entry: Iatt) -> None:
+    """Make sure that all children have this directory, with the mode and owner that it has in the namespace.
+
+    This runs once per epoch, as a child can miss changes only while it is down. If the heal fails, the next lookup
+    retries.
+    """
+    state, generation = members.inodes[entry.gfid], members.generation
+    if state.compared == generation:
+        return
+    up, asked = members.children_up, members.own_call(dict.fromkeys(attrs.KEYS, 0))
+    outcomes = await fan_out(up, Translator.lookup, asked, Loc(entry.gfid))
+    missing, differing = _missing(entry, outcomes), _differing(entry, outcomes)
+    if (missing and loc.named) or differing:
+        await members.tasks.start(_heal(members, loc, entry, missing, differing))
+        outcomes = await fan_out(up, Translator.lookup, asked, Loc(entry.gfid))
+    await attrs.heal(members, entry.gfid, outcomes)
+    if all(outcome.ok for outcome in outcomes):
+        state.compared = generation
+
+
+async def explained(members: Members, child: Translator, directory: Gfid, error: OSError) -> OSError:
+    """Return the error to report for a child that failed to create an entry in `directory`.
+
+    A full disk gets a new directory only once it has free space again. Until then it returns ESTALE, which means
+    nothing to a user, so ENOSPC is returned instead.
+    """
+    if error.errno not in ABSENT:
+        return error
+    with suppress(OSError):
+        (there,) = await fan_out((child,), Translator.lookup, members.own_call(), Loc(directory))
+        is_lacking = there.errno in ABSENT and await is_at(members, members.namespace, directory, Loc(directory))
+        if is_lacking and await _is_full(members, child):
+            return fail(errno.ENOSPC, f"{child.name} has no room for the directory (balance makes some)")
+    return error
+
+
+async def _is_full(members: Members, child: Translator) -> bool:
+    space = await child.statfs(members.own_call(), ROOT_LOC)
+    return space.room <= space.blocks * space.frsize * LEAST_FREE
+
+
+def _missing(entry: Iatt, outcomes: Sequence[Outcome[LookedUp]]) -> list[Translator]:
+    """Return the children that lack the directory. Raise EIO if a child has a file with the directory's gfid."""
+    for outcome in outcomes:
+        if outcome.value is not None and not outcome.value.iatt.is_dir:
+            raise differing_type(entry, outcome.child.name)
+    return [outcome.child for outcome in outcomes if outcome.errno in ABSENT]
+
+
+def _differing(entry: Iatt, outcomes: Sequence[Outcome[LookedUp]]) -> list[Translator]:
+    """Return the children on which the directory has a different mode or owner.
+
+    The root is exempt: its mode and owner are up to the administrator of each brick.
+    """
+    if entry.gfid == ROOT_GFID:
+        return []
+    return [
+        outcome.child
+        for outcome in outcomes
+        if outcome.value is not None and _mode_and_owner(outcome.value.iatt) != _mode_and_owner(entry)
+    ]
+
+
+def _mode_and_owner(iatt: Iatt) -> NewAttributes:
+    return NewAttributes(mode=stat.S_IMODE(iatt.mode), uid=iatt.uid, gid=iatt.gid)
+
+
+async def _heal(
+    members: Members, loc: Loc, entry: Iatt, missing: list[Translator], differing: list[Translator]
+) -> None:
+    await fan_out(differing, Translator.setattr, members.own_call(), Loc(entry.gfid), _mode_and_owner(entry))
+    if missing and loc.named:
+        await change_names(members, (loc,), lambda: heal_missing(members, loc, entry))
+
+
+async def heal_missing(members: Members, loc: Loc, entry: Iatt) -> None:
+    """Create a directory on the children that lack it, if the namespace still has it under this name.
+
+    The caller holds the entry lock.
+    """
+    here = Loc(parent=loc.parent, name=loc.name)
+    if (await entry_at(members, members.own_call(), here)).iatt.gfid != entry.gfid:
+        return
+    outcomes = await members.ask_children(Translator.lookup, members.own_call(), Loc(entry.gfid))
+    missing = _missing(entry, outcomes)
+    call = members.own_call({"gfid-req": entry.gfid})
+    for outcome in await fan_out(missing, Translator.mkdir, call, here, stat.S_IMODE(entry.mode), 0):
+        if outcome.errno == errno.EEXIST:
+            await put_directory(members, outcome, call, here, stat.S_IMODE(entry.mode), 0)
+    await fan_out(missing, Translator.setattr, members.own_call(), Loc(entry.gfid), _mode_and_owner(entry))
+
+
+# --- misplaced_directories --------------------------------------------------------------------------------------------
+# Move directories that a child has at an old path, for example after it was restored from a backup.
+#
+# Files are found by the gfid of their directory, so they are readable in the meantime. But the old parent directory
+# cannot be removed, and the child cannot be drained.
+
+
+@define
+class MisplacedDirectories:
+    """The misplaced directories seen during one walk."""
+
+    members: Members
+    found: dict[tuple[Translator, Gfid], Loc] = field(factory=dict)
+    """The actual location of each directory that a child has in another place than the namespace."""
+    wanted: list[tuple[Translator, Gfid, Loc, bytes]] = field(factory=list)
+    """Where children lack directories, with paths. Parents come first, so no directory is moved into itself."""
+
+    async def move(self, failed: Callable[[bytes, Translator, OSError], object]) -> bool:
+        """Move the misplaced directories, and return whether there were any.
+
+        If so, another walk may find more, and it recreates the empty directories that were removed to free a name.
+        """
+        misplaced = [each for each in self.wanted if each[:2] in self.found and not why_maybe_old(each[0])]
+        for child, gfid, new, path in misplaced:
+            self.members.inodes[gfid].compared = -1
+            try:
+                await self._move(child, gfid, new)
+            except OSError as error:
+                failed(path, child, await explained(self.members, child, new.parent, error))
+        return bool(misplaced)
+
+    async def _move(self, child: Translator, gfid: Gfid, new: Loc) -> None:
+        members, old = self.members, self.found[child, gfid]
+        async with locked(members, (old, new)):
+            if await is_at(members, members.namespace, gfid, new) and await is_at(members, child, gfid, old):
+                for aside in await free_names(members, (child,), new, (gfid,)):  # it may be misplaced as well
+                    other = (await child.lookup(members.own_call(), aside)).iatt.gfid
+                    self.found[child, other] = aside
+                await child.rename(members.own_call(), self.found[child, gfid], new)
+
+
+# --- found_by_fsck ----------------------------------------------------------------------------------------------------
+# Find objects that fsck has moved to the `lost+found` of a disk.
+#
+# Such an object has lost its name on the disk, but not its gfid. The namespace still has the name, so a heal moves the
+# object back. Until then the files in such a directory remain readable, and a drain that overlooked them would report
+# the disk as empty.
+
+
+async def why_unreadable(members: Members, child: Translator, loc: Loc) -> str:
+    """Return why a child's entry is damaged or unusable, or "" if it is neither."""
+    (there,) = await fan_out((child,), Translator.lookup, members.own_call(), loc)
+    return DAMAGED_THERE if there.errno in DAMAGED else UNUSABLE.get(there.errno, "")
+
+
+async def found_by_fsck(members: Members, child: Translator) -> list[tuple[Loc, Iatt]]:
+    """Return the objects in the child's `lost+found` that belong to the volume; none if access is denied."""
+    found, call = list[tuple[Loc, Iatt]](), members.own_call()
+    # Listing the directory needs a gfid. Do not assign one on a full disk: storing it would fail, and so would later
+    # listings of the root.
+    has_room = (await child.statfs(call, ROOT_LOC)).room
+    asking = Call(pid=call.pid, xdata={"gfid-req": members.unify.seams.new_gfid()} if has_room else None)
+    (there,) = await fan_out((child,), Translator.lookup, asking, LOST_AND_FOUND)
+    if there.errno in (errno.ENOENT, errno.ENODATA):
+        return found
+    with suppress(NotADirectoryError, PermissionError):
+        folder = there.reply.iatt.gfid
+        if not await is_at(members, members.namespace, folder, Loc(folder)):  # otherwise it is an ordinary directory
+            for entry in await entries_of(child, call, folder, True):
+                if (iatt := entry.iatt) and await is_at(members, members.namespace, iatt.gfid, Loc(iatt.gfid)):
+                    found.append((Loc(parent=folder, name=entry.name), iatt))
+    return found

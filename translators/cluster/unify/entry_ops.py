@@ -1,0 +1,657 @@
+"""The fops that create and remove directory entries.
+
+Each takes several steps on the namespace and the children, in this order:
+
+- New file: the namespace entry first, then the file on one child (see `NewFile`).
+- New directory: the namespace first, then all children.
+- Removal: the holder first (for a directory, all children), then the namespace.
+
+So they leave no name on a child that the namespace lacks, unless the backlog records it. Rename has its own order.
+
+These fops raise ENOTCONN before the first step if the namespace, or a holder that they need, is down. An offline child
+that misses a mkdir, rmdir or unlink gets a backlog entry. If a later step fails, the operation is rolled back where
+that is safe. If the client crashes midway, the next client that sees the intent completes or rolls back the operation
+(see `settle`).
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import stat
+from collections.abc import Awaitable, Sequence
+from contextlib import suppress
+from functools import partial
+from stat import S_IFREG
+from typing import Any
+
+from volgraph.graph import (
+    NULL_GFID,
+    Acknowledged,
+    Call,
+    Fd,
+    Gfid,
+    Loc,
+    Made,
+    ReadyReply,
+    Removed,
+    Renamed,
+    State,
+    Translator,
+    fail,
+    fan_out,
+)
+from volgraph.graph._attrs import define
+from volgraph.graph.features import CONTENTS_KEY, WholeFile
+from volgraph.translators.common.cluster import first_error
+from volgraph.translators.common.missed_changes import expected_by, refuse_others
+
+from .attrs import ABSENT, NO_ROOM, merged
+from .backlog import (
+    free_names,
+    in_free_place,
+    label_filled,
+    label_of_new_file,
+    owe_for,
+    put_directory,
+    set_label,
+    write_label,
+)
+from .dir_heal import explained, heal_missing
+from .intents import Intent, declare, intent_to_make, withdraw
+from .leases import Lease
+from .locate import (
+    Found,
+    entry_at,
+    flushed,
+    follow_open_files,
+    holders_at,
+    lost,
+    object_at,
+    object_or_none,
+    opened_under,
+    owe_file,
+)
+from .members import Members, dead_as_away
+from .membership import is_empty, read_draining
+from .scheduler import Scheduler
+from .transaction import change_names, finish, undo_move
+from .under_afr import question_of, with_stood
+
+# --- new_files --------------------------------------------------------------------------------------------------------
+# File creation.
+#
+# The namespace entry is created first, so that only one client wins. The file then goes to the first child that accepts
+# it.
+#
+# The entry is created together with its intent. Otherwise a client that saw the entry before the file exists would
+# consider the file lost.
+
+NEXT_CHILD = ABSENT | {errno.EEXIST, errno.ENOSPC, errno.EDQUOT, errno.EROFS}
+"""Errors after which the child has certainly not created the file, and the next child may succeed.
+
+ABSENT means that the child lacks the parent directory, which was created while it was offline.
+"""
+NOT_ENTERED = NEXT_CHILD | {errno.EACCES, errno.EPERM, errno.EINVAL, errno.EOPNOTSUPP, errno.ENOSYS}
+"""Errors after which the namespace has certainly not created the entry."""
+
+
+@define(eq=False)
+class NewFile:
+    """The creation of one file. Each fop that creates a file has a subclass."""
+
+    members: Members
+    scheduler: Scheduler
+    call: Call
+    loc: Loc
+
+    def enter(self, call: Call) -> Awaitable[Made]:
+        """Create the namespace entry."""
+        raise NotImplementedError
+
+    def put(self, child: Translator) -> Awaitable[Made]:
+        """Create the file on a child."""
+        raise NotImplementedError
+
+    def when_made(self, gfid: Gfid, child: Translator, lease: Lease | None) -> None:
+        """Called once the file exists. `lease` is the child's lease, if it was held when the operation began."""
+
+    async def when_taken(self, error: OSError, since: int) -> Made:
+        """Produce the reply if the name already exists."""
+        raise error
+
+    async def make(self) -> Made:
+        """Run all steps. The caller holds the entry lock."""
+        members, call, loc = self.members, self.call, self.loc
+        since, journal = members.leases.number, members.journal
+        if members.namespace.state is not State.UP:
+            members.require_up(members.namespace)
+        children = self.scheduler.known_order(loc) or await self.scheduler.order(loc)
+        self.scheduler.placed(children[0])
+        child, gfid, intent = children[0], wanted_gfid(call), intent_to_make(loc)
+        xdata: dict[str, bytes] = {"gfid-req": gfid}
+        if not (members.is_alone and await journal.add(gfid, intent)):
+            xdata[members.keys.intent] = intent
+        if disk := members.disks.get(child.name):
+            xdata[members.keys.label] = label_of_new_file(disk)
+        try:
+            entry = await self.enter(call.with_xdata(xdata))
+        except OSError as error:
+            if error.errno in NOT_ENTERED:
+                journal.drop(gfid)
+            if error.errno != errno.EEXIST:
+                raise
+            await refuse_unsettled(members, call, loc)
+            return await self.when_taken(error, since)
+        try:
+            if not members.leases.has_all:
+                children = await self._leased_first(children)
+            try:
+                holder, made = children[0], await self._put_safely(children[0])
+            except OSError as refusal:
+                holder, made = await self._put_elsewhere(children, gfid, refusal)
+        except OSError as error:
+            await self._undo(gfid, error)
+            raise
+        if CONTENTS_KEY in (call.xdata or ()):  # no flush follows
+            await label_filled(members, gfid, holder, made.iatt)
+        elif holder is not child:
+            await write_label(members, gfid, holder, made.iatt)
+        await (journal.remove(gfid) if gfid in journal.under_way else withdraw(members, gfid))
+        if holder is not child:
+            self.scheduler.placed(holder)
+        self.when_made(gfid, holder, members.remember_place(gfid, holder, since))
+        return Made(merged(entry.iatt, made.iatt), entry.preparent, entry.postparent, made.xdata)
+
+    async def _leased_first(self, children: Sequence[Translator]) -> Sequence[Translator]:
+        """Order children without a lease last. A migration may be draining them, and must not miss the new file."""
+        leased = [child for child in children if await self.members.leases.take(child)]
+        return [*leased, *(child for child in children if child not in leased)]
+
+    def _put_safely(self, child: Translator) -> Awaitable[Made]:
+        """Call `put` so that no migration can miss the file. Raise ENOSPC if the child is being drained."""
+        leases = self.members.leases
+        lease = leases.known_since(child, leases.number)
+        if lease is None:
+            return self._put_beside_mover(child)
+        answer = self.put(child)
+        if isinstance(answer, ReadyReply):
+            return answer
+        return lease.counted(answer, partial(self._put_safely, child))
+
+    async def _put_beside_mover(self, child: Translator) -> Made:
+        await read_draining(self.members)
+        if child.name in self.members.draining:
+            raise fail(errno.ENOSPC, f"{child.name} is being emptied")
+        return await self.put(child)
+
+    async def _put_elsewhere(
+        self, children: Sequence[Translator], gfid: Gfid, refusal: OSError
+    ) -> tuple[Translator, Made]:
+        """Try the other children after the first has refused the file. If all refuse, raise the first one's error.
+
+        If an orphan blocks the name on every child with free space, one such orphan is renamed.
+        """
+        refusals = {children[0]: refusal}
+        await self._require_not_made(children[0], gfid, refusal)
+        for child in children[1:]:
+            try:
+                return child, await self._put_safely(child)
+            except OSError as error:
+                refusals[child] = error
+                await self._require_not_made(child, gfid, error)
+        taken = next((child for child, each in refusals.items() if each.errno == errno.EEXIST), None)
+        if taken is None:
+            raise refusal
+        return taken, await in_free_place(self.members, taken, self.loc, partial(self.put, taken))
+
+    async def _require_not_made(self, child: Translator, gfid: Gfid, refusal: OSError) -> None:
+        """Raise `refusal` unless it is certain that the child did not create the file despite the error."""
+        if refusal.errno in NEXT_CHILD:
+            return
+        if refusal.errno == errno.EIO:
+            try:
+                await child.lookup(self.members.own_call(), Loc(gfid))
+            except OSError as error:
+                if error.errno in ABSENT:
+                    return
+        raise refusal
+
+    async def _undo(self, gfid: Gfid, error: OSError) -> None:
+        members = self.members
+        with suppress(OSError):
+            if error.errno in NEXT_CHILD:  # no child has the file, not even an offline one
+                await members.namespace.unlink(members.own_call(), self.loc)
+                members.journal.drop(gfid)
+            else:
+                await finish(members, gfid, Intent.of(self.loc))
+
+
+@define(eq=False)
+class Create(NewFile):
+    """The create fop. Without O_EXCL, an existing file is opened on its holder."""
+
+    flags: int
+    mode: int
+    umask: int
+    fd: Fd
+
+    def enter(self, call: Call) -> Awaitable[Made]:
+        return self.members.namespace.mknod(call, self.loc, stat.S_IFREG | stat.S_IMODE(self.mode), 0, self.umask)
+
+    def put(self, child: Translator) -> Awaitable[Made]:
+        return child.create(self.call, self.loc, self.flags | os.O_CREAT | os.O_EXCL, self.mode, self.umask, self.fd)
+
+    def when_made(self, gfid: Gfid, child: Translator, lease: Lease | None) -> None:
+        self.fd.gfid = gfid
+        opened_under(self.members, self.fd, self.flags | os.O_CREAT, lease or Lease(child, held=False))
+
+    async def when_taken(self, error: OSError, since: int) -> Made:
+        if self.flags & os.O_EXCL:
+            raise error
+        members, call, loc, fd = self.members, self.call, self.loc, self.fd
+        found = await object_at(members, call.with_xdata(None), loc)
+        if found.is_dir:
+            raise fail(errno.EISDIR, loc.name)
+        if found.holder is None:
+            raise found.trouble or lost(members, found.gfid)
+        holder, parent, xdata = found.holder, found.entry.postparent, None
+        if found.named:
+            made = await holder.create(call, loc, self.flags | os.O_CREAT, self.mode, self.umask, fd)
+            held, xdata = made.iatt, made.xdata
+        else:  # the child missed a rename, and has the old name until the backlog is replayed
+            fd.gfid = found.gfid
+            await holder.open(call, Loc(found.gfid), self.flags & ~os.O_CREAT, fd)
+            held = (await holder.fstat(members.own_call(), fd)).iatt
+        self.when_made(held.gfid, holder, members.leases.known_since(holder, since))
+        return Made(merged(found.entry.iatt, held), parent, parent, xdata)
+
+
+@define(eq=False)
+class Mknod(NewFile):
+    """The mknod fop. Inline contents go to the child only; the namespace entry gets just the owner."""
+
+    mode: int
+    rdev: int
+    umask: int
+
+    def enter(self, call: Call) -> Awaitable[Made]:
+        if stat.S_ISREG(self.mode) and (file := WholeFile.of(self.call)) is not None:
+            call = call.with_xdata({**(call.xdata or {}), **WholeFile(b"", file.uid, file.gid).xdata})
+        return self.members.namespace.mknod(call, self.loc, self.mode, self.rdev, self.umask)
+
+    def put(self, child: Translator) -> Awaitable[Made]:
+        return child.mknod(self.call, self.loc, self.mode, self.rdev, self.umask)
+
+
+@define(eq=False)
+class Symlink(NewFile):
+    target: bytes
+    umask: int
+
+    def enter(self, call: Call) -> Awaitable[Made]:
+        return self.members.namespace.symlink(call, self.target, self.loc, self.umask)
+
+    def put(self, child: Translator) -> Awaitable[Made]:
+        return child.symlink(self.call, self.target, self.loc, self.umask)
+
+
+async def refuse_unsettled(members: Members, call: Call, loc: Loc) -> None:
+    """Raise `Unsettled` if the object that occupies `loc` has an intent. After recovery the name may be free."""
+    with suppress(FileNotFoundError):
+        await entry_at(members, call.with_xdata(None), loc)
+
+
+def wanted_gfid(call: Call) -> Gfid:
+    """Return the gfid that the caller requests for the new object. Raise EINVAL if there is none."""
+    gfid = call.xdata and call.xdata.get("gfid-req")
+    if not isinstance(gfid, bytes) or len(gfid) != 16 or gfid == NULL_GFID:
+        raise fail(errno.EINVAL, "a new object needs a gfid-req")
+    return gfid if type(gfid) is Gfid else Gfid(gfid)
+
+
+# --- names (main) -----------------------------------------------------------------------------------------------------
+
+# --- files -------------------------------------------------------------------------------------------------------
+
+
+async def link(members: Members, call: Call, old: Loc, new: Loc) -> Made:
+    async def work() -> Made:
+        members.require_up(members.namespace)
+        plain = call.with_xdata(None)
+        existing = await object_or_none(members, plain, new)
+        found = await object_at(members, plain, old)
+        if found.is_dir:
+            raise fail(errno.EPERM, old.name)
+        if existing is not None:
+            raise fail(errno.EEXIST, new.name)
+        if found.holder is None:
+            raise found.trouble or lost(members, found.gfid)
+        members.require_up(found.holder)
+        if members.before_new_name is not None and found.iatt.is_file:
+            await members.before_new_name(found.holder, new.name)
+        intent = Intent.of(new)
+        await declare(members, found.gfid, intent)
+        try:
+            entry = await members.namespace.link(call, old, new)
+            holder = found.holder
+            made = await in_free_place(members, holder, new, lambda: holder.link(call, old, new))
+        except OSError as error:
+            with suppress(OSError):
+                await finish(members, found.gfid, intent)
+            raise await explained(members, found.holder, new.parent, error) from None
+        await withdraw(members, found.gfid)
+        return Made(merged(entry.iatt, made.iatt), entry.preparent, entry.postparent, made.xdata)
+
+    return await change_names(members, (new,), work)
+
+
+async def unlink(members: Members, call: Call, loc: Loc, xflags: int) -> Removed:
+    """Remove a name of a file.
+
+    This also works for a lost file, which counts as lost only while all children are up and certainly lack it. A file
+    that is on two children is removed from both.
+    """
+
+    async def work() -> Removed:
+        members.require_up(members.namespace)
+        found = await object_at(members, call.with_xdata(None), loc)
+        if found.is_dir:
+            raise fail(errno.EISDIR, loc.name)
+        refuse_others(expected_by(call), found.gfid)
+        holders = holders_at(found)
+        if found.trouble is not None and found.is_away and question_of(call) is not None:
+            raise found.trouble  # an afr above needs the description of the removed file
+        if found.gfid in members.open_files:
+            await follow_open_files(members, found.gfid)
+        for twin in found.twins:
+            await twin.unlink(members.own_call(), loc)
+        if not found.named:
+            await owe_file(members, found, loc)
+        if found.holder is None or not holders:
+            return with_stood(await members.namespace.unlink(call, loc, xflags))
+        members.require_up(found.holder)
+        intent = Intent.of(loc)
+        await declare(members, found.gfid, intent)
+        try:
+            held = await found.holder.unlink(call, loc, xflags)
+            removed = await members.namespace.unlink(call, loc, xflags)
+        except OSError:
+            with suppress(OSError):
+                await finish(members, found.gfid, intent)
+            raise
+        if found.iatt.nlink > 1:
+            await withdraw(members, found.gfid)
+        else:
+            members.journal.drop(found.gfid)
+        return with_stood(removed, held)
+
+    return await change_names(members, (loc,), work)
+
+
+# --- directories -------------------------------------------------------------------------------------------------
+
+
+async def mkdir(members: Members, call: Call, loc: Loc, mode: int, umask: int) -> Made:
+    async def work() -> Made:
+        members.require_up(members.namespace)
+        gfid = wanted_gfid(call)
+        try:
+            made = await members.namespace.mkdir(call, loc, mode, umask)
+        except FileExistsError:
+            await refuse_unsettled(members, call, loc)
+            raise
+        with_gfid = call.with_xdata({"gfid-req": gfid})
+        outcomes = await members.ask_children(Translator.mkdir, with_gfid, loc, mode, umask)
+        for outcome in outcomes:
+            if outcome.errno == errno.EEXIST:
+                await put_directory(members, outcome, with_gfid, loc, mode, umask)
+        # A child that is offline or full, or lacks the parent directory, gets the directory later.
+        missed = {errno.ENOTCONN, *ABSENT, *(NO_ROOM if any(each.ok for each in outcomes) else ())}
+        later = [each for each in outcomes if each.errno in missed]
+        error = first_error(each for each in outcomes if each not in later)
+        if error is not None:
+            with suppress(OSError):
+                await _undo_mkdir(members, gfid, loc)
+            raise error
+        with suppress(OSError):  # a lookup also creates the directory
+            await owe_for(members, gfid, [each.child for each in later], to=loc)
+        members.remember_place(gfid, members.namespace, members.leases.number)
+        members.inodes[gfid].compared = -1 if later else members.generation
+        return made
+
+    return await change_names(members, (loc,), work)
+
+
+async def _undo_mkdir(members: Members, gfid: Gfid, loc: Loc) -> None:
+    """Roll back a mkdir that failed on some children.
+
+    If a child is down, the directory stays in the namespace, and a later lookup creates it on the children that lack
+    it.
+    """
+    call = members.own_call()
+    outcomes = await members.ask_children(Translator.lookup, call, loc)
+    having = [each.child for each in outcomes if each.value is not None and each.value.iatt.gfid == gfid]
+    removed = await fan_out(having, Translator.rmdir, call, loc)
+    if first_error(removed) is None and not any(each.errno == errno.ENOTCONN for each in outcomes):
+        await members.namespace.rmdir(call, loc)
+
+
+async def rmdir(members: Members, call: Call, loc: Loc, xflags: int) -> Removed:
+    async def work() -> Removed:
+        members.require_up(members.namespace)
+        found = await object_at(members, call.with_xdata(None), loc)
+        if not found.is_dir:
+            raise fail(errno.ENOTDIR, loc.name)
+        refuse_others(expected_by(call), found.gfid)
+        if not await is_empty(members.namespace, members.own_call(), found.gfid):
+            raise fail(errno.ENOTEMPTY, loc.name)
+        outcomes = await members.ask_children(Translator.rmdir, call, loc, xflags)
+        away = [outcome.child for outcome in outcomes if outcome.errno == errno.ENOTCONN]
+        error = first_error(each for each in outcomes if each.errno not in ABSENT and each.child not in away)
+        try:
+            if error is not None:
+                raise error
+            await owe_for(members, found.gfid, away, loc)
+            return await members.namespace.rmdir(call, loc, xflags)
+        except OSError:
+            with suppress(OSError):
+                await heal_missing(members, loc, found.entry.iatt)
+            raise
+
+    return await change_names(members, (loc,), work)
+
+
+# --- moving -----------------------------------------------------------------------------------------------------------
+# Rename: first in the namespace, then on the holder (for a directory, on all children). A replaced file goes last.
+#
+# The intent has both names and the gfid of the replaced object. Once the namespace has applied the rename, every client
+# sees the object under its new name. The data is found by gfid, whichever name it still has on the child.
+#
+# If a holder then fails and nothing was replaced, the rename is rolled back. A rename that replaced an object cannot be
+# rolled back, as the namespace has lost the replaced entry. The next client that sees the intent completes it; a full
+# holder applies it once it has free space.
+
+
+async def rename(members: Members, call: Call, old: Loc, new: Loc) -> Renamed:
+    async def work() -> Renamed:
+        members.require_up(members.namespace)
+        plain = call.with_xdata(None)
+        target = await object_or_none(members, plain, new)
+        source = await object_at(members, plain, old)
+        refuse_others(expected_by(call), None if target is None else target.gfid, source.gfid)
+        if target is not None and target.gfid == source.gfid:
+            return await _stay(members, call, old, new, source, target)
+        movers = members.children_up if source.is_dir else holders_at(source)
+        members.require_up(*movers, *(() if target is None else holders_at(target)))
+        for each in filter(None, (source, target)):
+            if each.trouble is not None and each.is_away and question_of(call) is not None:
+                raise each.trouble  # an afr above needs the description of the previous object
+        if target is not None:
+            await follow_open_files(members, target.gfid)
+        ours = {source.gfid} if target is None else {source.gfid, target.gfid}
+        await free_names(members, movers, new, ours)
+        await _owe(members, old, new, source, target)
+        if members.before_new_name is not None and source.entry.iatt.is_file:
+            holder = source.holder or members.child_with(source.label.disk if source.label else "")
+            if holder is not None:
+                await members.before_new_name(holder, new.name)
+        return await _move(members, call, old, new, source, target, movers)
+
+    return await change_names(members, (old, new), work)
+
+
+async def _stay(members: Members, call: Call, old: Loc, new: Loc, source: Found, target: Found) -> Renamed:
+    """Handle a rename between two names of one object, which changes nothing.
+
+    The holder is still called if an afr requests a description of the file, as only the holder can supply it.
+    """
+    moved, held = await members.namespace.rename(call, old, new), list[Renamed]()
+    if source.holder is not None and source.named and target.named and question_of(call) is not None:
+        held.append(await source.holder.rename(call, old, new))
+    reply = _reply(moved, source, held)
+    return with_stood(reply) if source.held is None and not source.is_dir else reply
+
+
+async def _owe(members: Members, old: Loc, new: Loc, source: Found, target: Found | None) -> None:
+    """Add backlog entries for the offline children that miss the rename."""
+    if source.is_dir:
+        await owe_for(members, source.gfid, members.children_away, old, new)
+    await owe_file(members, source, old, new)
+    if target is not None:
+        if target.is_dir:
+            await owe_for(members, target.gfid, members.children_away, new)
+        await owe_file(members, target, new)
+
+
+async def _move(
+    members: Members,
+    call: Call,
+    old: Loc,
+    new: Loc,
+    source: Found,
+    target: Found | None,
+    movers: Sequence[Translator],
+) -> Renamed:
+    intent = Intent.move(old, new, NULL_GFID if target is None else target.gfid)
+    await declare(members, source.gfid, intent)
+    try:
+        moved = await members.namespace.rename(call, old, new)
+    except OSError:
+        with suppress(OSError):
+            await finish(members, source.gfid, intent)
+        raise
+    outcomes = await fan_out(movers, Translator.rename, call, old, new)
+    if any(each.ok for each in outcomes) if source.is_dir else target is not None:
+        # Like an offline disk, a full one applies the rename later. So does one that has returned and still lacks the
+        # old name.
+        later = [each.child for each in outcomes if each.errno in {*NO_ROOM, *ABSENT}]
+        if source.is_dir:  # so does a disk that has just failed
+            failed = await dead_as_away([each for each in outcomes if each.errno != errno.ENOTCONN])
+            later += [each.child for each in failed if each.errno == errno.ENOTCONN]
+        await owe_for(members, source.gfid, later, old, new)
+        outcomes = [each for each in outcomes if each.child not in later]
+        movers = [each.child for each in outcomes]
+    error = first_error(outcomes)
+    held: list[Removed | Renamed] = [outcome.value for outcome in outcomes if outcome.value is not None]
+    if error is not None:
+        error = await explained(members, next(each.child for each in outcomes if not each.ok), new.parent, error)
+        if target is None:
+            with suppress(OSError):
+                await undo_move(members, source.gfid, intent)
+            raise error
+        try:
+            await finish(members, source.gfid, intent)
+        except OSError:
+            raise error from None
+    for holder in () if target is None or target.is_dir or error is not None else holders_at(target):
+        if holder in movers:
+            continue
+        try:
+            held.append(await holder.unlink(members.own_call(question_of(call)), new))
+        except OSError:
+            return _reply(moved, source, held)  # the intent stays: the next client to see it removes the old file
+    await withdraw(members, source.gfid)
+    return _reply(moved, source, held)
+
+
+def _reply(moved: Renamed, source: Found, held: Sequence[Removed | Renamed]) -> Renamed:
+    """Return the namespace's reply, completed for a file with data from the holders.
+
+    They supply the attributes, and the descriptions of the files previously at the two names.
+    """
+    if source.held is None:
+        if source.label is not None:
+            moved.iatt = source.label.on(moved.iatt)
+        return moved
+    moved.iatt = merged(moved.iatt, source.held.iatt)
+    return with_stood(moved, *held)
+
+
+# --- at_once ----------------------------------------------------------------------------------------------------------
+# Synchronous fast path for create and flush, used when all members are local bricks that never suspend.
+#
+# The steps are those of `NewFile.make` and `OnePlace.flush`. Nothing else can run between them, so they need no task
+# and no lock.
+#
+# If a step of a create fails, it is rolled back and the create is retried through `NewFile.make`, which has all the
+# error handling.
+
+
+def create_at_once(
+    members: Members, scheduler: Scheduler, call: Call, loc: Loc, flags: int, mode: int, umask: int, fd: Fd
+) -> Made | None:
+    """Create a file without suspending. Return None, leaving nothing behind, if the slow path must be used."""
+    leases, journal = members.leases, members.journal
+    if not (members.knows_its_disks and leases.has_all) or members.own_locks.is_taken((loc.parent, loc.name)):
+        return None
+    children = scheduler.known_order(loc)
+    if not children or not (disk := members.disks.get(children[0].name)):
+        return None
+    child, gfid, intent = children[0], wanted_gfid(call), intent_to_make(loc)
+    if not journal.write_at_once(gfid, intent):
+        return None
+    entering = call.with_xdata({"gfid-req": gfid, members.keys.label: label_of_new_file(disk)})
+    entry: Any = None  # `entry` and `made` are `ReadyReply` objects
+    try:
+        entry = members.namespace.mknod(entering, loc, S_IFREG | mode & 0o7777, 0, umask)
+        made: Any = child.create(call, loc, flags | os.O_CREAT | os.O_EXCL, mode, umask, fd)
+    except OSError as error:
+        if error.errno in NOT_ENTERED if entry is None else _undone(members, child, gfid, loc):
+            return None
+        journal.keep(gfid, intent)  # the next call that accesses the name completes or rolls back the create
+        raise
+    scheduler.placed(child)
+    fd.gfid = gfid
+    lease = members.remember_place(gfid, child, leases.number)
+    opened_under(members, fd, flags | os.O_CREAT, lease or Lease(child, held=False))
+    entry, made = entry.value, made.value
+    return Made(merged(entry.iatt, made.iatt), entry.preparent, entry.postparent, made.xdata)
+
+
+def flush_at_once(members: Members, call: Call, fd: Fd, holder: Translator) -> Awaitable[Acknowledged]:
+    """Flush `fd` and update the label. The fd must be open on `holder`, under its lease."""
+    reply = holder.flush(call, fd)
+    if fd.gfid in members.written:
+        flushed(members, fd.gfid)
+        try:
+            found: Any = holder.fstat(members.brief, fd)  # a `ReadyReply`
+            iatt = found.value.iatt
+            members.count_filled(holder, iatt.st.st_size)
+            if members.disk_of(holder):
+                set_label(members, fd.gfid, holder, iatt)
+        except OSError:  # the next flush or `volgraph heal` writes the label
+            pass
+    return reply
+
+
+def _undone(members: Members, child: Translator, gfid: Gfid, loc: Loc) -> bool:
+    """Remove the namespace entry if `child` certainly lacks the file. Return True if it was removed."""
+    try:
+        child.lookup(members.brief, Loc(gfid))
+    except OSError as error:
+        with suppress(OSError):
+            if error.errno in ABSENT:
+                members.namespace.unlink(members.brief, loc)
+                return True
+    return False

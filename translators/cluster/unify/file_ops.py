@@ -1,0 +1,488 @@
+"""The fops that a single member serves: the data, xattrs and locks of one object."""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Awaitable, Collection, Mapping
+from contextlib import suppress
+from functools import partial
+from typing import TypeVar
+
+import attrs
+
+from volgraph.graph import (
+    Acknowledged,
+    Attributes,
+    Buffer,
+    Call,
+    Changed,
+    Checksums,
+    Copied,
+    Data,
+    Fd,
+    Flock,
+    Gfid,
+    Loc,
+    LockCommand,
+    Locked,
+    LockType,
+    NewAttributes,
+    ReadyReply,
+    Sought,
+    Target,
+    Translator,
+    Written,
+    XattropKind,
+    Xattrs,
+    fail,
+    started,
+)
+
+from . import attrs as access_lists
+from .attrs import ABSENT, SET_ID, merged, merged_or_none
+from .backlog import NO_NAME, label_written, write_label
+from .entry_ops import flush_at_once
+from .leases import Lease
+from .locate import (
+    Found,
+    Opened,
+    Wind,
+    asks_for_truth,
+    at_fd,
+    at_loc,
+    flushed,
+    found_at,
+    iatt_for,
+    opened,
+    owe_file,
+    place_of,
+    wait_for_lock,
+)
+from .members import Members, for_one_node
+from .membership import look_at_disks
+from .under_afr import noting_blame
+
+R = TypeVar("R")
+
+HEAL_INDEX_KEYS = frozenset(("glusterfs.xattrop_index_gfid", "glusterfs.xattrop_dirty_gfid"))
+"""The keys of the heal indexes.
+
+Each member indexes only its own pending counters, and none has them all. So a unify exposes no index, and a healer
+above walks the tree.
+"""
+ASKED_BY_LS = access_lists.KEYS | {"security.selinux"}
+"""The xattrs that `ls -l` reads. The namespace serves them for an offline file, to avoid an error for each one."""
+
+
+@attrs.define(eq=False)
+class OnePlace(Translator):
+    """The part of `Unify` that forwards fops unchanged: to a file's holder, or to the namespace for a directory."""
+
+    members: Members = attrs.field(init=False, repr=False)
+
+    @property
+    def _not_open(self) -> Opened:
+        """Placeholder state for an fd that was not opened through this unify."""
+        return Opened(Lease(self, held=False), self.readv)
+
+    def _at_loc(self, call: Call, loc: Loc, wind: Wind[R]) -> Awaitable[R]:
+        return at_loc(self.members, call, loc, wind)
+
+    def _at_fd(self, call: Call, fd: Fd, wind: Wind[R]) -> Awaitable[R]:
+        return at_fd(self.members, call, fd, wind)
+
+    def _writing(self, call: Call, fd: Fd, wind: Wind[R]) -> Awaitable[R]:
+        """Like `_at_fd`, for a fop that modifies data. The next flush or fsync then updates the label."""
+        self.members.written.add(fd.gfid)
+        return at_fd(self.members, call, fd, wind)
+
+    async def readlink(self, call: Call, loc: Loc, size: int) -> Target:
+        """Read a symlink. If the holder is offline, read the namespace entry, which has the same target."""
+        try:
+            return await self._at_loc(call, loc, lambda place, loc: place.readlink(call, loc, size))
+        except OSError as error:
+            if error.errno != errno.ENOTCONN or asks_for_truth(call):
+                raise
+        return await self.members.namespace.readlink(call, loc, size)
+
+    # --- fops: data, all on the holder --------------------------------------------------------------------------------
+
+    async def open(self, call: Call, loc: Loc, flags: int, fd: Fd) -> Acknowledged:
+        """Open a file, and record the node on which the fd is open, as the file may migrate."""
+        await look_at_disks(self.members)
+        since = self.members.leases.number
+
+        async def open_at(place: Translator, loc: Loc) -> Acknowledged:
+            reply = await place.open(call, loc, flags, fd)
+            opened(self.members, fd, flags, place, since)
+            return reply
+
+        return await at_loc(self.members, call, loc, open_at)
+
+    # Reads and writes under a lease are the hot path. Their lambdas are in separate methods: a lambda here would cost
+    # half a microsecond, as the variables that it captures would be stored in cells.
+
+    def readv(self, call: Call, fd: Fd, size: int, offset: int, flags: int = 0) -> Awaitable[Data]:
+        try:
+            state: Opened = fd.slots[self]
+        except KeyError:
+            state = self._not_open
+        if not state.lease.held:
+            return self._read(call, fd, size, offset, flags)
+        read = state.readv
+        answer = read(call, fd, size, offset, flags)
+        if isinstance(answer, ReadyReply):
+            return answer
+        return self._counted_read(answer, call, fd, size, offset, flags)
+
+    def _read(self, call: Call, fd: Fd, size: int, offset: int, flags: int) -> Awaitable[Data]:
+        return self._at_fd(call, fd, lambda place, _: place.readv(call, fd, size, offset, flags))
+
+    def _counted_read(
+        self, answer: Awaitable[Data], call: Call, fd: Fd, size: int, offset: int, flags: int
+    ) -> Awaitable[Data]:
+        lease: Lease = fd.slots[self].lease
+        return lease.counted(answer, lambda: self._read(call, fd, size, offset, flags))
+
+    def writev(self, call: Call, fd: Fd, data: Buffer, offset: int, flags: int = 0) -> Awaitable[Written]:
+        try:
+            state: Opened = fd.slots[self]
+        except KeyError:
+            state = self._not_open
+        if not (lease := state.lease).held:
+            return self._write(call, fd, data, offset, flags)
+        if not state.noted:
+            state.noted = True
+            self.members.written.add(fd.gfid)
+        answer = lease.place.writev(call, fd, data, offset, flags)
+        if isinstance(answer, ReadyReply):
+            return answer
+        return self._counted_write(answer, call, fd, data, offset, flags)
+
+    def _write(self, call: Call, fd: Fd, data: Buffer, offset: int, flags: int) -> Awaitable[Written]:
+        return self._writing(call, fd, lambda place, _: place.writev(call, fd, data, offset, flags))
+
+    def _counted_write(
+        self, answer: Awaitable[Written], call: Call, fd: Fd, data: Buffer, offset: int, flags: int
+    ) -> Awaitable[Written]:
+        lease: Lease = fd.slots[self].lease
+        return lease.counted(answer, lambda: self._write(call, fd, data, offset, flags))
+
+    async def truncate(self, call: Call, loc: Loc, size: int) -> Changed:
+        async def cut(place: Translator, loc: Loc) -> Changed:
+            changed = await place.truncate(call, loc, size)
+            if changed.post is not None:
+                await write_label(self.members, loc.gfid, place, changed.post)
+            return changed
+
+        return await at_loc(self.members, call, loc, cut)
+
+    def ftruncate(self, call: Call, fd: Fd, size: int) -> Awaitable[Changed]:
+        return self._writing(call, fd, lambda place, _: place.ftruncate(call, fd, size))
+
+    def fallocate(self, call: Call, fd: Fd, flags: int, offset: int, length: int) -> Awaitable[Changed]:
+        return self._writing(call, fd, lambda place, _: place.fallocate(call, fd, flags, offset, length))
+
+    def discard(self, call: Call, fd: Fd, offset: int, length: int) -> Awaitable[Changed]:
+        return self._writing(call, fd, lambda place, _: place.discard(call, fd, offset, length))
+
+    def zerofill(self, call: Call, fd: Fd, offset: int, length: int) -> Awaitable[Changed]:
+        return self._writing(call, fd, lambda place, _: place.zerofill(call, fd, offset, length))
+
+    def seek(self, call: Call, fd: Fd, offset: int, what: int) -> Awaitable[Sought]:
+        return self._at_fd(call, fd, lambda place, _: place.seek(call, fd, offset, what))
+
+    def rchecksum(self, call: Call, fd: Fd, offset: int, length: int) -> Awaitable[Checksums]:
+        return self._at_fd(call, fd, lambda place, _: place.rchecksum(call, fd, offset, length))
+
+    async def copy_file_range(
+        self, call: Call, fd_in: Fd, offset_in: int, fd_out: Fd, offset_out: int, length: int, flags: int = 0
+    ) -> Copied:
+        """Copy within one child. Raise EXDEV across children; the caller then falls back to reads and writes."""
+
+        async def copy(source: Translator, target: Translator) -> Copied:
+            if source is not target:
+                raise fail(errno.EXDEV, f"{self.name}: the files are on {source.name} and {target.name}")
+            return await source.copy_file_range(call, fd_in, offset_in, fd_out, offset_out, length, flags)
+
+        return await at_fd(
+            self.members,
+            call,
+            fd_in,
+            lambda source, _: self._writing(call, fd_out, lambda target, _: copy(source, target)),
+        )
+
+    def flush(self, call: Call, fd: Fd) -> Awaitable[Acknowledged]:
+        state: Opened | None = fd.slots.get(self)
+        if state is not None and state.lease.held and self.members.answer_at_once:
+            return flush_at_once(self.members, call, fd, state.lease.place)
+        return self._flush(call, fd)
+
+    async def _flush(self, call: Call, fd: Fd) -> Acknowledged:
+        async def flush_and_label(place: Translator, _: Loc) -> Acknowledged:
+            reply = await place.flush(call, fd)
+            flushed(self.members, fd.gfid)
+            await label_written(self.members, fd, place)
+            return reply
+
+        if fd.gfid in self.members.written:
+            return await self._at_fd(call, fd, flush_and_label)
+        return await self._at_fd(call, fd, lambda place, _: place.flush(call, fd))
+
+    def fsync(self, call: Call, fd: Fd, datasync: int = 0) -> Awaitable[Changed]:
+        """Sync a file, and update its label if it was written.
+
+        Otherwise the file would appear empty while its disk is offline, and SQLite treats an empty journal as absent.
+        """
+
+        async def sync_and_label(place: Translator, _: Loc) -> Changed:
+            reply = await place.fsync(call, fd, datasync)
+            with suppress(OSError):
+                iatt = reply.post or (await place.fstat(self.members.brief, fd)).iatt
+                await write_label(self.members, fd.gfid, place, iatt)
+            return reply
+
+        if fd.gfid in self.members.written:
+            return self._at_fd(call, fd, sync_and_label)
+        return self._at_fd(call, fd, lambda place, _: place.fsync(call, fd, datasync))
+
+    # --- fops: extended attributes -----------------------------------------------------------------------------------
+
+    async def getxattr(self, call: Call, loc: Loc, name: str | None) -> Xattrs:
+        self._refuse_read(name)
+        try:
+            return self._without_own(await self._at_loc(call, loc, lambda place, loc: place.getxattr(call, loc, name)))
+        except OSError as error:
+            if error.errno != errno.ENOTCONN or name not in ASKED_BY_LS or asks_for_truth(call):
+                raise
+        return await self.members.namespace.getxattr(call, loc, name)
+
+    async def fgetxattr(self, call: Call, fd: Fd, name: str | None) -> Xattrs:
+        self._refuse_read(name)
+        return self._without_own(await self._at_fd(call, fd, lambda place, _: place.fgetxattr(call, fd, name)))
+
+    def setxattr(self, call: Call, loc: Loc, values: Mapping[str, bytes], flags: int = 0) -> Awaitable[Acknowledged]:
+        self._refuse_write(values)
+        if lists := {key: value for key, value in values.items() if key in access_lists.KEYS}:
+            return self._with_lists(call, loc, lists, lambda place, loc: place.setxattr(call, loc, values, flags))
+        return self._at_loc(call, loc, lambda place, loc: place.setxattr(call, loc, values, flags))
+
+    def fsetxattr(self, call: Call, fd: Fd, values: Mapping[str, bytes], flags: int = 0) -> Awaitable[Acknowledged]:
+        self._refuse_write(values)
+        if lists := {key: value for key, value in values.items() if key in access_lists.KEYS}:
+            return self._with_lists(call, fd, lists, lambda place, _: place.fsetxattr(call, fd, values, flags))
+        return self._at_fd(call, fd, lambda place, _: place.fsetxattr(call, fd, values, flags))
+
+    def removexattr(self, call: Call, loc: Loc, name: str) -> Awaitable[Acknowledged]:
+        self._refuse_write((name,))
+        if name in access_lists.KEYS:
+            return self._with_lists(call, loc, {name: None}, lambda place, loc: place.removexattr(call, loc, name))
+        return self._at_loc(call, loc, lambda place, loc: place.removexattr(call, loc, name))
+
+    def fremovexattr(self, call: Call, fd: Fd, name: str) -> Awaitable[Acknowledged]:
+        self._refuse_write((name,))
+        if name in access_lists.KEYS:
+            return self._with_lists(call, fd, {name: None}, lambda place, _: place.fremovexattr(call, fd, name))
+        return self._at_fd(call, fd, lambda place, _: place.fremovexattr(call, fd, name))
+
+    def _with_lists(
+        self,
+        call: Call,
+        target: Loc | Fd,
+        lists: access_lists.Lists,
+        wind: Wind[Acknowledged],
+    ) -> Awaitable[Acknowledged]:
+        """Change ACLs on all members that store them. This runs to completion even if the caller is cancelled."""
+
+        async def change(place: Translator, loc: Loc) -> Acknowledged:
+            return await access_lists.set_everywhere(self.members, call, place, loc.gfid, wind(place, loc), lists)
+
+        at = at_fd(self.members, call, target, change) if isinstance(target, Fd) else self._at_loc(call, target, change)
+        return self.tasks.coming(at)
+
+    def xattrop(self, call: Call, loc: Loc, kind: XattropKind, values: Mapping[str, bytes]) -> Awaitable[Xattrs]:
+        self._refuse_write(values)
+
+        def count(place: Translator, loc: Loc) -> Awaitable[Xattrs]:
+            return noting_blame(self.members, place, loc.gfid, values, partial(place.xattrop, call, loc, kind, values))
+
+        return self._at_loc(call, loc, count)
+
+    def fxattrop(self, call: Call, fd: Fd, kind: XattropKind, values: Mapping[str, bytes]) -> Awaitable[Xattrs]:
+        self._refuse_write(values)
+
+        def count(place: Translator, _: Loc) -> Awaitable[Xattrs]:
+            return noting_blame(self.members, place, fd.gfid, values, partial(place.fxattrop, call, fd, kind, values))
+
+        return self._at_fd(call, fd, count)
+
+    def _refuse_read(self, name: str | None) -> None:
+        if name in self.members.keys.all or name in HEAL_INDEX_KEYS:
+            raise fail(errno.ENODATA, name)
+
+    def _refuse_write(self, keys: Collection[str]) -> None:
+        for key in self.members.keys.all.intersection(keys):
+            raise fail(errno.EPERM, key)
+
+    def _without_own(self, reply: Xattrs) -> Xattrs:
+        if not self.members.keys.all.isdisjoint(reply.values):
+            reply.values = {key: value for key, value in reply.values.items() if key not in self.members.keys.all}
+        return reply
+
+    # --- fops: locks -------------------------------------------------------------------------------------------------
+
+    def lk(self, call: Call, fd: Fd, command: LockCommand, flock: Flock) -> Awaitable[Locked]:
+        if command != LockCommand.WAIT:
+            return self._at_fd(call, fd, lambda place, _: place.lk(call, fd, command, flock))
+        return wait_for_lock(
+            self.members,
+            call,
+            fd,
+            lambda place, _: place.lk(call, fd, command, flock),
+            lambda place: place.lk(call, fd, LockCommand.SET, attrs.evolve(flock, type=LockType.UNLOCK)),
+        )
+
+    def inodelk(self, call: Call, domain: str, loc: Loc, command: LockCommand, flock: Flock) -> Awaitable[Acknowledged]:
+        if command != LockCommand.WAIT or flock.type == LockType.UNLOCK:
+            return self._at_loc(call, loc, lambda place, loc: place.inodelk(call, domain, loc, command, flock))
+        return self._wait_for_inodelk(call, domain, loc, flock)
+
+    def finodelk(self, call: Call, domain: str, fd: Fd, command: LockCommand, flock: Flock) -> Awaitable[Acknowledged]:
+        if command != LockCommand.WAIT or flock.type == LockType.UNLOCK:
+            return self._at_fd(call, fd, lambda place, _: place.finodelk(call, domain, fd, command, flock))
+        return self._wait_for_inodelk(call, domain, fd, flock)
+
+    def _wait_for_inodelk(self, call: Call, domain: str, target: Loc | Fd, flock: Flock) -> Awaitable[Acknowledged]:
+        unlock = attrs.evolve(flock, type=LockType.UNLOCK)
+        return wait_for_lock(
+            self.members,
+            call,
+            target,
+            lambda place, loc: place.inodelk(call, domain, loc, LockCommand.WAIT, flock),
+            lambda place: place.inodelk(call, domain, Loc(target.gfid), LockCommand.SET, unlock),
+        )
+
+
+# --- attributes -------------------------------------------------------------------------------------------------------
+# The stat and setattr fops.
+#
+# A directory's attributes come from the namespace. A file's mode and owner come from the namespace, and the rest from
+# its holder.
+
+
+async def stat(members: Members, call: Call, loc: Loc) -> Attributes:
+    place, gfid = members.known_place(loc.gfid), loc.gfid
+    if place is None:
+        found = await found_at(members, call, loc)
+        place, gfid = found.holder, found.gfid
+        if place is None and not found.is_dir:
+            return Attributes(iatt_for(call, found))
+    if place is None or place is members.namespace:
+        return await members.namespace.stat(call, Loc(gfid))
+    at_holder = at_loc(members, call, Loc(gfid), lambda place, loc: place.stat(for_one_node(call), loc))
+    return await _with_entry(members, call, gfid, at_holder)
+
+
+async def fstat(members: Members, call: Call, fd: Fd) -> Attributes:
+    if fd.is_dir:
+        return await members.namespace.fstat(call, fd)
+    at_holder = at_fd(members, call, fd, lambda place, _: place.fstat(for_one_node(call), fd))
+    return await _with_entry(members, call, fd.gfid, at_holder)
+
+
+async def _with_entry(members: Members, call: Call, gfid: Gfid, at_holder: Awaitable[Attributes]) -> Attributes:
+    """Stat the namespace entry concurrently with `at_holder`, and merge the replies.
+
+    An open file that has lost its last name has no entry. The holder's reply is then returned unchanged.
+    """
+    at_holder = started(at_holder, members.tasks)
+    try:
+        entry = await members.namespace.stat(call.with_xdata(None), Loc(gfid))
+    except OSError as error:
+        if error.errno not in ABSENT:
+            raise
+        return await at_holder
+    held = await at_holder
+    return Attributes(merged(entry.iatt, held.iatt), held.xdata)
+
+
+async def setattr(members: Members, call: Call, loc: Loc, new: NewAttributes) -> Changed:
+    if members.known_place(loc.gfid) is None:
+        found = await found_at(members, call, loc)
+        can_wait = new == _mode_and_owner(new) and not (new.mode or 0) & SET_ID
+        if found.is_away and can_wait and not asks_for_truth(call):
+            return await _set_for_later(members, call, found, new)
+    place, gfid = await place_of(members, call, loc)
+    set_one = _set_directory if place is members.namespace else _set_file
+    at_place = at_loc(
+        members, call, Loc(gfid), lambda place, loc: _labelled(members, place, gfid, new, place.setattr(call, loc, new))
+    )
+    return await set_one(members, call, gfid, at_place, new)
+
+
+async def fsetattr(members: Members, call: Call, fd: Fd, new: NewAttributes) -> Changed:
+    set_one = _set_directory if fd.is_dir else _set_file
+    at_place = at_fd(
+        members, call, fd, lambda place, _: _labelled(members, place, fd.gfid, new, place.fsetattr(call, fd, new))
+    )
+    return await set_one(members, call, fd.gfid, at_place, new)
+
+
+async def _labelled(
+    members: Members, place: Translator, gfid: Gfid, new: NewAttributes, change: Awaitable[Changed]
+) -> Changed:
+    """Await `change`, and write a new size or mtime to the label: rsync sets the mtime after closing the file.
+
+    The caller must keep the file from migrating meanwhile, or the label could name a disk that the file has left.
+    """
+    changed = await change
+    if place is not members.namespace and (new.mtime_ns is not None or new.size is not None):
+        with suppress(OSError):
+            await write_label(members, gfid, place, changed.post or (await place.stat(members.brief, Loc(gfid))).iatt)
+    return changed
+
+
+async def _set_file(
+    members: Members, call: Call, gfid: Gfid, at_holder: Awaitable[Changed], new: NewAttributes
+) -> Changed:
+    """Change the holder, then the namespace. If the namespace fails, clients still see the old mode and owner."""
+    changed = await at_holder
+    shared = _mode_and_owner(new)
+    if shared.empty:
+        return changed
+    try:
+        entry = await members.namespace.setattr(call.with_xdata(None), Loc(gfid), shared)
+    except OSError as error:
+        if error.errno not in ABSENT:
+            raise
+        return changed
+    pre, post = merged_or_none(entry.pre, changed.pre), merged_or_none(entry.post, changed.post)
+    return Changed(pre, post, changed.xdata)
+
+
+async def _set_for_later(members: Members, call: Call, found: Found, new: NewAttributes) -> Changed:
+    """Set mode and owner in the namespace, and add a backlog entry for the offline holder."""
+    await owe_file(members, found, NO_NAME)
+    changed = await members.namespace.setattr(call.with_xdata(None), Loc(found.gfid), new)
+    post = changed.post if found.label is None or changed.post is None else found.label.on(changed.post)
+    return Changed(None if changed.pre is None else iatt_for(call, found), post)
+
+
+async def _set_directory(
+    members: Members, call: Call, gfid: Gfid, at_namespace: Awaitable[Changed], new: NewAttributes
+) -> Changed:
+    """Change the namespace, which is authoritative, then the children.
+
+    A child that misses the change gets the mode and owner on the next lookup.
+    """
+    changed = await at_namespace
+    shared = _mode_and_owner(new)
+    if not shared.empty:
+        outcomes = await members.ask_children(Translator.setattr, call.with_xdata(None), Loc(gfid), shared)
+        if not all(outcome.ok for outcome in outcomes):
+            members.inodes[gfid].compared = -1
+    return changed
+
+
+def _mode_and_owner(new: NewAttributes) -> NewAttributes:
+    return NewAttributes(mode=new.mode, uid=new.uid, gid=new.gid)

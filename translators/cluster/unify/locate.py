@@ -1,0 +1,563 @@
+"""Find the child that holds a file.
+
+Every file has a namespace entry: an empty placeholder with the same type, name and gfid. The entry determines that the
+name exists, and has the file's mode and owner. The holder is the one child that has the file itself: data, size, times,
+xattrs and locks. A directory has no holder; the namespace serves it.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any, TypeVar
+
+from volgraph.graph import (
+    NULL_GFID,
+    Call,
+    Data,
+    Fd,
+    Flock,
+    Gfid,
+    Iatt,
+    Loc,
+    LockCommand,
+    LockType,
+    LookedUp,
+    Outcome,
+    ReadyReply,
+    Translator,
+    fail,
+    fan_out,
+)
+from volgraph.graph._attrs import define
+from volgraph.graph.errors import CopiesDiffer
+from volgraph.graph.translator import NO_OBJECT
+
+from .attrs import ABSENT, merged, of_same_type, only_holder
+from .backlog import MOVED_KEY, Debt, Label, owe
+from .intents import Intent, Unsettled
+from .leases import Lease, surely_unlock
+from .members import Members, for_one_node, why_maybe_old
+from .membership import look_at_disks
+from .ondisk import is_hidden
+from .transaction import read_settled
+
+LOOKS_MAX = 3
+"""Number of searches for a file that no child has, before it is considered lost."""
+
+
+@define
+class Found:
+    """The result of looking up an object."""
+
+    entry: LookedUp
+    """The namespace's reply."""
+    holder: Translator | None = None
+    """None for a directory, and for a file that no child has."""
+    held: LookedUp | None = None
+    """The holder's reply."""
+    named: bool = False
+    """Whether the holder has the file under the name of the lookup."""
+    trouble: OSError | None = None
+    """Why a file has no holder: its child is offline, no child has it, or two children have it."""
+    is_lost: bool = False
+    """True if every child certainly lacks the file."""
+    twins: Sequence[Translator] = ()
+    """The children that have a copy of the file, if none of the copies is authoritative."""
+    replaced_on: Translator | None = None
+    """The holder, or the child named by the label, if it has a different object under this name.
+
+    See `is_saved_anew`.
+    """
+
+    label: Label | None = None
+    """The label from a file's namespace entry."""
+
+    @property
+    def gfid(self) -> Gfid:
+        return self.entry.iatt.gfid
+
+    @property
+    def is_away(self) -> bool:
+        """Whether the file is on an offline child."""
+        return self.trouble is not None and self.trouble.errno == errno.ENOTCONN
+
+    @property
+    def is_dir(self) -> bool:
+        return self.entry.iatt.is_dir
+
+    @property
+    def iatt(self) -> Iatt:
+        return self.entry.iatt if self.held is None else merged(self.entry.iatt, self.held.iatt)
+
+
+# --- the node that serves an object -----------------------------------------------------------------------------------
+
+
+async def place_of(members: Members, call: Call, loc: Loc) -> tuple[Translator, Gfid]:
+    """Return the node that serves an object (a file's holder, or the namespace for a directory) and its gfid.
+
+    Raise ENOENT or ESTALE if the object does not exist, and EIO if no child has the file or two have it.
+    """
+    place = members.known_place(loc.gfid)
+    if place is not None:
+        return place, loc.gfid
+    found = await found_at(members, call, loc)
+    if found.trouble is not None:
+        raise found.trouble
+    return found.holder or members.namespace, found.gfid
+
+
+async def found_at(members: Members, call: Call, loc: Loc) -> Found:
+    """Look up `loc`, first recovering any interrupted operation on the object. Raise ENOENT or ESTALE if absent."""
+    await look_at_disks(members)
+    plain, loc = call.with_xdata(None), loc if loc.gfid == NULL_GFID else Loc(loc.gfid)
+    try:
+        return await read_settled(members, lambda: find(members, plain, loc))
+    except FileNotFoundError as error:
+        if loc.named:
+            raise
+        raise fail(errno.ESTALE, loc.gfid.text) from error
+
+
+# --- lookups; each raises `Unsettled` if the object has an intent -----------------------------------------------------
+
+
+async def entry_at(members: Members, call: Call, loc: Loc) -> LookedUp:
+    """Look up `loc` in the namespace only."""
+    if is_hidden(loc):
+        raise fail(errno.ENOENT, loc.name)
+    asked = {**(for_one_node(call).xdata or {}), members.keys.intent: 0, members.keys.label: 0}
+    entry = await members.namespace.lookup(call.with_xdata(asked), loc)
+    intent = members.journal.under_way.get(entry.iatt.gfid) or (entry.xdata or {}).get(members.keys.intent)
+    if intent:
+        raise Unsettled(entry.iatt.gfid, Intent.decode(intent))
+    return entry
+
+
+async def object_at(members: Members, call: Call, loc: Loc) -> Found:
+    """Look up `loc` in the namespace and, for a file, on its holder."""
+    if (place := members.settled_place(loc.gfid)) is not None:
+        found = await _as_remembered(place, members, for_one_node(call), loc)
+        if found is not None:
+            return found
+    since = members.leases.number
+    entry = await entry_at(members, call, loc)
+    if entry.iatt.is_dir:
+        members.remember_place(entry.iatt.gfid, members.namespace, since)
+        return Found(entry)
+    found = await _ask_children(members, for_one_node(call), loc, entry)
+    members.remember_place(entry.iatt.gfid, found.holder if found.replaced_on is None else None, since)
+    return found
+
+
+async def _as_remembered(place: Translator, members: Members, call: Call, loc: Loc) -> Found | None:
+    """Fast path of `object_at` for an object with a cached location and no intent: request no intent or label.
+
+    Return None if the object is no longer there.
+    """
+    entry = await members.namespace.lookup(call, loc)
+    if entry.iatt.gfid != loc.gfid:
+        return None
+    if entry.iatt.is_dir:
+        return Found(entry)
+    try:
+        held = await place.lookup(call, loc)
+    except OSError:
+        return None
+    is_there = held.iatt.gfid == loc.gfid and held.iatt.kind == entry.iatt.kind
+    return Found(entry, place, held, loc.named) if is_there else None
+
+
+async def object_or_none(members: Members, call: Call, loc: Loc) -> Found | None:
+    """Like `object_at`, but return None if the name is free.
+
+    An invalid name raises here, before the first step of an operation.
+    """
+    try:
+        return await object_at(members, call, loc)
+    except FileNotFoundError:
+        return None
+
+
+async def find(members: Members, call: Call, loc: Loc) -> Found:
+    """Like `object_at`, for callers that hold no locks.
+
+    Another client may be removing the file concurrently, so the lookup is retried before the file is considered lost.
+    """
+    for _ in range(LOOKS_MAX):
+        found = await object_at(members, call, loc)
+        if found.trouble is None or found.is_away:
+            break
+    return found
+
+
+def iatt_for(call: Call, found: Found) -> Iatt:
+    """Return the attributes to report to the caller.
+
+    If the holder cannot supply them, they come from the namespace and the label, so that the name can still be listed,
+    renamed and removed. The error is raised instead in these cases:
+
+    - The caller is an afr above, which may have another replica.
+    - The file is offline and has no label: a size of 0 would make applications take it for empty.
+    - The name is in conflict on a mirror. That is EIO here, as it is on the mirror.
+    """
+    if found.trouble is None:
+        return found.iatt
+    if asks_for_truth(call) or isinstance(found.trouble, CopiesDiffer):
+        raise found.trouble
+    if found.is_away and found.entry.iatt.is_file and found.label is None:
+        raise found.trouble
+    return found.entry.iatt if found.label is None else found.label.on(found.entry.iatt)
+
+
+def asks_for_truth(call: Call) -> bool:
+    return call.pid < 0 or any(key.startswith("trusted.") for key in call.xdata or ())
+
+
+def holders_at(found: Found) -> Sequence[Translator]:
+    """Return the children that have the file under the looked-up name. Raise EIO if that is unknown.
+
+    That is the holder, or else `found.twins`. It is empty if the file is lost or offline, or if the holder still has it
+    under an old name.
+    """
+    if found.trouble is not None and not (found.is_lost or found.is_away or found.twins):
+        raise found.trouble
+    return (found.holder,) if found.holder is not None and found.named else found.twins
+
+
+async def owe_file(members: Members, found: Found, at: Loc, to: Loc | None = None) -> None:
+    """Before a file's name changes, add a backlog entry if its holder is offline or has it under an old name."""
+    if found.is_dir or (found.holder is not None and found.named) or found.is_lost or found.twins:
+        return
+    if found.holder is not None:
+        disk = members.disk_of(found.holder)
+    else:
+        disk = found.label.disk if found.label is not None else ""
+    await owe(members, Debt(found.gfid, disk, Loc(parent=at.parent, name=at.name), to))
+
+
+def lost(members: Members, gfid: Gfid) -> OSError:
+    why = next(filter(None, map(why_maybe_old, members.children)), "its contents are lost")
+    if members.left_out:
+        why = f"its contents may be on {' or '.join(sorted(members.left_out))}, which the spec does not name"
+    return fail(errno.EIO, f"{members.name}: {gfid.text} is in the namespace, but on no child: {why}")
+
+
+async def _ask_children(members: Members, call: Call, loc: Loc, entry: LookedUp) -> Found:
+    """Search for a file: on the expected holder first, then on all children by name, then on all by gfid.
+
+    A problem on a child never hides the name. It is returned in `Found.trouble`.
+    """
+    known, label = members.known_place(entry.iatt.gfid), Label.of(members, entry)
+    if known is None and label is not None:
+        known = members.child_with(label.disk)
+        if known is not None and known in members.children_away:
+            why = f"{members.name}: the file is on {known.name}, and {members.why_away(known)}"
+            return Found(entry, trouble=fail(errno.ENOTCONN, why), label=label)
+    attempts: list[tuple[Callable[..., Awaitable[list[Outcome[LookedUp]]]], Loc]] = [(members.ask_children, loc)]
+    if known is not None:  # ask it first: another child may have an incomplete copy
+        places = (loc, Loc(entry.iatt.gfid)) if loc.named else (loc,)
+        attempts[:0] = [(partial(fan_out, (known,)), place) for place in places]
+    if loc.named:
+        attempts.append((members.ask_children, Loc(entry.iatt.gfid)))
+    gfid = entry.iatt.gfid
+    trouble: OSError | None = None
+    others = set[Translator]()  # children that have a different object under the name of a regular file
+    for ask, asked in attempts:
+        outcomes = await ask(Translator.lookup, call, asked)
+        if asked.named and entry.iatt.is_file:
+            others.update(each.child for each in outcomes if _is_another(gfid, each))
+        for each in outcomes:
+            if each.child is known and isinstance(each.error, CopiesDiffer):  # a gfid lookup would pick one side
+                return Found(entry, trouble=each.error, label=label)
+        try:
+            holder = only_holder(gfid, outcomes)
+            if holder is not None:
+                held = of_same_type(entry.iatt, holder)
+                disk = members.disk_of(holder.child)
+                if label is not None and label.disk != disk and label.outdates(held.iatt, holder.child, disk):
+                    why = f"{members.name}: the file is lost, and {holder.child.name} has an old copy (heal uses it)"
+                    left = (holder.child,) if asked.named else ()
+                    return Found(entry, trouble=fail(errno.EIO, why), is_lost=not left, twins=left, label=label)
+                replaced_on = next((child for child in (known, holder.child) if child in others), None)
+                return Found(entry, holder.child, held, asked.named, replaced_on=replaced_on, label=label)
+        except OSError as error:
+            trouble = error
+            having = [each.child for each in outcomes if each.value is not None and each.value.iatt.gfid == gfid]
+            if having:
+                return Found(entry, trouble=trouble, twins=having if len(having) > 1 else (), label=label)
+    is_lost, replaced_on = trouble is None, known if known in others else None
+    return Found(entry, trouble=trouble or lost(members, gfid), is_lost=is_lost, replaced_on=replaced_on, label=label)
+
+
+def _is_another(gfid: Gfid, outcome: Outcome[LookedUp]) -> bool:
+    return outcome.errno == errno.ENODATA or (outcome.value is not None and outcome.value.iatt.gfid != gfid)
+
+
+# --- using ------------------------------------------------------------------------------------------------------------
+# Route a fop on the data, xattrs or locks of one object to the node that has them.
+#
+# While this client holds the lease on a child (see `Leases`), the cached locations of files on that child are valid.
+# Otherwise files may be migrating, so each call locks its file and asks the namespace where the file is. An fd that was
+# opened before a migration is reopened.
+
+R = TypeVar("R")
+Wind = Callable[[Translator, Loc], Awaitable[R]]
+"""Calls a fop on the node that has the object."""
+
+ATTEMPTS_MAX = 16
+"""How often a call follows a file that keeps migrating, before it fails with EBUSY."""
+
+FOR_REOPENING = ~(os.O_CREAT | os.O_EXCL | os.O_TRUNC)
+
+
+@define(eq=False)
+class Opened:
+    """The unify's state for an open fd."""
+
+    lease: Lease
+    """Its `place` is the node on which the fd is open."""
+    readv: Callable[..., Awaitable[Data]]
+    """The bound `readv` of that node, cached to save an attribute lookup on every read."""
+    flags: int = os.O_RDWR
+    noted: bool = False
+    """The file is already in `Members.written`, so the next write need not add it."""
+
+
+def opened(members: Members, fd: Fd, flags: int, place: Translator, since: int) -> None:
+    """Record where an fd is open. `since` is the number of the newest lease when the search for the file began."""
+    opened_under(members, fd, flags, members.leases.known_since(place, since) or Lease(place, held=False))
+
+
+def opened_under(members: Members, fd: Fd, flags: int, lease: Lease) -> None:
+    members.open_files.setdefault(fd.gfid, set()).add(fd)
+    fd.slots[members.unify] = Opened(lease, lease.place.readv, flags)
+
+
+def closed(members: Members, fd: Fd) -> None:
+    if (fds := members.open_files.get(fd.gfid)) is not None:
+        fds.discard(fd)
+        if not fds:
+            del members.open_files[fd.gfid]
+
+
+def flushed(members: Members, gfid: Gfid) -> None:
+    """Mark a file as clean just before its label is written. A later write through any fd marks it dirty again."""
+    members.written.discard(gfid)
+    for fd in members.open_files.get(gfid, ()):
+        fd.slots[members.unify].noted = False
+
+
+def at_loc(members: Members, call: Call, loc: Loc, wind: Wind[R]) -> Awaitable[R]:
+    return _at(members, call, loc, members.known_lease(loc.gfid), wind)
+
+
+def at_fd(members: Members, call: Call, fd: Fd, wind: Wind[R]) -> Awaitable[R]:
+    return _at(members, call, fd, _lease_of(members, fd), wind)
+
+
+def _lease_of(members: Members, fd: Fd) -> Lease | None:
+    state: Opened | None = fd.slots.get(members.unify)
+    return members.known_lease(fd.gfid) if state is None else state.lease
+
+
+def _at(members: Members, call: Call, target: Loc | Fd, lease: Lease | None, wind: Wind[R]) -> Awaitable[R]:
+    if lease is None or not lease.held:
+        return _search(members, call, target, wind)
+    answer = wind(lease.place, Loc(target.gfid))
+    if isinstance(answer, ReadyReply):
+        return answer
+    return lease.counted(answer, lambda: _search(members, call, target, wind))
+
+
+async def _search(members: Members, call: Call, target: Loc | Fd, wind: Wind[R]) -> R:
+    """Locate the object, and call the fop there."""
+    await look_at_disks(members)
+    for _ in range(ATTEMPTS_MAX):
+        since = members.leases.number
+        try:
+            found = await found_at(members, call, Loc(target.gfid) if isinstance(target, Fd) else target)
+        except OSError as error:
+            if not isinstance(target, Fd) or error.errno not in ABSENT:
+                raise
+            return await _at_removed(members, target, wind)
+        if found.trouble is not None:
+            raise found.trouble
+        place, gfid = found.holder or members.namespace, found.gfid
+        lease = members.leases.known_since(place, since)
+        try:
+            if lease is not None:
+                if isinstance(target, Fd):
+                    await _follow(members, target, place, since)
+                return await lease.counted(wind(place, Loc(gfid)), _raise_moved)
+            if not await members.leases.take(place):  # with a new lease, look the file up again under it
+                return await members.tasks.start(_with_lock(members, target, gfid, place, found.label, wind))
+        except _Moved:
+            continue
+    raise fail(errno.EBUSY, f"{members.name}: the file is being moved again and again; try again")
+
+
+class _Moved(Exception):
+    """The file has migrated since it was located."""
+
+
+async def _raise_moved() -> Any:
+    raise _Moved
+
+
+async def _with_lock(
+    members: Members, target: Loc | Fd, gfid: Gfid, place: Translator, label: Label | None, wind: Wind[R]
+) -> R:
+    """Call the fop under a lock that prevents migration. Runs to completion even if the caller is cancelled."""
+    owner = members.own_call()
+
+    async def lock(command: LockCommand, type: LockType) -> None:
+        await place.inodelk(owner, members.leases.domain, Loc(gfid), command, Flock(type))
+
+    try:
+        await lock(LockCommand.WAIT, LockType.READ)
+    except OSError as error:
+        raise _Moved if error.errno in ABSENT else error from None
+    try:
+        asked = members.own_call({members.keys.label: 0, members.keys.intent: 0})
+        entry = await members.namespace.lookup(asked, Loc(gfid))
+        intent, now = (entry.xdata or {}).get(members.keys.intent), Label.of(members, entry)
+        if (intent and Intent.decode(bytes(intent)).disks) or (now and now.disk) != (label and label.disk):
+            raise _Moved
+        if isinstance(target, Fd):
+            await _follow(members, target, place, members.leases.number)
+        return await wind(place, Loc(gfid))
+    finally:
+        await surely_unlock(members.unify, lambda: lock(LockCommand.SET, LockType.UNLOCK))
+
+
+async def _follow(members: Members, fd: Fd, place: Translator, since: int) -> None:
+    """Reopen `fd` on `place` if it is open on another node, or on the old copy of a migrated file."""
+    state: Opened | None = fd.slots.get(members.unify)
+    if state is None:
+        return
+    if state.lease.place is not place or await _has_moved(members, fd, place):
+        state.lease.place.release(fd)
+        await place.open(members.own_call(), Loc(fd.gfid), state.flags & FOR_REOPENING, fd)
+    opened(members, fd, state.flags, place, since)
+
+
+async def _has_moved(members: Members, fd: Fd, place: Translator) -> bool:
+    """Return whether the fd is open on the old copy of a migrated file, which has no names but carries `MOVED_KEY`."""
+    try:
+        await place.fgetxattr(members.own_call(), fd, MOVED_KEY)
+    except OSError as error:
+        if error.errno == errno.ENODATA:
+            return False
+        raise
+    return True
+
+
+async def follow_open_files(members: Members, gfid: Gfid) -> None:
+    """Reopen this client's fds of a file at its current location, before one of its names is removed.
+
+    That name may be the last one, after which the fds could no longer find the file.
+    """
+    for fd in list(members.open_files.get(gfid, ())):
+        state: Opened | None = fd.slots.get(members.unify)
+        if state is not None and not state.lease.held:
+            with suppress(OSError):
+                await at_fd(members, members.own_call(), fd, lambda place, _: ReadyReply(None))
+
+
+async def _at_removed(members: Members, fd: Fd, wind: Wind[R]) -> R:
+    """Call the fop on an unlinked file, which exists only where it is open.
+
+    Raise ESTALE if the file migrated before another client removed it, as this fd would see stale data.
+    """
+    state: Opened | None = fd.slots.get(members.unify)
+    if state is None:
+        raise fail(errno.ESTALE, fd.gfid.text)
+    place = state.lease.place
+    if not state.lease.held:
+        if await _has_moved(members, fd, place):
+            raise fail(errno.ESTALE, f"{fd.gfid.text} was moved to another disk, and removed there")
+        state.lease = Lease(place)  # an unlinked file is never migrated
+    return await wind(place, Loc(fd.gfid))
+
+
+# --- blocking lock requests -------------------------------------------------------------------------------------------
+
+
+def wait_for_lock(
+    members: Members, call: Call, target: Loc | Fd, wind: Wind[R], undo: Callable[[Translator], Awaitable[object]]
+) -> Awaitable[R]:
+    """Request a lock that another client may hold for long. `undo` releases it.
+
+    The request is not counted as in flight, as a migration would have to wait for it. So the file may have migrated by
+    the time the lock is granted. The lock is then requested again at the new location.
+    """
+    lease = _lease_of(members, target) if isinstance(target, Fd) else members.known_lease(target.gfid)
+    if lease is None or not lease.held:
+        return _wait_for_lock(members, call, target, wind, undo)
+    answer = wind(lease.place, Loc(target.gfid))
+    if isinstance(answer, ReadyReply):
+        return answer
+    return _wait_for_lock(members, call, target, wind, undo, answer, lease)
+
+
+async def _wait_for_lock(
+    members: Members,
+    call: Call,
+    target: Loc | Fd,
+    wind: Wind[R],
+    undo: Callable[[Translator], Awaitable[object]],
+    answer: Awaitable[R] | None = None,
+    asked: Lease | None = None,
+) -> R:
+    for _ in range(ATTEMPTS_MAX):
+        if answer is None or asked is None:
+            asked = await _place(members, call, target)
+            answer = wind(asked.place, Loc(target.gfid))
+        reply = await answer
+        if asked.held or (await _place(members, call, target)).place is asked.place:
+            return reply
+        with suppress(OSError):
+            await undo(asked.place)
+        answer = None
+    raise fail(errno.EBUSY, f"{members.name}: the file is being moved again and again; try again")
+
+
+def _place(members: Members, call: Call, target: Loc | Fd) -> Awaitable[Lease]:
+    """Locate the object. If `target` is an fd, it is open at that location afterwards."""
+
+    def told(place: Translator, _: Loc) -> ReadyReply[Lease]:
+        return ReadyReply(Lease(place, held=False))
+
+    return at_fd(members, call, target, told) if isinstance(target, Fd) else at_loc(members, call, target, told)
+
+
+# --- glancing ---------------------------------------------------------------------------------------------------------
+# Synchronous path resolution, for members that support it.
+
+
+def glance(members: Members, call: Call, loc: Loc, path: bytes) -> Iatt | None:
+    """Implement `Translator.glance`.
+
+    Return None, which forces a lookup, if the object may have an intent, or if it is a directory that has not been
+    compared across the children since one of them came up. The comparison is not required while a child is offline.
+    """
+    if not (members.knows_its_disks and members.is_alone):
+        return None
+    entry = members.namespace.glance(call, loc, path)
+    if entry is None or entry is NO_OBJECT:
+        return entry
+    place = members.settled_place(entry.gfid)
+    if place is None:
+        return None
+    if entry.is_dir:
+        is_compared = members.inodes[entry.gfid].compared == members.generation
+        return entry if is_compared or members.children_away else None
+    held = place.glance(call, loc, path)
+    if held is None or held.gfid != entry.gfid or held.kind != entry.kind:
+        return None
+    return merged(entry, held)

@@ -1,0 +1,1 @@
+"""Operator tasks on a unify: check, adopt, migrate and drain."""

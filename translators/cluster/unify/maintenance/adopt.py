@@ -1,0 +1,269 @@
+"""Adopt orphans into the namespace at the operator's request.
+
+Nothing is overwritten: an orphan whose name belongs to another object is renamed.
+"""
+
+from __future__ import annotations
+
+import errno
+import stat
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from contextlib import closing, suppress
+
+from volgraph.graph import NULL_GFID, Entry, Gfid, Iatt, Loc, Translator
+from volgraph.graph.helpers import entries_of
+from volgraph.translators.common.missed_changes import CLOCKS_DIFFER_NS
+
+from .. import attrs
+from ..attrs import ABSENT
+from ..backlog import Label, folder_of_debts, free_name, is_at, label_of, mode_and_owner, read_debts
+from ..intents import locked
+from ..locate import Found, object_at
+from ..members import Members
+from ..transaction import read_settled
+from .migrate import Copy, beside_known_file, clear_staging, only_mover
+
+TARGET_BYTES_MAX = 4096
+
+
+def present_ones_first(
+    members: Members, there: Mapping[Translator, Mapping[bytes, Entry]]
+) -> Iterator[tuple[Translator, bytes, Entry]]:
+    """Yield the children's entries in one directory. Of several with one name, the one to keep it comes first.
+
+    Among copies of one file, the most recently modified comes first. While a lost namespace is rebuilt, the same goes
+    for different files, except that those on a disk known to be outdated come last. Otherwise the order of the children
+    decides.
+    """
+    by_name = defaultdict[bytes, list[tuple[Translator, Entry]]](list)
+    for child, entries in there.items():
+        for name, entry in entries.items():
+            by_name[name].append((child, entry))
+    for name, found in by_name.items():
+        files = {child: each.iatt for child, each in found if each.iatt and each.iatt.gfid != NULL_GFID}
+        is_one = len({iatt.gfid for iatt in files.values()}) == 1
+        older = () if is_one else members.older
+        if older is not None and len(files) == len(found) and not any(iatt.is_dir for iatt in files.values()):
+            ranks = {child: (child.name in older, -iatt.mtime_ns) for child, iatt in files.items()}
+            found.sort(key=lambda each: ranks[each[0]])
+        yield from ((child, name, entry) for child, entry in found)
+
+
+async def adopt_file(members: Members, child: Translator, loc: Loc) -> str:
+    """Adopt an orphaned file. Return a note with its new name, or "" if it kept its name.
+
+    A file with the same contents as an existing one is adopted as well: it may be the operator's only backup.
+    """
+    async with locked(members, (loc,)):
+        iatt = await with_gfid(members, child, loc)
+        if await is_at(members, members.namespace, iatt.gfid, loc):
+            return ""  # a client has just created the file
+        place, how = await _free_place(members, child, loc), ""
+        if place != loc:
+            how = await beside_known_file(members, child, loc, iatt)
+            await child.rename(members.own_call(), loc, place)
+        await enter(members, child, place, iatt)
+    if place == loc:
+        return ""
+    return f"as {place.name.decode(errors='replace')}{how and f', {how}'}"
+
+
+async def holder_of_original(members: Members, child: Translator, gfid: Gfid, loc: Loc) -> Translator | None:
+    """For an orphan with the gfid of a known file, return the other child that holds that file.
+
+    Return None if the orphan is a name of the file itself: the label names no other child, or that child also has the
+    file at `loc`.
+    """
+    label = await label_of(members, gfid)
+    holder = None if label is None else members.child_with(label.disk)
+    if holder is None or holder is child:
+        return None
+    return None if holder in members.children_up and await is_at(members, holder, gfid, loc) else holder
+
+
+async def adopt_copy(members: Members, child: Translator, loc: Loc) -> str:
+    """Like `adopt_file`, for an orphan that has the gfid of a file on another child.
+
+    The orphan is copied to a new gfid. If it were adopted as a hard link, every write to it would modify a file that
+    the operator did not name.
+    """
+    async with only_mover(members):
+        try:
+            old = (await child.lookup(members.own_call(), loc)).iatt
+            copy = await Copy.begin(members, old.gfid, child, child, new=members.unify.seams.new_gfid())
+            with closing(copy):
+                if old.is_file:
+                    await copy.catch_up(old.size)
+                await copy.take_attributes(old)
+                await copy.sync()
+            async with locked(members, (loc,)):
+                if await is_at(members, child, old.gfid, loc):
+                    await child.rename(members.own_call(), copy.staged, loc)
+        finally:
+            await clear_staging(members)
+    return await adopt_file(members, child, loc)
+
+
+async def adopt_directory(members: Members, child: Translator, loc: Loc) -> str:
+    """Adopt a directory, or merge it with the directory of the same name. Its contents are adopted afterwards."""
+    call = members.own_call()
+    async with locked(members, (loc,)):
+        try:
+            known = (await members.namespace.lookup(call, loc)).iatt
+        except FileNotFoundError:
+            iatt = await with_gfid(members, child, loc)
+            making = members.own_call({"gfid-req": iatt.gfid})
+            await members.namespace.mkdir(making, loc, stat.S_IMODE(iatt.mode), 0)
+            await members.namespace.setattr(call, Loc(iatt.gfid), mode_and_owner(iatt))
+            await attrs.enter(members, child, iatt.gfid)
+            return ""
+        if known.is_dir:
+            await _join_directories(members, child, loc, known)
+            return "joined"
+        await with_gfid(members, child, loc)
+        place = await _free_place(members, child, loc)
+        await child.rename(call, loc, place)
+    await adopt_directory(members, child, place)
+    return f"as {place.name.decode(errors='replace')}"
+
+
+async def _join_directories(members: Members, child: Translator, loc: Loc, known: Iatt) -> None:
+    """If the child's directory at `loc` has another gfid than `known`, move its contents into the right one."""
+    call = members.own_call()
+    old = (await child.lookup(members.own_call({"gfid-req": known.gfid}), loc)).iatt.gfid
+    if old == known.gfid:
+        return
+    aside = Loc(parent=loc.parent, name=free_name(loc.name, child.name, await _names(members, child, loc.parent)))
+    await child.rename(call, loc, aside)
+    await child.mkdir(members.own_call({"gfid-req": known.gfid}), loc, stat.S_IMODE(known.mode), 0)
+    for name in await _names(members, child, old):
+        await child.rename(call, Loc(parent=old, name=name), Loc(parent=known.gfid, name=name))
+    await child.rmdir(call, aside)
+
+
+async def with_gfid(members: Members, child: Translator, loc: Loc) -> Iatt:
+    """Return the attributes of an object, assigning it a gfid if it has none."""
+    return (await child.lookup(members.own_call({"gfid-req": members.unify.seams.new_gfid()}), loc)).iatt
+
+
+async def _free_place(members: Members, child: Translator, loc: Loc) -> Loc:
+    taken = await _names(members, members.namespace, loc.parent)
+    if loc.name not in taken:
+        return loc
+    taken |= await _names(members, child, loc.parent)
+    return Loc(parent=loc.parent, name=free_name(loc.name, child.name, taken))
+
+
+async def _names(members: Members, node: Translator, directory: Gfid) -> set[bytes]:
+    return {entry.name for entry in await entries_of(node, members.own_call(), directory)}
+
+
+async def enter(members: Members, child: Translator, loc: Loc, iatt: Iatt) -> None:
+    """Create the namespace entry for a child's file, or a hard link if the gfid is already in the namespace."""
+    namespace, call = members.namespace, members.own_call()
+    with suppress(FileNotFoundError):
+        await namespace.lookup(call, Loc(iatt.gfid))
+        await namespace.link(call, Loc(iatt.gfid), loc)
+        return
+    label = Label(members.disk_of(child), iatt.size, iatt.mtime_ns) if members.disk_of(child) else None
+    xattrs = {} if label is None else {members.keys.label: label.encode()}
+    making = members.own_call({"gfid-req": iatt.gfid, **xattrs})
+    if iatt.is_symlink:
+        target = (await child.readlink(call, Loc(iatt.gfid), TARGET_BYTES_MAX)).target
+        await namespace.symlink(making, target, loc, 0)
+    else:
+        await namespace.mknod(making, loc, iatt.mode, iatt.rdev, 0)
+    await namespace.setattr(call, Loc(iatt.gfid), mode_and_owner(iatt))
+    await attrs.enter(members, child, iatt.gfid)
+
+
+# --- saved_anew -------------------------------------------------------------------------------------------------------
+# Adopt a file that was replaced out of band, directly on its disk.
+#
+# Editors and rsync save by writing a new file and giving it the old name. That is equivalent to an in-place edit, which
+# is visible immediately, so the new file also takes over the name in the volume. The old file becomes an orphan if it
+# still has a name on the disk, such as `notes~`.
+#
+# All of these conditions must hold. Otherwise the other file may have had the name first, for example on a disk that
+# was offline or restored:
+#
+# 1. The child has the old file, or the old file's label names the child.
+# 2. The backlog has no entry for the old file.
+# 3. The new file has no gfid, or it was written after the last change to the namespace entry. The second case is needed
+#    because a mirror assigns a gfid to everything it finds.
+
+
+async def follow_saved_file(members: Members, child: Translator, loc: Loc, gfid: Gfid, is_asked: bool = False) -> bool:
+    """Adopt the object that `child` has at `loc` in place of the file `gfid`. Return whether it was adopted.
+
+    `is_asked` means that the operator requested the adoption of orphans. Any regular file then replaces a lost one.
+    """
+
+    async def follow() -> bool:
+        async with locked(members, (loc,)):
+            old = await object_at(members, members.own_call(), loc)
+            is_lost = is_asked and old.is_lost and not members.left_out
+            if old.gfid != gfid or not (is_lost or await is_saved_anew(members, child, loc, old)):
+                return False
+            new = await with_gfid(members, child, loc)
+            if not new.is_file or not await _may_be_entered(members, new):
+                return False
+            members.change.resolve(None)
+            await members.namespace.unlink(members.own_call(), loc)
+            await enter(members, child, loc, new)
+            return True
+
+    return await read_settled(members, follow)
+
+
+async def is_saved_anew(members: Members, child: Translator, loc: Loc, old: Found) -> bool:
+    """Return whether the three conditions above hold, without changing anything."""
+    if old.replaced_on is not child or await _is_owed(members, old.gfid):
+        return False
+    try:
+        new = (await child.lookup(members.own_call(), loc)).iatt
+    except OSError as error:
+        return error.errno == errno.ENODATA
+    return new.mtime_ns > old.entry.iatt.ctime_ns + (0 if members.is_alone else CLOCKS_DIFFER_NS)
+
+
+async def _may_be_entered(members: Members, file: Iatt) -> bool:
+    """Return False if the namespace already has all the file's links: a write here would modify another file."""
+    try:
+        return (await members.namespace.lookup(members.own_call(), Loc(file.gfid))).iatt.nlink < file.nlink
+    except FileNotFoundError:
+        return True
+
+
+async def _is_owed(members: Members, gfid: Gfid) -> bool:
+    try:
+        return bool(await read_debts(members, await folder_of_debts(members), gfid))
+    except OSError as error:
+        if error.errno not in ABSENT:
+            raise
+        return False
+
+
+# --- decided_below ----------------------------------------------------------------------------------------------------
+# Follow the operator's resolution of a conflict between two files with one name on a mirror child.
+#
+# The namespace lists the file that was saved last. If the operator chose the other file, it takes over the entry.
+# Otherwise the next lookup would undo the decision and restore the file that the namespace lists.
+
+
+async def follow_decision(members: Members, child: Translator, loc: Loc) -> None:
+    """Make the namespace entry at `loc` refer to the file that was chosen on `child`.
+
+    Raise ENOENT if the namespace or the child has nothing there, and EIO if the conflict is unresolved.
+    """
+    call = members.own_call()
+    async with locked(members, (loc,)):
+        old, new = [(await node.lookup(call, loc)).iatt for node in (members.namespace, child)]
+        if not (old.is_file and new.is_file) or await is_at(members, members.namespace, new.gfid, Loc(new.gfid)):
+            return
+        label = await label_of(members, old.gfid)
+        if label is not None and members.child_with(label.disk) is child:
+            members.change.resolve(None)
+            await members.namespace.unlink(call, loc)
+            await enter(members, child, loc, new)

@@ -1,0 +1,678 @@
+"""`volgraph drain` empties a child, and `volgraph balance` evens out disk usage across the children.
+
+Both migrate file by file (see `Relocation`) while clients keep working. After an interruption, either resumes when it
+is run again.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from contextlib import aclosing, suppress
+from functools import partial
+from typing import TypeGuard
+
+import anyio
+
+from volgraph.graph import ROOT_GFID, Entry, Fd, Gfid, Iatt, Loc, LookedUp, State, Translator, fail, fan_out
+from volgraph.graph._attrs import define, field
+from volgraph.graph.helpers import entries_of
+from volgraph.translators.storage.posix import Posix
+
+from .. import dir_heal
+from ..attrs import ABSENT, NO_ROOM, merged
+from ..backlog import (
+    Debt,
+    Label,
+    folder_of_debts,
+    in_free_place,
+    is_at,
+    is_of_disk,
+    label_of,
+    owe,
+    pay,
+    read_debts,
+    set_label,
+)
+from ..dir_heal import found_by_fsck, why_unreadable
+from ..locate import Found, entry_at, found_at, object_or_none
+from ..members import Members, copies_kept, have_copies_in_conflict, why_maybe_old
+from ..membership import look_at_disks, note_too_few_copies, read_draining, require_its_disk, set_draining
+from ..ondisk import STAGING, is_hidden
+from ..scheduler import Scheduler
+from ..transaction import change_names, read_settled
+from .fsck import LookingOver
+from .migrate import (
+    CHANGED,
+    NEXT_TARGET,
+    ROUNDS,
+    Alone,
+    Copy,
+    File,
+    Left,
+    Moved,
+    Relocation,
+    Report,
+    Stays,
+    alone,
+    clear_staging,
+    domains_above,
+    have_same_bytes,
+    only_mover,
+)
+
+# --- rescuing ---------------------------------------------------------------------------------------------------------
+# `volgraph drain` for a failing disk that Linux has made read-only, and that is therefore offline in the unify.
+#
+# The disk is opened separately from the volume, and each file whose label names it is copied to another child. No
+# client can write to the file meanwhile. The copy becomes authoritative when the label is switched to it. A backlog
+# entry removes the old copy if its disk ever becomes writable again.
+#
+# A killed drain leaves at most a duplicate, which the next drain finds identical and reuses.
+
+GIVE_UP = "heal --forget gives it up, with the disk"
+NOT_READ = f"the disk cannot read it: try fsck; {GIVE_UP}"
+SAVED_ANEW = "it was replaced out of band: copy it from the disk to a safe place first, then into the volume"
+OLD_COPY = f"the file is lost, and this is an old copy: copy it from the disk if you want it; {GIVE_UP}"
+NOT_USED = f"the volume does not use this file: copy it from the disk if you want it; {GIVE_UP}"
+
+
+def can_be_rescued(child: Translator, members: Members) -> TypeGuard[Posix]:
+    """Return whether `child` is a known, read-only disk that can be rescued.
+
+    That is never so below a mirror, whose other replica has the files, possibly in later versions.
+    """
+    is_known = members.namespace_trusted and bool(members.disk_of(child))
+    return isinstance(child, Posix) and child.can_only_be_read and is_known and not domains_above(members.unify)
+
+
+@define
+class Rescue:
+    """Copies the files of an offline, read-only child to other children."""
+
+    members: Members
+    child: Posix
+    targets: Callable[[File], Awaitable[Sequence[Translator]]]
+    """Returns the candidate children for a file, best first."""
+    placed: Callable[[Translator], object]
+    report: Report
+    moved: Moved = field(factory=Moved)
+    _disk: Translator = field(init=False)
+    """A read-only node on the child's directory."""
+    _left: dict[Gfid, Left] = field(factory=dict)
+
+    async def run(self) -> None:
+        """Run the rescue. Raise EINVAL if the child has the wrong disk, or a rolled-back one."""
+        async with self.child.opened_to_read() as self._disk:
+            await require_its_disk(self.members, self.child.name, self._disk)
+            self.members.readers[self.child] = self._disk
+            try:
+                for _ in range(ROUNDS):  # a client may rename a file into a directory that was already visited
+                    if not await self._move_all():
+                        break
+                others = await self._still_there()
+            finally:
+                del self.members.readers[self.child]
+        self.moved.left += [*self._left.values(), *others]
+
+    async def _move_all(self) -> bool:
+        """Run one pass. Return False if there was nothing to move."""
+        files = [names for gfid, names in (await self._files()).items() if gfid not in self._left]
+        self.moved.total = self.moved.files + sum(map(len, files))
+        self.moved.total_bytes = self.moved.bytes + sum(names[0].size for names in files)
+        for names in files:
+            try:
+                self.placed(await self._move(names))
+                self.moved.files += len(names)
+            except (Stays, OSError) as error:
+                self.members.require_up(self.members.namespace)
+                if str(error) != CHANGED and getattr(error, "errno", 0) not in ABSENT:
+                    self._left[names[0].gfid] = Left(names[0].path, getattr(error, "strerror", None) or str(error))
+            self.report(self.moved)
+        return bool(files)
+
+    async def _files(self) -> dict[Gfid, list[File]]:
+        """Return the child's files, each with its names.
+
+        The names come from the namespace, as the disk has missed renames and may be unable to list a directory.
+        """
+        members, files = self.members, dict[Gfid, list[File]]()
+        for loc, path, iatt in await self._names_on(members.namespace):
+            found = None if iatt is None else await self._found(iatt.gfid, path)
+            if found is not None and found.is_dir:
+                with suppress(OSError):
+                    await dir_heal.compare(members, loc, found.iatt)
+            elif found is not None and found.is_away and await self._is_ours(found, path):
+                size = found.label.size if found.label else 0
+                files.setdefault(found.gfid, []).append(File(loc, path, found.gfid, size, found.iatt.nlink))
+        return files
+
+    async def _is_ours(self, found: Found, path: bytes) -> bool:
+        """Return whether an offline file is to be rescued from this disk.
+
+        An earlier rescue may have moved it to a disk that has since failed.
+        """
+        members, label, ours = self.members, found.label, self.members.disk_of(self.child)
+        if label is not None and label.disk == ours:
+            return True
+        (there,) = await fan_out((self._disk,), Translator.lookup, members.own_call(), Loc(found.gfid))
+        if label is None or there.value is None:
+            return label is None and there.errno not in ABSENT
+        if (holder := members.child_with(label.disk)) in members.children_away and holder is not None:
+            self._left[found.gfid] = Left(path, f"it has moved to {holder.name}, which is away: see to that disk first")
+        elif label.outdates(there.value.iatt, self.child, ours):
+            self._left[found.gfid] = Left(path, OLD_COPY)
+        return found.gfid not in self._left
+
+    async def _still_there(self) -> list[Left]:
+        """Return the other files that would be lost with the disk."""
+        members, left, told = self.members, list[Left](), {each.path for each in self._left.values()}
+        owed = set[Gfid]()
+        with suppress(FileNotFoundError):
+            owed = {debt.gfid for debt in (await read_debts(members, await folder_of_debts(members))).values()}
+        for _, path, iatt in await self._names_on(self._disk):
+            if path in told or (iatt is not None and (iatt.is_dir or iatt.gfid in self._left)):
+                continue
+            if iatt is None or iatt.gfid not in owed:
+                left.append(Left(path, NOT_USED))
+            elif (found := await self._found(iatt.gfid, path)) is not None and found.holder is None:
+                left.append(Left(path, CHANGED))
+        return left
+
+    async def _names_on(self, node: Translator) -> list[tuple[Loc, bytes, Iatt | None]]:
+        """Return the loc, path and attributes of every entry on a node, with directories before their contents."""
+        names, todo = list[tuple[Loc, bytes, Iatt | None]](), [(ROOT_GFID, b"")]
+        while todo:
+            directory, above = todo.pop()
+            entries = list[Entry]()
+            try:
+                await entries_of(node, self.members.own_call(), directory, attributes=True, into=entries)
+            except OSError as error:
+                if node is self._disk:
+                    self._left[directory] = Left(above or b"/", NOT_READ)
+                elif error.errno not in ABSENT:
+                    raise
+            for entry in entries:
+                loc, path, iatt = Loc(parent=directory, name=entry.name), above + b"/" + entry.name, entry.iatt
+                if not (is_hidden(loc) or loc == STAGING or (iatt is None and is_of_disk(loc))):
+                    names.append((loc, path, iatt))
+                    todo += [(iatt.gfid, path)] if iatt is not None and iatt.is_dir else []
+        return names
+
+    async def _found(self, gfid: Gfid, path: bytes) -> Found | None:
+        """Look up a file. Return None if a client has removed it, or if the lookup fails and the file must stay."""
+        try:
+            return await found_at(self.members, self.members.own_call(), Loc(gfid))
+        except OSError as error:
+            self.members.require_up(self.members.namespace)
+            if error.errno not in ABSENT:
+                self._left[gfid] = Left(path, str(error.filename or error.strerror))
+            return None
+
+    # --- one file ----------------------------------------------------------------------------------------------------
+
+    async def _move(self, names: Sequence[File]) -> Translator:
+        """Rescue one file and return its new holder, or raise `Stays`."""
+        members, gfid, refusals = self.members, names[0].gfid, list[OSError]()
+        for file in names:
+            (named,) = await fan_out((self._disk,), Translator.lookup, members.own_call(), file.loc)
+            if named.errno == errno.ENODATA:
+                raise Stays(SAVED_ANEW)
+        try:
+            iatt = (await self._disk.lookup(members.own_call(), Loc(gfid))).iatt
+        except OSError:
+            raise Stays(NOT_READ) from None
+        label = await label_of(members, gfid)
+        if label is None or label.disk != members.disk_of(self.child):  # label it, or an incomplete copy would be used
+            await set_label(members, gfid, self.child, iatt)
+        for child in members.children_up:
+            if await is_at(members, child, gfid, Loc(gfid)):
+                if iatt.is_file and not await have_same_bytes(members, self._disk, gfid, child, gfid):
+                    raise Stays(f"{child.name} has another version of it: move one of the two to a safe place")
+                await self._switch(names, child)
+                return child
+        for target in await self.targets(names[0]):
+            before = self.moved.bytes
+            try:
+                await self._copy(names, iatt, target)
+                return target
+            except OSError as error:
+                self.moved.bytes = before
+                if error.errno not in NO_ROOM:
+                    await self._require_readable(iatt)
+                if error.errno not in NEXT_TARGET:
+                    raise
+                refusals.append(error)
+        raise refusals[0]
+
+    async def _require_readable(self, iatt: Iatt) -> None:
+        try:
+            if iatt.is_file:
+                await have_same_bytes(self.members, self._disk, iatt.gfid, self._disk, iatt.gfid)
+        except OSError:
+            raise Stays(NOT_READ) from None
+
+    async def _copy(self, names: Sequence[File], iatt: Iatt, target: Translator) -> None:
+        copy = await Copy.begin(self.members, iatt.gfid, self._disk, target, self._copied)
+        try:
+            if iatt.is_file:
+                await copy.catch_up(iatt.size)
+                if not copy.is_whole:
+                    raise Stays(NOT_READ)
+            found = await self._found(iatt.gfid, names[0].path)
+            await copy.take_attributes(iatt if found is None else merged(found.entry.iatt, iatt))
+            await copy.sync()
+            await self._switch(names, target, copy.staged)
+        finally:
+            copy.close()
+            with anyio.CancelScope(shield=True), suppress(OSError):
+                await target.unlink(self.members.own_call(), copy.staged)
+
+    def _copied(self, count: int) -> None:
+        self.moved.bytes += count
+        self.report(self.moved)
+
+    def _switch(self, names: Sequence[File], target: Translator, staged: Loc | None = None) -> Awaitable[None]:
+        """Link the copy under the file's names, and point the label at it.
+
+        Both the copy and the label are synced. The old copy must not become authoritative again after a power failure,
+        as clients may have written to the new one.
+        """
+        members, gfid, locs = self.members, names[0].gfid, tuple(file.loc for file in names)
+        call = members.own_call()
+
+        async def work() -> None:
+            for loc in locs:
+                found = await object_or_none(members, call, loc)
+                if found is None or found.gfid != gfid or found.entry.iatt.nlink != len(locs):
+                    raise Stays(CHANGED)
+            for loc in locs:
+                await owe(members, Debt(gfid, members.disk_of(self.child), loc))
+                if not await is_at(members, target, gfid, loc):
+                    await in_free_place(members, target, loc, partial(target.link, call, Loc(gfid), loc))
+            if staged is not None:
+                await target.unlink(call, staged)
+            iatt = (await target.lookup(call, Loc(gfid))).iatt
+            if iatt.is_file:
+                await target.fsync(call, Fd(gfid, os.O_RDWR), 0)
+            await set_label(members, gfid, target, iatt)
+            if iatt.is_file:
+                await members.namespace.fsync(call, Fd(gfid, os.O_RDWR), 0)
+
+        return members.tasks.start(change_names(members, locs, work))
+
+
+# --- emptying (main) --------------------------------------------------------------------------------------------------
+
+AT_ONCE = 4
+"""Number of files that migrate concurrently."""
+
+EVEN = 0.05
+"""`balance` stops when no child's usage exceeds the overall usage by more than this fraction of its size."""
+
+
+async def drain(members: Members, scheduler: Scheduler, name: str, report: Report) -> Moved:
+    """Migrate all files of a child to the other children.
+
+    The child gets no new files from now on, unless the drain fails before it has moved a file.
+    """
+    child = child_named(members, name)
+
+    async def targets(file: File) -> Sequence[Translator]:
+        try:
+            return await scheduler.order(file.loc, besides=(child,))
+        except OSError as error:
+            raise _nowhere_to_go(members, child, file) if error.errno == errno.ENOTCONN else error from None
+
+    async with only_mover(members):
+        await look_at_disks(members)
+        await _begin(members, *(() if can_be_rescued(child, members) else (child,)))
+        await read_draining(members)
+        was_draining = name in members.draining
+        await set_draining(members, name, True)
+        moved = Moved()
+        try:
+            await _empty(Moving(members, child, targets, scheduler.placed, report, moved, goes_through=True))
+        except OSError:
+            if not (was_draining or moved.files):  # otherwise new files might have no disk to go to
+                with suppress(OSError):
+                    await set_draining(members, name, False)
+            raise
+        await clear_staging(members)
+        if not moved.left:
+            await set_draining(members, name, True, emptied=True)
+    return moved
+
+
+async def _empty(moving: Moving) -> None:
+    """Run the migration, or a `Rescue` if the disk is read-only, which a failing disk can become at any time."""
+    members, child = moving.members, moving.source
+    if not can_be_rescued(child, members):
+        try:
+            await moving.run()
+        except OSError:
+            if not await _has_become_read_only(members, child):
+                raise
+        else:
+            if not (moving.moved.left and await _has_become_read_only(members, child)):
+                return
+    assert isinstance(child, Posix)
+    moving.moved.left.clear()
+    await Rescue(members, child, moving.targets, moving.placed, moving.report, moving.moved).run()
+
+
+async def _has_become_read_only(members: Members, child: Translator) -> bool:
+    if isinstance(child, Posix):
+        await child.check_now()
+    return can_be_rescued(child, members)
+
+
+def _nowhere_to_go(members: Members, child: Translator, file: File) -> OSError:
+    """Return an error that explains why the scheduler has no other child for a file, and the next step."""
+    if members.children_away:
+        why = f"{', '.join(map(members.why_away, members.children_away))}: bring it back first"
+    elif any(other is not child and other.name not in members.draining for other in members.children):
+        why = "the options of the spec allow no other child for it: name one there first"
+    else:
+        why = "no other child takes files: add one to the spec first"
+    code = errno.ENOTCONN if members.children_away else errno.EINVAL
+    return OSError(code, f"{os.fsdecode(file.path)} cannot leave {child.name}, as {why}")
+
+
+async def balance(
+    members: Members, scheduler: Scheduler, report: Report, moved: Moved, fewer_copies: bool = False
+) -> Moved:
+    """Migrate files from children with above-average usage to emptier ones.
+
+    Files that the policy would not place on their current child, as with `switch`, also move to where it would place
+    them. No file moves to a child that keeps fewer replicas, unless `fewer_copies` is true.
+    """
+
+    def placed(child: Translator) -> None:
+        scheduler.placed(child)
+        scheduler.forget_rooms()
+
+    async with only_mover(members):
+        await _begin(members)
+        for child in members.children_up:
+            if why := why_maybe_old(child):
+                moved.left.append(Left(b"/", why))
+            elif child.name not in members.draining:
+                balancing = Balancing(scheduler, child, fewer_copies)
+                await Moving(members, child, balancing.targets, placed, report, moved, at_once=1).run()
+                moved.more_copies += len(balancing.stay)
+        await clear_staging(members)
+    if not (moved.left or members.children_away):
+        await note_too_few_copies(members, False)
+    return moved
+
+
+@define
+class Balancing:
+    """Chooses the migration targets for the files of one child during a balance."""
+
+    scheduler: Scheduler
+    source: Translator
+    fewer_copies: bool
+    stay: set[Gfid] = field(factory=set)
+    """Misplaced files that stay, because they would have fewer replicas on the children where they belong."""
+
+    async def targets(self, file: File) -> Sequence[Translator]:
+        order: Sequence[Translator] = await self.scheduler.order(file.loc)
+        is_misplaced = self.source not in order
+        if not is_misplaced:
+            order = await _emptier(self.scheduler, self.source, order)
+        if self.fewer_copies:
+            return order
+        name = file.loc.name
+        safe = [child for child in order if copies_kept(child, name) >= copies_kept(self.source, name)]
+        if is_misplaced and not safe:
+            self.stay.add(file.gfid)
+        return safe
+
+
+async def _emptier(scheduler: Scheduler, source: Translator, order: Sequence[Translator]) -> Sequence[Translator]:
+    """Return the children in `order` with below-average usage, if `source` is more than `EVEN` above average."""
+    rooms = await scheduler.rooms(order)
+    total = sum(room.total for room in rooms.values())
+    full = 1 - sum(room.free for room in rooms.values()) / max(total, 1)
+    if rooms[source].full <= full + EVEN:
+        return ()
+    return [child for child in order if rooms[child].full < full]
+
+
+async def undo_drain(members: Members, name: str) -> None:
+    """Let the child receive new files again."""
+    child_named(members, name)
+    await look_at_disks(members)
+    await set_draining(members, name, False)
+
+
+def child_named(members: Members, name: str) -> Translator:
+    """Return the child with this name, or raise EINVAL."""
+    found = next((child for child in members.children if child.name == name), None)
+    if found is None:
+        names = ", ".join(child.name for child in members.children)
+        raise fail(errno.EINVAL, f"{members.name} has no child '{name}'; it has {names}")
+    return found
+
+
+async def _begin(members: Members, *sources: Translator) -> None:
+    """Verify the members, replay the backlog and remove what earlier migrations left in the staging directories."""
+    await look_at_disks(members)
+    members.require_present_state(members.namespace, *sources)
+    await pay(members)
+    await clear_staging(members)
+
+
+@define
+class Moving:
+    """Migrates files off one child."""
+
+    members: Members
+    source: Translator
+    targets: Callable[[File], Awaitable[Sequence[Translator]]]
+    """Returns the candidate children for a file, best first. With no candidates the file stays."""
+    placed: Callable[[Translator], object]
+    """Called with the target child of each migrated file."""
+    report: Report
+    moved: Moved = field(factory=Moved)
+    goes_through: bool = False
+    """Run the migration passes even if the first scan finds nothing: a client may be creating a file right now."""
+    at_once: int = AT_ONCE
+    """Number of concurrent migrations. `balance` uses 1, as each decision depends on the previous move."""
+    _linked: dict[Gfid, list[File]] = field(factory=dict)
+    """Hard-linked files for which not all names have been seen yet."""
+    _ended: OSError | None = None
+    """The error that ended the migration."""
+    _listed: dict[Gfid, int | None] = field(factory=dict)
+    """The mtime of each directory just before it was listed; None if the directory is gone."""
+
+    async def run(self) -> None:
+        if await self._measure():  # found inconsistencies: let a heal repair what it can
+            await LookingOver(self.members).run()
+            self.moved.left += await self._measure()
+        if self.goes_through or self.moved.total > self.moved.files:
+            await self._go_through()
+
+    async def _go_through(self) -> None:
+        """Migrate files until two consecutive passes find nothing and no directory has changed since it was listed.
+
+        One pass is not enough: a client may rename a file into a directory that the walk has already visited.
+        """
+        before, was_quiet, is_lost = len(self.moved.left), self.moved.total == self.moved.files, False
+        for _ in range(ROUNDS):
+            del self.moved.left[before:]
+            files = self.moved.files
+            async with alone(self.members, self.source) as mover:
+                odd = await self._move_all(mover)
+            is_lost, stays = not mover.holds, {each.why for each in self.moved.left[before:]}
+            is_quiet = not (is_lost or stays or self.moved.files > files) and await self._is_as_listed()
+            if is_quiet and was_quiet:  # report `odd`: files may have been added out of band meanwhile
+                told = {each.path for each in self.moved.left}
+                self.moved.left += [each for each in odd if each.path not in told]
+                return
+            if stays and not is_lost and CHANGED not in stays:
+                return
+            was_quiet = is_quiet
+        if is_lost:
+            raise fail(errno.ENOTCONN, f"{self.source.name} comes and goes: type the command again when it stays")
+        if not self.moved.left[before:]:
+            self.moved.left.append(Left(b"/", "programs keep changing names: type the command again"))
+
+    async def _measure(self) -> list[Left]:
+        """Count the files and bytes to migrate. Return the entries that need a heal first."""
+        odd, self.moved.total, self.moved.total_bytes = list[Left](), self.moved.files, self.moved.bytes
+        async with aclosing(self._files()) as files:
+            async for file in files:
+                if isinstance(file, Left):
+                    odd.append(file)
+                elif await self.targets(file):
+                    self.moved.total += 1
+                    self.moved.total_bytes += file.size // file.links
+        self.report(self.moved)
+        return odd
+
+    async def _move_all(self, mover: Alone) -> list[Left]:
+        """Run one pass, and return the entries that need a heal. Stop early if the lock on the child is lost."""
+        self._linked.clear()
+        room, odd = anyio.Semaphore(self.at_once), list[Left]()
+        async with anyio.create_task_group() as group, aclosing(self._files()) as files:
+            try:
+                async for file in files:
+                    if self._ended or not mover.holds:
+                        break
+                    if isinstance(file, Left):
+                        odd.append(file)
+                    elif names := self._all_names(file):
+                        await room.acquire()  # acquire a slot before the target is chosen
+                        group.start_soon(self._move, mover, names, room)
+            except OSError as error:  # otherwise the task group would wrap it in an exception group
+                self._ended = self._ended or error
+        if self._ended is not None:
+            raise self._ended
+        for names in self._linked.values():
+            self.moved.left.append(Left(names[0].path, CHANGED))
+        return odd
+
+    async def _is_as_listed(self) -> bool:
+        """Return whether every directory of the child is unmodified since the last walk listed it."""
+        for gfid, changed in self._listed.items():
+            if await self._last_change(gfid) != changed:
+                return False
+        return True
+
+    async def _last_change(self, directory: Gfid) -> int | None:
+        try:
+            return (await self.source.lookup(self.members.own_call(), Loc(directory))).iatt.mtime_ns
+        except OSError as error:
+            if error.errno not in ABSENT:
+                raise
+            return None
+
+    def _all_names(self, file: File) -> list[File]:
+        """Return all names of a file once the last of them has been seen, and an empty list until then."""
+        if file.links == 1:
+            return [file]
+        names = self._linked.setdefault(file.gfid, [])
+        names.append(file)
+        return self._linked.pop(file.gfid) if len(names) == file.links else []
+
+    async def _move(self, mover: Alone, names: Sequence[File], room: anyio.Semaphore) -> None:
+        file = names[0]
+        try:
+            await self._move_to_first(mover, names)
+        except Stays as reason:
+            self.moved.left.append(Left(file.path, str(reason)))
+        except OSError as error:
+            if State.UP is not self.members.namespace.state or self.source not in self.members.children_up:
+                self._ended = self._ended or error
+            elif mover.holds:  # otherwise the next pass retries it
+                self.moved.left.append(Left(file.path, error.strerror or str(error)))
+        finally:
+            room.release()
+        self.report(self.moved)
+
+    async def _move_to_first(self, mover: Alone, names: Sequence[File]) -> None:
+        """Migrate a file to the first candidate that accepts it."""
+        refusal: OSError | None = None
+        targets = await self.targets(names[0])
+        if targets and await have_copies_in_conflict(self.source, names[0].gfid):
+            raise Stays(f"its copies on {self.source.name} differ: heal shows how to decide")
+        for target in targets:
+            before = self.moved.bytes
+            relocation = Relocation(mover, names[0].gfid, [file.loc for file in names], target, self._copied)
+            try:
+                await relocation.run()
+            except OSError as error:
+                self.moved.bytes = before
+                if error.errno not in NEXT_TARGET or self.source.state is not State.UP:
+                    raise
+                refusal = refusal or error
+                continue
+            self.moved.files += len(names)
+            self.placed(target)
+            return
+        if refusal is not None:
+            raise refusal
+
+    def _copied(self, count: int) -> None:
+        self.moved.bytes += count
+        self.report(self.moved)
+
+    async def _files(self) -> AsyncGenerator[File | Left, None]:
+        """Yield the child's files, and a `Left` for each entry that disagrees with the namespace."""
+        members, call, todo = self.members, self.members.own_call(), [(ROOT_GFID, b"/")]
+        self._listed.clear()
+        while todo:
+            directory, above = todo.pop()
+            self._listed[directory] = await self._last_change(directory)
+            try:
+                entries = await entries_of(self.source, call, directory, attributes=True)
+            except OSError as error:
+                if error.errno not in ABSENT:
+                    raise
+                continue  # a client has removed it
+            for entry in entries:
+                loc, path = Loc(parent=directory, name=entry.name), above.rstrip(b"/") + b"/" + entry.name
+                if loc == STAGING:
+                    continue
+                known = await self._in_namespace(loc)
+                if known is None and is_of_disk(loc):
+                    for there, _ in await found_by_fsck(members, self.source):
+                        yield Left(path + b"/" + there.name, "fsck has put it there: heal moves it back")
+                    continue
+                held = await self._on_source(entry, loc)
+                if known is None or held is None or known.iatt.gfid != held.gfid:
+                    if held is None and (why := await why_unreadable(members, self.source, loc)):
+                        yield Left(path, why)
+                    elif held is None or not await is_at(members, members.namespace, held.gfid, Loc(held.gfid)):
+                        yield Left(path, "only this disk has it: heal --adopt enters it")
+                    elif held.is_dir:  # a full disk has not applied the rename yet
+                        todo.append((held.gfid, path))
+                    else:
+                        yield Left(path, "the volume has it under another name: heal tells")
+                elif known.iatt.is_dir:
+                    with suppress(OSError):
+                        await dir_heal.compare(members, loc, known.iatt)
+                    todo.append((known.iatt.gfid, path))
+                elif (label := Label.of(members, known)) and label.disk != members.disk_of(self.source):
+                    yield Left(path, "another disk has it, too: heal tells")
+                else:
+                    yield File(loc, path, known.iatt.gfid, held.size, known.iatt.nlink)
+
+    async def _on_source(self, entry: Entry, loc: Loc) -> Iatt | None:
+        """Return an entry's attributes, with a lookup if needed: a mirror omits them while a file is written."""
+        if entry.iatt is None:
+            with suppress(OSError):
+                return (await self.source.lookup(self.members.own_call(), loc)).iatt
+        return entry.iatt
+
+    async def _in_namespace(self, loc: Loc) -> LookedUp | None:
+        try:
+            return await read_settled(self.members, lambda: entry_at(self.members, self.members.own_call(), loc))
+        except OSError as error:
+            if error.errno in ABSENT or error.errno == errno.ENODATA:  # ENODATA: the namespace's own lost+found
+                return None
+            raise

@@ -1,0 +1,634 @@
+"""The consistency check of `volgraph heal`: compare the namespace with the children, directory by directory.
+
+It repairs what needs no decision: the backlog, missing directories and labels, objects at an old path, and identical
+duplicates. Everything else is reported. Orphans are adopted only at the operator's request, because a disk that was
+offline for long has files that were deleted in the meantime. An empty namespace is rebuilt in the same way. Conflict
+copies saved by the heal of a mirror child are always adopted, as the operator has to see them to decide.
+"""
+
+from __future__ import annotations
+
+import errno
+import logging
+import os
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
+from time import localtime, strftime
+
+from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Entry, Gfid, Iatt, Loc, State, Translator, fail
+from volgraph.graph._attrs import define, field, frozen
+from volgraph.graph.errors import UNUSABLE
+from volgraph.graph.helpers import entries_of
+from volgraph.graph.replies import DIRECTORY
+from volgraph.graph.xdata import NAMELESS_KEY
+from volgraph.translators.common.cluster import Remembered, is_kept_version
+
+from .. import dir_heal
+from ..attrs import ABSENT, DAMAGED_THERE
+from ..backlog import Label, free_names, is_at, is_of_disk, label_of, mode_and_owner, pay, write_label
+from ..dir_heal import MisplacedDirectories, found_by_fsck, why_unreadable
+from ..intents import locked
+from ..locate import find
+from ..members import Members, why_maybe_old
+from ..membership import (
+    is_empty,
+    look_at_disks,
+    note_doubles,
+    note_lost,
+    note_too_few_copies,
+    nothing_is_lost,
+    set_draining,
+)
+from ..ondisk import STAGING, is_hidden
+from ..transaction import read_settled
+from ..under_afr import remembered
+from .adopt import (
+    adopt_copy,
+    adopt_directory,
+    adopt_file,
+    follow_saved_file,
+    holder_of_original,
+    is_saved_anew,
+    present_ones_first,
+)
+from .migrate import clear_staging, difference, only_mover
+
+log = logging.getLogger("volgraph.unify")
+
+WALKS_MAX = 4
+"""Maximum number of walks. A walk is repeated after it moved directories, but clients may keep renaming them."""
+FOUND_ONCE = ("adopted", "empty")
+"""The kinds of findings that a repeated walk would not produce again."""
+Spares = Callable[[Gfid, Loc], Awaitable[Mapping[str, Iatt]]]
+"""Returns the replicas that a mirror above has of a lost file, keyed by the xattrs that would blame them."""
+
+NOT_MOVED = "that disk still has it under its old name: if it is full, remove a file of it"
+
+
+@frozen
+class Finding:
+    """One result of the check. `kind` is one of:
+
+    - `stray`, `double`, `lost`: an orphan, a duplicate or a lost file, left for the operator to resolve.
+    - `adopted`: an orphan that was added to the namespace.
+    - `few`: files have fewer replicas than their pattern requires; `note` has their number.
+    - `discarded`: a lost file whose name was removed.
+    - `empty`: children that had no files when the namespace was built.
+    - `older`: a file that was rolled back, for example on a restored disk.
+    - `skipped`: a mount point inside a child.
+    - `failed`: something that could not be checked or repaired; `note` has the reason.
+    """
+
+    kind: str
+    path: bytes
+    children: tuple[str, ...] = ()
+    note: str = ""
+
+
+@define
+class LookingOver:
+    """One consistency check of the volume. Only objects at or under the path `below` are adopted and reported."""
+
+    members: Members
+    adopt: bool = False
+    below: bytes = b"/"
+    keep: str = ""
+    """The child whose version of a duplicate the operator has chosen to keep."""
+    change: bool = True
+    """If false, only report."""
+    discard: bool = False
+    """Remove the names of lost files, at the operator's request."""
+    has_too_few: Callable[[Translator, bytes], bool] | None = None
+    """Returns whether a file with this name has fewer replicas on this child than a new file would get."""
+    spares: Spares | None = None
+    """With `discard`, remove a lost file's name only if this finds a replica of the file.
+
+    The caller has yet to restore these files, so the volume keeps reporting that files may be lost.
+    """
+    found: list[Finding] = field(factory=list)
+    _missing: dict[Gfid, list[tuple[Loc, bytes, Label | None]]] = field(factory=dict)
+    """Files that no child has under the right name, with the loc, path and label for each such name."""
+    _too_few: int = 0
+    """Number of files with too few replicas."""
+    _elsewhere: dict[Gfid, list[tuple[Translator, Loc, bytes]]] = field(factory=dict)
+    """Files that a child has under another name than the namespace, with the child, loc and path."""
+    _older: dict[Gfid, tuple[Loc, Label, Translator]] = field(factory=dict)
+    """Rolled-back files. Their labels are updated last, as a heal that is killed earlier has not reported them."""
+    _saved_anew: set[Gfid] = field(factory=set)
+    """Files that were replaced out of band, where the replacement was not adopted because `change` is false."""
+    _misplaced: MisplacedDirectories = field(init=False)
+    _decided: set[Gfid] = field(factory=set)
+    """Hard-linked duplicates that were resolved in favor of `keep`. The decision applies to all their names."""
+
+    async def run(self) -> list[Finding]:
+        members = self.members
+        is_new = False
+        if self.discard:
+            await look_at_disks(members)
+            members.require_every_disk()
+        if self.adopt:
+            is_new = await self._look_to_adopt()
+        await look_at_disks(members)
+        if is_new:
+            await self._report_empty()
+        if self.change:
+            await pay(members)
+            with suppress(OSError):  # a migration is running
+                async with only_mover(members):
+                    await clear_staging(members)
+        if why := why_maybe_old(members.namespace):  # it would revert renames, and new files would look like orphans
+            self._report("failed", self.below, note=f"the names are not compared with the disks, as {why}")
+            return self.found
+        if is_new and members.doubtful:
+            await self._walk(self._adopt_directories)
+        await self._compare_all()
+        if self.change:
+            await pay(members)  # directories that were missing exist now
+        await self._put_in_place()
+        await self._enter_further_names()
+        await self._leave_notes()
+        for gfid, (loc, label, holder) in self._older.items() if self.change else ():
+            with suppress(OSError):
+                await self._relabel(gfid, loc, label, holder)
+        return self.found
+
+    async def _walk(self, visit: Callable[[Gfid, bytes], Awaitable[list[tuple[Gfid, bytes]]]]) -> None:
+        """Visit all directories, parents first."""
+        self.found = [each for each in self.found if each.kind in FOUND_ONCE]
+        self._missing, self._elsewhere, self._too_few = {}, {}, 0
+        self._misplaced = MisplacedDirectories(self.members)
+        todo = [(ROOT_GFID, b"/")]
+        while todo:
+            todo += await visit(*todo.pop())
+
+    async def _compare_all(self) -> None:
+        def failed(path: bytes, child: Translator, error: OSError) -> None:
+            self._report("failed", path, (child,), str(error))
+
+        for _ in range(WALKS_MAX):
+            decided = len(self._decided)
+            await self._walk(self._compare)
+            if self.change and (self._missing or self._misplaced.wanted):
+                await self._look_into_lost_and_found()
+            if not (self.change and await self._misplaced.move(failed)) and len(self._decided) == decided:
+                return
+
+    async def _look_into_lost_and_found(self) -> None:
+        for child in self.members.children_up:
+            with suppress(OSError):  # on failure its files are reported as lost
+                for loc, iatt in await found_by_fsck(self.members, child):
+                    if iatt.is_dir:
+                        self._misplaced.found[child, iatt.gfid] = loc
+                    elif iatt.gfid in self._missing:
+                        self._elsewhere.setdefault(iatt.gfid, []).append((child, loc, b"/lost+found/" + loc.name))
+
+    async def _leave_notes(self) -> None:
+        """Set or clear the flags that `status` reports, according to the findings."""
+        members = self.members
+        all_here = not members.children_away and not any(map(why_maybe_old, members.children))
+        is_complete = self.change and self.below == b"/" and all_here and self.spares is None
+        kinds = {each.kind for each in self.found}
+        if self._too_few:
+            self._report("few", self.below, note=f"{self._too_few:,}")
+        if self.change and (self._too_few or (is_complete and "failed" not in kinds)):
+            with suppress(OSError):
+                await note_too_few_copies(members, bool(self._too_few))
+        if self.change and any(each.note == DAMAGED_THERE for each in self.found):
+            with suppress(OSError):
+                await note_lost(members)
+        if is_complete and kinds.isdisjoint(("lost", "failed")):
+            with suppress(OSError):
+                await nothing_is_lost(members)
+        if self.change and ("double" in kinds or (is_complete and "failed" not in kinds)):
+            with suppress(OSError):
+                await note_doubles(members, "double" in kinds)
+
+    async def _look_to_adopt(self) -> bool:
+        """Verify the members for adoption, and return whether the namespace is empty.
+
+        Raise ENOTCONN if a disk is offline, as its names would be missing.
+        """
+        members, was_trusted = self.members, self.members.namespace_trusted
+        if dead := [child.name for child in members.children if child.state is not State.UP]:
+            why = ", ".join(members.why_away(members.by_name[name]) for name in dead)
+            ways = f"bring it back; only if it is lost for good: leave {dead[0]} out of the spec"
+            raise fail(errno.ENOTCONN, f"{members.name}: {why} ({ways})")
+        members.require_present_state(*members.nodes)
+        is_new = await is_empty(members.namespace, members.own_call())
+        members.namespace_trusted = True
+        try:
+            await look_at_disks(members)
+            for name, why in members.unify.kept_out.items():
+                raise fail(errno.ENOTCONN, f"{members.name}: {name} is kept out: {why}")
+            members.require_up(*members.nodes)
+        except BaseException:
+            members.namespace_trusted = was_trusted  # otherwise all files would appear deleted
+            raise
+        members.change.resolve(None)
+        return is_new
+
+    async def _report_empty(self) -> None:
+        """Report empty children. For a disk without an id, only the operator can tell whether it is mounted."""
+        empty = [child for child in self.members.children if await is_empty(child, self.members.own_call())]
+        if 0 < len(empty) < len(self.members.children):
+            self._report("empty", b"/", empty)
+
+    def _report(self, kind: str, path: bytes, children: Sequence[Translator] = (), note: str = "") -> None:
+        if self._is_wanted(path):
+            self.found.append(Finding(kind, path, tuple(child.name for child in children), note))
+
+    def _is_wanted(self, path: bytes) -> bool:
+        return self.below == b"/" or path == self.below or path.startswith(self.below + b"/")
+
+    # --- one directory -----------------------------------------------------------------------------------------------
+
+    async def _adopt_directories(self, directory: Gfid, path: bytes) -> list[tuple[Gfid, bytes]]:
+        """Adopt the directories of the children that are not `doubtful`, as the first step of a namespace rebuild.
+
+        An outdated disk would put directories back at their old paths. Errors are ignored, as the next walk meets them
+        again.
+        """
+        members, there = self.members, dict[Translator, dict[bytes, Entry]]()
+        with suppress(OSError):
+            for child in members.children_up:
+                if child.name not in members.doubtful:
+                    with suppress(FileNotFoundError):
+                        entries = await self._entries(child, directory)
+                        there[child] = {name: each for name, each in entries.items() if each.kind == DIRECTORY}
+            await self._enter_strays(directory, path, await self._names(directory), there)
+            names = await self._names(directory)
+            return [(iatt.gfid, _inside(path, name)) for name, (iatt, _) in names.items() if iatt.is_dir]
+        return []
+
+    async def _compare(self, directory: Gfid, path: bytes) -> list[tuple[Gfid, bytes]]:
+        """Compare one directory, and return its subdirectories. An error aborts this directory but not the walk."""
+        members = self.members
+        there: dict[Translator, dict[bytes, Entry]] = {}
+        try:
+            for child in members.children_up:
+                try:
+                    there[child] = await self._entries(child, directory)
+                except OSError as error:
+                    if error.errno not in ABSENT:  # a full disk gets a directory later
+                        raise
+            names = await self._names(directory)
+            if await self._enter_strays(directory, path, names, there):
+                names = await self._names(directory)
+                for child in there:
+                    there[child] = await self._entries(child, directory)
+        except OSError as error:
+            self._report("failed", path, note=str(error))
+            return []
+        inside = []
+        for name, (iatt, label) in names.items():
+            loc, at = Loc(parent=directory, name=name), _inside(path, name)
+            holders = [
+                child for child, entries in there.items() if name in entries and _gfid(entries[name]) == iatt.gfid
+            ]
+            if iatt.is_dir:
+                lacking = [child for child in members.children_up if child not in holders]
+                self._misplaced.wanted += [(child, iatt.gfid, loc, at) for child in lacking]
+                if self.change:
+                    with suppress(OSError):
+                        await dir_heal.compare(members, loc, iatt)
+                inside.append((iatt.gfid, at))
+                continue
+            with suppress(OSError):
+                await self._judge(loc, at, iatt, label, holders)
+        return inside
+
+    async def _entries(self, child: Translator, directory: Gfid) -> dict[bytes, Entry]:
+        """List a directory on a child, by name.
+
+        A mirror lists a file without attributes if it was renamed out of band on one replica. It splits the two names
+        into two files when an application looks one of them up, so such a lookup is made here. If the names were
+        adopted before the split, a write to one would change both.
+        """
+        entries = await entries_of(child, self.members.own_call(), directory, True)
+        for entry in entries if self.change and child.below else ():
+            if entry.iatt is None and entry.kind != DIRECTORY:
+                with suppress(OSError):
+                    entry.iatt = (await child.lookup(Call(), Loc(parent=directory, name=entry.name))).iatt
+                    entry.gfid = entry.iatt.gfid
+        return {each.name: each for each in entries}
+
+    async def _names(self, directory: Gfid) -> dict[bytes, tuple[Iatt, Label | None]]:
+        """Return the attributes and label of each namespace entry in a directory, by name."""
+        members, found = self.members, dict[bytes, tuple[Iatt, Label | None]]()
+        for entry in await entries_of(members.namespace, members.own_call(), directory):
+            loc = Loc(parent=directory, name=entry.name)
+            if is_hidden(loc):
+                continue
+            try:
+                reply = await members.namespace.lookup(members.own_call({members.keys.label: 0}), loc)
+            except OSError as error:
+                if error.errno == errno.ENOENT or (error.errno == errno.ENODATA and is_of_disk(loc)):
+                    continue
+                raise
+            found[entry.name] = reply.iatt, Label.of(members, reply)
+        return found
+
+    async def _judge(
+        self, loc: Loc, path: bytes, iatt: Iatt, label: Label | None, holders: Sequence[Translator]
+    ) -> None:
+        """Check that a file is on exactly one child, and repair or record what is wrong."""
+        members = self.members
+        labelled = None if label is None else members.child_with(label.disk)
+        if (labelled is not None and labelled in members.children_away) or iatt.gfid in self._saved_anew:
+            return
+        if not holders and any(map(why_maybe_old, members.children if labelled is None else (labelled,))):
+            return  # the offline replica may have it
+        if labelled is not None and labelled not in holders and await self._named_by_label(loc, iatt, labelled):
+            holders = [labelled, *holders]
+        if len(holders) > 1:
+            is_meant = self._is_wanted(path) or iatt.gfid in self._decided
+            decided = [child for child in holders if child.name == self.keep and is_meant]
+            if decided and iatt.nlink > 1:
+                self._decided.add(iatt.gfid)
+            kept = (decided or [child for child in holders if child is labelled] or holders)[0]
+            await self._join(loc, path, iatt.gfid, kept, holders, bool(decided))
+        elif holders:
+            held = (await holders[0].lookup(members.own_call(), loc)).iatt
+            await self._note_not_empty(holders[0])
+            if self.has_too_few is not None and held.is_file and self._is_wanted(path):
+                self._too_few += self.has_too_few(holders[0], loc.name)
+            if self._has_gone_back(loc, path, label, holders[0], held):
+                return
+            if self.change and (
+                label is None
+                or labelled is not holders[0]
+                or (label.size, label.mtime_ns) != (held.size, held.mtime_ns)
+            ):
+                await self._relabel(iatt.gfid, loc, label, holders[0])
+        elif not members.children_away:
+            self._missing.setdefault(iatt.gfid, []).append((loc, path, label))
+
+    def _has_gone_back(self, loc: Loc, path: bytes, label: Label | None, holder: Translator, held: Iatt) -> bool:
+        if label is None or not label.outdates(held, holder, self.members.disk_of(holder)):
+            return False
+        self._report("older", path, (holder,), f"{_version(held)}; the volume had {_version(label)}")
+        self._older[held.gfid] = loc, label, holder
+        return True
+
+    async def _note_not_empty(self, holder: Translator) -> None:
+        """Clear the `emptied` flag of a drained disk. Its old copies are used again if the migrated ones are lost."""
+        if self.change and holder.name in self.members.emptied:
+            await set_draining(self.members, holder.name, True)
+
+    async def _relabel(self, gfid: Gfid, loc: Loc, before: Label | None, holder: Translator) -> None:
+        members = self.members
+        async with locked(members, (loc,)):
+            if await label_of(members, gfid) == before:  # otherwise the file has just migrated
+                await write_label(members, gfid, holder, (await holder.lookup(members.own_call(), Loc(gfid))).iatt)
+
+    async def _named_by_label(self, loc: Loc, iatt: Iatt, labelled: Translator) -> bool:
+        """Link this name on the labelled child if that has the file under other names only.
+
+        This happens when a migration is killed between two links.
+        """
+        members = self.members
+        if not self.change or iatt.nlink < 2 or not await is_at(members, labelled, iatt.gfid, Loc(iatt.gfid)):
+            return False
+        async with locked(members, (loc,)):
+            if not await is_at(members, members.namespace, iatt.gfid, loc):
+                return False
+            await free_names(members, (labelled,), loc, (iatt.gfid,))
+            with suppress(FileExistsError):
+                await labelled.link(members.own_call(), Loc(iatt.gfid), loc)
+        return True
+
+    async def _join(
+        self, loc: Loc, path: bytes, gfid: Gfid, kept: Translator, holders: Sequence[Translator], decided: bool
+    ) -> None:
+        """Resolve a file that is on several children, by removing the copies that are identical to the one on `kept`.
+
+        Copies that differ are removed only if the operator has `decided` about this particular file.
+        """
+        members, differing = self.members, dict[Translator, str]()
+        async with locked(members, (loc,)):
+            if not await is_at(members, kept, gfid, loc):
+                return  # it has just migrated
+            for child in holders:
+                if child is kept:
+                    continue
+                what = "" if decided or not self.change else await difference(members, gfid, kept, child)
+                if self.change and not what:
+                    await child.unlink(members.own_call(), loc)
+                else:
+                    differing[child] = what
+            if self.change:
+                held = (await kept.lookup(members.own_call(), loc)).iatt
+                await write_label(members, gfid, kept, held)
+                if decided and not held.is_symlink:
+                    await members.namespace.setattr(members.own_call(), Loc(gfid), mode_and_owner(held))
+        if differing:
+            versions = [await self._version_on(child, loc) for child in (kept, *differing)]
+            others = [f"the same bytes, but other {what}" for what in set(differing.values()) - {"", "bytes"}]
+            note = "; ".join([f"{kept.name} has the one that is read", *sorted(others), *versions])
+            self._report("double", path, (kept, *differing), note)
+
+    async def _version_on(self, child: Translator, loc: Loc) -> str:
+        """Describe one version of a file, to help the operator choose."""
+        return f"{child.name}: {_version((await child.lookup(self.members.own_call(), loc)).iatt)}"
+
+    # --- orphans ------------------------------------------------------------------------------------------------------
+
+    async def _enter_strays(
+        self,
+        directory: Gfid,
+        path: bytes,
+        names: dict[bytes, tuple[Iatt, Label | None]],
+        there: dict[Translator, dict[bytes, Entry]],
+    ) -> bool:
+        """Report or adopt the orphans in one directory. Return whether any was adopted."""
+        adopted = False
+        for child, name, entry in present_ones_first(self.members, there):
+            known, gfid = names.get(name), _gfid(entry)
+            if known is not None and (
+                known[0].gfid == gfid or (known[0].is_dir and entry.kind == DIRECTORY and not gfid)
+            ):
+                continue
+            loc, at = Loc(parent=directory, name=name), _inside(path, name)
+            if loc == STAGING or (known is None and is_of_disk(loc)):
+                continue
+            if entry.iatt is None and (why := await why_unreadable(self.members, child, loc)):
+                is_foreign = known is None and why == UNUSABLE[errno.EXDEV]
+                self._report("skipped" if is_foreign else "failed", at, (child,), why)
+                continue
+            if known is not None and entry.iatt is None and await self._is_listed_blindly(child, loc, known[0]):
+                continue
+            if known is not None and known[0].is_file and await self._is_saved_anew(child, loc, at, known[0].gfid):
+                adopted = adopted or self.change
+            elif gfid and await is_at(self.members, self.members.namespace, gfid, Loc(gfid)):
+                if entry.kind == DIRECTORY:
+                    self._misplaced.found[child, gfid] = loc
+                else:
+                    self._elsewhere.setdefault(gfid, []).append((child, loc, at))
+            elif self._is_wanted(at) and (self.adopt or (self.change and is_kept_version(name))):
+                adopt = adopt_directory if entry.kind == DIRECTORY else adopt_file
+                try:
+                    self._report("adopted", at, (child,), await adopt(self.members, child, loc))
+                    adopted = True
+                except OSError as error:
+                    self._report("failed", at, (child,), str(error))
+            else:
+                self._report("stray", at, (child,), "another object has this name" if known is not None else "")
+        return adopted
+
+    async def _is_saved_anew(self, child: Translator, loc: Loc, path: bytes, gfid: Gfid) -> bool:
+        """Adopt the child's object at `loc` in place of the file `gfid`, if that is lost or replaced out of band."""
+        members = self.members
+        if self.change:
+            if is_new := await follow_saved_file(members, child, loc, gfid, self.adopt and self._is_wanted(path)):
+                self._report("adopted", path, (child,), "in the place of the file that had this name")
+            return is_new
+        old = await read_settled(members, lambda: find(members, members.own_call(), loc))
+        if is_new := await is_saved_anew(members, child, loc, old):
+            self._report("stray", path, (child,), "it was saved anew on that disk: any heal enters it")
+            self._saved_anew.add(gfid)
+        return is_new
+
+    async def _is_listed_blindly(self, child: Translator, loc: Loc, known: Iatt) -> bool:
+        """Return whether an entry that was listed without attributes is the file `known`, and so not an orphan.
+
+        A mirror omits the attributes while the file's replicas differ. If the replicas have different objects under the
+        name, the mirror's own heal reports that.
+        """
+        try:
+            return await is_at(self.members, child, known.gfid, loc)
+        except OSError as error:
+            return error.errno == errno.EIO
+
+    # --- after the walk ----------------------------------------------------------------------------------------------
+
+    async def _put_in_place(self) -> None:
+        """Rename files that a child has under an old name. Report or discard files that no child has."""
+        for gfid, (loc, path, label) in ((gfid, each) for gfid, names in self._missing.items() for each in names):
+            with suppress(OSError):  # a client has removed it meanwhile
+                for child, old, _ in self._elsewhere.get(gfid, ()) if self.change else ():
+                    await self._move(child, gfid, old, loc, path, label)
+                if self.adopt and self._is_wanted(path) and await self._is_lost(gfid, loc):
+                    await self._name_again(gfid, loc, path, label)
+                if await self._is_lost(gfid, loc):
+                    note = "" if label is None else f"{label.size:,} bytes"
+                    if self.members.left_out:
+                        note = f"perhaps on {' or '.join(sorted(self.members.left_out))}, which the spec does not name"
+                    if self.change or self.discard:
+                        with suppress(OSError):
+                            await note_lost(self.members)
+                    may_go = self.discard and self._is_wanted(path)
+                    spares = await self.spares(gfid, loc) if may_go and self.spares is not None else {}
+                    if not may_go or (self.spares is not None and not spares):
+                        self._report("lost", path, note=note)
+                        continue
+                    try:
+                        if spares:
+                            await self._warn_if_newest(loc, path, spares)
+                        if await self._discard(gfid, loc):
+                            self._report("discarded", path, note=note)
+                    except OSError as error:
+                        self._report("failed", path, note=str(error))
+
+    async def _name_again(self, gfid: Gfid, loc: Loc, path: bytes, label: Label | None) -> None:
+        """Relink a file whose name was removed from the disk, by fsck or out of band. Its handle still has the data."""
+        members = self.members
+        child = None if label is None else members.child_with(label.disk)
+        if child is not None and not child.below:
+            with suppress(OSError):
+                async with locked(members, (loc,)):
+                    if await is_at(members, members.namespace, gfid, loc):
+                        await child.link(members.own_call({NAMELESS_KEY: 1}), Loc(gfid), loc)
+                        self._report("adopted", path, (child,), "that disk had lost only its name")
+
+    async def _enter_further_names(self) -> None:
+        """Report or adopt the names that a known file has on a child but not in the namespace.
+
+        Hard links in several directories are one example. Each such name is an orphan, unless the file has just been
+        renamed from it to its right name. So is a copy of a file that has since been renamed and moved to another
+        child.
+        """
+        members, changed = self.members, dict[Gfid, bytes]()
+        for gfid, places in self._elsewhere.items():
+            if gfid in self._missing and not self.change:
+                continue  # a real heal would rename the file to its right name
+            for child, loc, path in places:
+                try:
+                    if await is_at(members, members.namespace, gfid, loc) or not await is_at(members, child, gfid, loc):
+                        continue
+                    holder = await holder_of_original(members, child, gfid, loc)
+                    if holder is None and (names := self._missing.get(gfid)) and not await self._is_named(child, gfid):
+                        self._report("failed", names[0][1], (child,), NOT_MOVED)
+                        continue
+                    if self.adopt and self._is_wanted(path):
+                        adopt = adopt_file if holder is None else adopt_copy
+                        self._report("adopted", path, (child,), await adopt(members, child, loc))
+                        changed[loc.parent] = path.rpartition(b"/")[0] or b"/"
+                    elif holder is not None:
+                        note = f"a copy, perhaps an old one, of a file that {holder.name} has under another name"
+                        self._report("stray", path, (child,), note)
+                    else:
+                        self._report("stray", path, (child,), "another name of a file of the volume")
+                except OSError as error:
+                    self._report("failed", path, (child,), str(error))
+        for directory, path in changed.items():  # the name may be on another child than the file
+            await self._compare(directory, path)
+
+    async def _is_named(self, child: Translator, gfid: Gfid) -> bool:
+        """Return whether the child now has the file's missing names. If not, its old name must not be adopted."""
+        return all([await is_at(self.members, child, gfid, loc) for loc, _, _ in self._missing[gfid]])
+
+    async def _is_lost(self, gfid: Gfid, loc: Loc) -> bool:
+        found = await read_settled(self.members, lambda: find(self.members, self.members.own_call(), loc))
+        return found.gfid == gfid and found.is_lost
+
+    async def _warn_if_newest(self, loc: Loc, path: bytes, spares: Mapping[str, Iatt]) -> None:
+        """Log a warning if a lost file is about to be replaced from replicas that missed its last changes."""
+        members = self.members
+        found = await read_settled(members, lambda: find(members, members.own_call(), loc))
+        known = await remembered(members, found)
+        if known is not None and all(known.is_newer_than(*each) for each in spares.items()):
+            where = f"its newest version ({_version(known)}) was on a lost disk of {members.name} alone"
+            log.warning("%s goes back in time: %s", os.fsdecode(path), where)
+
+    async def _discard(self, gfid: Gfid, loc: Loc) -> bool:
+        """Remove the name of a lost file, and return whether it was removed.
+
+        The checks are repeated under the entry lock. So the name never belongs to a file that a client has just put
+        there, or to one on a disk that has since gone offline.
+        """
+        members = self.members
+        async with locked(members, (loc,)):
+            members.require_every_disk()
+            if not await is_at(members, members.namespace, gfid, loc) or not await self._is_lost(gfid, loc):
+                return False
+            await members.namespace.unlink(members.own_call(), loc)
+            return True
+
+    async def _move(self, child: Translator, gfid: Gfid, old: Loc, new: Loc, path: bytes, label: Label | None) -> None:
+        members = self.members
+        async with locked(members, (old, new)):
+            if await is_at(members, members.namespace, gfid, new) and await is_at(members, child, gfid, old):
+                await free_names(members, (child,), new, (gfid,))
+                await child.rename(members.own_call(), old, new)
+                held = (await child.lookup(members.own_call(), new)).iatt
+                await self._note_not_empty(child)
+                if not self._has_gone_back(new, path, label, child, held):
+                    await write_label(members, gfid, child, held)
+
+
+def _inside(path: bytes, name: bytes) -> bytes:
+    return path.rstrip(b"/") + b"/" + name
+
+
+def _version(file: Iatt | Label | Remembered) -> str:
+    try:
+        when = strftime(" of %Y-%m-%d %H:%M:%S", localtime(file.mtime_ns // 10**9))
+    except (OverflowError, OSError):
+        when = ""
+    return f"{file.size:,} bytes{when}"
+
+
+def _gfid(entry: Entry) -> Gfid | None:
+    """Return the entry's gfid, or None for an object that was created out of band and has none yet."""
+    gfid = entry.gfid if entry.iatt is None else entry.iatt.gfid
+    return None if entry.iatt is None or gfid == NULL_GFID else gfid

@@ -1,0 +1,568 @@
+"""Migrate the data of one file to another child. Its names do not change, and clients keep using it.
+
+| step | state after a crash following the step |
+|---|---|
+| 1. copy the file to the target's staging directory | a leftover copy, which the next migration removes |
+| 2. lock its names and the file; copy what has changed since | the same |
+| 3. write the intent on the namespace entry | the file is on the source |
+| 4. link the copy under the file's names | the same; the next client that sees the intent removes the copy |
+| 5. **point the label at the target**, which commits the migration | the file is on the target |
+| 6. remove the old copy and the intent | the same; the next client that sees the intent removes the old copy |
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import stat
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager, suppress
+from functools import partial
+
+import anyio
+import anyio.lowlevel
+
+from volgraph.graph import (
+    ROOT_LOC,
+    Call,
+    Fd,
+    Flock,
+    Gfid,
+    Iatt,
+    Loc,
+    LockCommand,
+    LockType,
+    NewAttributes,
+    Translator,
+    fail,
+)
+from volgraph.graph._attrs import define, field, frozen
+from volgraph.graph.helpers import entries_of, read_in_full, write_in_full
+from volgraph.translators.common.cluster import KEPT_FROM_ABOVE, range_checksums
+
+from ..attrs import ABSENT
+from ..backlog import Debt, Label, in_free_place, is_at, mode_and_owner, owe, pay, set_label
+from ..intents import Intent, Unsettled, declare
+from ..leases import surely_unlock
+from ..locate import entry_at, find
+from ..members import Members
+from ..ondisk import STAGING
+from ..transaction import change_names, finish
+
+# --- copying ----------------------------------------------------------------------------------------------------------
+# Copy one file to another child. If clients write to it meanwhile, further passes copy the ranges that differ.
+
+PIECE_BYTES = 1 << 20
+TARGET_BYTES_MAX = 4096
+
+BRICKS_OWN = ("trusted.gfid", "trusted.glusterfs.", "trusted.pgfid.", "glusterfs.", "trusted.volgraph.")
+"""Prefixes of the xattrs that are internal to a brick or a unify."""
+
+
+@define(eq=False)
+class Copy:
+    """A copy of a file in a child's staging directory. It has the file's gfid, unless `begin` is given a `new` one."""
+
+    members: Members
+    gfid: Gfid
+    source: Translator
+    target: Translator
+    staged: Loc
+    """The copy's entry in the staging directory."""
+    fd: Fd
+    """The fd of the source file."""
+    made: Fd
+    """The fd of the copy: the same object as `fd`, unless the copy has a new gfid."""
+    call: Call
+    copied: Callable[[int], object]
+    """Called with the length of each chunk in the first pass."""
+    is_fresh: bool = True
+    """True until the first pass has completed."""
+    is_whole: bool = False
+    """Whether the last `catch_up` read all the bytes it requested. False if a client truncated the file meanwhile."""
+
+    @classmethod
+    async def begin(
+        cls,
+        members: Members,
+        gfid: Gfid,
+        source: Translator,
+        target: Translator,
+        copied: Callable[[int], object] = lambda length: None,
+        new: Gfid | None = None,
+    ) -> Copy:
+        """Create an empty copy in the staging directory of `target`. The target's errors, such as ENOSPC, propagate."""
+        call = members.own_call()
+        iatt = (await source.lookup(call, Loc(gfid))).iatt
+        place = Loc(parent=await staging_folder(members, target), name=gfid.hex().encode())
+        fd = Fd(gfid, os.O_RDWR)
+        copy = cls(members, gfid, source, target, place, fd, Fd(new, os.O_RDWR) if new else fd, call, copied)
+        making = members.own_call({"gfid-req": copy.made.gfid})
+        if iatt.is_symlink:
+            link = (await source.readlink(call, Loc(gfid), TARGET_BYTES_MAX)).target
+            await target.symlink(making, link, place, 0)
+        else:
+            await target.mknod(making, place, stat.S_IFMT(iatt.mode) | 0o600, iatt.rdev, 0)
+        if iatt.is_file:
+            await source.open(call, Loc(gfid), os.O_RDONLY, fd)
+            try:
+                await target.open(call, Loc(copy.made.gfid), os.O_RDWR, copy.made)
+            except BaseException:
+                copy.close()
+                raise
+        return copy
+
+    def close(self) -> None:
+        self.source.release(self.fd)
+        self.target.release(self.made)
+
+    async def state(self) -> Iatt:
+        """Return the current attributes of the source file."""
+        return (await self.source.lookup(self.call, Loc(self.gfid))).iatt
+
+    async def catch_up(self, size: int) -> None:
+        """Make the first `size` bytes of the copy equal to the source, and truncate the rest.
+
+        In the first pass, all-zero chunks are left as holes.
+        """
+        call = self.call
+        await self.target.ftruncate(call, self.made, size)
+        self.is_whole = True
+        for offset in range(0, size, PIECE_BYTES):
+            await anyio.lowlevel.checkpoint()  # bricks that never suspend would starve other tasks
+            length = min(PIECE_BYTES, size - offset)
+            if not self.is_fresh and await self._is_equal(offset, length):
+                continue
+            data = bytes(await read_in_full(self.source, call, self.fd, length, offset))
+            if len(data) < length:
+                self.is_whole = False
+            if not self.is_fresh or data.count(0) != len(data):
+                await write_in_full(self.target, call, self.made, data, offset)
+            if self.is_fresh:
+                self.copied(length)
+        self.is_fresh = False
+
+    async def _is_equal(self, offset: int, length: int) -> bool:
+        one, other = await range_checksums((self.source, self.target), self.call, self.fd, offset, length)
+        return one == other
+
+    async def take_attributes(self, iatt: Iatt) -> None:
+        """Apply the file's owner, xattrs, mode and times to the copy.
+
+        The order matters: each step may reset what a later one sets.
+        """
+        call, loc = self.call, Loc(self.made.gfid)
+        xattrs = (await self.source.getxattr(call, Loc(self.gfid), None)).values
+        xattrs = {
+            key: value
+            for key, value in xattrs.items()
+            if (self.made is self.fd if key.startswith(KEPT_FROM_ABOVE) else not key.startswith(BRICKS_OWN))
+        }
+        if any(key.startswith("trusted.afr.") and any(value) for key, value in xattrs.items()):
+            raise fail(errno.EBUSY, "a mirror has not healed it yet")
+        await self.target.setattr(call, loc, NewAttributes(uid=iatt.uid, gid=iatt.gid))
+        if xattrs:
+            await self.target.setxattr(call, loc, xattrs)
+        mode = None if iatt.is_symlink else stat.S_IMODE(iatt.mode)
+        times = NewAttributes(mode=mode, atime_ns=iatt.atime_ns, mtime_ns=iatt.mtime_ns)
+        await self.target.setattr(call, loc, times)
+
+    async def sync(self) -> None:
+        """Sync the copy's data, and the names that it has been given."""
+        if self.made.slots:
+            await self.target.fsync(self.call, self.made)
+
+
+async def staging_folder(members: Members, child: Translator) -> Gfid:
+    """Return the gfid of the child's staging directory, creating the directory if necessary."""
+    try:
+        return (await child.lookup(members.own_call(), STAGING)).iatt.gfid
+    except OSError as error:
+        if error.errno not in ABSENT:
+            raise
+    call = members.own_call({"gfid-req": members.unify.seams.new_gfid()})
+    try:
+        return (await child.mkdir(call, STAGING, 0o700, 0)).iatt.gfid
+    except FileExistsError:
+        return (await child.lookup(members.own_call(), STAGING)).iatt.gfid
+
+
+async def clear_staging(members: Members) -> None:
+    """Remove the incomplete copies that killed migrations left behind. The caller must hold `only_mover`."""
+    call = members.own_call()
+    for child in members.children_up:
+        with suppress(OSError):
+            folder = (await child.lookup(call, STAGING)).iatt.gfid
+            for entry in await entries_of(child, call, folder):
+                await child.unlink(call, Loc(parent=folder, name=entry.name))
+            await child.rmdir(call, STAGING)
+
+
+# --- relocating (main) ------------------------------------------------------------------------------------------------
+
+CLIENTS_SECONDS = 60.0
+"""How long a migration waits for other clients to release their leases."""
+ASK_AGAIN_SECONDS = 6.0
+"""The lock request is repeated after this time, as clients are notified only once per request."""
+
+PATIENCE_SECONDS = (1.0, 5.0, 30.0)
+"""One value per copy pass over a file that is written continuously.
+
+The final catch-up blocks clients. It is attempted only if the preceding pass took at most this many seconds.
+"""
+
+LONG_BYTES = 64 << 20
+REST_SECONDS = 2.0
+"""If a file was unmodified for this long before it is copied, its timestamps reveal every later write.
+
+Some file systems have timestamps this coarse. Such a file need not be compared again while clients are blocked. For
+files over `LONG_BYTES`, the migration waits this long first.
+"""
+
+MIRROR_SECONDS = 3.0
+"""How long a migration waits for the lock of a mirror above.
+
+The wait is bounded because the mirror may itself be waiting for an entry lock that the migration holds.
+"""
+
+
+class Stays(Exception):
+    """The file cannot be migrated. The message gives the reason."""
+
+
+@define(eq=False)
+class Alone:
+    """The exclusive lock on a child's root. While it is held, clients look up a file's location before each call."""
+
+    members: Members
+    source: Translator
+    losses: int
+
+    @property
+    def holds(self) -> bool:
+        """False if the lock may have been lost because the child, or a node below it, went up or down."""
+        return self.members.leases.losses[self.source] == self.losses
+
+
+@asynccontextmanager
+async def alone(members: Members, source: Translator) -> AsyncIterator[Alone]:
+    """Lock the root of `source` exclusively. Raise ETIMEDOUT if a client does not release its lease."""
+    call, leases = members.own_call(), members.leases
+    try:
+        yield Alone(members, source, await _locked_alone(members, source, call))
+    finally:
+        with anyio.CancelScope(shield=True):  # the unlock also cancels a pending request
+            await surely_unlock(members.unify, lambda: leases.lock(call, source, LockCommand.SET, LockType.UNLOCK))
+
+
+async def _locked_alone(members: Members, source: Translator, call: Call) -> int:
+    """Acquire the exclusive lock, and return the child's count in `Leases.losses` from before the request."""
+    clock, leases = members.unify.seams.clock, members.leases
+    deadline = clock.monotonic() + CLIENTS_SECONDS
+    while clock.monotonic() < deadline:
+        losses = leases.losses[source]
+        request = members.tasks.coming(leases.lock(call, source, LockCommand.WAIT, LockType.WRITE))
+        with anyio.move_on_after(ASK_AGAIN_SECONDS):
+            await request
+            return losses
+        with suppress(OSError):
+            await leases.lock(call, source, LockCommand.SET, LockType.UNLOCK)
+    raise fail(errno.ETIMEDOUT, f"{source.name}: a program that uses the volume does not answer; end it")
+
+
+@asynccontextmanager
+async def only_mover(members: Members) -> AsyncIterator[None]:
+    """Hold the lock that allows one migration per volume at a time. Raise EBUSY if it is taken."""
+    call, domain = members.own_call(), f"{members.name}:mover"
+
+    async def lock(type: LockType) -> None:
+        await members.namespace.inodelk(call, domain, ROOT_LOC, LockCommand.SET, Flock(type))
+
+    try:
+        await lock(LockType.WRITE)
+    except BlockingIOError:
+        text = f"{members.name}: another drain or balance is at work; wait until it has ended"
+        raise fail(errno.EBUSY, text) from None
+    try:
+        yield
+    finally:
+        with suppress(OSError):
+            await members.tasks.start(lock(LockType.UNLOCK))
+
+
+@define(eq=False)
+class Relocation:
+    """The migration of one file to another child."""
+
+    mover: Alone
+    gfid: Gfid
+    names: Sequence[Loc]
+    """All names of the file."""
+    target: Translator
+    copied: Callable[[int], object] = lambda count: None
+    """Called with the length of each chunk in the first copy pass."""
+
+    @property
+    def members(self) -> Members:
+        return self.mover.members
+
+    @property
+    def source(self) -> Translator:
+        return self.mover.source
+
+    async def run(self) -> None:
+        """Migrate the file.
+
+        Raise `Stays`, an error from the target, ENOTCONN, or EAGAIN if the lock on the source was lost.
+        """
+        members, clock = self.members, self.members.unify.seams.clock
+        await members.tasks.start(change_names(members, tuple(self.names), self._check_names))
+        copy = await Copy.begin(members, self.gfid, self.source, self.target, self.copied)
+        try:
+            seen, seen_at = await copy.state(), clock.monotonic()
+            if seen.size > LONG_BYTES:
+                await clock.sleep(REST_SECONDS)
+            for patience in PATIENCE_SECONDS:
+                began, before = clock.monotonic(), await copy.state()
+                rests = began - seen_at >= REST_SECONDS and _same(seen, before)
+                seen, seen_at = before, began
+                if before.is_file:
+                    await copy.catch_up(before.size)
+                quick = clock.monotonic() - began <= patience
+                if await members.tasks.start(self._switch(copy, before if rests else None, quick)):
+                    if len(self.names) > 1:
+                        await members.tasks.start(_paid(members))
+                    return
+            raise Stays("a program writes it all the time: stop the program, or try again later")
+        finally:
+            copy.close()
+            with anyio.CancelScope(shield=True), suppress(OSError):
+                await self.target.unlink(members.own_call(), copy.staged)
+
+    async def _check_names(self) -> None:
+        """Raise `Stays` if the file's names or holder have changed. The caller holds the entry locks.
+
+        A file without a label gets one: it is about to be on two children, and the label says which copy is
+        authoritative.
+        """
+        members = self.members
+        for loc in self.names:
+            try:
+                entry = await entry_at(members, members.own_call(), loc)
+            except OSError as error:
+                if error.errno in ABSENT:
+                    raise Stays(CHANGED) from None
+                raise
+            if entry.iatt.gfid != self.gfid or entry.iatt.nlink != len(self.names):
+                raise Stays(CHANGED)
+            if not await is_at(members, self.source, self.gfid, loc):  # it was replaced out of band
+                raise Stays(CHANGED)
+        label = Label.of(members, entry)
+        if label is not None and label.disk != members.disk_of(self.source):
+            raise Stays("another disk has it, too: heal tells")
+        if label is None:
+            held = (await self.source.lookup(members.own_call(), Loc(self.gfid))).iatt
+            await set_label(members, self.gfid, self.source, held)
+
+    async def _switch(self, copy: Copy, known: Iatt | None, quick: bool) -> bool:
+        """Make the copy authoritative. Return False if it needs a catch-up and the last pass was not `quick`.
+
+        `known` has the file's attributes from before that pass, if they can be trusted to reveal a change.
+        """
+
+        async def work() -> bool:
+            await self._check_names()
+            async with self._locked():
+                now = await copy.state()
+                if now.is_file and (known is None or not _same(known, now) or not copy.is_whole):
+                    if not quick:
+                        return False
+                    await copy.catch_up(now.size)
+                    if not copy.is_whole:
+                        raise Stays(f"{self.source.name} reads fewer than its {now.size} bytes: check that disk")
+                await copy.take_attributes(now)
+                await self._commit(copy, now)
+            return True
+
+        return await change_names(self.members, tuple(self.names), work)
+
+    @asynccontextmanager
+    async def _locked(self) -> AsyncIterator[None]:
+        """Lock the file exclusively. Raise `Stays` if an application holds a byte-range lock on it.
+
+        A mirror above changes files under its own locks. Those are taken first, as the mirror needs our lock to
+        complete a change.
+        """
+        members, call, held = self.members, self.members.own_call(), list[str]()
+
+        async def lock(domain: str, command: LockCommand, type: LockType) -> None:
+            await self.source.inodelk(call, domain, Loc(self.gfid), command, Flock(type))
+
+        try:
+            for domain in domains_above(members.unify):
+                held.append(domain)  # added first: an unlock also cancels a pending request
+                with anyio.move_on_after(MIRROR_SECONDS) as limit:
+                    await members.tasks.start(lock(domain, LockCommand.WAIT, LockType.WRITE))
+                if limit.cancelled_caught:
+                    raise Stays("the mirror above is changing it: try again later")
+            held.append(members.leases.domain)
+            await lock(members.leases.domain, LockCommand.WAIT, LockType.WRITE)
+            await self._refuse_locked_file(call)
+            yield
+        finally:
+            for domain in reversed(held):
+                await surely_unlock(members.unify, partial(lock, domain, LockCommand.SET, LockType.UNLOCK))
+
+    async def _refuse_locked_file(self, call: Call) -> None:
+        in_the_way = (await self.source.lk(call, Fd(self.gfid), LockCommand.GET, Flock(LockType.WRITE))).flock
+        if in_the_way.type != LockType.UNLOCK:
+            raise Stays("a program has locked it: end the program, or try again later")
+
+    async def _commit(self, copy: Copy, iatt: Iatt) -> None:
+        """Run steps 3 to 6 of the table above."""
+        members, disks = self.members, (self.members.disk_of(self.source), self.members.disk_of(self.target))
+        first, *others = self.names
+        for loc in others:  # an intent holds only one name, so the backlog covers the others
+            for disk in disks:
+                await owe(members, Debt(self.gfid, disk, Loc(parent=loc.parent, name=loc.name)))
+        intent = Intent(first.parent, first.name, disks=disks)
+        await declare(members, self.gfid, intent)
+        try:
+            # A link locks only its new name, so one may have been created just before the intent.
+            if (await members.namespace.lookup(members.own_call(), Loc(self.gfid))).iatt.nlink != len(self.names):
+                raise Stays(CHANGED)
+            for loc in self.names:
+                await in_free_place(members, self.target, loc, lambda loc=loc: self._name_copy(copy, loc))  # type: ignore[misc]
+            await self.target.unlink(copy.call, copy.staged)
+            await copy.sync()
+            # If the child had dropped the lock, a client could have written after the last copy pass. This call proves
+            # that the connection to the child is still the same.
+            await copy.state()
+            if not self.mover.holds:
+                raise fail(errno.EAGAIN, f"{self.source.name} was away for a moment")
+            await set_label(members, self.gfid, self.target, iatt)
+            if iatt.is_file:  # the label must be durable before the old copy is removed
+                await members.namespace.fsync(members.own_call(), Fd(self.gfid, os.O_RDWR), 0)
+        finally:
+            await finish(members, self.gfid, intent)
+
+    async def _name_copy(self, copy: Copy, loc: Loc) -> object:
+        return await self.target.link(copy.call, Loc(self.gfid), loc)
+
+
+CHANGED = "a program has changed its names meanwhile"
+
+
+def _same(one: Iatt, other: Iatt) -> bool:
+    return (one.size, one.mtime_ns, one.ctime_ns) == (other.size, other.mtime_ns, other.ctime_ns)
+
+
+def domains_above(node: Translator) -> list[str]:
+    """Return the lock domains that the mirrors above `node` use for changes and for heals."""
+    from volgraph.translators.cluster.afr import Afr  # lazy import: many volumes have no afr
+
+    found: list[str] = []
+    for parent in node.parents:
+        if isinstance(parent, Afr):
+            found += [parent.name, f"{parent.name}:self-heal"]
+        found += domains_above(parent)
+    return found
+
+
+async def _paid(members: Members) -> None:
+    with suppress(OSError):  # the backlog is also replayed at the next start
+        await pay(members)
+
+
+# --- same_files -------------------------------------------------------------------------------------------------------
+# Compare files across children. Users often copy a directory to a second disk and later pool both disks.
+
+
+async def have_same_bytes(members: Members, one: Translator, gfid: Gfid, other: Translator, its_gfid: Gfid) -> bool:
+    """Return whether a file on one child has the same contents as a file on another."""
+    call, offset = members.own_call(), 0
+    while True:
+        data = bytes(await read_in_full(one, call, Fd(gfid), PIECE_BYTES, offset))
+        if data != bytes(await read_in_full(other, call, Fd(its_gfid), PIECE_BYTES, offset)):
+            return False
+        if not data:
+            return True
+        offset += len(data)
+
+
+async def difference(members: Members, gfid: Gfid, one: Translator, other: Translator) -> str:
+    """Describe how the copies of a file on two children differ. Return "" if at most their timestamps do."""
+    call, loc = members.own_call(), Loc(gfid)
+    first, second = [(await child.lookup(call, loc)).iatt for child in (one, other)]
+    if first.is_file and not await have_same_bytes(members, one, gfid, other, gfid):
+        return "bytes"
+    if mode_and_owner(first) != mode_and_owner(second):
+        return "mode or owner"
+    ours, theirs = [await _xattrs_of_users(members, child, loc) for child in (one, other)]
+    return "extended attributes" if ours != theirs else ""
+
+
+async def _xattrs_of_users(members: Members, child: Translator, loc: Loc) -> dict[str, bytes]:
+    values = (await child.getxattr(members.own_call(), loc, None)).values
+    return {key: value for key, value in values.items() if key.startswith(("user.", "system."))}
+
+
+async def beside_known_file(members: Members, child: Translator, loc: Loc, stray: Iatt) -> str:
+    """Describe how an orphan compares with the volume's file of the same name. Return "" if that is unknown."""
+    try:
+        known = await find(members, members.own_call(), loc)
+        if known.holder is None or not (known.iatt.is_file and stray.is_file):
+            return ""
+        is_as_long = known.iatt.size == stray.size
+        if is_as_long and await have_same_bytes(members, known.holder, known.gfid, child, stray.gfid):
+            return "with the same bytes"
+    except (OSError, Unsettled):
+        return ""
+    if stray.mtime_ns == known.iatt.mtime_ns:
+        return "with other bytes"
+    return f"{'newer' if stray.mtime_ns > known.iatt.mtime_ns else 'older'} than the file that keeps the name"
+
+
+# --- moved ------------------------------------------------------------------------------------------------------------
+# Records and progress reporting for drain and balance.
+
+NEXT_TARGET = frozenset((errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EFBIG, errno.EIO, errno.ENOTCONN))
+"""Errors from a target after which the next candidate is tried."""
+
+ROUNDS = 8
+"""Maximum number of passes over a child."""
+
+
+@frozen
+class Left:
+    """A file that was not migrated, and the reason."""
+
+    path: bytes
+    why: str
+
+
+@define
+class Moved:
+    """The progress of a drain or balance. `total` and `total_bytes` are the work found so far."""
+
+    files: int = 0
+    bytes: int = 0
+    total: int = 0
+    total_bytes: int = 0
+    left: list[Left] = field(factory=list)
+    more_copies: int = 0
+    """Number of files that stay because the children where they belong would keep fewer replicas."""
+
+
+@frozen
+class File:
+    """One name of a file on a child. `path` is for messages."""
+
+    loc: Loc
+    path: bytes
+    gfid: Gfid
+    size: int
+    links: int
+
+
+Report = Callable[[Moved], object]

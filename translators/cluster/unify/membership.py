@@ -1,0 +1,656 @@
+"""Disk membership: identify each child by an id, so that an empty mount point counts as offline and gets no files.
+
+The root of each child carries a disk id. The root of the namespace has the disk list, which maps ids to child names.
+The two are compared whenever a member comes up:
+
+| the child's root | the disk list | the child |
+|---|---|---|
+| has an id | has the id | is active, even if it was renamed |
+| has an id and an old generation number | has the id | is quarantined until the operator accepts it |
+| has an id, and is one replica of a mirror | has the id under another name | is quarantined until accepted |
+| has the id of another child | expects a disk under its name | is quarantined; if accepted, it keeps its files |
+| has no id, but one of its replicas has | has that id | inherits the id (see `take_over_id`) |
+| has an id from another unify in the spec | has the name | is quarantined and cannot be accepted: disks are swapped |
+| has no id, or an unknown one | has the name | is quarantined until accepted: not mounted, or replaced |
+| has no id, or an unknown one | lacks the name | is new, and gets an id |
+
+A volume without a disk list gets one as soon as all children are up. Until then every child is active.
+"""
+
+from __future__ import annotations
+
+import errno
+import json
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
+
+import attrs
+
+from volgraph.graph import (
+    ROOT_GFID,
+    ROOT_LOC,
+    Call,
+    Fd,
+    Gfid,
+    Loc,
+    LookedUp,
+    Outcome,
+    State,
+    Translator,
+    Xdata,
+    children_first,
+    fail,
+    fan_out,
+)
+from volgraph.graph._attrs import define, frozen
+from volgraph.graph.helpers import NO_FILES, entries_of
+from volgraph.graph.replies import DIRECTORY
+from volgraph.translators.storage.changelog import AFR_PREFIX, ID_BYTES, ID_SUFFIX
+
+from .generation import Notes, begin_ahead, find_older, number_on_disk, tell
+from .intents import hand_over, list_locked
+from .members import Members, mirrors_in
+from .ondisk import HIDDEN, OwnKeys
+
+# --- lost_namespace ---------------------------------------------------------------------------------------------------
+# Reject an empty namespace over children that have files: the namespace was lost, or never built.
+#
+# If an empty namespace were served, all files would appear deleted. It is rebuilt only at the operator's request, as no
+# child can tell whether a file's entry was lost with the namespace or removed by a client.
+
+
+async def refuse_lost_namespace(members: Members) -> None:
+    """Raise EIO if the namespace is lost.
+
+    The check is repeated on every call until the namespace has an entry, or all children are up and empty. Until then,
+    a child that is down may have files.
+    """
+    if members.namespace_trusted:
+        return
+    call, down = members.own_call(), members.children_away
+    if await is_empty(members.namespace, call):
+        for child in members.children:
+            if child in down or await is_empty(child, call):
+                continue
+            if await is_empty(members.namespace, call):  # another client may have created the first entry meanwhile
+                raise fail(
+                    errno.EIO,
+                    f"{members.name}: the namespace is empty, but {child.name} is not (bring back the disk that had "
+                    "it; if there is none: heal --adopt builds it from the files)",
+                )
+        if down:
+            return
+    members.namespace_trusted = True
+
+
+async def is_empty(node: Translator, call: Call, gfid: Gfid = ROOT_GFID) -> bool:
+    """Return whether a directory on this node is empty. In the root, `lost+found` is ignored."""
+    fd = Fd(gfid, is_dir=True)
+    await node.opendir(call, Loc(gfid), fd)
+    try:
+        names = {entry.name for entry in (await node.readdir(call, fd, 4096, 0)).entries}
+        return not (names - NO_FILES if gfid == ROOT_GFID else names)
+    finally:
+        node.release(fd)
+
+
+# --- mirror_copies ----------------------------------------------------------------------------------------------------
+# Reject children that are replicas of a mirror: two replicas as two disks, or one replica in place of its mirror.
+#
+# A single replica may be stale, and there is no mirror to detect it. Two replicas have the same files under the same
+# gfids. A unify would treat every file as a duplicate and empty one of the disks, and if one replica had missed
+# changes, it might keep the stale data.
+
+
+async def second_copies(members: Members, new: Collection[str]) -> dict[str, str]:
+    """Map each new, non-empty child that is a replica of the same mirror as another child to that other child."""
+    up = sorted((child for child in members.children if child.state is State.UP), key=lambda child: child.name in new)
+    outcomes = await fan_out(up, Translator.lookup, members.own_call({"list-xattr": 1}), ROOT_LOC)
+    copy_of, found = dict[bytes, str](), dict[str, str]()
+    for outcome in outcomes:
+        child, ids = outcome.child, _ids_in_mirrors(outcome.reply.xdata if outcome.ok else None)
+        if not ids or await is_empty(child, members.own_call()):
+            continue
+        other = next((copy_of[own] for own, *_ in ids if own in copy_of), None)
+        if other is not None and child.name in new:
+            found[child.name] = other
+        else:
+            copy_of |= {id: child.name for _, *everyone in ids for id in everyone}
+    return found
+
+
+async def is_one_of_several_copies(members: Members, child: Translator) -> bool:
+    """Return whether the child is one replica of a mirror that has others. A mirror itself exposes no replica ids."""
+    reply = await child.lookup(members.own_call({"list-xattr": 1}), ROOT_LOC)
+    return any(sum(map(any, everyone)) > 1 for _, *everyone in _ids_in_mirrors(reply.xdata))
+
+
+def _ids_in_mirrors(xattrs: Xdata | None) -> list[list[bytes]]:
+    """Return one list for each mirror of which this root is a replica: its own id, then the ids of all replicas."""
+    found = (xattrs or {}).items()
+    values = [bytes(value) for key, value in found if key.startswith(AFR_PREFIX) and key.endswith(ID_SUFFIX)]
+    lists = [[value[at : at + ID_BYTES] for at in range(0, len(value), ID_BYTES)] for value in values]
+    return [ids for ids in lists if ids and any(ids[0]) and ids[0] in ids[1:]]
+
+
+# --- twins ------------------------------------------------------------------------------------------------------------
+# Keep the id of a disk that the spec replaces with a mirror of that disk and an empty one.
+#
+# The mirror inherits the id of the disk. As a new child it would get a new id, and the unify would report the disk as
+# missing forever, although all its files are there.
+
+
+async def take_over_id(members: Members, child: Translator, missed: Collection[str]) -> bool:
+    """If `child`, which has no id, is a mirror with a `missed` id on one replica, give it that id and return True."""
+    if child not in mirrors_in(child):
+        return False
+    keys = members.keys.disk_id, members.keys.milestone
+    up = [copy for copy in child.children if copy.state is State.UP]
+    outcomes = await fan_out(up, Translator.lookup, members.own_call(dict.fromkeys(keys, 0)), ROOT_LOC)
+    roots = [each.reply.xdata or {} for each in outcomes if each.ok]
+    with_id = [root for root in roots if bytes(root.get(keys[0]) or b"").hex() in missed]
+    if len(with_id) == 1:
+        with suppress(OSError):
+            values = {key: bytes(with_id[0][key]) for key in keys if with_id[0].get(key)}
+            await child.setxattr(members.own_call(), ROOT_LOC, values)
+            return True
+    return False
+
+
+# --- known_disks (main) -----------------------------------------------------------------------------------------------
+
+NOT_MOUNTED = "its disk is not mounted or was replaced"
+ANOTHER_DISK = "another disk stands in its place"
+OF_OTHER_POOL = "it has a disk of "
+SAME_DISK = "it has the same disk as "
+COPIED_ID = "its disk has the id of "
+OLDER_DISK = "its disk was restored or replaced by an old copy: it has old files"
+SAME_MIRROR = "it is a copy of the same mirror as "
+ONE_COPY = "it may have old files: it is only one disk of the mirror "
+
+
+@frozen
+class Disk:
+    """One entry of the disk list. `id` is in hexadecimal, or "" if the disk has not been seen yet."""
+
+    id: str
+    name: str
+    draining: bool = False
+    """The disk gets no new files, and its files are to be migrated to the other disks."""
+    emptied: bool = False
+    """The drain has finished: nothing is lost if the disk never returns."""
+
+
+@define
+class Verdict:
+    """The result of comparing the ids of the children that are up with the disk list."""
+
+    kept_out: dict[str, str]
+    """The reason for each quarantine, by child name."""
+    renamed: dict[str, str]
+    """The new child name of each renamed disk, by id."""
+    new: list[str]
+    """Children that need an id."""
+
+
+@frozen
+class Roots:
+    """The membership data read from the members' roots. Children are keyed by name."""
+
+    known: list[Disk] | None
+    """The disk list of the namespace."""
+    notes: Notes
+    found: dict[str, str]
+    """The id of each child that is up; "" if it has none."""
+    numbers: dict[str, int]
+    """The generation number of each child in `found`."""
+    troubles: dict[str, str]
+    """The error for each child whose root could not be read."""
+
+    @property
+    def is_namespace_older(self) -> bool:
+        ids = {disk.id for disk in self.known or ()}
+        ours = [name for name, id in self.found.items() if id and (self.known is None or id in ids)]
+        return any(self.numbers[name] > self.notes.own for name in ours)
+
+    @property
+    def older_disks(self) -> list[str]:
+        ids = {disk.id for disk in self.known or ()}
+        return [name for name, id in self.found.items() if id in ids and self.numbers[name] < self.notes.of(id)]
+
+
+def judge(known: Sequence[Disk], found: Mapping[str, str]) -> Verdict:
+    """Compare the disk list with `found`, which maps each child that is up to the id on its root, or to ""."""
+    names = {disk.id: disk.name for disk in known}
+    verdict = Verdict({}, {}, [])
+    at: dict[str, str] = {}
+    # A cloned disk has the same id as the original. The child with the recorded name wins.
+    for name, id in sorted(found.items(), key=lambda item: names.get(item[1]) != item[0]):
+        if not id or id not in names:
+            continue
+        if id in at:
+            is_awaited = any(disk.name == name and disk.id and disk.id not in found.values() for disk in known)
+            verdict.kept_out[name] = (COPIED_ID if is_awaited else SAME_DISK) + at[id]
+            continue
+        at[id] = name
+        if names[id] != name:
+            verdict.renamed[id] = name
+    taken = {disk.name for disk in known if disk.id and disk.id not in at}
+    for name, id in found.items():
+        if id and id in names:
+            continue
+        if name in taken:
+            verdict.kept_out[name] = ANOTHER_DISK if id else NOT_MOUNTED
+        else:
+            verdict.new.append(name)
+    return verdict
+
+
+def encoded(disks: Collection[Disk]) -> bytes:
+    lines = [
+        {"id": disk.id, "name": disk.name, **{mark: True for mark in ("draining", "emptied") if getattr(disk, mark)}}
+        for disk in disks
+    ]
+    return json.dumps(lines).encode()
+
+
+def decoded(raw: object) -> list[Disk] | None:
+    """Parse the disk list, or return None if there is none.
+
+    Raise EIO if it is invalid: the namespace is corrupt, or a later version of volgraph wrote the list.
+    """
+    if not raw:
+        return None
+    try:
+        lines = json.loads(bytes(raw))  # type: ignore[call-overload]
+        return [
+            Disk(str(each["id"]), str(each["name"]), each.get("draining") is True, each.get("emptied") is True)
+            for each in lines
+        ]
+    except (TypeError, ValueError, KeyError, AttributeError):
+        raise fail(errno.EIO, "the list of disks in the namespace is damaged") from None
+
+
+async def recognise(members: Members) -> None:
+    """Determine which children are active. Raise EIO if the namespace is outdated.
+
+    A child whose root cannot be read is quarantined until it can be.
+    """
+    roots = await _with_twins(members, await _read(members))
+    known, verdict = roots.known, judge(roots.known or (), roots.found)
+    if verdict.new or verdict.renamed or roots.is_namespace_older:
+        async with list_locked(members):
+            roots = await _read(members)  # another client may have changed the list or the generation number
+            await _refuse_older_namespace(members, roots)
+            known, verdict = await _enter(members, roots)
+    for name in [name for name, why in verdict.kept_out.items() if why == NOT_MOUNTED]:
+        verdict.kept_out[name] = await _of_other_pool(members, name) or NOT_MOUNTED
+    members.keep_out({**dict.fromkeys(roots.older_disks, OLDER_DISK), **verdict.kept_out, **roots.troubles})
+    members.disks = {disk.name: disk.id for disk in known or ()}
+    _note_drained(members, known or ())
+    members.all_asked = not roots.troubles
+
+
+async def _of_other_pool(members: Members, name: str) -> str:
+    """Return the quarantine reason for a child whose disk has an id from another unify in the spec, or ""."""
+    unify, child = members.unify, members.by_name[name]
+    top = unify
+    while top.parents:
+        top = top.parents[0]
+    others = [node for node in children_first(top) if type(node) is type(unify) and child not in children_first(node)]
+    keys = {OwnKeys(node.name).disk_id: node.name for node in others if node not in children_first(child)}
+    if not keys:
+        return ""
+    (root,) = await fan_out((child,), Translator.lookup, members.own_call(dict.fromkeys(keys, 0)), ROOT_LOC)
+    told = (root.reply.xdata or {}) if root.ok else {}
+    return next((OF_OTHER_POOL + other for key, other in keys.items() if told.get(key)), "")
+
+
+async def _with_twins(members: Members, roots: Roots) -> Roots:
+    """Give each mirror that has replaced a disk the id of that disk. Return the updated roots."""
+    for name in [name for name, id in roots.found.items() if not id]:
+        away = [disk for disk in roots.known or () if disk.id and disk.id not in roots.found.values()]
+        missed = [disk.id for disk in away if disk.name == name or disk.name not in members.by_name]
+        if missed and await take_over_id(members, members.by_name[name], missed):
+            roots = await _read(members)
+    return roots
+
+
+async def _refuse_older_namespace(members: Members, roots: Roots) -> None:
+    """Raise EIO if the namespace is older than a disk.
+
+    An outdated namespace would hide new files, undo renames, and remove files for backlog entries that were already
+    replayed. An empty namespace is not rejected here, so that `heal --adopt` can rebuild it.
+    """
+    if roots.is_namespace_older and not await is_empty(members.namespace, members.own_call()):
+        raise fail(
+            errno.EIO,
+            f"{members.name}: the namespace is older than the disks (bring back the one that was used last; if there is"
+            " none: move this one aside and create a new directory; heal --adopt builds it from the files)",
+        )
+
+
+def _note_drained(members: Members, known: Collection[Disk]) -> None:
+    members.draining = {disk.name for disk in known if disk.draining}
+    members.emptied = {disk.name for disk in known if disk.emptied}
+
+
+def next_step(name: str, why: str) -> str:
+    """Return the operator's next step for a quarantined child.
+
+    Its disk may hold the only copy of a file, whatever its id says, so no step erases it.
+    """
+    if why in (NOT_MOUNTED, ANOTHER_DISK, OLDER_DISK):
+        return f"bring the right disk back; to use this one in its place: heal --accept {name}"
+    if why.startswith(OF_OTHER_POOL):
+        return "mount each disk at its own place; to move this disk to another pool: drain it in its old pool first"
+    if why.startswith(ONE_COPY):
+        return f"write the mirror in the spec again; to use this disk alone for good: heal --accept {name}"
+    if why.startswith(COPIED_ID):
+        source = why.removeprefix(COPIED_ID)
+        return f"mount the right disk; if {source} was copied onto this one then keep its files: heal --accept {name}"
+    if why.startswith(SAME_DISK):
+        return "correct its directory in the spec; if it is a copy of that disk: list only one of the two in the spec"
+    if why.startswith(SAME_MIRROR):
+        return "make that mirror one child in the spec: each of its disks may have files that the other lacks"
+    return "it is asked again by itself"
+
+
+async def accept(members: Members, name: str) -> None:
+    """Use the disk that is now at child `name`, at the operator's request. The previous disk's files are lost."""
+    async with list_locked(members):
+        roots = await _read(members)
+        known, found, troubles = roots.known or (), roots.found, roots.troubles
+        if name not in found:
+            raise fail(errno.ENOTCONN, f"{name} is away{f': {troubles[name]}' if name in troubles else ''}")
+        why = judge(known, found).kept_out.get(name, "")
+        if why.startswith(SAME_DISK) or (why == NOT_MOUNTED and (why := await _of_other_pool(members, name))):
+            raise fail(errno.EINVAL, f"{name}: {why} ({next_step(name, why)})")
+        is_copy = why.startswith(COPIED_ID)
+        if is_copy and await _share_storage(members, name, source := why.removeprefix(COPIED_ID)):
+            raise fail(errno.EINVAL, f"{name}: {SAME_DISK}{source} (correct its directory or server in the spec)")
+        await _refuse_older_namespace(members, roots)
+        if judge(known, found).renamed.get(found[name]) == name:  # one replica of a mirror
+            await note_lost(members)
+            await _write(members, [attrs.evolve(each, name=name) if each.id == found[name] else each for each in known])
+        if name in roots.older_disks and not is_copy:
+            await note_lost(members)
+            await _catch_up(members, name, roots.notes)
+        elif is_copy or found[name] not in [disk.id for disk in known if disk.id]:
+            if other := (await second_copies(members, [name])).get(name):
+                raise fail(errno.EINVAL, f"{name}: {SAME_MIRROR}{other} ({next_step(name, SAME_MIRROR)})")
+            if any(disk.name == name and disk.id for disk in known):
+                await note_lost(members)
+            if roots.numbers[name]:
+                await _catch_up(members, name, roots.notes)
+            id = await _give_id(members, name)
+            await _write(members, [*(disk for disk in known if disk.name != name), Disk(id, name)])
+    members.generation += 1
+
+
+async def _share_storage(members: Members, one: str, other: str) -> bool:
+    """Return whether two children are the same directory rather than clones: write to one, read the other."""
+    key, token = members.keys.probe, bytes.fromhex(members.new_id())
+    await members.by_name[one].setxattr(members.own_call(), ROOT_LOC, {key: token})
+    try:
+        root = await members.by_name[other].lookup(members.own_call({key: 0}), ROOT_LOC)
+    finally:
+        await members.by_name[one].removexattr(members.own_call(), ROOT_LOC, key)
+    return (root.xdata or {}).get(key) == token
+
+
+async def require_its_disk(members: Members, name: str, disk: Translator) -> None:
+    """Raise EINVAL unless `disk`, a node outside the unify, has the id of child `name` and is not rolled back."""
+    asking = members.own_call(dict.fromkeys((members.keys.disk_id, members.keys.milestone), 0))
+    (root,) = await fan_out((disk,), Translator.lookup, asking, ROOT_LOC)
+    id, notes = _id_of(members, root), Notes.read(members, await _on_namespace(members))
+    is_known = bool(id) and id == members.disks.get(name)
+    if not is_known or number_on_disk(members, root.reply.xdata) < notes.of(id):
+        raise fail(errno.EINVAL, f"{name}: {OLDER_DISK if is_known else ANOTHER_DISK} (bring the right disk back)")
+
+
+async def set_draining(members: Members, name: str, draining: bool, emptied: bool = False) -> None:
+    """Store a disk's drain state. All clients pick it up within seconds. Raise EINVAL if the disk has no id."""
+    async with list_locked(members):
+        known = await _list(members)
+        if name not in {disk.name for disk in known or () if disk.id}:
+            raise fail(errno.EINVAL, f"{name} has no id yet: all disks must have been up once with the namespace")
+        new = [
+            attrs.evolve(disk, draining=draining, emptied=emptied) if disk.name == name else disk
+            for disk in known or ()
+        ]
+        await _write(members, new)
+    _note_drained(members, new)
+
+
+async def known_names(members: Members) -> list[str]:
+    """Return the names of all disks in the list, including those that are no longer in the spec."""
+    return [disk.name for disk in await _list(members) or () if disk.id]
+
+
+async def forget(members: Members, name: str) -> None:
+    """Remove a disk from the list. Raise EBUSY if it is active.
+
+    If the disk returns, it is treated as new but keeps its id, so its files become readable again.
+    """
+    if any(child.name == name for child in members.children_up):
+        how = "leave it out of the spec" if name in members.emptied else "empty it with drain"
+        raise fail(errno.EBUSY, f"{name} is up: to take it out, {how}")
+    async with list_locked(members):
+        known = await _list(members) or ()
+        if Disk(members.disks.get(name, ""), name, draining=True, emptied=True) not in known:
+            await note_lost(members)
+        await _write(members, [disk for disk in known if disk.name != name])
+    members.generation += 1
+
+
+async def read_draining(members: Members) -> None:
+    """Reload the drain state, as another client may have started a drain."""
+    _note_drained(members, await _list(members) or ())
+
+
+async def _list(members: Members) -> list[Disk] | None:
+    return decoded((await _on_namespace(members)).get(members.keys.disk_list))
+
+
+async def _on_namespace(members: Members) -> Xdata:
+    asking = members.own_call(dict.fromkeys(members.keys.of_namespace, 0))
+    found = (await members.namespace.lookup(asking, ROOT_LOC)).xdata or {}
+    members.may_have_lost = bool(found.get(members.keys.lost))
+    members.has_too_few_copies = bool(found.get(members.keys.few))
+    members.may_have_doubles = bool(found.get(members.keys.doubles))
+    return found
+
+
+async def note_lost(members: Members) -> None:
+    """Record that files may be lost. Every later process reports this until a heal finds all files."""
+    members.may_have_lost = await _note(members, members.keys.lost, members.may_have_lost, True)
+
+
+async def nothing_is_lost(members: Members) -> None:
+    """Clear the flag set by `note_lost`, after a heal has found all files."""
+    members.may_have_lost = await _note(members, members.keys.lost, members.may_have_lost, False)
+
+
+async def note_too_few_copies(members: Members, are_too_few: bool) -> None:
+    """Record whether some files have fewer replicas than their pattern requires, for later processes to report."""
+    members.has_too_few_copies = await _note(members, members.keys.few, members.has_too_few_copies, are_too_few)
+
+
+async def note_doubles(members: Members, are_there: bool) -> None:
+    """Record whether two children have different versions of some file, for later processes to report."""
+    members.may_have_doubles = await _note(members, members.keys.doubles, members.may_have_doubles, are_there)
+
+
+async def _note(members: Members, key: str, before: bool, now: bool) -> bool:
+    """Set or clear a flag on the root of the namespace. Return `now`."""
+    if now and not before:
+        await members.namespace.setxattr(members.own_call(), ROOT_LOC, {key: b"1"})
+    elif before and not now:
+        await members.namespace.removexattr(members.own_call(), ROOT_LOC, key)
+    return now
+
+
+# --- ids on the roots -------------------------------------------------------------------------------------------------
+
+
+async def _read(members: Members) -> Roots:
+    """Read the members' roots.
+
+    The namespace is read first: the generation number it records for a disk is a lower bound for every later read of
+    that disk.
+    """
+    told = await _on_namespace(members)
+    up = [child for child in members.children if child.state is State.UP]
+    asking = members.own_call(dict.fromkeys((members.keys.disk_id, members.keys.milestone, members.keys.disk_list), 0))
+    outcomes = await fan_out(up, Translator.lookup, asking, ROOT_LOC)
+    await _refuse_swapped(members, told, outcomes)
+    return Roots(
+        decoded(told.get(members.keys.disk_list)),
+        Notes.read(members, told),
+        {each.child.name: _id_of(members, each) for each in outcomes if each.ok},
+        {each.child.name: number_on_disk(members, each.reply.xdata) for each in outcomes if each.ok},
+        {each.child.name: f"its root cannot be read: {each.error}" for each in outcomes if not each.ok},
+    )
+
+
+async def _refuse_swapped(members: Members, namespace: Xdata, children: Sequence[Outcome[LookedUp]]) -> None:
+    """Raise EIO if a child is on the namespace's disk. The empty namespace entries would be mistaken for the files."""
+    key = members.keys.disk_list
+    for each in children if not namespace.get(key) else ():
+        is_namespace = each.ok and (each.reply.xdata or {}).get(key) and not _id_of(members, each)
+        if is_namespace and not await is_empty(each.child, members.own_call()):
+            raise fail(
+                errno.EIO,
+                f"{members.name}: {each.child.name} has the disk with the names, and {members.namespace.name} has not"
+                " (mount each disk at its own place, or correct the directories in the spec)",
+            )
+
+
+def _id_of(members: Members, outcome: Outcome[LookedUp]) -> str:
+    raw = (outcome.reply.xdata or {}).get(members.keys.disk_id)
+    return bytes(raw).hex() if isinstance(raw, (bytes, bytearray, memoryview)) else ""
+
+
+async def _enter(members: Members, roots: Roots) -> tuple[list[Disk], Verdict]:
+    """Update the disk list, and assign ids to new children.
+
+    The id is written to the child before the list is updated: a child whose id is not in the list is treated as new
+    again. A child that cannot store an id, such as a read-only one, is active without one.
+    """
+    known, found, notes = roots.known, roots.found, roots.notes
+    verdict = judge(known or (), found)
+    if known is None and len(found) < len(members.children):
+        return [], Verdict({}, {}, [])
+    for disk in known or ():
+        name = verdict.renamed.get(disk.id)
+        if name is not None and await is_one_of_several_copies(members, members.by_name[name]):
+            verdict.kept_out[name] = ONE_COPY + disk.name
+            del verdict.renamed[disk.id]
+    copies = await second_copies(members, verdict.new) if verdict.new else {}
+    verdict.kept_out |= {name: SAME_MIRROR + other for name, other in copies.items()}
+    if known is None and copies:  # an id on one of them would make the mirror's replicas differ
+        return [], verdict
+    awaited = {disk.name for disk in known or () if disk.id and disk.id not in found.values()} - members.by_name.keys()
+    for name in verdict.new:  # a mirror that is to inherit a disk's id must not get a new one
+        if not found[name] and any(copy.name in awaited for copy in members.by_name[name].children):
+            verdict.kept_out.setdefault(name, NOT_MOUNTED)
+    unmounted = await _unmounted(members, verdict.new, known, found)
+    verdict.kept_out.update(dict.fromkeys(unmounted, NOT_MOUNTED))
+    is_built_anew = roots.is_namespace_older or (known is None and any(found.values()))
+    if is_built_anew:
+        used = [members.by_name[name] for name, id in found.items() if id and name not in verdict.kept_out]
+        find_older(members, {child: roots.numbers[child.name] for child in used})
+        with suppress(OSError):
+            notes = await begin_ahead(members, max(notes.own, *roots.numbers.values()), used)
+    disks = [attrs.evolve(disk, name=verdict.renamed.get(disk.id, disk.name)) for disk in known or () if disk.id]
+    disks += [Disk("", name) for name in unmounted]
+    for name in verdict.new:
+        if name not in verdict.kept_out:
+            with suppress(OSError):
+                if not is_built_anew and not notes.of(found[name]) <= roots.numbers[name] <= notes.own:
+                    await _catch_up(members, name, notes)
+                disks.append(Disk(found[name] or await _give_id(members, name), name))
+    if disks != known:
+        with suppress(OSError):
+            await _write(members, disks)
+    return disks, verdict
+
+
+async def _unmounted(
+    members: Members, new: Collection[str], known: Sequence[Disk] | None, found: Mapping[str, str]
+) -> list[str]:
+    """Return the new children that are empty although they should not be, and so are taken to be unmounted.
+
+    With a disk list, these are the ones whose disk the list expects. Without a list, an empty child is suspect if the
+    namespace has a directory (every child should have it) or a file that no child has. It is also suspect if another
+    child has an id and files: then the list was lost with the namespace, and a rebuilt namespace would lack the names
+    on the missing disk.
+    """
+    call = members.own_call()
+    names = {
+        child.name: {entry.name for entry in await entries_of(child, call, ROOT_GFID)} - NO_FILES
+        for child in members.children
+        if child.name in new
+    }
+    empty = [name for name, there in names.items() if not there]
+    if known is not None:
+        return [name for name in empty if Disk("", name) in known]
+    if any(found[name] and there for name, there in names.items()):
+        return [name for name in empty if not found[name]]
+    listed = await entries_of(members.namespace, call, ROOT_GFID)
+    entries = {entry.name: entry.kind for entry in listed if entry.name not in NO_FILES | HIDDEN}
+    lost = entries.keys() - set[bytes]().union(*names.values())
+    return empty if lost or DIRECTORY in entries.values() else []
+
+
+async def _catch_up(members: Members, name: str, notes: Notes) -> None:
+    """Set the disk's generation number to that of the namespace, so that it is neither older nor newer."""
+    if not await tell(members, [members.by_name[name]], notes.own):
+        raise fail(errno.EROFS, f"nothing can be written to {name}: make its disk writable, and make room on it")
+
+
+async def _give_id(members: Members, name: str) -> str:
+    child = next(child for child in members.children if child.name == name)
+    id = members.new_id()
+    await child.setxattr(members.own_call(), ROOT_LOC, {members.keys.disk_id: bytes.fromhex(id)})
+    return id
+
+
+async def _write(members: Members, disks: Collection[Disk]) -> None:
+    await members.namespace.setxattr(members.own_call(), ROOT_LOC, {members.keys.disk_list: encoded(disks)})
+
+
+# --- looking ----------------------------------------------------------------------------------------------------------
+# Verify the members before entries are read or changed: is the namespace the right one, and which children are active?
+#
+# This runs once after each time that a member comes up, as a disk can be swapped only while its member is down.
+
+
+async def look_at_disks(members: Members) -> None:
+    """Verify the members if necessary. Concurrent callers share one run. Raise EIO if the namespace is lost."""
+    if members.knows_its_disks:
+        return
+    while True:
+        if members.looking is None or members.looking.settled:
+            members.looking = members.tasks.start(_look(members))
+        try:
+            await members.looking
+        except OSError:
+            if members.looked == members.generation:
+                raise
+        if members.looked == members.generation:  # otherwise a member has come up meanwhile
+            return
+
+
+async def _look(members: Members) -> None:
+    members.looked, members.all_asked = members.generation, False
+    # Run these concurrently to save network round trips.
+    leases = members.tasks.start(members.leases.take_all(members.children_up))
+    intents = members.tasks.start(hand_over(members))
+    try:
+        await refuse_lost_namespace(members)
+        await recognise(members)
+    finally:
+        await leases
+        await intents

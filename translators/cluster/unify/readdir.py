@@ -1,0 +1,211 @@
+"""readdirp: the names come from the namespace, so none is ever missing, and file attributes from the holders.
+
+Only one child is queried for each file, however many children there are. The cached location or else the label says
+which.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Mapping, Sequence
+from contextlib import suppress
+from stat import S_IFDIR
+from typing import Any
+
+from volgraph.graph import (
+    NULL_GFID,
+    Answers,
+    Attributes,
+    Call,
+    Entries,
+    Entry,
+    Fd,
+    Gfid,
+    Iatt,
+    Loc,
+    ReadyReply,
+    Translator,
+    Xdata,
+    fan_out,
+    wind,
+)
+from volgraph.graph._attrs import define
+from volgraph.graph.helpers import LISTING_BYTES
+from volgraph.translators.storage.posix import Posix
+
+from .attrs import merged, only_holder
+from .backlog import START_BYTES, start_of_label
+from .members import Members, for_one_node
+from .ondisk import listed
+
+AT_ONCE_MAX = 64
+"""Maximum number of concurrent lookups."""
+WORTH_LISTING = 4
+"""From this many files per child, listing the children is cheaper than looking up each file."""
+_KIND = 0o170000
+"""The file type bits of a mode."""
+
+
+@define(eq=False)
+class Wanted:
+    """A file whose attributes have not been fetched yet."""
+
+    entry: Entry
+    holder: Translator | None
+    """None if all children must be queried."""
+    coming: Awaitable[Attributes] | None = None
+    """The holder's pending reply, if the request was already sent."""
+
+
+async def readdirp(members: Members, call: Call, fd: Fd, size: int, offset: int) -> Entries:
+    """Return one page of a listing, with attributes.
+
+    An entry has no attributes if its holder is down or lacks the file. A lookup of the name then reports the reason.
+    """
+    directory, since = members.inodes[fd.gfid], members.leases.number
+    asking, labelled = for_one_node(call), dict[Gfid, Translator]()
+    if directory.holders_known:
+        page = await listed(members.namespace, True, call, fd, size, offset)
+    else:
+        for_labels = call.with_xdata({**(call.xdata or {}), members.keys.label: 0})
+        page = await listed(members.namespace, True, for_labels, fd, size, offset)
+        labelled = _take_labels(members, page.entries)
+    left = _from_own_disks(members, asking, fd.gfid, page.entries, labelled)
+    directory.holders_known = not labelled and all(each.holder is not None for each in left)
+    if left and page.end and not offset:  # single-page directories only: the children list in another order
+        left = _from_listings(left, await _held(asking, fd.gfid, _worth_listing(members, left)))
+    for start in range(0, len(left), AT_ONCE_MAX):
+        asked = [(each.entry, _asked(members, asking, fd.gfid, each)) for each in left[start : start + AT_ONCE_MAX]]
+        for entry, answers in asked:
+            await _take(entry, answers)
+    leases = {child: members.leases.known_since(child, since) for child in set(labelled.values())}
+    for entry in page.entries if labelled else ():
+        if entry.iatt is not None and (holder := labelled.get(entry.iatt.gfid)) is not None:
+            state = members.inodes[entry.iatt.gfid]
+            state.lease, state.only_listed = leases[holder], True
+    return page
+
+
+def _take_labels(members: Members, entries: Sequence[Entry]) -> dict[Gfid, Translator]:
+    """Strip the labels from `entries`, and return the holders that they name for files with no cached location.
+
+    The label names the authoritative copy even during a migration.
+    """
+    by_disk = {start_of_label(disk): child for child in _taking_part(members) if (disk := members.disk_of(child))}
+    holders, key = dict[Gfid, Translator](), members.keys.label
+    for entry in entries:
+        if (told := entry.xdata) and key in told:
+            entry.xdata = members.without_own(told) if len(told) > 1 else None
+            holder = by_disk.get(label[:START_BYTES]) if type(label := told[key]) is bytes else None
+            if holder is not None and entry.iatt is not None and members.known_lease(entry.iatt.gfid) is None:
+                holders[entry.iatt.gfid] = holder
+    return holders
+
+
+def _from_own_disks(
+    members: Members, call: Call, directory: Gfid, entries: Sequence[Entry], labelled: Mapping[Gfid, Translator]
+) -> list[Wanted]:
+    """Fill in the attributes of the files on `members.own_disks`, and return the remaining files.
+
+    Each file is queried by name, as it may have been replaced out of band. Such a disk usually replies synchronously.
+    """
+    left, known_lease, own_disks = list[Wanted](), members.known_lease, members.own_disks
+    bricks = {child: child.plain_brick if isinstance(child, Posix) and not call.xdata else None for child in own_disks}
+    for entry in entries:
+        iatt = entry.iatt
+        if iatt is None or iatt.st.st_mode & _KIND == S_IFDIR:
+            continue  # the namespace's attributes are enough
+        holder = labelled.get(iatt.gfid)
+        if holder is None and (lease := known_lease(iatt.gfid)) is not None:
+            holder = lease.place
+        if holder is None or holder not in own_disks:
+            left.append(Wanted(entry, holder))
+            continue
+        if (brick := bricks[holder]) and (file := brick.file_at(directory, entry.name, iatt.gfid)):
+            _give(entry, file, None)
+            continue
+        try:
+            answer = holder.stat(call, Loc(NULL_GFID, directory, entry.name))
+        except OSError:
+            _give(entry, None, None)
+            continue
+        if isinstance(answer, ReadyReply):
+            _give(entry, answer.value.iatt, answer.value.xdata)
+        else:
+            left.append(Wanted(entry, holder, members.tasks.coming(answer)))
+    return left
+
+
+async def _held(call: Call, directory: Gfid, children: Sequence[Translator]) -> Mapping[bytes, Entry]:
+    """List the directory on these children, and return the entries by name, as far as the listings are conclusive."""
+    fd = Fd(directory, is_dir=True)
+    opened = [each.child for each in await fan_out(children, Translator.opendir, call, Loc(directory), fd) if each.ok]
+    try:
+        listings = await fan_out(opened, Translator.readdirp, call, fd, LISTING_BYTES, 0)
+    finally:
+        for child in opened:
+            child.release(fd)
+    held: dict[bytes, Entry] = {}
+    for listing in listings:
+        if listing.value is None:
+            continue
+        if not listing.value.end:
+            return {}  # incomplete listing: a name may also exist on another child
+        there = {entry.name: entry for entry in listing.value.entries}
+        if not held.keys().isdisjoint(there):  # on two children
+            there |= {name: Entry(name, 0) for name in held.keys() & there.keys()}
+        held |= there
+    return held
+
+
+def _worth_listing(members: Members, files: Sequence[Wanted]) -> Sequence[Translator]:
+    """Return the children that may have these files, or none if there are too few files per child."""
+    holders = [each.holder for each in files if each.coming is None]
+    places = set(holders)
+    children = [child for child in _taking_part(members) if child in places or None in places]
+    return children if len(holders) >= WORTH_LISTING * len(children) else []
+
+
+def _taking_part(members: Members) -> Sequence[Translator]:
+    return [child for child in members.children if child.name not in members.kept_out]
+
+
+def _from_listings(files: Sequence[Wanted], held: Mapping[bytes, Entry]) -> list[Wanted]:
+    """Fill in attributes from the children's listings, and return the remaining files."""
+    left = []
+    for each in files:
+        entry, there = each.entry, held.get(each.entry.name)
+        iatt, file = entry.iatt, None if there is None or each.coming is not None else there.iatt
+        if there is None or iatt is None or file is None or file.gfid != iatt.gfid or file.kind != iatt.kind:
+            left.append(each)
+        else:
+            entry.iatt, entry.xdata = merged(iatt, file), there.xdata
+    return left
+
+
+def _asked(members: Members, call: Call, directory: Gfid, file: Wanted) -> Answers[Any]:
+    """Query the holder of a file if it is known, and otherwise all children."""
+    if file.holder is None or file.coming is None:
+        children = _taking_part(members) if file.holder is None else (file.holder,)
+        return wind(children, Translator.lookup, call, Loc(parent=directory, name=file.entry.name))
+    answers: Answers[Any] = Answers()
+    answers.expect(file.holder, file.coming)
+    return answers
+
+
+async def _take(entry: Entry, answers: Answers[Any]) -> None:
+    assert entry.iatt is not None
+    held = None
+    outcomes = await answers.all()
+    with suppress(OSError):
+        holder = only_holder(entry.iatt.gfid, outcomes)
+        held = None if holder is None else holder.value
+    _give(entry, *((None, None) if held is None else (held.iatt, held.xdata)))
+
+
+def _give(entry: Entry, held: Iatt | None, xdata: Xdata | None) -> None:
+    """Merge the holder's attributes into `entry`. Clear them if the holder has a different object under the name."""
+    iatt = entry.iatt
+    if iatt is None or held is None or held.gfid != iatt.gfid or (held.st.st_mode ^ iatt.st.st_mode) & _KIND:
+        entry.iatt = entry.xdata = None
+    else:
+        entry.iatt, entry.xdata = merged(iatt, held), xdata

@@ -1,0 +1,141 @@
+"""Record on a file's namespace entry that the file blames other replicas of an afr above (see `Remembered`)."""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+from typing import TypeVar
+
+from volgraph.graph import (
+    ROOT_GFID,
+    ROOT_LOC,
+    Acknowledged,
+    Call,
+    Gfid,
+    Loc,
+    LookedUp,
+    Removed,
+    Renamed,
+    State,
+    Translator,
+    Xattrs,
+    Xdata,
+    fan_out,
+)
+from volgraph.graph.xdata import SUSPECT_KEY
+from volgraph.translators.common.cluster import OutOfReach, Remembered, first_error
+from volgraph.translators.common.missed_changes import MISSED_KEY, STOOD_KEY, object_of, pack, unpack
+from volgraph.translators.storage.changelog import XATTROP, counts, index_of
+
+from .locate import Found, place_of
+from .members import Members
+
+Xattrop = Callable[[], Awaitable[Xattrs]]
+
+
+def noting_blame(
+    members: Members, place: Translator, gfid: Gfid, values: Mapping[str, bytes], wind: Xattrop
+) -> Awaitable[Xattrs]:
+    """Call `wind`, an xattrop with these `values`, and record any change of blame on the namespace entry."""
+    keys = [key for key, value in values.items() if index_of(key) == XATTROP and any(value)]
+    return _noted(members, gfid, keys, wind) if keys and place is not members.namespace else wind()
+
+
+async def _noted(members: Members, gfid: Gfid, keys: list[str], wind: Xattrop) -> Xattrs:
+    reply = await wind()
+    for key in keys:
+        with suppress(OSError):  # the holder's counters are authoritative while it is online
+            if counts(bytes(reply.values.get(key, b""))):
+                await members.namespace.setxattr(members.brief, Loc(gfid), {members.keys.blames + key: b"1"})
+            else:
+                await members.namespace.removexattr(members.brief, Loc(gfid), members.keys.blames + key)
+    return reply
+
+
+async def remembered(members: Members, found: Found) -> Remembered | None:
+    """Return what the namespace records about an offline or lost file, or None if the file blames no replica."""
+    if found.label is None or not (found.is_away or found.is_lost):
+        return None
+    told = (await members.namespace.getxattr(members.own_call(), Loc(found.gfid), None)).values
+    keys = frozenset(name.removeprefix(members.keys.blames) for name in told if name.startswith(members.keys.blames))
+    return Remembered(keys, found.label.size, found.label.mtime_ns) if keys else None
+
+
+async def tell_what_is_remembered(members: Members, found: Found) -> None:
+    """Raise `OutOfReach` for an offline or lost file that is recorded as blaming a replica."""
+    if found.trouble is not None and (known := await remembered(members, found)) is not None:
+        raise OutOfReach(found.trouble, known)
+
+
+# --- missed -----------------------------------------------------------------------------------------------------------
+# Route the journal of missed changes that an afr above stores on a unify (see `volgraph.graph.missed`).
+#
+# The journal is stored with the afr's counters: on the holder for a file, and on the namespace for a directory. The
+# record of a removed file includes its size and mtime. Only the holder can supply them, as the namespace entry is
+# empty.
+
+R = TypeVar("R", Removed, Renamed)
+
+
+async def place_of_record(members: Members, call: Call) -> Translator:
+    """Return the member that has the journal addressed by a getxattr or removexattr on the root.
+
+    A directory's journal remains on the namespace after the directory is removed.
+    """
+    gfid, _ = object_of(call.asked(MISSED_KEY))
+    try:
+        place, _ = await place_of(members, members.own_call(), Loc(gfid))
+    except OSError as error:
+        if error.errno != errno.ESTALE:
+            raise
+        return members.namespace
+    return place
+
+
+def question_of(call: Call) -> Xdata | None:
+    """Return the xdata that requests the previous object at a name, or None if the caller did not request it."""
+    return None if call.asked(STOOD_KEY) is None else {STOOD_KEY: 1}
+
+
+def with_stood(reply: R, *held: Removed | Renamed) -> R:
+    """Return the namespace's reply, with the holders' descriptions of the files previously at the names."""
+    if reply.xdata and STOOD_KEY in reply.xdata:
+        others = {key: value for key, value in reply.xdata.items() if key != STOOD_KEY}
+        told = [each.xdata[STOOD_KEY] for each in held if each.xdata and STOOD_KEY in each.xdata]
+        stood = sorted((entry for each in told for entry in unpack(each)), key=lambda entry: entry.name)
+        reply.xdata = {**others, STOOD_KEY: pack(stood)} if stood else others
+    return reply
+
+
+# --- suspicion --------------------------------------------------------------------------------------------------------
+# Report unclean members to an afr above. A member is unclean if a power failure may have cost it unsynced data.
+#
+# No other member of the unify has a copy of that data, but another replica of an afr above may. So the unify reports
+# itself as unclean (`SUSPECT_KEY`). The afr reads from its other children, heals the unify from them, and then clears
+# the flag on all members that are up. Without this, an unclean mirror below a unify would wait forever for its heal.
+
+
+async def shown(members: Members, call: Call, entry: LookedUp) -> LookedUp:
+    """Return the reply to a lookup of the root, with `SUSPECT_KEY` in its xdata if any member is unclean.
+
+    Only an afr reads the key, so lookups by applications skip the extra round trip.
+    """
+    if entry.iatt.gfid != ROOT_GFID or call.pid >= 0 or SUSPECT_KEY in (entry.xdata or {}):
+        return entry
+    outcomes = await members.ask_children(Translator.lookup, call, ROOT_LOC)
+    if not any(SUSPECT_KEY in (outcome.value.xdata or {}) for outcome in outcomes if outcome.value is not None):
+        return entry
+    return LookedUp(entry.iatt, entry.postparent, {**(entry.xdata or {}), SUSPECT_KEY: 1})
+
+
+async def end(members: Members, call: Call, values: Mapping[str, bytes]) -> Acknowledged:
+    """Clear the unclean flag on all members that are up, after an afr above has healed them.
+
+    A member that is down reports the flag again when it comes up. Applications get EPERM.
+    """
+    up = [node for node in members.nodes if node.state is State.UP]
+    error = first_error(await fan_out(up, Translator.setxattr, call, ROOT_LOC, values))
+    if error is not None:
+        raise error
+    return Acknowledged()

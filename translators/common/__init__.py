@@ -1,0 +1,1 @@
+"""Record formats and helpers that several translators share."""

@@ -1,0 +1,250 @@
+"""Compare a range of a file across children without transferring the data.
+
+A brick returns MD5 or SHA-256. SHA-256 is the default for volumes created by GlusterFS 10
+(`storage.fips-mode-rchecksum`). If both kinds occur, as in a mirror of such a volume and a local disk, equal data would
+appear different. So the data is then read from each child that returned MD5, and hashed with SHA-256.
+"""
+
+from __future__ import annotations
+
+import errno
+import hashlib
+import os
+import re
+from collections.abc import Iterable, Sequence
+from fnmatch import fnmatchcase
+from typing import Any, TypeVar
+
+from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Checksums, Fd, Iatt, Outcome, Space, Translator, fail, fan_out
+from volgraph.graph._attrs import frozen
+from volgraph.graph.helpers import read_in_full
+from volgraph.graph.types import NAME_BYTES_MAX
+from volgraph.graph.xdata import ITSELF_KEY
+
+from .missed_changes import ALIKE_NS
+
+FIPS_KEY = "fips-mode-rchecksum"
+"""The xdata key that marks a reply's checksum as SHA-256."""
+
+
+async def range_checksums(children: Sequence[Translator], call: Call, fd: Fd, offset: int, length: int) -> list[bytes]:
+    """Return the checksum of the range on each child, in the order of `children`."""
+    replies = [outcome.reply for outcome in await fan_out(children, Translator.rchecksum, call, fd, offset, length)]
+    if len({_is_sha256(reply) for reply in replies}) < 2:
+        return [bytes(reply.strong) for reply in replies]
+    return [
+        bytes(reply.strong) if _is_sha256(reply) else await _sha256(child, call, fd, offset, length)
+        for child, reply in zip(children, replies, strict=True)
+    ]
+
+
+def _is_sha256(reply: Checksums) -> bool:
+    return bool(reply.xdata and reply.xdata.get(FIPS_KEY))
+
+
+async def _sha256(child: Translator, call: Call, fd: Fd, offset: int, length: int) -> bytes:
+    return hashlib.sha256(await read_in_full(child, call, fd, length, offset)).digest()
+
+
+# --- file_names -------------------------------------------------------------------------------------------------------
+# File name helpers: pattern matching, extensions, temporary names, and the names of conflict copies.
+
+ENDING = re.compile(rb"(?<=.)\.(?=\d*[A-Za-z])[A-Za-z\d]{1,10}\Z", re.DOTALL)
+"""Matches an extension such as `.jpg`, but not the whole of `.profile` or the `.12` of a date."""
+KEPT = re.compile(rb"\.conflict-.+-\d{4}-\d\d-\d\d(-\d+)?(\.[A-Za-z\d]{1,10})?\Z", re.DOTALL)
+PART_OF_TABLE = re.compile(rb"\w+=.*|.+\.(?:parquet|orc|arrow|feather|avro)", re.DOTALL | re.IGNORECASE)
+"""Matches the parts of a partitioned table, such as `part-0.parquet` and `city=Oslo`.
+
+pandas and pyarrow read every file in a table's directory unless its name starts with `_`.
+"""
+UNFINISHED = re.compile(rb"\.(.+)\.(?:[A-Za-z\d]{6}|[\da-f]{12})|(.+)\.(?:part|partial|crdownload|tmp)", re.DOTALL)
+"""Matches the temporary names that rsync, our fsspec backend, browsers and many other applications write to."""
+
+
+def name_to_come(name: bytes) -> bytes:
+    """Return the final name of a temporary file: `a.jpg` for `.a.jpg.Xy12zQ` or `a.jpg.part`. Otherwise `name`."""
+    found = UNFINISHED.fullmatch(name)
+    return (found[1] or found[2]) if found else name
+
+
+def fits(name: bytes, pattern: str) -> bool:
+    """Match a glob case-insensitively: a camera writes `IMG_1.JPG`, and `*.jpg` is meant to include it."""
+    return fnmatchcase(os.fsdecode(name).lower(), pattern.lower())
+
+
+def why_it_misleads(pattern: str) -> str:
+    """Return a warning for a pattern that matches no file or hardly any, and otherwise ""."""
+    if "/" in pattern:
+        return f"the pattern '{pattern}' fits no file: it is compared with the name alone, not with the folder"
+    if ",*" in pattern.replace(" ", ""):
+        return f"the pattern '{pattern}' fits only names with a comma: give each ending a pattern of its own"
+    return ""
+
+
+def with_tag(name: bytes, tag: str) -> bytes:
+    """Insert `tag` before the extension, by which applications recognize a file. Truncate a long name.
+
+    `film.mkv` with `.from-b` becomes `film.from-b.mkv`.
+    """
+    found = ENDING.search(name)
+    ending = tag.encode() + (found[0] if found else b"")
+    return cut(name[: found.start()] if found else name, NAME_BYTES_MAX - len(ending)) + ending
+
+
+def version_of(name: bytes, tag: str) -> bytes:
+    """Return the name for a conflict copy of a file or directory.
+
+    For a part of a table that is `_part-0.parquet` followed by the tag, so that no application reads it as more rows.
+    """
+    if PART_OF_TABLE.fullmatch(name) and len(name) + len(tag.encode()) + 1 < NAME_BYTES_MAX - 3:
+        return b"_" + name + tag.encode()
+    return with_tag(name, tag)
+
+
+def cut(name: bytes, length: int = NAME_BYTES_MAX) -> bytes:
+    """Truncate a name to `length` bytes, at a UTF-8 character boundary."""
+    if len(name) <= length:
+        return name
+    while length and name[length] & 0xC0 == 0x80:
+        length -= 1
+    return name[:length]
+
+
+def is_kept_version(name: bytes) -> bool:
+    """Return whether this is the name of a conflict copy."""
+    return KEPT.search(name) is not None
+
+
+def without_tag(version: bytes) -> bytes:
+    """Remove the conflict tag: `a.jpg` for `a.conflict-b-2025-12-31.jpg`. A part of a table keeps its `_`."""
+    found = KEPT.search(version)
+    return version[: version.rindex(b".conflict-")] + ((found and found[2]) or b"")
+
+
+def file_of(version: bytes) -> bytes:
+    """Return the original name of a conflict copy. A very long name lacks the part that was truncated."""
+    name = without_tag(version)
+    is_hidden = name.startswith(b"_") and version.startswith(name) and PART_OF_TABLE.fullmatch(name[1:])
+    return name[1:] if is_hidden else name
+
+
+def may_be_shortened(name: bytes) -> bool:
+    """Return whether a name may have been truncated. `cut` leaves up to three bytes unused."""
+    return len(name) >= NAME_BYTES_MAX - 3
+
+
+def may_be_version_of(version: bytes, file: bytes) -> bool:
+    """Return whether `version`, a conflict copy with a truncated name, may belong to `file`."""
+    beginning = version[: version.rindex(b".conflict-")]
+    ending = file_of(version).removeprefix(beginning)
+    return file.startswith(beginning) and file.endswith(ending) and not is_kept_version(file)
+
+
+# --- kept_from_above --------------------------------------------------------------------------------------------------
+# Xattrs that translators above a cluster store on its objects.
+#
+# Their prefix is that of a brick's internal xattrs, but they belong to the object, so every copy of it must have them.
+
+KEPT_FROM_ABOVE = ("trusted.glusterfs.shard.", "trusted.glusterfs.dht")
+"""The sizes of a sharded file; the layout of a directory and the target of a link file."""
+
+
+# --- one_reply --------------------------------------------------------------------------------------------------------
+# Combine the outcomes of a fop that was sent to several children into one reply.
+
+R = TypeVar("R")
+
+
+def first_error(outcomes: Iterable[Outcome[Any]]) -> OSError | None:
+    """Return the error to report for a change that failed on some nodes, or None. ENOTCONN takes precedence."""
+    errors = [outcome.error for outcome in outcomes if outcome.error is not None]
+    return min(errors, key=lambda error: error.errno != errno.ENOTCONN, default=None)
+
+
+def reply_of_all(outcomes: Sequence[Outcome[R]]) -> R:
+    """Return the first reply if the fop succeeded on every node. Otherwise raise `first_error`."""
+    error = first_error(outcomes)
+    if error is not None:
+        raise error
+    reply = outcomes[0].value
+    assert reply is not None
+    return reply
+
+
+def total_space(outcomes: Sequence[Outcome[Space]]) -> Space:
+    """Return the total space of the children that replied, in the block size of the first of them.
+
+    If none replied, raise `first_error`, or ENOTCONN if there is no error.
+    """
+    spaces = [outcome.value for outcome in outcomes if outcome.value is not None]
+    if not spaces:
+        raise first_error(outcomes) or fail(errno.ENOTCONN)
+    unit = spaces[0].frsize or 1
+
+    return Space(
+        bsize=spaces[0].bsize,
+        frsize=unit,
+        blocks=sum(space.blocks * space.frsize for space in spaces) // unit,
+        bfree=sum(space.bfree * space.frsize for space in spaces) // unit,
+        bavail=sum(space.bavail * space.frsize for space in spaces) // unit,
+        files=sum(space.files for space in spaces),
+        ffree=sum(space.ffree for space in spaces),
+        favail=sum(space.favail for space in spaces),
+        fsid=spaces[0].fsid,
+        flag=spaces[0].flag,
+        namemax=min(space.namemax for space in spaces),
+    )
+
+
+# --- remembered -------------------------------------------------------------------------------------------------------
+# What a unify has recorded about an unreachable file, passed to an afr above along with the error.
+#
+# The afr's pending counters are stored on the file, and become unavailable with its disk. Without them the afr would
+# treat a replica that this one blames as good, and read stale data.
+
+
+@frozen
+class Remembered:
+    blames: frozenset[str]
+    """The xattr keys under which the file blames other replicas."""
+    size: int
+    mtime_ns: int
+
+    def is_newer_than(self, key: str, copy: Iatt) -> bool:
+        """Return whether the recorded file is newer than the replica `copy`, whose blame key is `key`.
+
+        Blame alone is not enough, as a crash may have left it behind after a heal.
+        """
+        return key in self.blames and (copy.size != self.size or self.mtime_ns - copy.mtime_ns > ALIKE_NS)
+
+
+class OutOfReach(OSError):
+    """A lookup error that carries a `Remembered`. That part is not sent over the network."""
+
+    def __init__(self, error: OSError, remembered: Remembered) -> None:
+        super().__init__(error.errno, error.strerror, error.filename)
+        self.remembered = remembered
+
+
+# --- synced_root ------------------------------------------------------------------------------------------------------
+# Sync the metadata that a cluster stores on the roots of its children. Some must be durable before the next step.
+
+INTERNAL_PID = -1
+"""The pid of internal calls."""
+REFUSALS = (errno.EOPNOTSUPP, errno.EPERM, errno.EACCES, errno.EROFS)
+"""Errors that mean a child cannot store such xattrs. The cluster then works without them."""
+NEVER_SYNCED = (*REFUSALS, errno.EINVAL)
+"""Errors from a sync that mean the child has nothing to sync."""
+
+
+async def synced(node: Translator) -> None:
+    """Sync the metadata on a child's root. A child that does not support syncing is still used."""
+    call, root = Call(pid=INTERNAL_PID, xdata={ITSELF_KEY: 1}), Fd(ROOT_GFID, is_dir=True)
+    await node.opendir(call, ROOT_LOC, root)
+    try:
+        await node.fsyncdir(call, root)
+    except OSError as error:
+        if error.errno not in NEVER_SYNCED:
+            raise
+    finally:
+        node.release(root)

@@ -1,0 +1,862 @@
+"""protocol/client: sends each fop to a server. `wire/table.py` lists the fops."""
+
+from __future__ import annotations
+
+import errno
+import logging
+import math
+import os
+import re
+import shlex
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, ClassVar, Concatenate, ParamSpec, TypeVar
+
+import anyio
+import attrs
+
+from volgraph.graph import (
+    EVERYTHING,
+    NOW_NS,
+    Acknowledged,
+    Buffer,
+    Call,
+    Capability,
+    ChangesWanted,
+    ChildDown,
+    ChildUp,
+    Contention,
+    Entries,
+    Event,
+    Fd,
+    Gfid,
+    Loc,
+    LockCommand,
+    LookedUp,
+    Made,
+    NewAttributes,
+    ObjectsChanged,
+    Outcome,
+    ParentDown,
+    ParentUp,
+    ProtocolError,
+    ReadyReply,
+    ReplyFuture,
+    State,
+    Translator,
+    Volfile,
+    Written,
+    XattropKind,
+    Xattrs,
+    fail,
+    option,
+    started,
+)
+from volgraph.graph import options as kinds
+from volgraph.graph.fanout import Step
+from volgraph.graph.features import Paths, Seen, Way, look_along
+from volgraph.graph.runtime.seams import monotonic_here
+from volgraph.graph.translator import FIRST_RELEASE, IN_SPEC
+from volgraph.translators.common.missed_changes import MISSED_KEY
+
+from ..auth import CA_LIST, OWN_CERT, PRIVATE_KEY, SHOWN_PASSWORD, UNUSED, is_local, missing_files, tls_context
+from ..gluster_compat import one_name_a_call
+from ..wire import handshake
+from ..wire.extensions import PLACES_MAX, WAY_KEY, encode_way
+from ..wire.fields import DOTS
+from ..wire.procedures import ANONYMOUS, BY_FOP, Procedure
+from ..wire.xdr import Reader
+from .connection import Calls, Candidate, Endpoint, Pending, endpoints, parse_endpoints
+from .fds import OpenFds, append, needs_second_fd, release
+from .handshake import (
+    DENIED,
+    NOT_RUNNING,
+    QUICK_SECONDS,
+    SPEAKS_NO_TLS,
+    WANTS_TLS,
+    Refused,
+    ask_for_spec,
+    attach,
+    connect_to_brick,
+    is_silent,
+    note,
+    reason_of,
+)
+from .locks import ForwardedLocks, LongWaits, anonymous, wire_owner
+from .xdata import SharedLookups, is_unreadable, without_unlisted
+
+if TYPE_CHECKING:
+    from ssl import SSLContext
+
+R = TypeVar("R")
+P = ParamSpec("P")
+
+log = logging.getLogger("volgraph")
+
+NO_WAY_THERE = (errno.EHOSTUNREACH, errno.ENETUNREACH, errno.ENETDOWN)
+"""Errors other than `ConnectionError` and `TimeoutError` that mean that no server was reached."""
+REFUSED_SECONDS = 60.0
+"""Delay before a client that was denied access retries.
+
+A cluster's access rules can change at run time, so for its bricks the delay starts short and doubles up to this value.
+"""
+ATTACH_SECONDS_MAX = 20.0
+"""Maximum timeout for connecting and, separately, for attaching."""
+ENTRY_BYTES_MAX = 4096
+"""A buffer size that fits any single directory entry."""
+AGAIN_SECONDS = 0.2
+"""Delay before a quick retry. It is long enough for a killed server to stop accepting connections."""
+REFUSED_CERTIFICATE = re.compile(r"TLS: \S+ alert (unknown ca|[a-z ]*certificate[a-z ]*)")
+"""OpenSSL's message for a server alert that rejects the client's certificate."""
+OF_CLUSTER = re.compile(r"([A-Za-z0-9_-]+)-client-[0-9]+")
+"""The names that glusterd gives to a volume's client nodes."""
+
+
+def _found_no_server(error: Exception) -> bool:
+    return isinstance(error, ConnectionError | TimeoutError) or getattr(error, "errno", None) in NO_WAY_THERE
+
+
+@attrs.define(eq=False, repr=False)
+class Client(Translator):
+    """A volume that another process serves, over the GlusterFS 4.x protocol.
+
+        volume far
+          type protocol/client
+          option remote-host server.example
+          option remote-port 24007
+          option remote-subvolume brick
+        end-volume
+
+    It is up as soon as the server has admitted it, says that the volume is up there, and has opened all files again
+    that were open before. While the volume is still coming up at the server, opening a graph with this node waits for
+    it.
+
+    When the connection ends, every call on its way fails with ENOTCONN, and the node is down until it is connected
+    again. The server has then released all locks. So a file through which an fcntl lock was held fails with EBADFD
+    until it is closed (see `strict-locks`).
+
+    `remote-host` may list several servers that export the same volume, such as `east1,east2:24008`. The client uses
+    one at a time. It moves to the next when the connection ends, or the volume is down there. Each move is a reconnect.
+
+    With `transport.socket.ssl-enabled` both sides show a certificate, and each checks that of the other. The server's
+    must be for its entry in `remote-host`.
+    """
+
+    remote_host: str = option(
+        endpoints,
+        help="the server, as HOST, HOST:PORT or [IPV6]:PORT; a comma-separated list names standby servers as well",
+    )
+    remote_subvolume: str = option(kinds.text, help="the volume to attach to, by the name it has there")
+    remote_port: int | None = option(
+        kinds.integer(1, 65535),
+        default=None,
+        help="the port of each host that names none; by default the port mapper is asked",
+    )
+    ping_timeout: float = option(
+        kinds.duration(0, 1013),
+        default=10.0,
+        aliases=("transport-timeout",),
+        help="seconds of silence, with calls on their way, after which the server counts as dead; 0: never. A user"
+        " waits so long once: for the next minute, each program that opens the volume gives the server one second",
+    )
+    frame_timeout: float = option(
+        kinds.duration(0, 86400),
+        default=1800.0,
+        help="seconds that one call may take, except for blocking locks; 0: no limit",
+    )
+    reconnect_interval: float = option(kinds.duration(0.001), default=3.0, help="seconds between attempts to connect")
+    username: str | None = option(kinds.text, default=None, help="for servers that ask for a login")
+    password: str | None = option(kinds.text, default=None, secret=True, help="the password of `username`")
+    send_gids: bool = option(kinds.boolean, default=True, help="send the caller's supplementary groups")
+    strict_locks: bool = option(
+        kinds.boolean, default=True, help="after a reconnect, fail every use of a file that held fcntl locks"
+    )
+    transport_type: str = option(
+        kinds.one_of("tcp", "socket", "tcp/client"), default="tcp", help="the only transport is TCP"
+    )
+    ssl_enabled: bool = option(
+        kinds.boolean, default=False, key="transport.socket.ssl-enabled", help="use TLS, and nothing else"
+    )
+    ssl_own_cert: str = option(
+        kinds.path,
+        default=OWN_CERT,
+        key="transport.socket.ssl-own-cert",
+        help="the certificate shown to the other side",
+    )
+    ssl_private_key: str = option(
+        kinds.path, default=PRIVATE_KEY, key="transport.socket.ssl-private-key", help="its key"
+    )
+    ssl_ca_list: str = option(
+        kinds.path, default=CA_LIST, key="transport.socket.ssl-ca-list", help="who must have signed the other side's"
+    )
+    ssl_cipher_list: str | None = option(
+        kinds.text,
+        default=None,
+        key="transport.socket.ssl-cipher-list",
+        help="ciphers for TLS 1.2, as OpenSSL names them",
+    )
+    ssl_check_host: bool = option(
+        kinds.boolean,
+        default=True,
+        key="transport.socket.ssl-check-host",
+        help="off: take any certificate of these signers, also one that is not for `remote-host`",
+    )
+
+    _tls: SSLContext | None = attrs.field(init=False, default=None)
+    _candidates: list[Candidate] = attrs.field(init=False)
+    """The entries of `remote-host` in rotation. The first is in use, or being tried."""
+    _attached: Calls | None = attrs.field(init=False, default=None)
+    """The connection, from a successful attach until it ends."""
+    _ready: Calls | None = attrs.field(init=False, default=None)
+    """The same connection while this node is up. Fops are sent only then."""
+    _remote_state: State = attrs.field(init=False, default=State.UNKNOWN)
+    """The state of the volume on the server. UNKNOWN means that it is starting."""
+    _reopened: bool = attrs.field(init=False, default=False)
+    """True once all fds have been reopened on this connection."""
+    _fds: OpenFds = attrs.field(init=False)
+    _forwarded: ForwardedLocks = attrs.field(init=False, factory=ForwardedLocks)
+    _long_waits: LongWaits = attrs.field(init=False)
+    _lookups: SharedLookups = attrs.field(init=False)
+    _uuid: str = attrs.field(init=False, default="")
+    _attempts: int = attrs.field(init=False, default=0)
+    _changes_wanted: bool = attrs.field(init=False, default=False)
+    _refused: bool = attrs.field(init=False, default=False)
+    """True if the last failed attempt reached a server that did not admit this client."""
+    _absent: bool = attrs.field(init=False, default=False)
+    """True if the last failed attempt found no running server."""
+    _not_up_there: bool = attrs.field(init=False, default=False)
+    """True if this client is attached but the served volume is not up. Its own servers may not have started yet."""
+    _correction: str = attrs.field(init=False, default="")
+    """What the operator must fix before the server admits this client."""
+    _tried: Calls | None = attrs.field(init=False, default=None)
+    """The most recent connection or connection attempt."""
+    _hangs: bool = attrs.field(init=False, default=False)
+    """True if the server accepted the last connection but did not reply in time."""
+    _was_let_in: bool = attrs.field(init=False, default=False)
+    """True if this client has attached before, which shows that the port is correct."""
+    _contents_taken: bool = attrs.field(init=False, default=False)
+    """Whether the server accepted `mknod` with inline contents at the last attach."""
+
+    remote: ClassVar[bool] = True
+    children_allowed: ClassVar[tuple[int, int | None]] = (0, 0)
+    leaf_capabilities: ClassVar[frozenset[Capability]] = EVERYTHING
+    ignored_options: ClassVar[frozenset[str]] = frozenset(
+        (
+            *("event-threads", "filter-O_DIRECT", "non-blocking-connect", "clnt-lk-version", "volume-id"),
+            *("transport.address-family", "transport.socket.own-thread", "transport.socket.read-fail-log"),
+            *("transport.socket.lowlat", "rpc-auth.*", *UNUSED),
+            *(
+                "transport.tcp-user-timeout",
+                "transport.socket.keepalive*",
+                "transport.socket.nodelay",
+                "tcp-window-size",
+            ),
+            *("testing.*", "dump-dicts", "opversion", "process-name", "fops-version", "volfile-*"),
+        )
+    )
+
+    def __attrs_post_init__(self) -> None:
+        self._fds = OpenFds(self, self.strict_locks)
+        self._candidates = [Candidate(endpoint) for endpoint in parse_endpoints(self.remote_host)]
+        self._long_waits = LongWaits(self, self.server, self.endpoint.port is None)
+        self._lookups = SharedLookups(lambda call, loc: self._wind(BY_FOP["lookup"], call, loc))
+
+    def warnings(self) -> Sequence[str]:
+        if self.ssl_enabled:
+            return missing_files(self.ssl_own_cert, self.ssl_private_key, self.ssl_ca_list)
+        return [SHOWN_PASSWORD] if self._shows_password else ()
+
+    @property
+    def _shows_password(self) -> bool:
+        """True if the password crosses the network unencrypted."""
+        all_local = all(is_local(each.endpoint.host) for each in self._candidates)
+        return self.password is not None and not self.ssl_enabled and not all_local
+
+    @property
+    def endpoint(self) -> Endpoint:
+        """The server that is in use, or being tried."""
+        return self._with_port(self._candidates[0].endpoint)
+
+    @property
+    def standbys(self) -> list[Endpoint]:
+        """The other entries of `remote-host`."""
+        return [self._with_port(each.endpoint) for each in self._candidates[1:]]
+
+    def _with_port(self, endpoint: Endpoint) -> Endpoint:
+        return Endpoint(endpoint.host, endpoint.port or self.remote_port)
+
+    # --- lifecycle ----------------------------------------------------------------------------------------------------
+
+    async def start(self) -> None:
+        if self.ssl_enabled:
+            own = (self.ssl_own_cert, self.ssl_private_key, self.ssl_ca_list, self.ssl_cipher_list)
+            self._tls = tls_context(False, *own, check_host=self.ssl_check_host)
+        elif self._shows_password:
+            log.warning("%s: %s", self.name, SHOWN_PASSWORD)
+        self._uuid = self.seams.new_gfid().text
+
+    def notify(self, event: Event) -> None:
+        if isinstance(event, ParentUp) and not self._attempts:  # every parent sends this; act on the first
+            self._attempts = 1
+            self.tasks.start_daemon(self._stay_connected())
+        elif isinstance(event, ParentDown) and self._attached is not None:
+            # the daemon exits now, but a hung server must still time out
+            self.tasks.start_guard(self._attached.watch())
+        elif isinstance(event, ChangesWanted) and not self._changes_wanted:
+            self._changes_wanted = True
+            self._ask_for_changes()
+            if self.ping_timeout:
+                self.tasks.start_daemon(self._ask_for_signs_of_life())
+
+    async def stop(self) -> None:
+        if self._attached is not None:
+            self._attached.end("the graph is closed")
+
+    async def _stay_connected(self) -> None:
+        refused_pause = 0.0
+        while True:
+            pause = self.reconnect_interval
+            self._correction, self._not_up_there = "", False
+            try:
+                reason, refused_pause = await self._connect_once(), 0.0
+            except Refused as error:
+                self._correction = self._corrects_login(str(error))
+                refused_pause = max(2 * refused_pause, pause) if self.endpoint.port is None else REFUSED_SECONDS
+                self._refused, reason, pause = True, str(error), max(pause, min(refused_pause, REFUSED_SECONDS))
+                self._absent = False
+            except (OSError, ProtocolError) as error:
+                self._refused, reason = not _found_no_server(error), reason_of(error)
+                self._hangs = (
+                    isinstance(error, TimeoutError) and self._tried is not None and self._tried.connection is not None
+                )
+                if isinstance(error, OSError):
+                    self._correction = self._corrects(error)
+                self._absent = not self._refused or NOT_RUNNING in error.args
+                if isinstance(error, TimeoutError) and not self._hurries:
+                    note(self, silent=True)
+            self._go_down(reason)
+            self._attempts += 1
+            if self.graph.patient or self._correction:
+                self.graph.node_changed()  # the failure reason may have changed
+            if self.state is State.UNKNOWN:
+                pause = 0.0
+            elif self.graph.patient and self._candidates[0].may_start:
+                pause = min(pause, AGAIN_SECONDS)
+            await self._next_candidate(pause)
+
+    async def _next_candidate(self, pause: float) -> None:
+        """Back off from the current server for `pause` seconds, and switch to the one that is due first."""
+        clock, rotated = self.seams.clock, [*self._candidates[1:], self._candidates[0]]
+        now = clock.monotonic()
+        rotated[-1].retry_at = now + pause
+        rotated.sort(key=lambda each: each.retry_at)
+        await clock.sleep(max(0.0, rotated[0].retry_at - now) if self.standbys else pause)
+        self._candidates = rotated
+        self._long_waits.server = self.server
+
+    @property
+    def _first_attempts(self) -> int:
+        """The number of attempts that must fail before the node first reports that it is down.
+
+        With standbys, each server is tried twice: briefly, so that a frozen one does not delay the start, and then
+        for the full time, in case all are merely slow.
+        """
+        return 2 * len(self._candidates) if self.standbys else 1
+
+    @property
+    def may_start(self) -> bool:
+        return self.state is State.DOWN and any(each.may_start for each in self._candidates)
+
+    def _corrects(self, error: OSError) -> str:
+        """Return a hint for fixing this error, or "" if the error is self-explanatory or no fix is known."""
+        found = OF_CLUSTER.fullmatch(self.name)
+        volume = found[1] if found else "VOLUME"
+        if error.strerror == NOT_RUNNING:
+            return f"to start it: gluster volume start {volume} force"
+        if error.strerror == DENIED and self.endpoint.port is None:
+            return f"to let this client in: gluster volume set {volume} server.allow-insecure on"
+        if error.strerror == DENIED:
+            return "set the option rpc-auth-allow-insecure of the server on"
+        if error.strerror == WANTS_TLS:
+            return f"perhaps it wants TLS: turn on transport.socket.ssl-enabled {IN_SPEC}"
+        if error.strerror == SPEAKS_NO_TLS:
+            return f"perhaps it speaks no TLS: turn off transport.socket.ssl-enabled {IN_SPEC} or on there"
+        if self._tls is not None and (why := REFUSED_CERTIFICATE.search(str(error))):
+            fault = "has expired" if "expired" in why[0] else "is refused by the server"
+            return f"the certificate of this client {fault}: put a new one at {self.ssl_own_cert}"
+        if isinstance(error, FileNotFoundError):
+            return f"correct remote-subvolume of {self.name} {IN_SPEC}"
+        return ""
+
+    def _corrects_login(self, reason: str) -> str:
+        """Return a hint for a denied attach, or "" if `reason` already names the server option to change."""
+        if "auth.addr." in reason:
+            return ""
+        if self.endpoint.port is None and (found := OF_CLUSTER.fullmatch(self.name)):
+            who, option = ("name in its certificate", "ssl-allow") if self.ssl_enabled else ("address", "allow")
+            command = f"gluster volume set {found[1]} auth.{option} LIST"
+            others = "auth.reject must not name it; if server.allow-insecure was off: stop and start the volume"
+            return f"to let this machine in, name it: {command}, with the {who}; {others}"
+        if self.username is not None:
+            return f"correct username and password of {self.name} {IN_SPEC}"
+        return f"give {self.name} a username and password {IN_SPEC} or allow this machine at the server"
+
+    async def _connect_once(self) -> str:
+        """Connect, attach and wait until the connection ends. Return the reason why it ended."""
+        limit = min(self.ping_timeout or ATTACH_SECONDS_MAX, ATTACH_SECONDS_MAX)
+        if self._hurries:
+            limit = min(limit, QUICK_SECONDS)
+        with anyio.fail_after(limit):
+            calls = await self._reach_server()
+        try:
+            with anyio.fail_after(limit):
+                await attach(calls, self.remote_subvolume, self._attach_options(), self._set_remote_state)
+                self._attached, self._was_let_in = calls, True
+                self._contents_taken = calls.limits.contents
+                self._ask_for_changes()
+                await self._fds.reopen(calls)
+        except BaseException:
+            calls.end("not attached")
+            raise
+        if calls.ended.settled:  # it ended before this task resumed
+            self.connection_ended(calls, calls.ended.result())
+            return calls.ended.result()
+        note(self, silent=False)
+        self._reopened = True
+        self._tell_parents()
+        if self.standbys and self._ready is None:
+            with anyio.move_on_after(limit):
+                await calls.watch()
+            if self._ready is None:
+                calls.end(f"{self.remote_subvolume} is coming up there")
+        await calls.watch()  # cancelled when the graph closes; the connection stays open for in-flight work
+        note(self, silent=calls.fell_silent)
+        return calls.ended.result()
+
+    @property
+    def _hurries(self) -> bool:
+        """True if this attempt gets a short time limit: see `_first_attempts` and the module `silent_servers`."""
+        if self._attempts > self._first_attempts or self.state is not State.UNKNOWN:
+            return False
+        return 2 * self._attempts <= self._first_attempts or is_silent(self)
+
+    async def _reach_server(self) -> Calls:
+        """Return a connection to a server that supports the fop program.
+
+        A server that is being killed accepts a connection and closes it, which looks like a TLS mismatch. In that case
+        retry once after a short delay: a dead server then refuses the connection.
+        """
+        try:
+            return await self._try_server()
+        except OSError as error:
+            if error.strerror not in (WANTS_TLS, SPEAKS_NO_TLS):
+                raise
+        await self.seams.clock.sleep(AGAIN_SECONDS)
+        return await self._try_server()
+
+    async def _try_server(self) -> Calls:
+        endpoint = self.endpoint
+        return await connect_to_brick(
+            self.seams.network, endpoint.host, endpoint.port, self.remote_subvolume, self._new_calls, self._tls
+        )
+
+    def _new_calls(self) -> Calls:
+        self._tried = Calls(self, monotonic_here(self.seams.clock), self.ping_timeout, self.frame_timeout)
+        return self._tried
+
+    def _attach_options(self) -> dict[str, str]:
+        """Return the options for the attach request.
+
+        The server keys fds and locks by process-uuid, so each connection needs a new one. Otherwise this client would
+        inherit the fds and locks of its previous connection.
+        """
+        options = {
+            "process-uuid": f"CTX_ID:{self._uuid}-GRAPH_ID:0-PID:{os.getpid():07}-HOST:volgraph"
+            f"-PC_NAME:{self.name}-RECON_NO:-{self._attempts:05}",
+            "client-version": "volgraph",
+            handshake.LATER_CLIENT_KEY: "1",
+        }
+        if self.ping_timeout and self.exported_by is not None:
+            options[handshake.LEASE_KEY] = str(math.ceil(self.ping_timeout))
+        if self.username is not None:
+            options["username"] = self.username
+            options["password"] = self.password or ""
+        return options
+
+    def connection_ended(self, calls: Calls, reason: str) -> None:
+        if calls is self._attached:
+            self._attached = None
+            self._reopened = False
+            self._fds.disconnected()
+            self._forwarded.clear()
+            self._hangs = calls.fell_silent
+            self._go_down(reason)
+            if self._changes_wanted:
+                self.rise(ObjectsChanged(self))
+
+    def _ask_for_changes(self) -> None:
+        """Subscribe to change notifications, and invalidate everything, because earlier changes are unknown."""
+        if self._changes_wanted and self._attached is not None:
+            if self._attached.limits.known:
+                self._attached.request_changes()
+            self.rise(ObjectsChanged(self))
+
+    async def _ask_for_signs_of_life(self) -> None:
+        """Ping regularly, so that a subscriber notices a broken connection even when no call is in flight."""
+        while True:
+            await self.seams.clock.sleep(self.ping_timeout / 2)
+            if self._attached is not None:
+                self._attached.ping()
+
+    def called_back(self, procedure: int, reader: Reader) -> None:
+        """Handle a callback from the server. Unknown callbacks are ignored."""
+        if procedure in (handshake.CHILD_UP, handshake.CHILD_DOWN):
+            self._set_remote_state(State.UP if procedure == handshake.CHILD_UP else State.DOWN)
+            if self._remote_state is State.DOWN:
+                self._fds.locks_lost()
+            self._tell_parents()
+        elif procedure in (handshake.INODELK_CONTENTION, handshake.ENTRYLK_CONTENTION):
+            gfid, domain, name = handshake.read_contention(procedure, reader)
+            for client in self._forwarded.holders(gfid, domain, name) or ("",):
+                self.rise(Contention(self, gfid, domain, name, client))
+        elif procedure == handshake.PROBE and self._attached is not None:
+            self._attached.ping()
+        elif procedure in (handshake.OBJECTS_CHANGED, handshake.CACHE_INVALIDATION) and self._changes_wanted:
+            self.rise(ObjectsChanged(self, handshake.read_changed(procedure, reader)))
+
+    @property
+    def server(self) -> str:
+        """The server's host and port, for messages. One host may run several servers."""
+        return str(self.endpoint)
+
+    @property
+    def _place(self) -> str:
+        """The name of a cluster's brick as in `gluster volume info` (`nas:/bricks/photos1`), or else `server`."""
+        is_brick = self.endpoint.port is None and self.remote_subvolume.startswith("/")
+        return f"{self.endpoint.host}:{self.remote_subvolume}" if is_brick else self.server
+
+    @property
+    def _cluster_volume(self) -> str:
+        """The GlusterFS volume that this brick belongs to, or "" if the server is not a brick of a cluster."""
+        found = OF_CLUSTER.fullmatch(self.name) if self.endpoint.port is None else None
+        return found[1] if found else ""
+
+    @property
+    def replaced_by_glusterd(self) -> str:
+        """The command that replaces this brick in its GlusterFS cluster, or "" for any other server."""
+        volume = self._cluster_volume
+        return volume and f"gluster volume replace-brick {volume} {shlex.quote(self._place)} HOST:/NEW commit force"
+
+    @property
+    def served_volume(self) -> tuple[str, str]:
+        return self.server.lower(), self.remote_subvolume
+
+    @property
+    def way_back(self) -> str:
+        if self._refused or self._attached is not None:  # the server is running, and `down_reason` explains the failure
+            return self._correction
+        hangs = self._hangs or self._is_kept_waiting
+        if hangs and (volume := self._cluster_volume):
+            return f"the brick does not answer; to find its process: gluster volume status {volume} detail"
+        if hangs:
+            return f"the server on {self.endpoint.host} hangs"
+        if volume := self._cluster_volume:
+            brick = f"for its brick; to start it: gluster volume start {volume} force"
+            return f"glusterd has to run on {self.endpoint.host}, and a process {brick}"
+        start = f"start the server on {self.endpoint.host}"
+        return (
+            start
+            if self._was_let_in or self._candidates[0].endpoint.port or self.remote_port is None
+            else f"{start} or correct remote-port"
+        )
+
+    @property
+    def _is_kept_waiting(self) -> bool:
+        """True if the server has accepted the initial connection but this node's state is still unknown.
+
+        Callers ask after they have stopped waiting, which can be before this client times out.
+        """
+        tried = self._tried
+        return self.state is State.UNKNOWN and tried is not None and tried.connection is not None
+
+    def _set_remote_state(self, state: State) -> None:
+        self._remote_state = state
+
+    def _tell_parents(self) -> None:
+        """Report to the parents whether this node is up, once all fds have been reopened.
+
+        Nothing is reported while the served volume is starting, so opening the graph waits for it.
+        """
+        if not self._reopened:
+            return
+        self._not_up_there = self._remote_state is not State.UP
+        if self._remote_state is State.UNKNOWN:
+            self.down_reason = f"{self.server}: {self.remote_subvolume} is coming up there"
+        elif self._remote_state is State.DOWN and self._attached is not None and self._leaves_when_down:
+            self._attached.end(f"{self.remote_subvolume} is down there")
+        elif self._remote_state is State.DOWN:
+            self._go_down(f"{self.remote_subvolume} is down there")
+        elif self._ready is None:
+            self._ready = self._attached
+            for each in self._candidates:
+                each.failure = ""
+            self.rise(ChildUp(self))
+
+    @property
+    def _leaves_when_down(self) -> bool:
+        """Whether to end the connection when the served volume goes down.
+
+        A standby may be up instead. And a mirror that is down keeps this client's locks on its remaining replicas. No
+        unlock can be sent to it, but the server releases the locks of a connection that ends.
+        """
+        return bool(self.standbys) or self.server_heals is not False
+
+    def _go_down(self, reason: str) -> None:
+        self._ready = None
+        current = self._candidates[0]
+        current.failure = f"{self.server if self.remote_subvolume in reason else self._place}: {reason}"
+        current.may_start = self._not_up_there or (self._absent and not self._hangs)
+        reason = "; ".join(sorted(each.failure for each in self._candidates if each.failure))
+        if self.state is State.DOWN or (self.state is State.UNKNOWN and 0 < self._attempts < self._first_attempts):
+            self.down_reason = reason
+        else:
+            self.rise(ChildDown(self, reason))
+
+    # --- fops --------------------------------------------------------------------------------------------------------
+
+    def relay(
+        self, fop: Callable[Concatenate[Any, P], Awaitable[R]], *args: P.args, **kwargs: P.kwargs
+    ) -> Awaitable[R]:
+        """Send any fop that has no method of its own in this class."""
+        procedure = BY_FOP.get(fop.__name__)
+        if procedure is None:
+            raise fail(errno.EOPNOTSUPP, f"{self.name}: {fop.__name__}")
+        return self._wind(procedure, *args)  # type: ignore[arg-type]
+
+    def _wind(self, procedure: Procedure, call: Call, *args: Any) -> Pending:
+        if self._ready is None:
+            raise fail(errno.ENOTCONN, f"{self.name}: {self.down_reason or 'not connected yet'}")
+        if call.groups and not self.send_gids:
+            call = attrs.evolve(call, groups=())
+        pending = self._ready.fop(procedure, call, wire_owner(call), args, self._fds.number)
+        if procedure.locks:
+            self._follow_lock(procedure, call, args, pending)
+        return pending
+
+    def send_now(self) -> None:
+        """Flush the messages that the connection is holding back, if it holds any back."""
+        send = getattr(self._ready and self._ready.connection, "send_now", None)
+        if send is not None:
+            send()
+
+    @property
+    def refuses_others(self) -> bool:
+        return self._ready is not None and self._ready.limits.refuses_others
+
+    @property
+    def server_heals(self) -> bool | None:
+        """Whether the server has anything to heal on request. None for an older volgraph server, which cannot."""
+        return self._ready is not None and self._ready.limits.known and self._ready.limits.heals
+
+    @property
+    def takes_glances(self) -> bool:
+        return self._ready is not None and self._ready.limits.glances
+
+    @property
+    def checks_free_paths(self) -> bool:
+        return self._ready is not None and self._ready.limits.free_paths
+
+    def glances(self, call: Call, paths: Paths) -> Awaitable[Seen]:
+        if self._ready is None or not self._ready.limits.glances:
+            return Translator.glances(self, call, paths)
+        if call.groups and not self.send_gids:
+            call = attrs.evolve(call, groups=())
+        return self._ready.glances(call, wire_owner(call), paths)
+
+    def lookup_along(self, call: Call, way: Way) -> Awaitable[LookedUp]:
+        """Look up a path with its path hint, in one message if the server supports that."""
+        if self._ready is None or self._ready.connection is None or len(way) < 2:
+            return look_along(self, call, way)
+        if not self._ready.limits.ways or len(way) > PLACES_MAX:
+            return self._lookups.along(self._ready.connection, call, way)
+        return self._wind(BY_FOP["lookup"], call.with_xdata({**(call.xdata or {}), WAY_KEY: encode_way(way)}), way[-1])
+
+    @property
+    def whole_files(self) -> bool:
+        """Whether the server accepts inline contents, as of the last attach.
+
+        The value persists while the server is offline, so that a mirror does not have to switch modes.
+        """
+        return self._contents_taken
+
+    @property
+    def health(self) -> str:
+        """The state followed by comma-separated warnings, in the same format as a brick's."""
+        is_old = self._ready is not None and self._ready.limits.first_release
+        return ", ".join([self.state.value, *[FIRST_RELEASE] * is_old])
+
+    @property
+    def chains(self) -> bool:
+        return self._ready is not None and self._ready.limits.chain
+
+    def chain(self, steps: Sequence[Step]) -> Awaitable[Sequence[Outcome[Any]]]:
+        """Send a compound request (see `Chaining`).
+
+        Only callers within this graph may use it, because the locks of served clients must be tracked individually.
+        """
+        if self._ready is None:
+            raise fail(errno.ENOTCONN, f"{self.name}: {self.down_reason or 'not connected yet'}")
+        call: Call = steps[0][1][0]
+        assert not call.client
+        return self._ready.chain(self, call, wire_owner(call), steps, self._fds.number)
+
+    def _follow_lock(self, procedure: Procedure, call: Call, args: Sequence[Any], pending: Pending) -> None:
+        """Track the locks that a reconnect loses, and those to release when a served client disconnects."""
+        if pending.waits_for_lock:
+            self._long_waits.follow(procedure.fop, args, pending)
+        if procedure.fop == "lk" and args[1] != LockCommand.GET:
+            self._fds.follow_lock(call, args[0], args[2], pending)
+        if call.client:
+            self._forwarded.follow(procedure, call, args, pending, self._unlock)
+
+    def _unlock(self, procedure: Procedure, call: Call, args: Sequence[Any]) -> None:
+        if self._attached is not None and not self._attached.ended.settled:
+            self._attached.fop(procedure, call, wire_owner(call), args, anonymous)
+
+    def disconnect(self, client: str) -> None:
+        self._forwarded.client_gone(client, self._unlock)
+        self._fds.client_gone(client)
+
+    def open(self, call: Call, loc: Loc, flags: int, fd: Fd) -> Awaitable[Any]:
+        return self._opening(fd, loc.gfid, flags, False, BY_FOP["open"], call, loc, flags)
+
+    def opendir(self, call: Call, loc: Loc, fd: Fd) -> Awaitable[Any]:
+        return self._opening(fd, loc.gfid, 0, True, BY_FOP["opendir"], call, loc)
+
+    def create(self, call: Call, loc: Loc, flags: int, mode: int, umask: int, fd: Fd) -> Awaitable[Made]:
+        return self._opening(fd, loc.gfid, flags, False, BY_FOP["create"], call, loc, flags, mode, umask)
+
+    def _opening(
+        self, fd: Fd, gfid: Gfid, flags: int, is_dir: bool, procedure: Procedure, call: Call, *args: Any
+    ) -> ReplyFuture[Any]:
+        """Send an open, opendir or create. The fd is anonymous until the reply supplies its number."""
+        if self._ready is not None and len(self._fds) >= self._ready.limits.open_fds:
+            most = self._ready.limits.open_fds
+            raise fail(errno.EMFILE, f"{self.name}: the server keeps {most} files open for one client")
+        pending = self._wind(procedure, call, *args)
+        slot = self._fds.add(fd, call, gfid, flags, is_dir)
+        future: ReplyFuture[Any] = ReplyFuture()
+
+        def answered() -> None:
+            try:
+                reply, slot.number = pending.result()
+            except OSError as error:
+                self._fds.drop(fd)
+                future.reject(error)
+                return
+            if isinstance(reply, Made):
+                slot.gfid = reply.iatt.gfid
+            if slot.released and self._attached is not None:
+                release(self._attached, slot)
+            future.resolve(reply)
+
+        pending.when_settled(answered)
+        return future
+
+    def flush(self, call: Call, fd: Fd) -> Awaitable[Acknowledged]:
+        """Send a flush, unless it could only release fcntl locks and this client has never requested one."""
+        if not self._fds.ever_locked and self._serves_a_brick and self._fds.number(fd) != ANONYMOUS:
+            return ReadyReply(Acknowledged())
+        pending = self._wind(BY_FOP["flush"], call, fd)
+        self._fds.follow_flush(call, fd, pending)
+        return pending
+
+    @property
+    def _serves_a_brick(self) -> bool:
+        """True if the server is up and has nothing to write back. For GlusterFS, only a cluster's bricks qualify."""
+        if self._ready is None or self._ready.limits.known:
+            return self._ready is not None and self._ready.limits.flush_only_unlocks
+        return bool(self._cluster_volume)
+
+    def release(self, fd: Fd) -> None:
+        slot = self._fds.drop(fd)
+        if slot is not None and self._attached is not None:
+            release(self._attached, slot)
+        if slot is not None and slot.appending is not None:
+            self.release(slot.appending)
+
+    def writev(self, call: Call, fd: Fd, data: Buffer, offset: int, flags: int = 0) -> Awaitable[Written]:
+        to_glusterfs = flags & os.O_APPEND and self._ready is not None and not self._ready.limits.known
+        if to_glusterfs and needs_second_fd(fd.slots.get(self)):
+            return started(append(self, call, fd, data, offset, flags), self.tasks)
+        return self._wind(BY_FOP["writev"], call, fd, data, offset, flags)
+
+    def readdir(self, call: Call, fd: Fd, size: int, offset: int) -> Awaitable[Entries]:
+        return self._listing(BY_FOP["readdir"], call, fd, size, offset)
+
+    def readdirp(self, call: Call, fd: Fd, size: int, offset: int) -> Awaitable[Entries]:
+        return self._listing(BY_FOP["readdirp"], call, fd, size, offset)
+
+    def _listing(self, procedure: Procedure, call: Call, fd: Fd, size: int, offset: int) -> ReplyFuture[Entries]:
+        """Read one page of a directory listing, without the `.` and `..` entries that GlusterFS sends.
+
+        An empty page would look like the end of the listing, so if a page has no other entries, request the next one. A
+        GlusterFS brick also returns an empty page if the next entry does not fit in `size`; retry with a larger size
+        then.
+
+        Pages are never prefetched, because their attributes would predate the caller's request.
+        """
+        future: ReplyFuture[Entries] = ReplyFuture()
+
+        def ask(size: int, offset: int) -> None:
+            pending = self._wind(procedure, call, fd, size, offset)
+            pending.when_settled(lambda: answered(pending, size, offset))
+
+        def answered(pending: Pending, size: int, offset: int) -> None:
+            try:
+                reply: Entries = pending.result()
+                entries = [entry for entry in reply.entries if entry.name not in DOTS]
+                if not entries and not reply.end and (reply.entries or size < ENTRY_BYTES_MAX):
+                    ask(max(size, ENTRY_BYTES_MAX), reply.entries[-1].offset if reply.entries else offset)
+                    return
+            except OSError as error:
+                future.reject(error)
+                return
+            future.resolve(Entries(entries, reply.end or not reply.entries, reply.xdata))
+
+        ask(size, offset)
+        return future
+
+    def fgetxattr(self, call: Call, fd: Fd, name: str | None) -> Awaitable[Xattrs]:
+        """Get xattrs of an open file, hiding the keys that a GlusterFS brick hides from getxattr."""
+        if self._ready is not None and not self._ready.limits.known:
+            if not name:
+                return without_unlisted(self._wind(BY_FOP["fgetxattr"], call, fd, name))
+            if is_unreadable(name):
+                raise fail(errno.ENODATA, name)
+        return self._wind(BY_FOP["fgetxattr"], call, fd, name)
+
+    def xattrop(self, call: Call, loc: Loc, kind: XattropKind, values: Mapping[str, bytes]) -> Awaitable[Xattrs]:
+        if self._ready is None or self._ready.limits.known or call.asked(MISSED_KEY) is None:
+            return self._wind(BY_FOP["xattrop"], call, loc, kind, values)
+        for each, counts in one_name_a_call(call, values):
+            answer = self._wind(BY_FOP["xattrop"], each, loc, kind, counts)
+        return answer
+
+    def setattr(self, call: Call, loc: Loc, new: NewAttributes) -> Awaitable[Any]:
+        return self._wind(BY_FOP["setattr"], call, loc, self._with_own_time(new))
+
+    def fsetattr(self, call: Call, fd: Fd, new: NewAttributes) -> Awaitable[Any]:
+        return self._wind(BY_FOP["fsetattr"], call, fd, self._with_own_time(new))
+
+    def _with_own_time(self, new: NewAttributes) -> NewAttributes:
+        """Replace `NOW_NS` with this client's time, because a GlusterFS brick takes the time from the sender."""
+        if NOW_NS not in (new.atime_ns, new.mtime_ns, new.ctime_ns):
+            return new
+        now = self.seams.clock.time_ns()
+        times = {name: now for name in ("atime_ns", "mtime_ns", "ctime_ns") if getattr(new, name) == NOW_NS}
+        return attrs.evolve(new, **times)
+
+    async def getspec(self, call: Call, key: str, flags: int = 0) -> Volfile:
+        if self._ready is None:
+            raise fail(errno.ENOTCONN, f"{self.name}: {self.down_reason}")
+        return Volfile(await ask_for_spec(self._ready, key))

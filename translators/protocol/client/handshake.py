@@ -1,0 +1,338 @@
+"""Client connection setup: connect, list the server's RPC programs, find the brick's port and attach."""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from typing import TYPE_CHECKING, Protocol
+
+import anyio
+
+from volgraph.graph import ProtocolError, State, fail
+from volgraph.graph._attrs import frozen
+from volgraph.graph.net.asyncio import Sockets
+from volgraph.graph.net.base import Network
+from volgraph.graph.runtime.seams import Clock, Seams
+from volgraph.graph.runtime.syscalls import folder_of, own_folder
+
+from ..wire import codecs, handshake, rpc
+from ..wire.handshake import Limits, Program
+from ..wire.xdr import Reader
+from .connection import Calls, Endpoint
+
+if TYPE_CHECKING:
+    from ssl import SSLContext
+
+FETCH_SECONDS = 30.0
+VOLUMES_TOLD_MAX = 20
+"""Maximum number of a server's volumes that an error message lists."""
+
+DENIED = "the server takes calls from ports below 1024 only"
+DENIED_BY_GLUSTERD = f"{DENIED}: write `option rpc-auth-allow-insecure on` into its glusterd.vol, and start it again"
+NOT_RUNNING = "the process of this brick does not run"
+WANTS_TLS = "the server closes the connection at the first call"
+NO_SPEC_OVER_TLS = (
+    "Perhaps it wants TLS, over which no spec is fetched: copy the file of the spec from that machine, and name that"
+)
+SPEAKS_NO_TLS = "the server closes the connection when TLS begins"
+
+
+@frozen
+class HandedOut:
+    """A spec fetched from a server. `by_glusterd` is true if glusterd generated it for bricks that it manages."""
+
+    text: str
+    by_glusterd: bool
+
+
+class Refused(Exception):
+    """The server denied this client access. The client must back off: an immediate retry would also be denied."""
+
+
+async def connect(
+    network: Network, host: str, port: int, calls: Calls, context: SSLContext | None = None
+) -> list[Program]:
+    """Connect, with TLS if `context` is given, and return the RPC programs that the server supports.
+
+    On failure the caller must end `calls`. Raise EACCES if the server rejects calls from this source port, and EPROTO
+    if it appears that only one side uses TLS.
+    """
+    if context is None:
+        calls.connection = await network.connect(host, port, calls)
+    else:
+        from volgraph.graph.net import tls  # imported late: few volumes use TLS
+
+        calls.connection = connection = await tls.connect(network, host, port, calls, context)
+        try:
+            await connection.ready
+        except ConnectionError:
+            raise OSError(errno.EPROTO, SPEAKS_NO_TLS) from None
+    if calls.ended.settled:
+        calls.connection.close()
+        raise fail(errno.ECONNRESET, f"{host}:{port}")
+    try:
+        programs: list[Program] = await calls.ask(
+            rpc.DUMP_PROGRAM,
+            rpc.DUMP_VERSION,
+            handshake.DUMP,
+            handshake.dump_request(),
+            handshake.read_dump_reply,
+            rpc.AUTH_V2,  # GlusterFS uses the older credential for this call only
+        )
+    except PermissionError as error:
+        error.strerror = DENIED_BY_GLUSTERD if port == handshake.PORT else DENIED
+        error.filename = None  # with the client's name in them, identical errors would compare as different
+        raise
+    except OSError as error:
+        if context is None and error.errno == errno.ENOTCONN:
+            raise OSError(errno.EPROTO, WANTS_TLS) from None
+        raise
+    return programs
+
+
+async def connect_to_brick(
+    network: Network,
+    host: str,
+    port: int | None,
+    volume: str,
+    new_calls: Callable[[], Calls],
+    context: SSLContext | None = None,
+) -> Calls:
+    """Return a connection to a server that supports version 4 of the fop program.
+
+    If `port` is None, ask the port map for the brick's port. Raise EPROTONOSUPPORT, ENOENT or any error of `connect`.
+    """
+    if context is not None and port is None:
+        port = await _port_in_the_clear(network, host, volume, new_calls())
+    calls = new_calls()
+    try:
+        programs = await connect(network, host, port or handshake.PORT, calls, context)
+        if port is None and not _speaks(programs) and _listed(programs, rpc.PORTMAP_PROGRAM):
+            port = await _brick_port(calls, volume)
+            calls.end("this connection was for the port map only")
+            calls = new_calls()
+            programs = await connect(network, host, port, calls)
+        if not _speaks(programs):
+            raise fail(errno.EPROTONOSUPPORT, f"{host}:{port or handshake.PORT} speaks no file operations of version 4")
+    except BaseException:
+        calls.end("not attached")
+        raise
+    return calls
+
+
+async def _port_in_the_clear(network: Network, host: str, volume: str, calls: Calls) -> int:
+    """Return the brick's port, asking the port map without TLS.
+
+    glusterd's port map does not use TLS even if the bricks do. If the server has no port map, return the default port,
+    so that the caller asks that server for the volume over TLS. Raise ENOENT if the brick is not running.
+    """
+    try:
+        if _listed(await connect(network, host, handshake.PORT, calls), rpc.PORTMAP_PROGRAM):
+            return await _brick_port(calls, volume)
+    except FileNotFoundError:
+        raise
+    except (OSError, ProtocolError):
+        pass  # the server may accept only TLS
+    finally:
+        calls.end("this connection was for the port map only")
+    return handshake.PORT
+
+
+def _listed(programs: list[Program], number: int) -> bool:
+    return any(program.number == number for program in programs)
+
+
+def _speaks(programs: list[Program]) -> bool:
+    return any((program.number, program.version) == (rpc.FOPS_PROGRAM, rpc.FOPS_VERSION) for program in programs)
+
+
+async def _brick_port(calls: Calls, volume: str) -> int:
+    """Ask the port map for the brick's port. Raise ENOENT if the brick is not running."""
+    op_ret, _, port = await calls.ask(
+        rpc.PORTMAP_PROGRAM,
+        rpc.PORTMAP_VERSION,
+        handshake.PORT_BY_BRICK,
+        handshake.port_request(volume),
+        handshake.read_port_reply,
+    )
+    if op_ret < 0 or not 0 < port < 65536:
+        raise OSError(errno.ENOENT, NOT_RUNNING)
+    return int(port)
+
+
+async def attach(calls: Calls, volume: str, options: Mapping[str, str], set_state: Callable[[State], None]) -> None:
+    """Attach to a volume and store the server's limits in `calls`.
+
+    Raise `Refused` if the server denies this client access, and `OSError` for any other failure.
+
+    `set_state` receives the volume's state while the reply is being decoded, not when this task resumes. The server may
+    send a newer state right after the reply. Applied later, the older state would overwrite it, and the client would
+    stay down forever.
+    """
+
+    def read(reader: Reader) -> tuple[int, int, dict[str, bytes]]:
+        op_ret, op_errno, answered = handshake.read_setvolume_reply(reader)
+        if op_ret >= 0:
+            calls.limits = Limits.from_options(answered)
+            set_state(handshake.state_from_options(answered))
+        return op_ret, op_errno, answered
+
+    request = {"remote-subvolume": volume, "fops-version": str(rpc.FOPS_PROGRAM), **options}
+    answer: tuple[int, int, dict[str, bytes]] = await calls.ask(
+        rpc.HANDSHAKE_PROGRAM,
+        rpc.HANDSHAKE_VERSION,
+        handshake.SETVOLUME,
+        handshake.setvolume_request(request),
+        read,
+    )
+    op_ret, op_errno, answered = answer
+    if op_ret < 0:
+        reason = codecs.old_text(answered, "ERROR") or ""
+        if op_errno == errno.EACCES:
+            raise Refused(f"{volume}: refused: {reason[:200]}")
+        raise _refused(op_errno, errno.EPROTO, f"{volume}: {reason[:200]}")
+
+
+async def ask_for_spec(calls: Calls, key: str) -> str:
+    """Return the spec that the server publishes under `key`. Raise ENOENT if there is none."""
+    op_ret, op_errno, spec = await calls.ask(
+        rpc.HANDSHAKE_PROGRAM,
+        rpc.HANDSHAKE_VERSION,
+        handshake.GETSPEC,
+        handshake.getspec_request(key),
+        handshake.read_getspec_reply,
+    )
+    if op_ret < 0:
+        raise _refused(op_errno, errno.ENOENT, key)
+    return str(spec)
+
+
+async def _what_there_is(calls: Calls, programs: list[Program], key: str) -> str:
+    """Return a message that explains why the server has no spec under `key` and suggests the next step."""
+    if not _listed(programs, rpc.GLUSTERD_PROGRAM):
+        return f"The server has no spec with the id {key} (its option volume-filename sets one)"
+    names: list[str] = await calls.ask(
+        rpc.GLUSTERD_PROGRAM,
+        rpc.GLUSTERD_VERSION,
+        handshake.LIST_VOLUMES,
+        handshake.volumes_request(),
+        handshake.read_volumes_reply,
+        rpc.AUTH_V2,
+    )
+    volume, _, path = key.partition("/")
+    if volume in names:
+        return f"No volume {key} there. For a path in the volume {volume} write {volume}:/{path}"
+    told = ", ".join(names[:VOLUMES_TOLD_MAX]) + (", ..." if len(names) > VOLUMES_TOLD_MAX else "")
+    return f"No volume {key} there. " + (f"The server has: {told}" if told else "The server has no volumes yet")
+
+
+def _refused(op_errno: int, default: int, subject: str) -> OSError:
+    """Return an error with the server's errno, or with `default` if the server sent none."""
+    return fail(op_errno if op_errno > 0 else default, subject)
+
+
+class _Fetcher:
+    """The owner of a one-shot connection that fetches a spec."""
+
+    name = "getspec"
+
+    def connection_ended(self, calls: Calls, reason: str) -> None:
+        pass
+
+    def called_back(self, procedure: int, reader: Reader) -> None:
+        pass
+
+
+async def fetch_spec(
+    network: Network, host: str, key: str, port: int = handshake.PORT, seconds: float = FETCH_SECONDS
+) -> HandedOut:
+    """Fetch a volume's spec from a server or glusterd. Raise ENOENT, ETIMEDOUT, EPROTO or a connection error."""
+    calls = Calls(_Fetcher(), Clock().monotonic, 0, 0)
+    try:
+        with anyio.fail_after(seconds):
+            programs = await connect(network, host, port, calls)
+            try:
+                return HandedOut(await ask_for_spec(calls, key), _listed(programs, rpc.GLUSTERD_PROGRAM))
+            except FileNotFoundError as error:
+                error.strerror = await _what_there_is(calls, programs, key)
+                raise
+    except TimeoutError as error:
+        raise fail(errno.ETIMEDOUT, f"{host}:{port}") from error
+    except ProtocolError as error:
+        raise fail(errno.EPROTO, f"{host}:{port}") from error
+    except OSError as error:
+        if error.strerror == WANTS_TLS:
+            error.strerror += f". {NO_SPEC_OVER_TLS}"
+        raise
+    finally:
+        calls.end("the spec was fetched")
+
+
+def reason_of(error: OSError | ProtocolError) -> str:
+    """Return a one-line, human-readable reason for a connection failure."""
+    if isinstance(error, TimeoutError) and error.errno is None:
+        return "no answer in time"
+    if isinstance(error, OSError) and error.strerror:
+        return error.strerror + (f": {error.filename}" if error.filename else "")
+    return str(error)
+
+
+# --- silent_servers ---------------------------------------------------------------------------------------------------
+# A list of servers that timed out and have not replied since, shared by all processes of one user.
+#
+# A user who runs several commands in a row waits the full timeout for a hung server only once. Each later process gives
+# that server one second, continues without it and retries in the background.
+#
+# Each entry is an empty file that expires after a minute. A long-running process such as `volgraph keep` keeps retrying
+# and renews the entry. Without the expiry, a server that is merely slow would never get more than that one second.
+
+QUICK_SECONDS = 1.0
+NOTED_SECONDS = 60.0
+
+
+class Client(Protocol):
+    """The part of protocol/client that this module needs."""
+
+    @property
+    def endpoint(self) -> Endpoint: ...
+    @property
+    def seams(self) -> Seams: ...
+
+
+def is_silent(client: Client) -> bool:
+    if _is_simulated(client):
+        return False
+    try:
+        found = os.stat(_note_of(client))
+    except OSError:
+        return False
+    age = client.seams.clock.time_ns() / 1e9 - found.st_mtime
+    return found.st_uid == os.geteuid() and 0 <= age < NOTED_SECONDS
+
+
+def note(client: Client, silent: bool) -> None:
+    """Record that the server has replied, or that it was silent for the full timeout.
+
+    Errors are ignored. Without the list's directory, each process waits the full timeout.
+    """
+    if _is_simulated(client):
+        return
+    with suppress(OSError):
+        if silent:
+            own_folder()
+            with open(_note_of(client), "w"):  # updates the mtime if the file exists
+                pass
+        else:
+            os.unlink(_note_of(client))
+
+
+def _is_simulated(client: Client) -> bool:
+    """Return whether the network is simulated. Simulated servers may have the same names as real ones."""
+    return not isinstance(client.seams.network, Sockets)
+
+
+def _note_of(client: Client) -> str:
+    endpoint = client.endpoint
+    return f"{folder_of(os.geteuid())}/{endpoint.host.replace('/', '%')}:{endpoint.port or ''}.silent"

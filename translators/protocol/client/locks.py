@@ -1,0 +1,242 @@
+"""Locks that protocol/client takes on behalf of the clients that its own graph serves.
+
+The server releases all locks of a connection when the connection ends. When a served client disconnects, however, this
+connection stays open, so that client's locks are released individually and its blocked requests are withdrawn.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import os
+from collections.abc import Callable, Sequence
+from functools import lru_cache
+from hashlib import blake2b
+from typing import Any
+
+from volgraph.graph import Call, EntryLockCommand, Flock, Gfid, Loc, LockCommand, LockType, Translator
+from volgraph.graph._attrs import define, field
+from volgraph.translators.storage.locks import WITHDRAW_KEY
+
+from ..wire.procedures import ANONYMOUS, BY_FOP, Procedure
+from ..wire.rpc import lock_owner
+from .connection import Pending
+
+Send = Callable[[Procedure, Call, Sequence[Any]], None]
+EVERY_TIME = 1 << 30
+"""Larger than any real lock count. Subtracting it clears the count."""
+Key = tuple[Any, ...]
+
+
+@define(eq=False)
+class ForwardedLock:
+    """A lock that was taken `count` times, and the call that releases it."""
+
+    unlock: Procedure
+    call: Call
+    args: tuple[Any, ...]
+    count: int = 0
+    in_flight: int = 0
+    """The fcntl requests in `count` that await a reply. They may be granted after an unlock, so they stay counted."""
+
+
+class ForwardedLocks:
+    """The forwarded locks of all served clients."""
+
+    def __init__(self) -> None:
+        self._by_client: dict[str, dict[Key, ForwardedLock]] = {}
+        self._waiting: dict[str, dict[Pending, ForwardedLock]] = {}
+        """Blocked fcntl lock requests, each with the call that withdraws it.
+
+        Unlocking the whole file would be wrong, because the lock owner may hold other locks.
+        """
+
+    def follow(self, procedure: Procedure, call: Call, args: Sequence[Any], pending: Pending, send: Send) -> None:
+        """Track a lock fop that was just sent on behalf of a served client."""
+        key, lock, change = _understood(procedure, call, args)
+        if change < 0:
+            self._released(call.client, key, -change)
+        elif change:
+            locks = self._by_client.setdefault(call.client, {})
+            # counted before the grant: the same unlock withdraws a blocked request
+            tracked, is_fcntl = locks.setdefault(key, lock), procedure.fop == "lk"
+            tracked.count += 1
+            tracked.in_flight += is_fcntl
+            if is_fcntl and args[1] == LockCommand.WAIT:
+                flock: Flock = args[2]
+                unlock = (args[0], LockCommand.SET, Flock(LockType.UNLOCK, flock.start, flock.length))
+                request = ForwardedLock(procedure, call.with_xdata({WITHDRAW_KEY: 1}), unlock)
+                self._waiting.setdefault(call.client, {})[pending] = request
+
+            def settled() -> None:
+                tracked.in_flight -= is_fcntl
+                self._waits_no_more(call.client, pending)
+                try:
+                    pending.result()
+                except OSError:
+                    self._released(call.client, key, 1)
+                else:
+                    if key not in self._by_client.get(call.client, {}):  # granted after its client disconnected
+                        send(lock.unlock, lock.call, lock.args)
+
+            pending.when_settled(settled)
+
+    def _released(self, client: str, key: Key, count: int) -> None:
+        locks = self._by_client.get(client, {})
+        lock = locks.get(key)
+        if lock is None:
+            return
+        lock.count = max(lock.count - count, lock.in_flight)
+        if lock.count <= 0:
+            del locks[key]
+        if not locks:
+            del self._by_client[client]
+
+    def _waits_no_more(self, client: str, pending: Pending) -> None:
+        waiting = self._waiting.get(client, {})
+        if waiting.pop(pending, None) is not None and not waiting:
+            del self._waiting[client]
+
+    def holders(self, gfid: Gfid, domain: str, name: bytes | None) -> list[str]:
+        """Return the served clients that hold or await an object's inodelk (`name` is None) or entrylk."""
+        kind = "inodelk" if name is None else "entrylk"
+        return [
+            client
+            for client, locks in self._by_client.items()
+            if any(key[:3] == (kind, domain, gfid) and (not name or key[3] in (name, None, b"")) for key in locks)
+        ]
+
+    def client_gone(self, client: str, send: Send) -> None:
+        """Withdraw a served client's blocked requests and release its locks."""
+        for request in list(self._waiting.pop(client, {}).values()):
+            send(request.unlock, request.call, request.args)
+        for lock in self._by_client.pop(client, {}).values():
+            for _ in range(1 if lock.unlock.fop == "lk" else lock.count):
+                send(lock.unlock, lock.call, lock.args)
+
+    def clear(self) -> None:
+        """Forget all locks. The server released them when the connection ended."""
+        self._by_client.clear()
+        self._waiting.clear()
+
+
+def _understood(procedure: Procedure, call: Call, args: Sequence[Any]) -> tuple[Key, ForwardedLock, int]:
+    """Return the lock's key, the call that releases it, and the change in its count (negative for an unlock)."""
+    call = call.with_xdata(None)
+    key: Key
+    if procedure.fop == "lk":
+        fd, command, flock = args
+        key = "lk", fd.gfid, call.lk_owner
+        lock = ForwardedLock(procedure, call, (fd, LockCommand.SET, Flock(LockType.UNLOCK)))
+        if command == LockCommand.GET:
+            return key, lock, 0
+        if flock.type != LockType.UNLOCK:
+            return key, lock, 1
+        whole = (flock.start, flock.length) == (0, 0)
+        return key, lock, -EVERY_TIME if whole else 0  # after a partial unlock, other ranges may still be locked
+    if procedure.fop in ("inodelk", "finodelk"):
+        domain, where, _, flock = args
+        key = "inodelk", domain, where.gfid, flock.start, flock.length, call.lk_owner
+        unlock = Flock(LockType.UNLOCK, flock.start, flock.length)
+        lock = ForwardedLock(BY_FOP["inodelk"], call, (domain, Loc(where.gfid), LockCommand.SET, unlock))
+        return key, lock, -1 if flock.type == LockType.UNLOCK else 1
+    domain, where, name, command, kind = args
+    key = "entrylk", domain, where.gfid, name, call.lk_owner
+    lock = ForwardedLock(BY_FOP["entrylk"], call, (domain, Loc(where.gfid), name, EntryLockCommand.UNLOCK, kind))
+    return key, lock, -1 if command == EntryLockCommand.UNLOCK else 1
+
+
+def anonymous(fd: object) -> int:
+    """Return the fd number for an unlock. An unlock needs no open fd, and the fd may already be closed."""
+    return ANONYMOUS
+
+
+# --- lock_owners ------------------------------------------------------------------------------------------------------
+# The lock owner that protocol/client sends to its server.
+#
+# The server treats everything on one connection as coming from one client. But a graph that serves clients of its own
+# forwards all their calls over one connection, and two of them may use the same lock owner. The owner on the wire
+# therefore also depends on the client. Otherwise one client could acquire or release another's lock.
+
+OWNER_BYTES_MAX = 64
+DIGEST_BYTES = 16
+
+
+def wire_owner(call: Call) -> bytes:
+    """Return the caller's lock owner, or a digest of client and owner for a forwarded call or an overlong owner."""
+    owner = call.lk_owner or lock_owner(call)
+    if not call.client and len(owner) <= OWNER_BYTES_MAX:
+        return owner
+    return _digest(call.client, owner)
+
+
+@lru_cache(maxsize=4096)
+def _digest(client: str, owner: bytes) -> bytes:
+    return blake2b(owner, digest_size=DIGEST_BYTES, key=blake2b(client.encode(), digest_size=32).digest()).digest()
+
+
+# --- long_waits -------------------------------------------------------------------------------------------------------
+# Warnings about long waits for a lock that another client holds.
+#
+# A suspended client keeps its connection, and therefore its locks, because its kernel keeps the connection alive. The
+# server must not revoke the locks, since the client may resume its change at any time. The protocol does not reveal who
+# holds a lock.
+#
+# Application (fcntl) locks are not watched, because an application may hold them for as long as it likes.
+
+log = logging.getLogger("volgraph")
+
+LONG_SECONDS = 3.0
+AGAIN_SECONDS = 60.0
+"""Minimum interval between warnings."""
+ADVICE = (
+    "if a program that uses the volume is stopped (Ctrl-Z, a debugger), here or on another machine, let it go on (fg,"
+    " kill -CONT) or end it; one that blocks its event loop after a change needs the option eager-entry-lock off"
+)
+IN_A_CLUSTER = "; or GlusterFS is moving the file: gluster volume status VOLUME tasks"
+
+
+@define(eq=False)
+class LongWaits:
+    """Watches the blocking lock requests of one client."""
+
+    client: Translator
+    server: str
+    in_cluster: bool = False
+    _waiting: dict[Pending, tuple[float, str]] = field(init=False, factory=dict)
+    """Requests that no warning has covered yet, oldest first, each with its start time and what it waits for."""
+    _watching: bool = field(init=False, default=False)
+    _told_at: float = field(init=False, default=-math.inf)
+
+    def follow(self, fop: str, args: Sequence[Any], request: Pending) -> None:
+        """Watch a request. Call this for every blocking lock request."""
+        if fop == "lk":
+            return
+        self._waiting[request] = request.sent_at, _subject(fop, args)
+        request.when_settled(lambda: self._forget(request))
+        if not self._watching:
+            self._watching = True
+            self.client.tasks.start_daemon(self._watch())
+
+    def _forget(self, request: Pending) -> None:
+        self._waiting.pop(request, None)
+
+    async def _watch(self) -> None:
+        clock = self.client.seams.clock
+        while self._waiting:
+            request, (since, subject) = next(iter(self._waiting.items()))
+            await clock.sleep(max(0.0, max(since + LONG_SECONDS, self._told_at + AGAIN_SECONDS) - clock.monotonic()))
+            if request in self._waiting:
+                self._told_at = clock.monotonic()
+                self._waiting.clear()
+                where = f"{self.client.name} ({self.server})"
+                advice = ADVICE + (IN_A_CLUSTER if self.in_cluster else "")
+                log.warning("waiting for another program, which has locked %s on %s: %s", subject, where, advice)
+        self._watching = False
+
+
+def _subject(fop: str, args: Sequence[Any]) -> str:
+    """Describe the locked object for a warning. `args` starts with the domain, the object and any entry name."""
+    if fop in ("entrylk", "fentrylk"):
+        return f"the name {os.fsdecode(args[2])!r}" if args[2] else "a directory"
+    return "a file or directory"

@@ -1,0 +1,328 @@
+"""Fop dispatch for one attached client: decode the request, call the volume and encode the reply."""
+
+from __future__ import annotations
+
+import errno
+import logging
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any
+
+from volgraph.graph import (
+    Acknowledged,
+    Buffer,
+    Call,
+    Data,
+    Entries,
+    Entry,
+    Fd,
+    Loc,
+    Made,
+    ProtocolError,
+    ReadyReply,
+    ReplyFuture,
+    Translator,
+    fail,
+    is_outcome_unknown,
+)
+from volgraph.graph._attrs import define, field
+from volgraph.graph.errors import errno_of
+from volgraph.graph.features import FREE_PATH_KEY
+from volgraph.graph.net.base import Peer
+from volgraph.graph.reply_checks import fault_in_words
+from volgraph.graph.runtime.tasks import Tasks
+from volgraph.graph.types import as_buffer
+
+from ..client.fds import REOPENING
+from ..gluster_compat import HEALER_FOPS, AnnouncedNames, NestedNames, nested_names
+from ..wire import codecs, rpc
+from ..wire.extensions import CHAIN, GLANCES
+from ..wire.fields import DOTS
+from ..wire.procedures import PROCEDURES, RESULT, Procedure
+from ..wire.rpc import Accept, CallHeader
+from ..wire.xdr import Reader
+from .extensions import (
+    ServedChain,
+    ToldChanges,
+    answers_glances,
+    attached,
+    make_file,
+    require_free_path,
+    serve_glances,
+    served_along,
+    tell_status,
+)
+from .fds import ServedFds
+
+log = logging.getLogger("volgraph.server")
+
+OUTSTANDING_MAX = 4096
+"""Maximum number of in-flight calls per client.
+
+Blocking locks do not count. The server must keep reading, because the next call may be the unlock that they wait for.
+"""
+LOCKS_WAITING_MAX = 65536
+"""Maximum number of blocked lock requests per client."""
+SPECIAL = {**HEALER_FOPS, "mknod": make_file, "getxattr": tell_status, "lookup": served_along}
+"""Special-case handlers by fop. Each returns None for an ordinary call."""
+EMPTY_DIRECTORY_OFFSET = 1
+"""The offset after `.` and `..` in an empty directory."""
+SUCCESS = RESULT.pack(0, 0) + codecs.NULL_DICT
+
+
+@define(eq=False)
+class Serving:
+    """Executes the fops of one attached client.
+
+    `send` sends a reply. `reply_bytes_max` limits one read or one page of a listing. `resume` is called after each
+    deferred reply, because there may then be capacity for more calls. `process` is the peer process of a unix socket.
+    """
+
+    volume: Translator
+    client: str
+    tasks: Tasks
+    send: Callable[[Sequence[Buffer]], None]
+    reply_bytes_max: int
+    resume: Callable[[], None]
+    process: Peer | None = None
+    told_changes: ToldChanges | None = field(init=False, default=None)
+    client_gone: bool = field(init=False, default=False)
+    outstanding: int = field(init=False, default=0)
+    bytes_held: int = field(init=False, default=0)
+    """The number of bytes that the in-flight calls write or may read."""
+    locks_waiting: int = field(init=False, default=0)
+    announced: AnnouncedNames = field(init=False, factory=AnnouncedNames)
+    fds: ServedFds = field(init=False)
+    names: NestedNames | None = field(init=False)
+    answers_glances: bool = field(init=False)
+
+    def __attrs_post_init__(self) -> None:
+        self.fds = ServedFds(self.volume.release)
+        self.names = nested_names(self.volume)
+        self.answers_glances = self.names is None and answers_glances(self.volume)
+        attached.setdefault(self.volume, {})[self.client] = set()
+
+    def end(self) -> None:
+        """Release the locks and fds of a disconnected client. In-flight calls finish, but their replies are dropped."""
+        self.client_gone = True
+        attached[self.volume].pop(self.client, None)
+        if self.told_changes is not None:
+            self.told_changes.end()
+        self.volume.disconnect(self.client)
+        self.fds.release_all()
+
+    def take(self, header: CallHeader, reader: Reader) -> None:
+        """Execute one call. If the volume replies synchronously, send the reply immediately, without a task."""
+        procedure = PROCEDURES.get(header.procedure)
+        if procedure is None:
+            if header.procedure == CHAIN:
+                ServedChain(self, header).begin(reader)
+            elif header.procedure == GLANCES:
+                serve_glances(self, header, reader)
+            elif header.procedure:
+                self.send((rpc.reply(header.xid, 0, Accept.PROCEDURE_UNKNOWN),))
+            else:
+                self._reply(header.xid, SUCCESS)
+            return
+        args: list[Any] = []
+        try:
+            answer = self.wind(header, procedure, reader, args)
+        except ProtocolError:
+            self.send((rpc.reply(header.xid, 0, Accept.GARBAGE_ARGUMENTS),))
+        except Exception as error:
+            self._fail(header.xid, procedure, error)
+        else:
+            if type(answer) is ReadyReply:
+                self._succeed(header.xid, procedure, args, answer.value)
+            elif answer is not None:
+                self._reply_later(header.xid, procedure, args, answer)
+
+    def caller(self, header: CallHeader) -> Call | None:
+        """Return the caller for a call that opens nothing, or None if the credential flavour is unknown."""
+        call = rpc.read_credential(header, self.client)
+        return _by(self.process, call) if call is not None and self.process is not None and self.process.uid else call
+
+    def wind(self, header: CallHeader, procedure: Procedure, reader: Reader, args: list[Any]) -> Awaitable[Any] | None:
+        """Decode the request into `args` and call the fop. Return None if the reply has already been sent."""
+        call = rpc.read_credential(header, self.client)
+        if call is None:
+            self.send((rpc.denied(header.xid),))
+            return None
+        opens_again = False
+        if self.process is not None and self.process.uid:
+            opens_again = call.pid == REOPENING.pid and procedure.fop == "open"
+            call = _by(self.process, call)
+        if not procedure.fop:
+            raise fail(errno.EOPNOTSUPP)
+        values = procedure.decode_request(reader)
+        if procedure.releases:
+            self.fds.release(values[1])
+            self._reply(header.xid, SUCCESS)
+            return None
+        call.xdata = procedure.xdata(values)
+        args += procedure.arguments(values, self.fds.resolve)
+        return self.start(procedure, call, args, opens_again)
+
+    def start(self, procedure: Procedure, call: Call, args: list[Any], opens_again: bool = False) -> Awaitable[Any]:
+        """Call the fop of a decoded request."""
+        if self.locks_waiting >= LOCKS_WAITING_MAX and procedure.blocks(args):
+            raise fail(errno.ENOLCK)
+        if self.names is not None:
+            self.names.rename_request(call, args, procedure.locks)
+        if procedure.asks_for_bytes:
+            args[1] = min(args[1], self.reply_bytes_max)
+        if call.xdata and FREE_PATH_KEY in call.xdata and procedure.fop in ("create", "mknod"):
+            require_free_path(self, call, args[0])
+        if procedure.opens:
+            self.fds.check_room()
+            flags = args[1] if len(args) > 1 else 0
+            args.append(Fd(args[0].gfid, flags, is_dir=procedure.fop == "opendir"))
+        if procedure.fop == "xattrop":
+            call = self.announced.put_on_record(call, *args)
+        answer: Awaitable[Any] | None = None
+        if opens_again:
+            answer = _opened_again(self.volume, call, *args)
+        elif procedure.fop in SPECIAL:
+            answer = SPECIAL[procedure.fop](self.volume, call, args)
+        return getattr(self.volume, procedure.fop)(call, *args) if answer is None else answer
+
+    def _reply_later(self, xid: int, procedure: Procedure, args: list[Any], answer: Awaitable[Any]) -> None:
+        """Send the reply when the fop completes."""
+
+        def answered(future: ReplyFuture[Any]) -> None:
+            try:
+                reply = future.result()
+            except Exception as error:
+                self._fail(xid, procedure, error)
+            else:
+                self._succeed(xid, procedure, args, reply)
+
+        self.follow(procedure, args, answer, answered)
+
+    def follow(
+        self,
+        procedure: Procedure,
+        args: list[Any],
+        answer: Awaitable[Any],
+        answered: Callable[[ReplyFuture[Any]], None],
+    ) -> None:
+        """Call `answered` when the fop completes. Until then the call counts as in flight and its fds stay open."""
+        future = self.tasks.coming(answer)
+        blocks = procedure.blocks(args)
+        size = args[1] if procedure.asks_for_bytes else 0 if procedure.data_at is None else len(args[procedure.data_at])
+        self.locks_waiting += blocks
+        self.outstanding += not blocks
+        self.bytes_held += size
+        fds_in_use = [arg for arg in args if type(arg) is Fd and self.fds.begin_use(arg)]
+
+        def settled() -> None:
+            self.locks_waiting -= blocks
+            self.outstanding -= not blocks
+            self.bytes_held -= size
+            if self.client_gone and procedure.locks:  # the lock was granted after `end` released the others
+                self.volume.disconnect(self.client)
+            answered(future)
+            for fd in fds_in_use:
+                self.fds.end_use(fd)
+            self.resume()
+
+        future.when_settled(settled)
+
+    # --- replies -----------------------------------------------------------------------------------------------------
+
+    def _succeed(self, xid: int, procedure: Procedure, args: list[Any], answer: Any) -> None:
+        """Encode and send a successful reply.
+
+        Nothing is sent until the whole reply is known to be bytes. After a partial message, the client would take the
+        next message for file data.
+        """
+        number: int | None = None
+        try:
+            if self.names is not None:
+                self.names.rename_answer(answer)
+            if procedure.opens:
+                fd: Fd = args[-1]
+                if isinstance(answer, Made):
+                    fd.gfid = answer.iatt.gfid
+                if self.client_gone:
+                    self.volume.release(fd)
+                    return
+                number = self.fds.add(fd)
+            elif procedure.lists:
+                answer = _with_dots(answer, args[0], args[2])
+            elif procedure.reads and type(answer.data) is not bytearray:
+                answer = _sendable(answer)
+            body = procedure.encode_reply(answer, number or 0)
+        except Exception as error:
+            if number is not None:  # the client will never learn this fd number
+                self.fds.release(number)
+            elif procedure.opens:
+                self.volume.release(args[-1])
+            self._fail(xid, procedure, error)
+            return
+        if self.told_changes is not None and procedure.fop == "lk":
+            self.told_changes.tell_now()
+        if procedure.reads:
+            self.send((rpc.reply(xid, len(body) + len(answer.data)), body, answer.data))
+        else:
+            self._reply(xid, body)
+
+    def _fail(self, xid: int, procedure: Procedure, error: Exception) -> None:
+        self._reply(xid, self.failure(procedure, error))
+
+    def failure(self, procedure: Procedure, error: Exception) -> bytes:
+        """Encode a failure. Only the errno is sent; the rest of the error stays in this process.
+
+        An unknown outcome is sent as ENOTCONN, so that replication in the client also treats the outcome as unknown.
+        """
+        code = errno.EIO
+        if isinstance(error, OSError):
+            code = errno.ENOTCONN if is_outcome_unknown(error) else errno_of(error)
+        else:
+            log.error("%s: %s: %s", self.volume.name, procedure.fop, fault_in_words(error), exc_info=error)
+        return procedure.encode_failure(code)
+
+    def _reply(self, xid: int, body: bytes) -> None:
+        self.send((rpc.reply(xid, len(body)), body))
+
+
+def _by(process: Peer, call: Call) -> Call:
+    """Replace the credentials that a call claims with those of the peer process. Only root may act for others.
+
+    The pid is replaced as well, because a negative pid would exempt the call from all permission checks.
+    """
+    call.uid, call.gid, call.groups, call.pid = process.uid, process.gid, process.groups, process.pid
+    return call
+
+
+async def _opened_again(volume: Translator, call: Call, loc: Loc, flags: int, fd: Fd) -> Acknowledged:
+    """Reopen a file for a client that has lost its server.
+
+    The file's owner bypasses the permission check, because it may have made the file read-only while it was open for
+    writing, as git does.
+    """
+    try:
+        return await volume.open(call, loc, flags, fd)
+    except PermissionError:
+        if (await volume.stat(call, loc)).iatt.uid != call.uid:
+            raise
+    call.pid = REOPENING.pid
+    return await volume.open(call, loc, flags, fd)
+
+
+def _sendable(reply: Data) -> Data:
+    data = as_buffer(reply.data)
+    if data is None:
+        raise TypeError(f"the data of the reply is a {type(reply.data).__name__}: it must be bytes")
+    return reply if data is reply.data else reply.with_data(data)
+
+
+def _with_dots(listing: Entries, fd: Fd, offset: int) -> Entries:
+    """Return the listing with `.` and `..` after the last entry, because GlusterFS clients expect them.
+
+    They are not added to the empty page that follows the last entry, or the listing would never end.
+    """
+    if not listing.end or (offset and not listing.entries):
+        return listing
+    behind = listing.entries[-1].offset if listing.entries else EMPTY_DIRECTORY_OFFSET
+    dots = [Entry(name, behind, kind=4, gfid=fd.gfid) for name in DOTS]
+    return Entries(listing.entries + dots, True, listing.xdata)

@@ -1,0 +1,400 @@
+"""Server-side execution of a `chain` message: its calls run in order until one fails."""
+
+from __future__ import annotations
+
+import errno
+import json
+import logging
+from collections import deque
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from typing import Any, NoReturn, Protocol
+from weakref import WeakKeyDictionary
+
+import attrs
+
+from volgraph.graph import (
+    ROOT_GFID,
+    Buffer,
+    Call,
+    Fd,
+    Gfid,
+    Loc,
+    LookedUp,
+    ObjectsChanged,
+    ProtocolError,
+    ReadyReply,
+    ReplyFuture,
+    Translator,
+    Xattrs,
+    children_first,
+    fail,
+)
+from volgraph.graph._attrs import define, field
+from volgraph.graph.features import CONTENTS_KEY, FREE_PATH_KEY, NO_OBJECT, Paths, Seen
+from volgraph.graph.graph import exported_volume
+from volgraph.graph.helpers import hear_changes, hear_no_more, times_below
+from volgraph.graph.net.base import Connection
+from volgraph.graph.reply_checks import fault_in_words
+from volgraph.graph.runtime.seams import Seams
+from volgraph.graph.runtime.tasks import Tasks
+from volgraph.graph.xdata import CLIENTS_KEY, CLOCKS_KEY, HEAL_KEY, KNOWING_KEY, NOT_KNOWING_KEY, STATUS_KEY
+
+from ..gluster_compat import HEALER_FOPS, NestedNames
+from ..wire import rpc
+from ..wire.extensions import WAY_KEY, decode_way, encode_results, encode_seen, is_path, read_calls, read_paths
+from ..wire.procedures import Procedure
+from ..wire.rpc import Accept, CallHeader
+from ..wire.xdr import Reader
+from .fds import ServedFds
+
+
+class ChainOwner(Protocol):
+    """The part of `Serving` that a chain needs."""
+
+    client_gone: bool
+    fds: ServedFds
+    names: NestedNames | None
+    send: Callable[[Sequence[Buffer]], None]
+
+    def caller(self, header: CallHeader) -> Call | None: ...
+    def start(self, procedure: Procedure, call: Call, args: list[Any]) -> Awaitable[Any]: ...
+    def follow(
+        self,
+        procedure: Procedure,
+        args: list[Any],
+        answer: Awaitable[Any],
+        answered: Callable[[ReplyFuture[Any]], None],
+    ) -> None: ...
+    def failure(self, procedure: Procedure, error: Exception) -> bytes: ...
+
+
+@define(eq=False)
+class ServedChain:
+    """One compound request. It resolves and holds the fds of all its calls up front.
+
+    The client may release an fd right after sending the chain, and the server may then reuse the number for another
+    file.
+    """
+
+    serving: ChainOwner
+    header: CallHeader
+    left: deque[tuple[Procedure, Callable[[], Awaitable[Any]], list[Any]]] = field(init=False, factory=deque)
+    """The remaining calls: the procedure, a function that starts it, and its arguments."""
+    held: list[Fd] = field(init=False, factory=list)
+    results: list[bytes] = field(init=False, factory=list)
+
+    def begin(self, reader: Reader) -> None:
+        """Parse the whole message, and start its first call only if parsing succeeds."""
+        try:
+            calls, caller = read_calls(reader), self.serving.caller(self.header)
+        except ProtocolError:
+            self.serving.send((rpc.reply(self.header.xid, 0, Accept.GARBAGE_ARGUMENTS),))
+            return
+        if caller is None:
+            self.serving.send((rpc.denied(self.header.xid),))
+            return
+        for procedure, request in calls:
+            self._decode(procedure, caller, request)
+        self._go_on()
+
+    def _decode(self, procedure: Procedure, caller: Call, request: Reader) -> None:
+        """Queue one call. A call that cannot be decoded fails when its turn comes."""
+        fds = self.serving.fds
+        try:
+            values = procedure.decode_request(request)
+            call, args = caller.with_xdata(procedure.xdata(values)), [*procedure.arguments(values, fds.resolve)]
+        except Exception as error:
+            refusal = fail(errno.EINVAL) if isinstance(error, ProtocolError) else error
+            self.left.append((procedure, partial(_raise, refusal), []))
+        else:
+            self.held += [arg for arg in args if type(arg) is Fd and fds.begin_use(arg)]
+            self.left.append((procedure, partial(self.serving.start, procedure, call, args), args))
+
+    def _go_on(self) -> None:
+        while self.left and not self.serving.client_gone:
+            procedure, start, args = self.left.popleft()
+            try:
+                answer = start()
+            except Exception as error:
+                self._fail(procedure, error)
+            else:
+                if type(answer) is not ReadyReply:
+                    self.serving.follow(procedure, args, answer, partial(self._answered, procedure))
+                    return
+                self._succeed(procedure, answer.value)
+        body = encode_results(self.results)
+        self.serving.send((rpc.reply(self.header.xid, len(body)), body))
+        while self.held:
+            self.serving.fds.end_use(self.held.pop())
+
+    def _answered(self, procedure: Procedure, future: ReplyFuture[Any]) -> None:
+        try:
+            answer = future.result()
+        except Exception as error:
+            self._fail(procedure, error)
+        else:
+            self._succeed(procedure, answer)
+        self._go_on()
+
+    def _succeed(self, procedure: Procedure, answer: Any) -> None:
+        try:
+            if self.serving.names is not None:
+                self.serving.names.rename_answer(answer)
+            self.results.append(procedure.encode_reply(answer, 0))
+        except Exception as error:  # the fop returned an invalid reply
+            self._fail(procedure, error)
+
+    def _fail(self, procedure: Procedure, error: Exception) -> None:
+        self.results.append(self.serving.failure(procedure, error))
+        self.left.clear()
+
+
+def _raise(error: Exception) -> NoReturn:
+    raise error
+
+
+# --- served_files -----------------------------------------------------------------------------------------------------
+# Server-side handling of `mknod` with inline file contents.
+
+
+def make_file(volume: Translator, call: Call, args: Sequence[Any]) -> Awaitable[Any] | None:
+    """Handle a `mknod`, or return None if it is an ordinary one.
+
+    Raise EOPNOTSUPP if the call has inline contents and a translator in the volume needs to see every write.
+    """
+    if call.asked(CONTENTS_KEY) is not None and not volume.whole_files:
+        raise fail(errno.EOPNOTSUPP, CONTENTS_KEY)
+    return HEALER_FOPS["mknod"](volume, call, args)
+
+
+# --- served_glances ---------------------------------------------------------------------------------------------------
+# Server-side batched path resolution, for `glances` messages and for checked creates.
+
+log = logging.getLogger("volgraph.server")
+
+
+class ResolveOwner(Protocol):
+    """The part of `Serving` that path resolution needs."""
+
+    volume: Translator
+    send: Callable[[Sequence[Buffer]], None]
+    answers_glances: bool
+
+    def caller(self, header: CallHeader) -> Call | None: ...
+
+
+def answers_glances(volume: Translator) -> bool:
+    """Return whether the volume supports batched path resolution.
+
+    Only a single local brick does. It replies synchronously, so such a call is never in flight on the server.
+    """
+    return volume.takes_glances and all(len(node.below) < 2 and not node.remote for node in children_first(volume))
+
+
+def serve_glances(serving: ResolveOwner, header: CallHeader, reader: Reader) -> None:
+    try:
+        call = serving.caller(header)
+        xdata, paths = read_paths(reader)
+    except ProtocolError:
+        serving.send((rpc.reply(header.xid, 0, Accept.GARBAGE_ARGUMENTS),))
+        return
+    if call is None:
+        serving.send((rpc.denied(header.xid),))
+        return
+    call.xdata = xdata
+    body = encode_seen(_seen(serving, call, paths))
+    serving.send((rpc.reply(header.xid, len(body)), body))
+
+
+def require_free_path(serving: ResolveOwner, call: Call, loc: Loc) -> None:
+    """Check the path of a checked create, and remove `FREE_PATH_KEY` from the call (see `graph/features.py`).
+
+    Raise EOPNOTSUPP unless the path leads to the call's directory and the name is free.
+    """
+    call.xdata = xdata = dict(call.xdata or {})
+    path = xdata.pop(FREE_PATH_KEY)
+    if not isinstance(path, bytes) or not is_path(path) or path.rpartition(b"/")[2] != loc.name:
+        raise ProtocolError("a path that does not lead to the new name")
+    if _seen(serving, call.with_xdata(None), [(loc.parent, path)])[0] is not NO_OBJECT:
+        raise fail(errno.EOPNOTSUPP, FREE_PATH_KEY)
+
+
+def _seen(serving: ResolveOwner, call: Call, paths: Paths) -> Seen:
+    """Resolve `paths`. On error return None for each, so that the client looks them up and gets the error then."""
+    try:
+        if serving.answers_glances and isinstance(answer := serving.volume.glances(call, paths), ReadyReply):
+            seen: Seen = answer.value
+            return seen
+    except OSError:
+        pass
+    except Exception as error:
+        log.error("%s: glances: %s", serving.volume.name, fault_in_words(error), exc_info=error)
+    return [None] * len(paths)
+
+
+# --- served_ways ------------------------------------------------------------------------------------------------------
+# Server-side handling of a lookup that carries a path hint.
+
+
+def served_along(volume: Translator, call: Call, args: Sequence[Any]) -> Awaitable[LookedUp] | None:
+    """Run a lookup along its path hint. Return None if it has none."""
+    way = call.asked(WAY_KEY)
+    if way is None:
+        return None
+    if not isinstance(way, bytes):
+        raise ProtocolError("a way that is no bytes")
+    call.xdata = xdata = dict(call.xdata or {})
+    del xdata[WAY_KEY]
+    return volume.lookup_along(call, decode_way(way, args[0]))
+
+
+# --- served_status ----------------------------------------------------------------------------------------------------
+# Virtual xattrs of the volume root that the server answers itself.
+#
+# They report the volume's status (so that a client can see the replicas behind the server), the number of other
+# clients, which replicas those clients know, and the clocks of the volume's disks. One of them requests a heal.
+
+FRESH_SECONDS = 1.0
+"""How long a status is cached for all clients, because querying every node is expensive."""
+
+KNOWN_MAX = 256
+"""Maximum number of known replicas recorded per client."""
+
+attached: WeakKeyDictionary[Translator, dict[str, set[str]]] = WeakKeyDictionary()
+"""The clients of each volume, each with the replicas that it has declared it knows."""
+_told: WeakKeyDictionary[Translator, tuple[float, ReplyFuture[bytes]]] = WeakKeyDictionary()
+
+
+def tell_status(volume: Translator, call: Call, args: Sequence[Any]) -> Awaitable[Xattrs] | None:
+    """Answer a getxattr of a virtual xattr. Return None for any other getxattr."""
+    if args[0].gfid != ROOT_GFID:
+        return None
+    if args[1] == CLIENTS_KEY:
+        return ReadyReply(Xattrs({CLIENTS_KEY: b"%d" % len(attached[volume].keys() - {call.client})}))
+    for question, count in ((NOT_KNOWING_KEY, _not_knowing), (KNOWING_KEY, _knowing)):
+        if str(args[1]).startswith(question):
+            copies = set(args[1].removeprefix(question).split(" "))
+            return ReadyReply(Xattrs({args[1]: b"%d" % count(attached[volume], call.client, copies)}))
+    if args[1] == HEAL_KEY and heals_on_request(volume):
+        return _heal(volume, call)
+    if args[1] == CLOCKS_KEY:
+        return _tell_time(volume)
+    return _tell(volume) if args[1] == STATUS_KEY else None
+
+
+def heals_on_request(volume: Translator) -> bool:
+    """True if the volume contains a mirror, or a client that may lead to one."""
+    return any(node.exclusive or node.remote for node in children_first(volume))
+
+
+async def _heal(volume: Translator, call: Call) -> Xattrs:
+    from volgraph.admin.subtrees import serve_heal  # imported late: few servers are asked
+
+    reply = await serve_heal(volume, call)
+    _told.pop(volume, None)  # the cached status is out of date
+    return reply
+
+
+def _not_knowing(clients: dict[str, set[str]], client: str, copies: set[str]) -> int:
+    """Record that `client` knows these replicas, and return how many other clients do not know all of them."""
+    known = clients.get(client)
+    if known is not None and len(known | copies) <= KNOWN_MAX:
+        known |= copies
+    return sum(not known >= copies for other, known in clients.items() if other != client)
+
+
+def _knowing(clients: dict[str, set[str]], client: str, copies: set[str]) -> int:
+    return sum(not known.isdisjoint(copies) for other, known in clients.items() if other != client)
+
+
+async def _tell_time(volume: Translator) -> Xattrs:
+    return Xattrs({CLOCKS_KEY: await times_below(volume)})
+
+
+async def _tell(volume: Translator) -> Xattrs:
+    now = volume.seams.clock.monotonic()
+    asked_at, answer = _told.get(volume, (0.0, None))
+    if answer is None or now - asked_at > FRESH_SECONDS:
+        answer = volume.tasks.coming(_status(volume))
+        _told[volume] = now, answer
+    return Xattrs({STATUS_KEY: await answer})
+
+
+async def _status(volume: Translator) -> bytes:
+    from volgraph.admin.probe import asked  # imported late: few servers are asked
+    from volgraph.graph.status import node_as_json
+
+    return json.dumps(node_as_json(attrs.evolve(await asked(volume), spec=_spec_words(volume)))).encode()
+
+
+def _spec_words(volume: Translator) -> tuple[str, ...]:
+    """Return the command-line arguments that open the volume on this machine, or () if it has no spec file."""
+    server = volume.exported_by
+    words: tuple[str, ...] = getattr(server, "spec_words", ())
+    if server is None or not words or exported_volume(server) is volume:
+        return words
+    return (*words, "--top", volume.name)
+
+
+# --- told_changes -----------------------------------------------------------------------------------------------------
+# Change notifications from a server to a client that has subscribed with `handshake.TELL_CHANGES`.
+
+PAUSE_SECONDS = 0.01
+"""Interval over which notifications are batched. The first change is sent immediately.
+
+Batching keeps the cost to other clients low when one client writes a large file in small pieces.
+"""
+OBJECTS_MAX = 4096
+"""If more objects than this are pending, the client is notified that anything may have changed."""
+UNSENT_BYTES_MAX = 1 << 20
+
+
+@define(eq=False)
+class ToldChanges:
+    """The pending notifications for one client. `send` takes the changed objects; an empty list means all objects."""
+
+    volume: Translator
+    client: str
+    connection: Connection
+    seams: Seams
+    tasks: Tasks
+    send: Callable[[list[tuple[Gfid, bytes]]], None]
+    _waiting: dict[tuple[Gfid, bytes], None] = field(init=False, factory=dict)
+    _any: bool = field(init=False, default=False)
+    _telling: bool = field(init=False, default=False)
+    _ended: bool = field(init=False, default=False)
+
+    def __attrs_post_init__(self) -> None:
+        hear_changes(self.volume, self._heard, self.client)
+
+    def end(self) -> None:
+        self._ended = True
+        hear_no_more(self.volume, self._heard)
+
+    def _heard(self, event: ObjectsChanged) -> None:
+        self._waiting.update(dict.fromkeys(event.objects))
+        if not event.objects or len(self._waiting) > OBJECTS_MAX:
+            self._any = True
+        if not self._telling:
+            self._telling = True
+            self.tasks.start_daemon(self._tell())
+
+    def tell_now(self) -> None:
+        """Send the pending notifications now.
+
+        This is also called before an fcntl lock is granted, so that the new holder does not read data that it cached
+        before the previous holder wrote.
+        """
+        if self._waiting or self._any:
+            objects = [] if self._any else list(self._waiting)
+            self._waiting.clear()
+            self._any = False
+            self.send(objects)
+
+    async def _tell(self) -> None:
+        while (self._waiting or self._any) and not self._ended:
+            if self.connection.unsent < UNSENT_BYTES_MAX:
+                self.tell_now()
+            await self.seams.clock.sleep(PAUSE_SECONDS)
+        self._telling = False

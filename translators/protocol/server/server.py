@@ -1,0 +1,467 @@
+"""protocol/server: listens, admits clients and reports the state of their volumes. A `Session` serves each client."""
+
+from __future__ import annotations
+
+import errno
+import logging
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import ClassVar
+
+import anyio
+import attrs
+
+from volgraph.graph import (
+    ChildDown,
+    ChildUp,
+    Contention,
+    Event,
+    ParentDown,
+    ParentUp,
+    ReplyFuture,
+    State,
+    Translator,
+    Types,
+    children_first,
+    fail,
+    option,
+)
+from volgraph.graph import options as kinds
+from volgraph.graph.net.base import Connection, Listener, Receiver, Resolver
+from volgraph.graph.redaction import secret_options
+from volgraph.volspec import SpecError, parse
+
+from ..auth import (
+    CA_LIST,
+    OWN_CERT,
+    PRIVATE_KEY,
+    SECURITY,
+    SHOWN_PASSWORD,
+    UNUSED,
+    Patterns,
+    Rules,
+    is_local,
+    missing_files,
+    no_effect,
+    tls_context,
+)
+from ..wire import codecs, rpc
+from ..wire.handshake import PORT, SPEC_BYTES_MAX
+from ..wire.xdr import RECORD_BYTES_MAX
+from .session import Session
+
+log = logging.getLogger("volgraph.server")
+
+CLIENTS_MAX = 2048
+CONNECTIONS_MAX = CLIENTS_MAX + 256
+"""Higher than `CLIENTS_MAX`, because an excess client must connect to learn that the server is full."""
+CHECK_SECONDS = 5.0
+"""Interval between checks of the session timeouts."""
+CLOSING_SECONDS = 2.0
+"""How long clients have to read their last replies when the server stops."""
+RESOLVE_SECONDS = 5.0
+"""Time limit for resolving the host names in the address rules."""
+REPLY_ROOM = 64 * 1024
+"""Space in a reply for everything other than the data that was read."""
+_PARAMETER = r"\$\{([^}\s]+)\}"
+
+
+@attrs.define(eq=False, repr=False)
+class Server(Translator):
+    """Export the volumes below to other processes and machines, over the GlusterFS 4.x protocol.
+
+        volume server
+          type protocol/server
+          option listen-port 24007
+          option auth.addr.brick.allow 127.0.0.1,192.168.1.*
+          subvolumes brick
+        end-volume
+
+    A client attaches to a volume below by its name. `auth` says which clients may: by default, none. To admit those
+    that know a password, name a user for the volume, and the password of that user:
+
+          option auth.login.brick.allow anna
+          option auth.login.anna.password secret
+
+    The client has `option username anna` and `option password secret`. The password goes over the network as it is,
+    unless both have `transport.socket.ssl-enabled` on. A client whose address is allowed needs no password, unless
+    `strict-auth-accept` is on.
+
+    With TLS a client must show a certificate that one of `transport.socket.ssl-ca-list` has signed. Others are cut off,
+    and so is a client that speaks no TLS.
+
+    The server believes what a client says of its user and group. So it listens on the loopback address only, unless
+    `bind-address` names another one (`0.0.0.0`: every address of the machine).
+
+    A served mirror can be one copy of a client's own mirror, whatever their names are: the server keeps their
+    changelogs and locks apart (`trusted.afr.above.*`).
+
+    A client that is itself part of a server is disconnected if it is silent for its own `ping-timeout` while a lock is
+    waited for. This releases the locks of a frozen inner server, so that its standby can take over.
+
+    A server that stops first answers all calls of its clients, except for locks that other clients hold.
+
+    Limits: 2,048 clients; the next one gets EUSERS, and tries again. For each client:
+
+    - a message has `record-size-max` bytes at most (EMSGSIZE), the contents of one write 16 MiB;
+    - 65,536 files and directories are open at most (EMFILE), and as many calls wait for locks (ENOLCK);
+    - 4,096 other calls are under way at most. Together with the answers that the client has not taken yet, they hold
+      32 MiB. A client that sends more is not refused: the server stops reading from it until there is room. A client of
+      volgraph sends less, 1,024 calls and 16 MiB, so that the server always reads its pings;
+    - it must attach within 30 s after it has connected, and send each message within 120 s.
+    """
+
+    listen_port: int = option(
+        kinds.integer(0, 65535),
+        default=PORT,
+        aliases=("transport.socket.listen-port",),
+        help="the TCP port; 0: any free one, which `Server.port` then tells",
+    )
+    bind_address: str = option(
+        kinds.address, default="127.0.0.1", aliases=("transport.socket.bind-address",), help="the address to listen on"
+    )
+    auth: Mapping[str, Patterns] = option(
+        kinds.words(),
+        key="auth.addr.*.allow",
+        aliases=("auth.ip.*.allow",),
+        help="addresses that may attach to the volume *: shell patterns, networks or host names; `!` excludes one",
+    )
+    auth_reject: Mapping[str, Patterns] = option(
+        kinds.words(), key="auth.addr.*.reject", aliases=("auth.ip.*.reject",), help="addresses that may not"
+    )
+    auth_login: Mapping[str, Patterns] = option(
+        kinds.words(), key="auth.login.*.allow", help="users that may attach to the volume *, with their passwords"
+    )
+    auth_password: Mapping[str, str] = option(
+        kinds.text, key="auth.login.*.password", secret=True, help="the password of the user *"
+    )
+    strict_auth_accept: bool = option(
+        kinds.boolean, default=False, help="an allowed address is not enough: each client needs a login, too"
+    )
+    rpc_auth_allow_insecure: bool = option(
+        kinds.boolean, default=True, help="admit clients by address that come from a port above 1023"
+    )
+    record_size_max: int = option(
+        kinds.size(64 * 1024, 1 << 30), default=RECORD_BYTES_MAX, help="the longest message a client may send"
+    )
+    volume_filename: str | None = option(
+        kinds.path,
+        default=None,
+        aliases=("client-volume-filename",),
+        help="the spec to hand to clients that ask, whatever ID they name",
+    )
+    volume_filenames: Mapping[str, str] = option(
+        kinds.path, key="volume-filename.*", help="the spec to hand out under the ID *"
+    )
+    transport_type: str = option(
+        kinds.one_of("tcp", "socket", "tcp/server"), default="tcp", help="the only transport is TCP"
+    )
+    ssl_enabled: bool = option(
+        kinds.boolean, default=False, key="transport.socket.ssl-enabled", help="take only clients that use TLS"
+    )
+    ssl_own_cert: str = option(
+        kinds.path,
+        default=OWN_CERT,
+        key="transport.socket.ssl-own-cert",
+        help="the certificate shown to the other side",
+    )
+    ssl_private_key: str = option(
+        kinds.path, default=PRIVATE_KEY, key="transport.socket.ssl-private-key", help="its key"
+    )
+    ssl_ca_list: str = option(
+        kinds.path, default=CA_LIST, key="transport.socket.ssl-ca-list", help="who must have signed the other side's"
+    )
+    ssl_cipher_list: str | None = option(
+        kinds.text,
+        default=None,
+        key="transport.socket.ssl-cipher-list",
+        help="ciphers for TLS 1.2, as OpenSSL names them",
+    )
+    ssl_allow: Mapping[str, Patterns] = option(
+        kinds.words(),
+        key="auth.login.*.ssl-allow",
+        help="with TLS: the names in the certificates of the clients that may attach to the volume *",
+    )
+
+    process_uuid: str = attrs.field(init=False, default="")
+    spec_words: tuple[str, ...] = attrs.field(init=False, default=())
+    """The spec's path and the options for reading it, if `volgraph serve` runs this server.
+
+    Clients include them in the commands that they suggest running on this machine.
+    """
+    _rules: Rules = attrs.field(init=False)
+    _listener: Listener | None = attrs.field(init=False, default=None)
+    _sessions: dict[Session, None] = attrs.field(init=False, factory=dict)
+    _closing: dict[Session, ReplyFuture[None]] = attrs.field(init=False, factory=dict)
+    """Sessions that have ended but whose connections are not closed yet."""
+    _accepted: int = attrs.field(init=False, default=0)
+    _daemons_started: bool = attrs.field(init=False, default=False)
+
+    listens: ClassVar[bool] = True
+    session_type: ClassVar[type[Session]] = Session
+    children_allowed: ClassVar[tuple[int, int | None]] = (1, None)
+    ignored_options: ClassVar[frozenset[str]] = frozenset(
+        (
+            *("auth-path", "dynamic-auth", "inode-lru-limit", "event-threads", "statedump-path", "volume-id"),
+            *("rpc.outstanding-rpc-limit", "rpc-auth.*"),
+            *("transport.address-family", "transport.tcp-user-timeout", "transport.listen-backlog"),
+            *("transport.socket.keepalive*", "transport.socket.nodelay", "transport.socket.own-thread"),
+            *("transport.socket.listen-backlog", "transport.socket.read-fail-log", *UNUSED),
+        )
+    )
+
+    def __attrs_post_init__(self) -> None:
+        self._rules = self._configured_rules()
+
+    def _configured_rules(self) -> Rules:
+        return Rules(
+            self.auth,
+            self.auth_reject,
+            self.auth_login,
+            self.auth_password,
+            self.rpc_auth_allow_insecure,
+            self.strict_auth_accept,
+            self.ssl_allow,
+            self.ssl_enabled,
+        )
+
+    def problems(self) -> Sequence[tuple[str | None, str, str]]:
+        below = self._volume_names()
+        found: list[tuple[str | None, str, str]] = []
+        for named, key in ((self.auth, "addr"), (self.auth_login, "login")):
+            for name in named:
+                if name not in below:
+                    hint = f"below are: {', '.join(sorted(below)[:20])}"
+                    found.append((f"auth.{key}.{name}.allow", f"no volume '{name}' below this server", hint))
+        return found
+
+    def warnings(self) -> Sequence[str]:
+        rules = self._configured_rules()
+        found = [*rules.ineffective(self._volume_names()), *self._published_secrets()]
+        found += rules.mistakes([child.name for child in self.children])
+        shown = self.auth_password and not self.ssl_enabled and not is_local(self.bind_address)
+        if self.ssl_enabled:
+            found += missing_files(self.ssl_own_cert, self.ssl_private_key, self.ssl_ca_list)
+        return [*found, SHOWN_PASSWORD] if shown else found
+
+    async def resolve_hosts(self) -> list[str]:
+        """Resolve the host names in the address rules. Return a warning for each name that has no address."""
+        rules, network = self._configured_rules(), self.seams.network
+        names = rules.host_names()
+        if not names or not isinstance(network, Resolver):
+            return []
+        addresses: dict[str, Sequence[str]] = {}
+
+        async def resolve(name: str) -> None:
+            with suppress(OSError):
+                addresses[name] = await network.resolve(name)
+
+        with anyio.move_on_after(RESOLVE_SECONDS):
+            async with anyio.create_task_group() as group:
+                for name in {name for _, name in names}:
+                    group.start_soon(resolve, name)
+        self._rules = rules.resolved(addresses)
+        unknown = [f"{name[:60]!r} in {key}" for key, name in names if name not in addresses]
+        return [no_effect(rule, "the host name cannot be resolved") for rule in unknown]
+
+    @property
+    def port(self) -> int:
+        """The port on which the server listens, once it has started."""
+        return self.listen_port if self._listener is None else self._listener.port
+
+    @property
+    def clients(self) -> int:
+        """The number of attached clients."""
+        return sum(session.serving is not None for session in self._sessions)
+
+    @property
+    def accepted(self) -> int:
+        """The total number of connections accepted so far."""
+        return self._accepted
+
+    @property
+    def reply_bytes_max(self) -> int:
+        """Maximum number of bytes that one read or one page of a listing returns."""
+        return self.record_size_max - REPLY_ROOM // 2
+
+    # --- lifecycle ----------------------------------------------------------------------------------------------------
+
+    async def start(self) -> None:
+        self.process_uuid = self.seams.new_gfid().text
+        if not self.graph.serves:
+            return
+        for warning in await self.resolve_hosts():
+            log.warning("volume %s: %s", self.name, warning)
+        try:
+            self._listener = await self._listen()
+        except OSError as error:
+            error.add_note(f"{self.name}: cannot listen on {self.bind_address}:{self.listen_port}")
+            raise
+
+    async def _listen(self) -> Listener:
+        network, where = self.seams.network, (self.bind_address, self.listen_port, self._accept)
+        if not self.ssl_enabled:
+            return await network.listen(*where)
+        from volgraph.graph.net import tls  # imported late: few servers use TLS
+
+        own = (self.ssl_own_cert, self.ssl_private_key, self.ssl_ca_list, self.ssl_cipher_list)
+        return await tls.listen(network, *where, tls_context(True, *own))
+
+    def notify(self, event: Event) -> None:
+        if isinstance(event, Contention):
+            for session in self._sessions:
+                if session.client == event.client:
+                    session.tell_contention(event)
+            return
+        if isinstance(event, ChildUp | ChildDown):
+            self._child_changed()
+        elif isinstance(event, ParentUp) and not self._daemons_started:
+            self._daemons_started = True
+            self.start_daemons()
+        elif isinstance(event, ParentDown):
+            self.stop_serving()
+        if not event.rises:
+            super().notify(event)
+
+    def start_daemons(self) -> None:
+        self.tasks.start_daemon(self._check_sessions())
+        self.tasks.start_daemon(self._watch_volumes())
+
+    def _child_changed(self) -> None:
+        """Handle a child coming up or going down. The server is up while at least one child is."""
+        for session in list(self._sessions):
+            session.tell_state()
+        states = {child.state for child in self.children}
+        if State.UP in states and self.state is not State.UP:
+            self.rise(ChildUp(self))
+        elif states == {State.DOWN} and self.state is not State.DOWN:
+            self.rise(ChildDown(self, "everything below is down"))
+
+    async def _watch_volumes(self) -> None:
+        """Report state changes of deeper volumes to their clients, since their events may not reach the server."""
+        while True:
+            await self.graph.next_change()
+            for session in list(self._sessions):
+                session.tell_state()
+
+    def stop_serving(self) -> None:
+        """Stop accepting connections and calls, and finish the calls in flight."""
+        if self._listener is not None:
+            self._listener.close()
+        for session in list(self._sessions):
+            session.stop()
+
+    async def stop(self) -> None:
+        self.stop_serving()
+        for session in list(self._sessions):
+            session.end("the server stops", in_order=True)
+        with anyio.move_on_after(CLOSING_SECONDS):
+            for closed in list(self._closing.values()):
+                await closed
+        for session in list(self._closing):
+            session.connection.close()
+
+    # --- clients -----------------------------------------------------------------------------------------------------
+
+    def _accept(self, connection: Connection) -> Receiver:
+        self._accepted += 1
+        session = self.session_type(self, connection, self._accepted)
+        self._sessions[session] = None
+        if len(self._sessions) > CONNECTIONS_MAX:
+            log.warning("%s: %s is turned away: %d connections", self.name, connection.peer, CONNECTIONS_MAX)
+            session.end(f"{CONNECTIONS_MAX} are connected already")
+        return session
+
+    def session_ended(self, session: Session) -> None:
+        self._sessions.pop(session, None)
+        self._closing[session] = ReplyFuture()
+
+    def connection_closed(self, session: Session) -> None:
+        self._closing.pop(session).resolve(None)
+
+    async def _check_sessions(self) -> None:
+        while True:
+            await self.seams.clock.sleep(CHECK_SECONDS)
+            contended = any(each.serving is not None and each.serving.locks_waiting for each in self._sessions)
+            for session in list(self._sessions):
+                session.check_time_limits()
+                if contended:
+                    session.check_lease(CHECK_SECONDS)
+
+    def admitted(self, connection: Connection, options: Mapping[str, bytes]) -> Translator:
+        """Return the volume that a client asks to attach to.
+
+        Raise EINVAL, ENOENT, EACCES or EUSERS, with the reason for the client as the error's filename.
+        """
+        name = codecs.old_text(options, "remote-subvolume")
+        if not name:
+            raise fail(errno.EINVAL, "No remote-subvolume option specified")
+        if not codecs.old_text(options, "process-uuid"):
+            raise fail(errno.EINVAL, "UUID not specified")
+        if codecs.old_text(options, "fops-version") != str(rpc.FOPS_PROGRAM):
+            raise fail(errno.EINVAL, f"version mismatch: fops-version must be {rpc.FOPS_PROGRAM}")
+        volume = next((node for node in children_first(self) if node.name == name and node is not self), None)
+        if volume is None:
+            raise fail(errno.ENOENT, f"Brick not found: {name[:200]}")
+        user, password = (codecs.old_text(options, key) for key in ("username", "password"))
+        certified_name = getattr(connection, "certified_name", "")  # only TLS connections have this attribute
+        refusal = self._rules.refusal(name, connection.peer, user, password, certified_name)
+        if refusal is not None:
+            raise fail(errno.EACCES, f"Authentication failed: {refusal}")
+        if self.clients >= CLIENTS_MAX:
+            raise fail(errno.EUSERS, f"{CLIENTS_MAX} clients are attached already, as many as this server takes")
+        return volume
+
+    def spec(self, key: str, peer: str | None = None) -> str:
+        """Return the spec that is published under `key`. Raise ENOENT if there is none and EFBIG if it is too large.
+
+        Raise EACCES if the spec contains a secret and the address rules exclude `peer` from a volume that it names. A
+        spec that names no volume of this server is withheld from the addresses that any rule excludes.
+        """
+        filename = self.volume_filenames.get(key, self.volume_filename)
+        if filename is None:
+            raise fail(errno.ENOENT, key)
+        spec = _read_spec(filename)
+        volumes = self._volume_names()
+        if peer is not None and self._rules.excludes(peer, volumes):
+            has_secret, named = _inspect(spec)
+            if has_secret and self._rules.excludes(peer, named & volumes or volumes):
+                raise fail(errno.EACCES, key)
+        return spec
+
+    def _volume_names(self) -> set[str]:
+        return {node.name for node in children_first(self) if node is not self}
+
+    def _published_secrets(self) -> Iterator[str]:
+        """Yield a warning for each client spec that contains a secret."""
+        for filename in dict.fromkeys(filter(None, (self.volume_filename, *self.volume_filenames.values()))):
+            with suppress(OSError):  # the file may exist only on the machine that runs the server
+                if Path(filename).is_file() and _inspect(_read_spec(filename))[0]:
+                    yield (
+                        f"{SECURITY}: volume-filename {Path(filename).name} contains a password, and clients can"
+                        " fetch it without a login: write ${password} there, and give clients --set password=VALUE"
+                    )
+
+
+def _read_spec(filename: str) -> str:
+    with open(filename, encoding="utf-8", errors="surrogateescape") as file:
+        spec = file.read(SPEC_BYTES_MAX + 1)
+    if len(spec) > SPEC_BYTES_MAX:
+        raise fail(errno.EFBIG, filename)
+    return spec
+
+
+def _inspect(text: str) -> tuple[bool, set[str]]:
+    """Return whether a client spec contains a secret, and the remote volumes that it names.
+
+    A value that consists of parameters is no secret, because the client supplies it.
+    """
+    try:
+        spec = parse(text, dialect="1.3", params={name: f"${{{name}}}" for name in re.findall(_PARAMETER, text)})
+    except SpecError:
+        return "password" in text, set()
+    types = Types(None)
+    has_secret = any(re.sub(_PARAMETER, "", each.value.text) for each in secret_options(spec, types))
+    return has_secret, {volume.option_map.get("remote-subvolume", "") for volume in spec.volumes.values()}

@@ -1,0 +1,406 @@
+"""The server side of one connection: handshake, fop scheduling and flow control, callbacks and shutdown."""
+
+from __future__ import annotations
+
+import errno
+import logging
+from collections import deque
+from collections.abc import Mapping, Sequence
+from typing import Protocol
+
+import anyio.lowlevel
+
+from volgraph.graph import (
+    Buffer,
+    Capability,
+    Contention,
+    Flock,
+    Gfid,
+    LockType,
+    ProtocolError,
+    State,
+    Translator,
+    children_first,
+    fail,
+)
+from volgraph.graph.net.base import Connection
+from volgraph.graph.runtime.seams import Seams, monotonic_here
+from volgraph.graph.runtime.tasks import Tasks
+from volgraph.graph.xdata import OUT_OF_BAND
+
+from ..wire import codecs, handshake, rpc
+from ..wire.procedures import RESULT
+from ..wire.rpc import Accept, CallHeader
+from ..wire.xdr import WORD, Reader, Records
+from .dispatch import OUTSTANDING_MAX, Serving
+from .extensions import ToldChanges, heals_on_request
+from .fds import FDS_MAX
+
+log = logging.getLogger("volgraph.server")
+
+FRAMES_AT_ONCE = 64
+SECONDS_AT_ONCE = 0.0005
+"""Limits on the number of records processed, and on the time spent, before yielding to other tasks."""
+FRAMES_TOGETHER = 3
+"""This many records are processed regardless of the time limit.
+
+One caller sends as many in a batch and needs all their replies.
+"""
+WAITING_MAX = 4096
+"""Maximum number of queued records. Above it, the server stops reading."""
+HELD_BYTES_MAX = 32 * 1024 * 1024
+"""Maximum bytes held by one client's in-flight calls and unsent replies. Above it, the server stops reading."""
+UNATTACHED_BYTES_MAX = 64 * 1024
+"""Maximum record size for a client that has not attached yet."""
+HANDSHAKE_SECONDS = 30.0
+RECORD_SECONDS = 120.0
+"""Time limits for a client to attach and to send one record."""
+
+VERSIONS = {
+    rpc.FOPS_PROGRAM: rpc.FOPS_VERSION,
+    rpc.DUMP_PROGRAM: rpc.DUMP_VERSION,
+    rpc.HANDSHAKE_PROGRAM: rpc.HANDSHAKE_VERSION,
+}
+
+
+class Owner(Protocol):
+    """The interface that a session needs from its server."""
+
+    name: str
+    process_uuid: str
+    record_size_max: int
+
+    @property
+    def reply_bytes_max(self) -> int: ...
+    @property
+    def seams(self) -> Seams: ...
+    @property
+    def tasks(self) -> Tasks: ...
+    def admitted(self, connection: Connection, options: Mapping[str, bytes]) -> Translator: ...
+    def spec(self, key: str, peer: str | None = None) -> str: ...
+    def session_ended(self, session: Session) -> None: ...
+    def connection_closed(self, session: Session) -> None: ...
+
+
+class Session:
+    """The `Receiver` of a server connection. Until the client attaches, only handshake calls and pings are served."""
+
+    def __init__(self, server: Owner, connection: Connection, number: int) -> None:
+        self._server = server
+        self.connection = connection
+        self.client = f"{server.name}/{number}/{connection.peer}"
+        """The owner of this connection's locks. The name is never reused for a later connection."""
+        self.serving: Serving | None = None
+        self.ended = False
+        self._records = Records(UNATTACHED_BYTES_MAX)
+        self._waiting: deque[Buffer] = deque()
+        """Records that have been received but not processed yet."""
+        self._working = False
+        """True while records are being processed, either in this iteration of the event loop or in a task."""
+        self._reading = True
+        self._stopping = False
+        """True once the server is stopping. No more records are accepted."""
+        self._state_told = State.UNKNOWN
+        self._now = monotonic_here(server.seams.clock)
+        self._began_at = self._now()
+        self._partial_since: float | None = None
+        """When the currently incomplete record began to arrive."""
+        self._lease_seconds = handshake.NO_LIMIT
+        """How long the client may ignore probes before it is disconnected."""
+        self._probed_seconds = 0.0
+
+    # --- receiving ----------------------------------------------------------------------------------------------------
+
+    def received(self, data: Buffer) -> None:
+        if self.ended or self._stopping:
+            return
+        self._probed_seconds = 0.0
+        try:
+            self._waiting += self._records.feed(data)
+        except ProtocolError as error:
+            self.end(str(error))
+            return
+        if not self._records.partial:
+            self._partial_since = None
+        elif self._partial_since is None:
+            self._partial_since = self._now()
+        self._resume()
+
+    def drained(self) -> None:
+        self._resume()
+
+    def lost(self, error: OSError | None) -> None:
+        if error is not None and str(error.strerror).startswith("TLS: the certificate"):
+            log.warning("%s: %s may not attach: %s", self._server.name, self.connection.peer, error.strerror)
+        self.end(str(error.strerror) if error is not None else "closed by the client")
+        self._server.connection_closed(self)
+
+    @property
+    def _full(self) -> bool:
+        """True if the server must stop reading from this client.
+
+        This backpressure bounds the memory that one client uses without rejecting any call.
+        """
+        held = self.connection.unsent
+        if self.serving is not None:
+            held += self.serving.bytes_held
+            if self.serving.outstanding >= OUTSTANDING_MAX:
+                return True
+        return held > HELD_BYTES_MAX
+
+    def _resume(self) -> None:
+        """Resume processing, after records have arrived or capacity has been freed."""
+        if not self._working and (self._reading or not self._full):
+            self._working = True
+            self._answer_some()
+            if self._waiting and not self._full:
+                self._server.tasks.start(self._answer_rest())
+            else:
+                self._working = False
+        self._adjust_reading()
+        self._end_when_answered()
+
+    async def _answer_rest(self) -> None:
+        while self._waiting and not self._full:
+            await anyio.lowlevel.checkpoint()
+            self._answer_some()
+            self._adjust_reading()
+        self._working = False
+        self._end_when_answered()
+
+    def _adjust_reading(self) -> None:
+        """Stop reading when a limit is reached, and resume once the queue is empty and there is capacity again."""
+        if self.ended:
+            return
+        if self._reading and (len(self._waiting) > WAITING_MAX or self._full):
+            self._reading = False
+            self.connection.stop_reading()
+        elif not self._reading and not self._waiting and not self._full:
+            self._reading = True
+            if self._partial_since is not None:
+                self._partial_since = self._now()  # the client could not send while reading was paused
+            self.connection.read_on()
+
+    def _answer_some(self) -> None:
+        """Process records for one time slice, or until the session is `_full`."""
+        until = self._now() + SECONDS_AT_ONCE
+        for answered in range(1, FRAMES_AT_ONCE + 1):
+            if not self._waiting:
+                return
+            try:
+                self._answer(self._waiting.popleft())
+            except ProtocolError as error:
+                self.end(str(error))
+            if self._waiting and (self._full or (answered >= FRAMES_TOGETHER and self._now() > until)):
+                return
+
+    def _answer(self, record: Buffer) -> None:
+        reader = Reader(record)
+        header = rpc.parse_call(reader)
+        version = VERSIONS.get(header.program)
+        if version is None:
+            self.answer_other(header, reader)
+        elif header.version != version:
+            self._refuse(header.xid, Accept.VERSION_UNKNOWN, WORD.pack(version) * 2)
+        elif header.program == rpc.FOPS_PROGRAM:
+            if self.serving is not None:
+                self.serving.take(header, reader)
+            else:
+                self._refuse(header.xid, Accept.GARBAGE_ARGUMENTS)  # GlusterFS replies the same way before SETVOLUME
+        else:
+            try:
+                self._answer_handshake(header, reader)
+            except ProtocolError:
+                self._refuse(header.xid, Accept.GARBAGE_ARGUMENTS)
+
+    def answer_other(self, header: CallHeader, reader: Reader) -> None:
+        """Handle a call to an RPC program that is not in `VERSIONS`. Subclasses override this to add programs."""
+        self._refuse(header.xid, Accept.PROGRAM_UNKNOWN)
+
+    # --- handshake ---------------------------------------------------------------------------------------------------
+
+    def _answer_handshake(self, header: CallHeader, reader: Reader) -> None:
+        match header.program, header.procedure:
+            case (rpc.DUMP_PROGRAM, handshake.DUMP):
+                self._reply(header.xid, handshake.dump_reply())
+            case (rpc.DUMP_PROGRAM, handshake.PING) | (rpc.HANDSHAKE_PROGRAM, handshake.HANDSHAKE_PING):
+                self._reply(header.xid, handshake.PONG)
+            case (rpc.HANDSHAKE_PROGRAM, handshake.SETVOLUME):
+                self._attach(header.xid, handshake.read_setvolume_request(reader))
+            case (rpc.HANDSHAKE_PROGRAM, handshake.GETSPEC):
+                self._hand_out_spec(header.xid, handshake.read_getspec_request(reader)[1])
+            case (rpc.HANDSHAKE_PROGRAM, handshake.SET_LK_VERSION):
+                self._reply(header.xid, handshake.lk_version_reply())
+            case (rpc.HANDSHAKE_PROGRAM, handshake.TELL_CHANGES) if self.serving is not None:
+                self._tell_changes(self.serving)
+                self._reply(header.xid, handshake.PONG)
+            case (_, 0):
+                self._reply(header.xid, RESULT.pack(0, 0) + codecs.NULL_DICT)
+            case _:
+                self._refuse(header.xid, Accept.PROCEDURE_UNKNOWN)
+
+    def _attach(self, xid: int, options: dict[str, bytes]) -> None:
+        answer: dict[str, str | int | bytes]
+        try:
+            if self.serving is not None:
+                raise fail(errno.EBUSY, "this connection is attached already")
+            volume = self._server.admitted(self.connection, options)
+        except OSError as error:
+            log.warning("%s: %s may not attach: %s", self._server.name, self.connection.peer, error)
+            answer = {"ERROR": str(error.filename or error.strerror)}
+            self._reply(xid, handshake.setvolume_reply(-1, error.errno or errno.EINVAL, answer))
+            return
+        if handshake.is_client_of_first_release(options):
+            old = "is a program of volgraph's first release, and may read a copy that is old or not complete: update it"
+            log.warning("%s: %s %s", self._server.name, self.connection.peer, old)
+        if _is_below_a_mirror(volume):
+            self.client = f"{OUT_OF_BAND}/{self.client}"
+        self.serving = Serving(
+            volume,
+            self.client,
+            self._server.tasks,
+            self.connection.send,
+            self._server.reply_bytes_max,
+            self._resume,
+            self.connection.process,
+        )
+        self._lease_seconds = handshake.lease_from_options(options)
+        self._records.limit = self._server.record_size_max
+        self._state_told = _state_of(volume)
+        limits = handshake.Limits(
+            self._server.record_size_max,
+            FDS_MAX,
+            chain=True,
+            ways=True,
+            brief=True,
+            contents=volume.whole_files,
+            glances=self.serving.answers_glances,
+            flush_only_unlocks=volume.flush_only_unlocks,
+            refuses_others=volume.refuses_others,
+            free_paths=self.serving.answers_glances,
+            heals=heals_on_request(volume),
+        )
+        answer = {
+            "ERROR": "Success",
+            "process-uuid": self._server.process_uuid,
+            "clnt-lk-version": 0,
+            **handshake.state_options(self._state_told),
+            **limits.as_options(),
+        }
+        self._reply(xid, handshake.setvolume_reply(0, 0, answer))
+
+    def _tell_changes(self, serving: Serving) -> None:
+        """Subscribe the client to notifications of the changes that other clients make."""
+        if serving.told_changes is None:
+
+            def send(objects: Sequence[tuple[Gfid, bytes]]) -> None:
+                self._call_back(handshake.OBJECTS_CHANGED, handshake.objects_changed(objects))
+
+            server, volume = self._server, serving.volume
+            serving.told_changes = ToldChanges(volume, self.client, self.connection, server.seams, server.tasks, send)
+
+    def _hand_out_spec(self, xid: int, key: str) -> None:
+        try:
+            body = handshake.getspec_reply(self._server.spec(key, self.connection.peer))
+        except OSError as error:
+            body = handshake.getspec_failure(error.errno or errno.EIO)
+        self._reply(xid, body)
+
+    def _reply(self, xid: int, body: bytes) -> None:
+        self.connection.send((rpc.reply(xid, len(body)), body))
+
+    def _refuse(self, xid: int, status: Accept, body: bytes = b"") -> None:
+        self.connection.send((rpc.reply(xid, len(body), status), body))
+
+    # --- callbacks ---------------------------------------------------------------------------------------------------
+
+    def tell_state(self) -> None:
+        """Notify the client if the volume has come up, gone down or failed to start."""
+        if self.serving is None:
+            return
+        volume = self.serving.volume
+        now = _state_of(volume) if self._state_told is State.UNKNOWN else volume.state
+        if now is not self._state_told and now is not State.UNKNOWN:
+            self._state_told = now
+            self._call_back(handshake.CHILD_UP if now is State.UP else handshake.CHILD_DOWN, b"")
+
+    def tell_contention(self, event: Contention) -> None:
+        """Notify the client that another client is waiting for one of its locks."""
+        names = self.serving.names if self.serving is not None else None
+        domain = event.domain if names is None else names.client_domain(event.domain)
+        if event.name is None:
+            flock = Flock(LockType.WRITE)
+            body = handshake.inodelk_contention(event.gfid, flock, domain)
+            self._call_back(handshake.INODELK_CONTENTION, body)
+        else:
+            body = handshake.entrylk_contention(event.gfid, LockType.WRITE, event.name, domain)
+            self._call_back(handshake.ENTRYLK_CONTENTION, body)
+
+    def _call_back(self, procedure: int, body: bytes) -> None:
+        program, version = rpc.CALLBACK_PROGRAM, rpc.CALLBACK_VERSION
+        self.connection.send((rpc.plain_call(1, program, version, procedure, body, rpc.AUTH_NULL),))
+
+    # --- timeouts and shutdown ----------------------------------------------------------------------------------------
+
+    def check_time_limits(self) -> None:
+        """Disconnect a client that takes too long to attach, or to send the rest of a record."""
+        now = self._now()
+        if self.serving is None and now > self._began_at + HANDSHAKE_SECONDS:
+            self.end(f"did not attach within {HANDSHAKE_SECONDS:g} s")
+        elif self._reading and self._partial_since is not None and now > self._partial_since + RECORD_SECONDS:
+            self.end(f"did not send a record within {RECORD_SECONDS:g} s")
+
+    def check_lease(self, interval: float) -> None:
+        """Probe a client that has a lease, and disconnect it once it has ignored the probes for that long.
+
+        Called every `interval` seconds while a lock is waited for. Intervals are counted rather than timed, so that a
+        server that was frozen itself does not blame its clients.
+        """
+        if self._lease_seconds == handshake.NO_LIMIT or not self._reading or self.ended:
+            return
+        if self._probed_seconds >= self._lease_seconds:
+            reason = f"silent for {self._probed_seconds:g} s while a lock is waited for"
+            log.warning("%s: %s is disconnected: %s", self._server.name, self.connection.peer, reason)
+            self.end(reason)
+        else:
+            self._probed_seconds += interval
+            self._call_back(handshake.PROBE, b"")
+
+    def stop(self) -> None:
+        """End the session once all its calls are answered, so that the client knows the outcome of each.
+
+        Only requests for locks that other clients hold are left unanswered.
+        """
+        self._stopping = True
+        self._end_when_answered()
+
+    def _end_when_answered(self) -> None:
+        if self._stopping and not self._waiting and (self.serving is None or not self.serving.outstanding):
+            self.end("the server stops", in_order=True)
+
+    def end(self, reason: str, in_order: bool = False) -> None:
+        """End this session. If `in_order` is true, deliver the replies that are already queued before closing."""
+        if self.ended:
+            return
+        self.ended = True
+        log.info("%s: %s is gone: %s", self._server.name, self.connection.peer, reason)
+        self._waiting.clear()
+        if in_order:
+            self.connection.finish()
+        else:
+            self.connection.close()
+        self._server.session_ended(self)
+        if self.serving is not None:
+            self.serving.end()
+
+
+def _is_below_a_mirror(volume: Translator) -> bool:
+    return any(Capability.XATTROP in node.needs or _is_below_a_mirror(node) for node in volume.parents)
+
+
+def _state_of(volume: Translator) -> State:
+    """Return the state to report. It is UNKNOWN if the volume may still come up because a node has not settled."""
+    if volume.state is State.UP:
+        return State.UP
+    may_come_up = any(node.state is State.UNKNOWN or not node.settled for node in children_first(volume))
+    return State.UNKNOWN if may_come_up else State.DOWN

@@ -1,0 +1,160 @@
+"""The `chain` message: a compound request whose fops are executed in order until one fails.
+
+This is a volgraph extension. A client sends it only if the server advertised `CHAIN_KEY` at attach time. The credential
+in the header applies to all calls in the chain.
+
+    request    the number of calls; for each, its procedure and its arguments, encoded as in a single call
+    reply      the number of results; each encoded as in a single reply. A failed result is always the last
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from typing import Any
+
+from volgraph.graph import NULL_GFID, ROOT_GFID, Gfid, Loc, ProtocolError, Xdata
+from volgraph.graph.features import NO_OBJECT, PATH_BYTES_MAX, PATHS_MAX, Paths, Seen, Way, is_short
+
+from . import codecs
+from . import codecs as iatts
+from .codecs import IATT_BYTES
+from .procedures import PROCEDURES, Procedure
+from .xdr import WORD, Reader, opaque
+
+CHAIN = 1024
+"""The procedure number, well above those that GlusterFS uses."""
+CALLS_MAX = 16
+CALL_BYTES_MAX = 64 * 1024
+"""Maximum size of one call or one result."""
+CHAINED = frozenset(("inodelk", "finodelk", "entrylk", "fentrylk", "xattrop", "fxattrop"))
+"""The fops that a chain may contain. None of them opens a file or has a large reply."""
+
+
+def encode_calls(procedures: Sequence[Procedure], bodies: Sequence[bytes]) -> bytes:
+    """Encode a chain request. `bodies` holds the encoded arguments of each call."""
+    assert len(bodies) <= CALLS_MAX
+    calls = [WORD.pack(procedure.number) + opaque(body) for procedure, body in zip(procedures, bodies, strict=True)]
+    return WORD.pack(len(calls)) + b"".join(calls)
+
+
+def read_calls(reader: Reader) -> list[tuple[Procedure, Reader]]:
+    """Return the calls of a chain, each with a reader positioned at its arguments."""
+    calls: list[tuple[Procedure, Reader]] = []
+    for _ in range(_count(reader)):
+        procedure = PROCEDURES.get(reader.word())
+        if procedure is None or procedure.fop not in CHAINED:
+            raise ProtocolError("a chain with a call that it may not have")
+        calls.append((procedure, Reader(reader.opaque(CALL_BYTES_MAX))))
+    reader.done()
+    return calls
+
+
+def encode_results(results: Sequence[bytes]) -> bytes:
+    """Encode a chain reply. `results` holds the encoded result of each call."""
+    return WORD.pack(len(results)) + b"".join(map(opaque, results))
+
+
+def read_results(reader: Reader, procedures: Sequence[Procedure]) -> list[tuple[Any, OSError | None]]:
+    """Return `(reply, error)` for each call that was executed, in order. Only the last can have an error."""
+    count = _count(reader)
+    results: list[tuple[Any, OSError | None]] = []
+    for procedure in procedures[:count]:
+        result = Reader(reader.opaque(CALL_BYTES_MAX))
+        try:
+            results.append((procedure.decode_reply(result), None))
+        except OSError as error:
+            results.append((None, error))
+            break
+    reader.done()
+    if len(results) < count or (count < len(procedures) and results[-1][1] is None):
+        raise ProtocolError(f"{count} results for a chain of {len(procedures)} calls")
+    return results
+
+
+def _count(reader: Reader) -> int:
+    count = reader.word()
+    if not 0 < count <= CALLS_MAX:
+        raise ProtocolError(f"a chain of {count} calls; 1 to {CALLS_MAX} are allowed")
+    return count
+
+
+# --- glances ----------------------------------------------------------------------------------------------------------
+# The `glances` message: batched path resolution (see `graph/features.py`).
+#
+# This is a volgraph extension. A client sends it only if the server advertised `handshake.GLANCES_KEY` at attach time.
+#
+#     request    xdata; the parent gfids, concatenated into one value; the paths, NUL-separated, as one value
+#     reply      one iatt per path. All zeros means no answer, and `FREE` means that the name does not exist
+
+GLANCES = 1025
+"""The procedure number, following that of `chain`."""
+GFID_BYTES = 16
+FREE = NULL_GFID + b"\xff" * (IATT_BYTES - GFID_BYTES)
+NO_NAME = re.compile(rb"[\0/]\.{0,2}[\0/]")
+"""Matches an empty, `.` or `..` component in paths that have a NUL at both ends."""
+
+
+def encode_paths(xdata: Xdata | None, paths: Paths) -> bytes:
+    parents, names = zip(*paths, strict=True)
+    return codecs.encode(xdata) + opaque(b"".join(parents)) + opaque(b"\0".join(names))
+
+
+def read_paths(reader: Reader) -> tuple[Xdata | None, Paths]:
+    xdata = codecs.decode(reader)
+    parents, joined = reader.opaque(PATHS_MAX * GFID_BYTES), reader.opaque(PATHS_MAX * (PATH_BYTES_MAX + 1))
+    reader.done()
+    names = joined.split(b"\0")
+    if len(parents) != len(names) * GFID_BYTES or NO_NAME.search(b"\0%b\0" % joined):
+        raise ProtocolError("paths without their directories, or with more than names in them")
+    if not all(map(is_short, names)):
+        raise ProtocolError("a path that is too long")
+    return xdata, [(Gfid(parents[at * GFID_BYTES : (at + 1) * GFID_BYTES]), path) for at, path in enumerate(names)]
+
+
+def is_path(path: bytes) -> bool:
+    """Return whether `path` is a single path that `read_paths` would accept."""
+    return 0 not in path and is_short(path) and not NO_NAME.search(b"\0%b\0" % path)
+
+
+def encode_seen(seen: Seen) -> bytes:
+    return b"".join([FREE if iatt is NO_OBJECT else iatts.pack(iatt) for iatt in seen])
+
+
+def read_seen(count: int, reader: Reader) -> Seen:
+    raw = reader.take(count * IATT_BYTES)
+    reader.done()
+    parts = [raw[at : at + IATT_BYTES] for at in range(0, len(raw), IATT_BYTES)]
+    return [iatts.unpack(part) if part[:16] != NULL_GFID else NO_OBJECT if part == FREE else None for part in parts]
+
+
+# --- ways -------------------------------------------------------------------------------------------------------------
+# The path hint in a lookup's xdata. The server checks that it still leads to the parent directory of the name.
+#
+# This is a volgraph extension. A client sends it only if the server advertised `handshake.WAYS_KEY` at attach time.
+#
+#     value      for each directory below the root: its gfid, its name and a slash
+
+WAY_KEY = "volgraph.way"
+PLACES_MAX = 64
+
+
+def encode_way(way: Way) -> bytes:
+    """Encode a path hint. The last component is omitted, because the lookup itself carries it."""
+    return b"".join([place.gfid + place.name + b"/" for place in way[:-1]])
+
+
+def decode_way(raw: bytes, last: Loc) -> Way:
+    """Return the directories that are encoded in `raw`, followed by `last`."""
+    way: list[Loc] = []
+    parent, at = ROOT_GFID, 0
+    while at < len(raw):
+        end = raw.find(b"/", at + GFID_BYTES)
+        gfid, name = Gfid(raw[at : at + GFID_BYTES]), raw[at + GFID_BYTES : end]
+        if end < 0 or name in (b"", b".", b"..") or 0 in name:
+            raise ProtocolError("a way with a place that has no name")
+        way.append(Loc(gfid, parent, name))
+        parent, at = gfid, end + 1
+    if parent != last.parent or len(way) >= PLACES_MAX:
+        raise ProtocolError(f"a way of {len(way)} directories that does not lead to the name")
+    return [*way, last]

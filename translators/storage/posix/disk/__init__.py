@@ -1,0 +1,1 @@
+"""The on-disk format of a posix brick, and the operations that maintain it."""

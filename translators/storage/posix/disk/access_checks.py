@@ -1,0 +1,288 @@
+"""Permission checks for a storage/posix brick that runs as root.
+
+The kernel sees all system calls of such a brick as root's, so the brick must enforce the caller's permissions itself.
+An unprivileged brick holds only its own user's objects and leaves the checks to the kernel. Every check is skipped for
+callers that are never refused (`permission.exempt`).
+"""
+
+from __future__ import annotations
+
+import os
+import stat as mode_bits
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from functools import wraps
+from typing import Any, TypeVar, cast
+
+from volgraph.graph import NULL_GFID, Call, Fd, Gfid, Loc, NewAttributes
+from volgraph.graph._attrs import define
+from volgraph.translators.storage import permissions
+from volgraph.translators.storage import permissions as acls
+
+from .brick import Brick
+from .paths import Found, Where, itself
+
+
+@define
+class Subject:
+    """The `permission.Subject` for an object on disk: its stat result, and where to read its ACL."""
+
+    brick: Brick
+    st: os.stat_result
+    at: Where
+
+    def acl(self) -> bytes | None:
+        return self.brick.metadata.get(NULL_GFID, self.at, acls.ACCESS)
+
+
+def exempt(brick: Brick, call: Call) -> bool:
+    """Return whether the call needs no permission checks."""
+    return not brick.privileged or permissions.exempt(call)
+
+
+def found_object(brick: Brick, found: Found) -> Subject:
+    return Subject(brick, found.st, found.where)
+
+
+def open_directory(brick: Brick, fd: int) -> Subject:
+    return Subject(brick, brick.disk.fstat(fd), itself(fd))
+
+
+# --- directory entries -----------------------------------------------------------------------------------------------
+
+
+def check_search(brick: Brick, call: Call, parent_fd: int) -> None:
+    """Raise EACCES unless the caller may search the directory."""
+    if not exempt(brick, call):
+        permissions.check_search(call, open_directory(brick, parent_fd))
+
+
+def check_make(brick: Brick, call: Call, parent_fd: int, name: bytes, kind: int) -> None:
+    """Raise EACCES or EPERM unless the caller may create the entry.
+
+    An existing name needs only search permission: the fop fails later with EEXIST, which takes precedence.
+    """
+    if exempt(brick, call):
+        return
+    parent = open_directory(brick, parent_fd)
+    permissions.check_search(call, parent)
+    if not _is_there(brick, parent_fd, name):
+        permissions.check_make(call, parent, kind)
+        permissions.check_made_xattrs(call, call.xdata or ())
+
+
+def made_mode(brick: Brick, call: Call, parent_fd: int, mode: int) -> int:
+    """Return the mode that a new file gets for this caller."""
+    return mode if exempt(brick, call) else permissions.made_mode(call, brick.disk.fstat(parent_fd), mode)
+
+
+def check_remove(brick: Brick, call: Call, parent_fd: int, victim: Found) -> None:
+    """Raise EACCES or EPERM unless the caller may remove the entry."""
+    if not exempt(brick, call):
+        permissions.check_remove(call, open_directory(brick, parent_fd), victim.st)
+
+
+def check_rename(brick: Brick, call: Call, source: Found, parents: tuple[int, int], replaced: Found | None) -> None:
+    """Raise EACCES or EPERM unless the caller may rename the entry."""
+    if exempt(brick, call):
+        return
+    old, new = (open_directory(brick, fd) for fd in parents)
+    moves = (old.st.st_ino, old.st.st_dev) != (new.st.st_ino, new.st.st_dev)
+    st = None if replaced is None else replaced.st
+    permissions.check_rename(call, found_object(brick, source), old, new, st, moves)
+
+
+def check_link(brick: Brick, call: Call, old: Found, parent_fd: int, name: bytes) -> None:
+    """Raise EACCES or EPERM unless the caller may create the hard link."""
+    if exempt(brick, call):
+        return
+    parent = open_directory(brick, parent_fd)
+    permissions.check_search(call, parent)
+    if not _is_there(brick, parent_fd, name):
+        permissions.check_link(call, found_object(brick, old), parent)
+
+
+def _is_there(brick: Brick, parent_fd: int, name: bytes) -> bool:
+    with suppress(FileNotFoundError):
+        brick.disk.stat(name, dir_fd=parent_fd, follow_symlinks=False)
+        return True
+    return False
+
+
+# --- contents --------------------------------------------------------------------------------------------------------
+
+
+def check_access(brick: Brick, call: Call, found: Found, wanted: int) -> None:
+    """Raise EACCES unless the caller has the `wanted` permissions."""
+    if not exempt(brick, call):
+        permissions.check_access(call, found_object(brick, found), wanted)
+
+
+def check_open(brick: Brick, call: Call, found: Found, flags: int) -> None:
+    """Raise EACCES or EPERM unless the caller may open the object with `flags`.
+
+    An object that no caller could open with these flags passes, because the open itself rejects it.
+    """
+    opens = found.is_file or (found.is_dir and not flags & (os.O_WRONLY | os.O_RDWR))
+    if opens and not exempt(brick, call):
+        permissions.check_open(call, found_object(brick, found), flags)
+
+
+def check_anonymous(brick: Brick, call: Call, found: Found, flags: int) -> None:
+    """Raise EACCES unless the caller may use the object through an anonymous fd."""
+    opens = found.is_file or (found.is_dir and not flags & (os.O_WRONLY | os.O_RDWR))
+    if opens and not exempt(brick, call):
+        permissions.check_anonymous(call, found_object(brick, found), flags)
+
+
+def drop_set_id(brick: Brick, call: Call, fd: int) -> None:
+    """Clear the set-id bits of a file that an unprivileged caller is about to write."""
+    if exempt(brick, call):
+        return
+    st = brick.disk.fstat(fd)
+    mode = permissions.mode_after_write(call, st)
+    if mode != st.st_mode:
+        brick.disk.fchmod(fd, mode_bits.S_IMODE(mode))
+
+
+# --- attributes ------------------------------------------------------------------------------------------------------
+
+
+def check_attributes(
+    brick: Brick, call: Call, object: Subject, new: NewAttributes, now_ns: int, opened: bool
+) -> NewAttributes:
+    """Return the attributes to apply for this caller, or raise EACCES or EPERM."""
+    return new if exempt(brick, call) else permissions.check_attributes(call, object, new, now_ns, opened)
+
+
+def check_get_xattr(brick: Brick, call: Call, at: Where, name: str) -> None:
+    """Raise ENODATA or EACCES unless the caller may read the xattr."""
+    if not exempt(brick, call):
+        permissions.check_get_xattr(call, object_at(brick, at), name)
+
+
+def check_set_xattrs(brick: Brick, call: Call, at: Where, names: Iterable[str]) -> None:
+    """Raise EACCES or EPERM unless the caller may set or remove the xattrs."""
+    if not exempt(brick, call):
+        permissions.check_set_xattr(call, object_at(brick, at), names)
+
+
+def drop_set_gid(brick: Brick, call: Call, at: Where) -> None:
+    """Clear set-group-id after an unprivileged caller has set an ACL, in the cases where the kernel would."""
+    if exempt(brick, call):
+        return
+    st = object_at(brick, at).st
+    mode = permissions.mode_after_acl(call, st)
+    if mode != st.st_mode:
+        brick.disk.chmod(b"/proc/self/fd/%d" % at if isinstance(at, int) else at, mode_bits.S_IMODE(mode))
+
+
+def check_xattrop(brick: Brick, call: Call, at: Where, names: Iterable[str]) -> None:
+    """Raise EACCES or EPERM unless the caller may apply an xattrop to these keys."""
+    if not exempt(brick, call):
+        permissions.check_xattrop(call, object_at(brick, at), names)
+
+
+def visible_xattrs(
+    brick: Brick, call: Call, at: Where, xattrs: dict[str, bytes], by_name: bool = False
+) -> dict[str, bytes]:
+    """Return the subset of `xattrs` that the caller may see."""
+    if exempt(brick, call) or not xattrs:
+        return xattrs
+    object = object_at(brick, at)
+    return {key: value for key, value in xattrs.items() if permissions.shows_xattr(call, object, key, by_name)}
+
+
+def may_read(brick: Brick, call: Call, at: Where) -> bool:
+    return exempt(brick, call) or permissions.allows(call, object_at(brick, at), permissions.READ)
+
+
+def may_search(brick: Brick, call: Call, fd: int) -> bool:
+    """Return whether the caller may search the directory. Without that permission a listing shows only names."""
+    return exempt(brick, call) or permissions.allows(call, open_directory(brick, fd), permissions.SEARCH)
+
+
+def object_at(brick: Brick, at: Where) -> Subject:
+    disk = brick.disk
+    return Subject(brick, disk.fstat(at) if isinstance(at, int) else disk.stat(at, follow_symlinks=False), at)
+
+
+# --- owner_access -----------------------------------------------------------------------------------------------------
+# Temporary permissions for healing in an unprivileged brick.
+#
+# A mode such as 0444 also restricts the file's owner, but a healer must still write the file. If the kernel refuses an
+# internal call (a negative pid), the owner's permission bits are added for the duration of the fop. The original mode
+# is recorded first, so that the next start can restore it after a crash.
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+
+def retry_with_owner_access(fop: F) -> F:
+    """Decorate a fop so that an internal call that the kernel refuses is retried with owner permissions added.
+
+    The fop must do its work when it is called, not when it is awaited. An error that suggests a disk failure also
+    triggers an early health check.
+    """
+
+    @wraps(fop)
+    def retrying(self: Any, call: Call, *args: Any, **kwargs: Any) -> Any:
+        try:
+            return fop(self, call, *args, **kwargs)
+        except PermissionError:
+            brick: Brick = self.node.brick
+            if call.pid >= 0 or brick.privileged:
+                raise
+        except OSError as error:
+            if self.node.calls_for_check(error):
+                self.node.brick.when_astray()
+            raise
+        with with_owner_access(brick, _objects(args)):
+            return fop(self, call, *args, **kwargs)
+
+    return cast(F, retrying)
+
+
+def _objects(args: tuple[Any, ...]) -> list[Gfid]:
+    """Return the gfids in a fop's arguments, including the parent of each loc."""
+    named: list[Gfid] = []
+    for argument in args:
+        if isinstance(argument, Loc):
+            named += [argument.parent, argument.gfid]
+        elif isinstance(argument, Fd | Found):
+            named.append(argument.gfid)
+    return [gfid for gfid in dict.fromkeys(named) if gfid != NULL_GFID]
+
+
+@contextmanager
+def with_owner_access(brick: Brick, gfids: list[Gfid]) -> Iterator[None]:
+    """Temporarily give the owner read, write and search permission on those objects that the brick's user owns."""
+    lent: list[Gfid] = []
+    try:
+        for gfid in gfids:
+            if _lend(brick, gfid):
+                lent.append(gfid)
+        yield
+    finally:
+        for gfid in lent:
+            take_back(brick, gfid)
+
+
+def _lend(brick: Brick, gfid: Gfid) -> bool:
+    found = brick.find(gfid)
+    mode = mode_bits.S_IMODE(found.st.st_mode)
+    wider = mode | (0o700 if found.is_dir else 0o600)
+    if wider == mode or found.is_symlink or found.st.st_uid != os.geteuid():
+        return False
+    brick.metadata.lend(gfid, mode, wider)
+    brick.chmod(found.dir_fd, found.name, wider)
+    return True
+
+
+def take_back(brick: Brick, gfid: Gfid) -> None:
+    """Restore the original mode, unless the object is gone or its mode has changed since."""
+    mode, wider = brick.metadata.lent()[gfid]
+    with suppress(OSError):
+        found = brick.find(gfid)
+        if mode_bits.S_IMODE(found.st.st_mode) == wider:
+            brick.chmod(found.dir_fd, found.name, mode)
+    brick.metadata.taken_back(gfid)

@@ -1,0 +1,323 @@
+"""Periodic health checks of a brick's disk. They run on a dedicated thread, and a failure takes the brick down."""
+
+from __future__ import annotations
+
+import errno
+import math
+import os
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Protocol, TypeVar
+
+import anyio
+
+from volgraph.graph import ReadyReply, ReplyFuture, fail
+from volgraph.graph._attrs import define, field
+from volgraph.graph.runtime.seams import Blocking, Clock
+from volgraph.graph.runtime.syscalls import Disk
+
+from .diagnose import brick_at
+
+# --- worker -----------------------------------------------------------------------------------------------------------
+# The threads of one brick, for calls that may block or never return.
+#
+# They run only this brick's calls, so a hung disk does not stall other bricks.
+
+R = TypeVar("R")
+
+WAITING_MAX = 1 << 14
+"""The maximum number of outstanding calls."""
+SECOND_LOOK = 0.02
+"""The grace period after a call times out, in seconds. It lets a stalled event loop receive late results."""
+
+
+@define(eq=False)
+class Worker:
+    """Runs calls on dedicated threads.
+
+    `hangs` is called when a call takes longer than `patience` seconds. That detection requires a single thread.
+    """
+
+    blocking: Blocking
+    clock: Clock
+    patience: float = math.inf
+    hangs: Callable[[], None] = lambda: None
+    era: int = field(init=False, default=0)
+    """A generation number that `give_up` increments. Calls queued in an earlier generation do not start."""
+    closed: bool = field(init=False, default=False)
+    _on_the_way: dict[ReplyFuture[Any], None] = field(init=False, factory=dict)
+    """The calls that have not returned yet, including abandoned ones."""
+    _first_since: float = field(init=False, default=0.0)
+    """The start time of the oldest outstanding call. A single thread runs the calls in order."""
+    _begun: ReplyFuture[None] = field(init=False, factory=ReplyFuture)
+    _idle: ReplyFuture[None] = field(init=False, factory=ReplyFuture)
+
+    def run(self, call: Callable[..., R], *args: object) -> ReplyFuture[R] | ReadyReply[R]:
+        """Run a call, unless `give_up` is called before it starts. Raises EAGAIN if the queue is full."""
+        self.check_room()
+        return self.run_anyway(self._run_in_era, self.era, call, args)
+
+    def run_anyway(self, call: Callable[..., R], *args: object) -> ReplyFuture[R] | ReadyReply[R]:
+        """Run a call even if `give_up` is called first. Use this for calls that release a resource."""
+        result = self.blocking.run(call, *args)
+        if not isinstance(result, ReplyFuture):  # a seam without threads has already run the call
+            assert isinstance(result, ReadyReply)
+            return result
+        answer: ReplyFuture[R] = ReplyFuture()
+        if not self._on_the_way:
+            self._first_since = self.clock.monotonic()
+            self._idle = ReplyFuture()
+        self._on_the_way[answer] = None
+        self._begun.resolve(None)
+        result.when_settled(partial(self._returned, answer, result))
+        return answer
+
+    def check_room(self) -> None:
+        """Raise EAGAIN if the queue is full."""
+        if len(self._on_the_way) >= WAITING_MAX:
+            raise fail(errno.EAGAIN, f"{WAITING_MAX} calls wait for the disk")
+
+    def check(self, era: int) -> None:
+        """Raise ENOTCONN if the calls of generation `era` have been abandoned. Called on a worker thread."""
+        if era != self.era:
+            raise fail(errno.ENOTCONN, "the brick went down before this call began")
+
+    def give_up(self, reason: str) -> None:
+        """Fail all outstanding calls with ENOTCONN. A running call continues, and its result is discarded."""
+        self.era += 1
+        for answer in list(self._on_the_way):
+            answer.reject(fail(errno.ENOTCONN, reason))
+
+    @property
+    def busy(self) -> bool:
+        return bool(self._on_the_way)
+
+    async def idle(self) -> None:
+        """Wait until every call has returned, including abandoned ones."""
+        while self._on_the_way:
+            await self._idle
+
+    async def watch(self) -> None:
+        """Watch for hung calls until cancelled."""
+        while True:
+            if not self._on_the_way:
+                self._begun = ReplyFuture()
+                await self._begun
+            first = next(iter(self._on_the_way), None)
+            await self.clock.sleep(max(0.0, self._first_since + self.patience - self.clock.monotonic()))
+            if first in self._on_the_way:
+                await self.clock.sleep(SECOND_LOOK)
+                if first in self._on_the_way:
+                    self.hangs()
+                    await self.idle()
+
+    def close(self) -> None:
+        """Shut the worker down. Its threads exit when their current calls return."""
+        self.closed = True
+        self.blocking.close()
+
+    def _run_in_era(self, era: int, call: Callable[..., R], args: tuple[object, ...]) -> R:
+        self.check(era)
+        return call(*args)
+
+    def _returned(self, answer: ReplyFuture[Any], result: ReplyFuture[Any]) -> None:
+        self._on_the_way.pop(answer, None)
+        self._first_since = self.clock.monotonic()
+        try:
+            answer.resolve(result.result())
+        except BaseException as error:
+            answer.reject(error)
+        if not self._on_the_way:
+            self._idle.resolve(None)
+
+
+# --- health (main) ----------------------------------------------------------------------------------------------------
+
+FILE_NAME = b"health_check"
+RETRY_SECONDS = 1.0
+"""The maximum interval between checks of a brick that is down or read-only."""
+LOOK_SECONDS = 1.0
+"""How long a call waits for an on-demand check, and the minimum interval between such checks."""
+
+_FULL = frozenset((errno.ENOSPC, errno.EDQUOT))
+REPLACED = "another brick stands here now"
+"""The down reason when the brick directory was replaced."""
+RESTORED = "an older state was restored here while the brick was in use"
+"""The down reason when the health check file is older than the last one written."""
+
+
+def text_of(error: OSError) -> str:
+    """Format an error for use as a node's down reason."""
+    return f"{error.filename}: {error.strerror}" if error.filename else str(error.strerror)
+
+
+def check_place(disk: Disk, glusterfs_fd: int, directory: str) -> None:
+    """Raise ENOENT, ENODEV or ESTALE if the open brick is no longer the one at `directory`.
+
+    Further writes would be lost when the last descriptor closes, or would go to a disk that no reader uses.
+    """
+    here, there = disk.fstat(glusterfs_fd), brick_at(disk, directory)
+    if (there.st_dev, there.st_ino) != (here.st_dev, here.st_ino):
+        raise OSError(errno.ESTALE, REPLACED, directory)
+
+
+@define(eq=False)
+class LastCheck:
+    """The text that this process last wrote to the health check file, or empty if unknown."""
+
+    text: bytes = b""
+
+
+def examine(
+    disk: Disk, glusterfs_fd: int, directory: str, text: bytes, last: LastCheck | None = None
+) -> os.statvfs_result:
+    """Write `text` to the health check file, read it back, and return the file system's statistics.
+
+    Closes `glusterfs_fd`. A full disk passes the check. Raises the errors of `check_place` if the brick is no longer at
+    its directory, ESTALE if the file holds an earlier text than `last`, EIO if different bytes are read back, or any
+    error from the disk.
+    """
+    try:
+        check_place(disk, glusterfs_fd, directory)
+        file = disk.open(FILE_NAME, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600, dir_fd=glusterfs_fd)
+        try:
+            if last is not None:
+                before, last.text = last.text, b""
+                if disk.pread(file, len(before), 0) < before:  # or the file was missing, as in an older backup
+                    raise OSError(errno.ESTALE, RESTORED, directory)
+            disk.pwrite(file, text, 0)
+            disk.fdatasync(file)
+            if disk.pread(file, len(text), 0) != text:
+                raise fail(errno.EIO, "the health check read other bytes than it wrote")
+            if last is not None:
+                last.text = text
+        except OSError as error:
+            if error.errno not in _FULL:
+                raise
+        finally:
+            disk.close(file)
+        return disk.fstatvfs(glusterfs_fd)
+    finally:
+        disk.close(glusterfs_fd)
+
+
+def look_at(disk: Disk, glusterfs_fd: int, directory: str) -> os.statvfs_result:
+    """Like `examine`, for a read-only brick: nothing is written."""
+    try:
+        check_place(disk, glusterfs_fd, directory)
+        return disk.fstatvfs(glusterfs_fd)
+    finally:
+        disk.close(glusterfs_fd)
+
+
+def can_be_written(disk: Disk, glusterfs_fd: int, directory: str, text: bytes) -> bool:
+    """Run `examine` on a brick that has been read-only, and return whether it is writable now."""
+    try:
+        examine(disk, glusterfs_fd, directory, text)
+        return True
+    except OSError as error:
+        if error.errno not in (errno.EROFS, errno.EACCES):
+            raise
+        return False
+
+
+class WatchedBrick(Protocol):
+    """The interface that `Watch` needs from a brick."""
+
+    @property
+    def absent(self) -> str:
+        """The reason why the brick is down, or "" while it is up."""
+        ...
+
+    @property
+    def read_only(self) -> str:
+        """The reason why the brick is up but read-only, or ""."""
+        ...
+
+    async def check_health(self) -> None:
+        """Run one health check. Raises `OSError` if it fails."""
+        ...
+
+    def check_passed(self) -> None:
+        """Handle a passed check: bring the brick up if it is down."""
+        ...
+
+    def go_down(self, reason: str) -> None: ...
+
+
+@define(eq=False)
+class Watch:
+    """The health check loop of one brick.
+
+    It checks every `interval` seconds (0: only while the brick is down or read-only), and takes the brick down if a
+    check fails or takes longer than `timeout` (0: no limit). `work` runs the brick's fops; the brick does not come up
+    while one of them hangs.
+    """
+
+    brick: WatchedBrick
+    clock: Clock
+    work: Worker
+    checks: Worker
+    interval: float
+    timeout: float
+    _soon: ReplyFuture[None] = field(init=False, factory=ReplyFuture)
+    _look: ReplyFuture[None] | None = field(init=False, default=None)
+    """Resolved when the on-demand check that calls are waiting for has finished."""
+    _next_look: float = field(init=False, default=-math.inf)
+
+    def check_soon(self) -> None:
+        """Request an immediate check, because the brick has gone down or a fop has seen something unexpected."""
+        self._soon.resolve(None)
+
+    async def look_again(self) -> None:
+        """Run a check now unless one was just requested, and wait until it finishes or takes too long.
+
+        For `RETRY_SECONDS` after a timeout, further calls return immediately.
+        """
+        if self._look is None:
+            now = self.clock.monotonic()
+            if now < self._next_look:
+                return
+            self._look, self._next_look = ReplyFuture(), now + LOOK_SECONDS
+            self.check_soon()
+        with anyio.move_on_after(LOOK_SECONDS) as limit:
+            await self._look
+        if limit.cancelled_caught:
+            self._look, self._next_look = None, self.clock.monotonic() + RETRY_SECONDS
+
+    async def run(self) -> None:
+        """Run checks until cancelled."""
+        while True:
+            with anyio.move_on_after(self._pause):
+                await self._soon
+            self._soon = ReplyFuture()
+            failure = await self._failure()
+            if failure:
+                self.brick.go_down(failure)
+                self._soon = ReplyFuture()
+            look, self._look = self._look, None
+            if look is not None:
+                look.resolve(None)
+
+    @property
+    def _pause(self) -> float:
+        """Seconds until the next check."""
+        if not self.brick.absent and not self.brick.read_only:
+            return self.interval or math.inf
+        return min(self.interval or RETRY_SECONDS, RETRY_SECONDS)
+
+    async def _failure(self) -> str:
+        """Check the brick and bring it up if it passes. Return the reason for a failure, or ""."""
+        await self.checks.idle()
+        if self.brick.absent:
+            await self.work.idle()
+        try:
+            with anyio.move_on_after(self.timeout or math.inf) as limit:
+                await self.brick.check_health()
+        except OSError as error:
+            return text_of(error)
+        if limit.cancelled_caught:
+            return f"the health check takes longer than {self.timeout:g} s (health-check-timeout)"
+        if not self.brick.absent or not self.work.busy:
+            self.brick.check_passed()
+        return ""

@@ -1,0 +1,279 @@
+"""Exclusive ownership of a brick, by a lock on `.glusterfs/volgraph.owner`.
+
+The file identifies the owning process, and records whether other processes may use the brick through it.
+"""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import os
+import sys
+import weakref
+from collections.abc import Mapping
+from contextlib import suppress
+
+from volgraph.graph._attrs import define
+from volgraph.graph.redaction import redacted
+from volgraph.graph.runtime.syscalls import Disk
+from volgraph.translators.storage.base import RESERVED_IN_ROOT
+
+FOLDER = os.fsdecode(RESERVED_IN_ROOT)
+FILE_NAME = b"volgraph.owner"
+SOCKET_NAME = b"volgraph.sock"
+"""The owner's control socket, in the same directory as the owner file."""
+STARTED_FOR_CLIENTS = " keep --until-idle "
+"""Identifies the command line of a process that was started automatically to take over the disks."""
+_RECORD_MAX = 4096
+_COMMAND_MAX = 200
+
+
+class Taken(OSError):
+    """EBUSY because a process owns the brick. `record` is its owner file; `ours` is true if it is this process."""
+
+    record: Mapping[str, str]
+    ours: bool
+
+    @classmethod
+    def by(cls, record: Mapping[str, str], directory: str, ours: bool) -> Taken:
+        host = record.get("host", "")
+        elsewhere = f" on {host}" if host and host != os.uname().nodename else ""
+        command = record.get("command", "?")
+        if STARTED_FOR_CLIENTS in command:  # the user never typed this command
+            command = "volgraph keep, started for the programs that use the mirror"
+        who = f"pid {record.get('pid', '?')}{elsewhere} ({command})"
+        taken = cls(errno.EBUSY, os.strerror(errno.EBUSY), f"brick {directory} is in use by {who}")
+        taken.record, taken.ours = record, ours
+        return taken
+
+
+@define(eq=False)
+class Owner:
+    """The lock on a brick, and the state recorded with it.
+
+    `suspect` means that an earlier owner did not shut down cleanly, and the machine has rebooted or the disk was
+    remounted since. Anything that owner wrote without fsync may be lost, anywhere in the brick. The brick stays suspect
+    until `trust` is called.
+    """
+
+    disk: Disk
+    fd: int
+    suspect: bool = False
+    ended_cleanly: bool = False
+    """Whether the previous owner shut down cleanly, so that everything is on the disk."""
+    swept: bool = False
+    """Whether the crash recovery sweep has finished or was not needed."""
+    reads: bool = False
+    """Whether this owner is read-only. If so, it does not even write the owner file."""
+    has_door: bool = False
+    """Whether other processes may use the brick through this one once its volume is up."""
+
+    @classmethod
+    def claim(cls, disk: Disk, directory: str) -> Owner | None:
+        """Lock a brick before it is opened. Return None if it has never had an owner. Raises EBUSY like `take`."""
+        try:
+            fd = disk.open(os.path.join(directory, FOLDER, os.fsdecode(FILE_NAME)), os.O_RDWR | os.O_NOFOLLOW)
+        except FileNotFoundError:
+            return None
+        return cls._locked(disk, fd, directory, fcntl.LOCK_EX)
+
+    @classmethod
+    def take(cls, disk: Disk, glusterfs_fd: int, directory: str) -> Owner:
+        """Lock the brick. If another process owns it, raise an EBUSY error that names the process."""
+        fd = disk.open(FILE_NAME, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600, dir_fd=glusterfs_fd)
+        return cls._locked(disk, fd, directory, fcntl.LOCK_EX)
+
+    @classmethod
+    def take_to_read(cls, disk: Disk, glusterfs_fd: int, directory: str) -> Owner:
+        """Take a shared lock for reading. If a process owns the brick, raise an EBUSY error that names it."""
+        try:
+            fd = disk.open(FILE_NAME, os.O_RDONLY | os.O_NOFOLLOW, dir_fd=glusterfs_fd)
+        except FileNotFoundError:  # GlusterFS created the brick
+            return cls(disk, -1, swept=True, reads=True)
+        owner = cls._locked(disk, fd, directory, fcntl.LOCK_SH)
+        owner.reads = owner.swept = True
+        return owner
+
+    @classmethod
+    def _locked(cls, disk: Disk, fd: int, directory: str, lock: int) -> Owner:
+        try:
+            try:
+                disk.flock(fd, lock | fcntl.LOCK_NB)
+            except BlockingIOError as error:
+                raise Taken.by(_read(disk, fd), directory, _has(disk, fd)) from error
+            last = _read(disk, fd)
+            ended_cleanly = last.get("clean") == "1"
+            unclean = bool(last) and not ended_cleanly  # a torn record counts as an unclean shutdown
+            suspect = last.get("suspect") == "1" or (unclean and _has_lost_its_cache(disk, fd, last))
+            owner = cls(disk, fd, suspect, ended_cleanly, swept=not unclean and last.get("swept") != "0")
+        except BaseException:
+            disk.close(fd)
+            raise
+        _held.add(owner)
+        return owner
+
+    def begin(self) -> None:
+        """Record the new owner. Call this before the first change.
+
+        Unless the last shutdown was clean, everything is synced first, in particular the brick's own directories.
+        """
+        if not self.ended_cleanly:
+            self.disk.syncfs(self.fd)
+        self._write(clean=False)
+
+    def trust(self) -> None:
+        """Clear the suspect flag, after everything that may have been lost has been healed."""
+        self.suspect = False
+        self._write(clean=False)
+
+    def distrust(self) -> None:
+        """Set the suspect flag: anything that the last owner wrote without fsync may be lost."""
+        self.suspect = True
+        self._write(clean=False)
+
+    def release(self) -> None:
+        """Release the brick. The file system is synced before the clean shutdown is recorded."""
+        if self.fd < 0 or self.reads:
+            self.abandon()
+            return
+        try:
+            self.disk.syncfs(self.fd)
+            self._write(clean=True)
+        finally:
+            self.abandon()
+
+    def abandon(self) -> None:
+        """Close the lock descriptor without recording a clean shutdown. A forked child does this with its copy."""
+        fd, self.fd = self.fd, -1
+        if fd >= 0:
+            self.disk.close(fd)
+
+    def _write(self, clean: bool) -> None:
+        command = " ".join([*map(_program, sys.argv[:1]), *redacted(sys.argv[1:])])[:_COMMAND_MAX].replace("\n", " ")
+        marks = f"clean {clean:d}\nsuspect {self.suspect:d}\nswept {self.swept:d}\n"
+        where = f"host {os.uname().nodename}\ndoor {self.has_door:d}\n"
+        since = f"boot {self.disk.boot_id()}\nmounting {self.disk.mounting_id(self.fd)}\n"
+        text = f"pid {os.getpid()}\ncommand {command}\n{where}{since}{marks}"
+        data = text.encode(errors="surrogateescape")
+        self.disk.pwrite(self.fd, data, 0)
+        self.disk.ftruncate(self.fd, len(data))
+        self.disk.fsync(self.fd)
+
+
+def _has_lost_its_cache(disk: Disk, fd: int, last: Mapping[str, str]) -> bool:
+    """Return whether the page cache may have been lost since `last` was written, by a reboot or a remount."""
+    then, now = last.get("mounting"), disk.mounting_id(fd)
+    return last.get("boot") != disk.boot_id() or bool(then and now and then != now)
+
+
+def _program(path: str) -> str:
+    """Return the program name as the user knows it: `python -m volgraph` runs `volgraph/__main__.py`."""
+    folder, name = os.path.split(path)
+    return os.path.basename(folder) if name == "__main__.py" else path
+
+
+def lock_new(disk: Disk, directory: str) -> int:
+    """Lock a directory that has never had an owner, and return the descriptor that holds the lock.
+
+    If two processes initialize the same brick concurrently, the second gets EBUSY and must wait.
+    """
+    fd = disk.open(directory, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        disk.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError as error:
+        disk.close(fd)
+        raise Taken.by({}, directory, ours=False) from error
+    except BaseException:
+        disk.close(fd)
+        raise
+    return fd
+
+
+def unlock_new(disk: Disk, fd: int) -> None:
+    """Release the lock from `lock_new`. Errors are ignored, because nothing was written through the descriptor."""
+    with suppress(OSError):
+        disk.flock(fd, fcntl.LOCK_UN)
+    with suppress(OSError):
+        disk.close(fd)
+
+
+def _has(disk: Disk, fd: int) -> bool:
+    """Return whether this process holds the lock on the owner file that is open as `fd`."""
+    there = disk.fstat(fd)
+    return any(owner.fd >= 0 and os.path.samestat(os.fstat(owner.fd), there) for owner in list(_held))
+
+
+def _read(disk: Disk, fd: int) -> Mapping[str, str]:
+    text = disk.pread(fd, _RECORD_MAX, 0).decode(errors="surrogateescape")
+    lines = (line.partition(" ") for line in text.splitlines())
+    return {key: value for key, _, value in lines}
+
+
+_held: weakref.WeakSet[Owner] = weakref.WeakSet()
+
+
+def _in_forked_child() -> None:
+    """Close the lock descriptors in a forked child, which would otherwise hold the brick after its parent exits."""
+    for owner in list(_held):
+        owner.abandon()
+
+
+os.register_at_fork(after_in_child=_in_forked_child)
+
+
+# --- ejected ----------------------------------------------------------------------------------------------------------
+# Tracking of an ejected disk: the brick has released it, and stays down until the disk is removed.
+#
+# The disk may remain mounted for a while, so inspecting its directory cannot show whether it was removed in between. An
+# inotify watch can, because the kernel reports when the directory is unmounted, moved or deleted. The watch does not
+# prevent unmounting.
+
+EJECTED = "it was ejected, and may be unplugged"
+"""The down reason of an ejected brick."""
+
+_WRITTEN, _REMOVED, _MOVED = 0x2, 0x400, 0x800
+"""Event masks of inotify(7). The unmount event is always delivered."""
+
+
+@define(eq=False)
+class Ejected:
+    """The state of one ejection. `watch` becomes readable when the ejection is over, and is -1 if there is no watch."""
+
+    watch: int = -1
+
+    def begin(self, directory: str) -> None:
+        """Start watching a directory. If that fails, the brick stays down until the operator takes it back."""
+        import ctypes  # imported lazily: rarely needed
+
+        library = ctypes.CDLL(None, use_errno=True)
+        with suppress(AttributeError):  # not Linux
+            watch = library.inotify_init1(os.O_NONBLOCK | os.O_CLOEXEC)
+            if watch >= 0 and library.inotify_add_watch(watch, os.fsencode(directory), _REMOVED | _MOVED) < 0:
+                os.close(watch)
+                watch = -1
+            self.watch = watch
+
+    def watch_owner(self, directory: str) -> None:
+        """Also watch the owner file for writes. Call this after the brick has been released.
+
+        If no other disk is left, other processes cannot reach this one and open the brick themselves. This process must
+        then resume using the brick, or it would not see their changes.
+        """
+        import ctypes
+
+        if self.watch >= 0:
+            record = os.path.join(os.fsencode(directory), RESERVED_IN_ROOT, FILE_NAME)
+            ctypes.CDLL(None).inotify_add_watch(self.watch, record, _WRITTEN)
+
+    @property
+    def is_over(self) -> bool:
+        """Whether the disk was removed, or used by another process, since the watch began."""
+        try:
+            return self.watch >= 0 and bool(os.read(self.watch, 4096))
+        except BlockingIOError:
+            return False
+
+    def end(self) -> None:
+        watch, self.watch = self.watch, -1
+        if watch >= 0:
+            os.close(watch)

@@ -1,0 +1,664 @@
+"""Opening a brick directory: locking, format checks and crash recovery."""
+
+from __future__ import annotations
+
+import errno
+import logging
+import os
+import stat as mode_bits
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from typing import TYPE_CHECKING, Any
+
+from volgraph.graph import ROOT_GFID, Gfid, fail
+from volgraph.graph.net.base import name_of_user
+from volgraph.graph.runtime.syscalls import Disk
+from volgraph.translators.storage.base import RESERVED_IN_ROOT, VOLUME_ID_KEY
+
+from . import health, records
+from .access_checks import take_back
+from .brick import LANDFILL, LINK_REFUSED, UNLINKED, Brick
+from .create import empty_trash
+from .diagnose import check_mounted, check_no_copy_inside
+from .handles import NEW, STAGED, Handles, handle_name, is_symlink_alone
+from .index import FOLDER, DiskIndex
+from .lockfile import Owner
+from .metadata import GFID_KEY, InodeMetadata, forget_mirrors_if_emptied, trusted_allowed
+from .paths import READ_DIRECTORY, itself, kind_of, splits_hard_links, where
+from .recovery import drop_handles_without_gfid
+from .sidecar import SidecarMetadata
+
+if TYPE_CHECKING:
+    import sqlite3
+
+# --- owners_disk ------------------------------------------------------------------------------------------------------
+# Support for root using another user's brick: everything that root creates below `.glusterfs` is given to that user.
+#
+# Otherwise the user could not access a handle directory created by root, or any file whose handle is in it. The brick
+# belongs to the owner of `.glusterfs`, because the owner of the brick directory itself can be changed through the
+# volume.
+
+
+class OwnersDisk(Disk):
+    """A `Disk` that chowns files and directories created below one open directory to that directory's owner."""
+
+    def __init__(self, disk: Disk, fd: int, uid: int, gid: int) -> None:
+        self._disk, self._fd, self._owner = disk, fd, (uid, gid)
+        calls = {name: getattr(disk, name) for name in dir(Disk) if not name.startswith("_")}
+        self.__dict__.update(calls, mkdir=self._mkdir, open=self._open, database=self._database)
+
+    def _mkdir(self, path: Any, mode: int = 0o777, *, dir_fd: int | None = None) -> None:
+        self._disk.mkdir(path, mode, dir_fd=dir_fd)
+        if dir_fd == self._fd:
+            self._disk.chown(path, *self._owner, dir_fd=dir_fd, follow_symlinks=False)
+
+    def _open(self, path: Any, flags: int, mode: int = 0o777, *, dir_fd: int | None = None) -> int:
+        fd = self._disk.open(path, flags, mode, dir_fd=dir_fd)
+        if dir_fd == self._fd and flags & os.O_CREAT:
+            self._disk.fchown(fd, *self._owner)
+        return fd
+
+    def _database(self, path: str) -> sqlite3.Connection:
+        """Open a database and chown it. SQLite gives its auxiliary files the same owner."""
+        fd = self._disk.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
+        try:
+            self._disk.fchown(fd, *self._owner)
+        finally:
+            self._disk.close(fd)
+        return self._disk.database(path)
+
+
+def for_its_owner(disk: Disk, fd: int) -> Disk:
+    """Return the `Disk` to use for the brick whose `.glusterfs` is open as `fd`.
+
+    If root opens another user's brick, whatever root already owns there is also given to that user.
+    """
+    st = disk.fstat(fd)
+    if os.geteuid() != 0 or st.st_uid == 0:
+        return disk
+    owner = (st.st_uid, st.st_gid)
+    _give(disk, fd, owner)
+    owners = OwnersDisk(disk, fd, *owner)
+    owners.close(owners.open(health.FILE_NAME, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW, 0o600, dir_fd=fd))
+    return owners
+
+
+def _give(disk: Disk, fd: int, owner: tuple[int, int], above: str = "") -> None:
+    """Chown the brick's internal files and directories from root to `owner`.
+
+    Handles are links to the volume's files, and keep their owners.
+    """
+    with disk.scandir(fd) as entries:
+        for entry in entries:
+            with suppress(FileNotFoundError):
+                if entry.stat(follow_symlinks=False).st_uid == 0:
+                    disk.chown(entry.name, *owner, dir_fd=fd, follow_symlinks=False)
+                if (
+                    os.fsencode(entry.name) in (FOLDER, records.DIRECTORY)
+                    or above == FOLDER.decode()
+                    or (not above and len(entry.name) == 2)
+                ):
+                    below = disk.open(entry.name, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=fd)
+                    try:
+                        _give(disk, below, owner, above=entry.name)
+                    finally:
+                        disk.close(below)
+
+
+# --- opening (main) ---------------------------------------------------------------------------------------------------
+
+log = logging.getLogger("volgraph.posix")
+
+MODE_FILE = b"volgraph.metadata"
+"""The file that records the brick's metadata mode: `xattr` or `sidecar`."""
+
+NO_SYMLINKS = frozenset((errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS))
+"""The errors of file systems without symlinks."""
+
+IN_LOWER_LAYER = "its files are in a lower layer of an overlay, where writes would be lost"
+LEAVE_LOWER_LAYER = "copy it with cp -a to a directory outside the image, or mount the overlay with index=on"
+
+CONVERT = (
+    "to convert it, make a new brick with the metadata you want in an empty directory, and copy the files into it"
+    " through the volume (in a mirror: put the new brick in the place of this one, and heal)"
+)
+
+
+def open_brick(
+    disk: Disk,
+    directory: str,
+    metadata: str,
+    volume_id: str | None,
+    new_gfid: Callable[[], Gfid],
+    or_read: bool = False,
+    claimed: Owner | None = None,
+    has_door: bool = False,
+) -> Brick:
+    """Open a brick, initializing the directory on first use.
+
+    With `or_read`, a brick that cannot be written is opened read-only and unchanged. `claimed` is the brick's lock, if
+    it is already held. For `has_door`, see `Owner`.
+
+    Besides `FileNotFoundError`, `NotADirectoryError` and EROFS, this raises:
+
+    - EBUSY if the brick is in use.
+    - EINVAL if its metadata mode conflicts with `metadata` (auto, xattr or sidecar) or is unsupported here, or if it
+      belongs to a volume other than `volume_id`.
+    - ENODATA if `volume_id` is given and the directory belongs to no volume.
+    - ENODEV if the brick would be new and its disk is not mounted, or is mounted at the wrong place.
+    """
+    try:
+        return _open(disk, directory, metadata, volume_id, new_gfid, claimed, has_door)
+    except OSError as error:
+        if not or_read or error.errno not in (errno.EROFS, errno.EACCES):
+            raise
+        refused = error
+    try:
+        from .diagnose import ReadOnlyDisk  # imported lazily: rarely needed
+
+        refusing = ReadOnlyDisk(disk, IN_LOWER_LAYER) if refused.strerror == IN_LOWER_LAYER else ReadOnlyDisk(disk)
+        brick = _open_to_read(refusing, directory, metadata, volume_id, new_gfid)
+    except PermissionError:
+        raise refused from None
+    brick.read_only = str(refused.strerror)
+    return brick
+
+
+def _open(
+    disk: Disk,
+    directory: str,
+    metadata: str,
+    volume_id: str | None,
+    new_gfid: Callable[[], Gfid],
+    claimed: Owner | None,
+    has_door: bool,
+) -> Brick:
+    with ExitStack() as undo:
+        if claimed is not None:
+            undo.callback(claimed.abandon)
+        root_fd = _root(disk, directory, volume_id, undo)
+        if _is_new(disk, root_fd):
+            if volume_id is None:
+                check_mounted(disk, directory, root_fd)
+            check_no_copy_inside(disk, directory, root_fd)
+        if forget_mirrors_if_emptied(disk, root_fd):
+            log.info("brick %s was emptied: a mirror takes it for a new disk, and says so", directory)
+        with suppress(FileExistsError):
+            disk.mkdir(RESERVED_IN_ROOT, 0o700, dir_fd=root_fd)
+        fd = _inside(disk, root_fd, undo)
+        _check_symlinks(disk, directory, root_fd, fd)
+        if metadata != "xattr" and not _recorded_mode(disk, root_fd, fd):
+            _give_new(disk, root_fd, fd)
+        disk = for_its_owner(disk, fd)
+        owner = claimed or Owner.take(disk, fd, directory)
+        undo.callback(owner.abandon)
+        owner.has_door = has_door
+        mode = _metadata_mode(disk, directory, root_fd, fd, metadata)
+        _make_folders(disk, fd)
+        if splits_hard_links(disk, directory) and _has_lower_handles(disk, fd):
+            raise OSError(errno.EROFS, IN_LOWER_LAYER)
+        store = _store(disk, directory, mode)
+        undo.callback(store.close)
+        index = DiskIndex(disk, fd, new_gfid)
+        brick = _assembled(disk, root_fd, fd, owner, store, index, links=_links_work(disk, fd))
+        if mode == "xattr":
+            _mark_root(brick, directory)
+        else:
+            from .sidecar import SidecarMetadata
+
+            assert isinstance(store, SidecarMetadata)
+            recognise_copy(brick, store)
+        owner.begin()
+        _mend(brick)
+        undo.pop_all()
+        return brick
+
+
+def _open_to_read(
+    disk: Disk, directory: str, metadata: str, volume_id: str | None, new_gfid: Callable[[], Gfid]
+) -> Brick:
+    """Open a brick read-only, without creating or repairing anything."""
+    with ExitStack() as undo:
+        root_fd = _root(disk, directory, volume_id, undo)
+        try:
+            fd = _inside(disk, root_fd, undo)
+        except FileNotFoundError:
+            raise _never_a_brick(directory) from None
+        owner = Owner.take_to_read(disk, fd, directory)
+        undo.callback(owner.abandon)
+        mode = _recorded_mode(disk, root_fd, fd)
+        if not mode:
+            raise _never_a_brick(directory)
+        _check_mode(directory, mode, metadata)
+        if mode == "xattr" and InodeMetadata(disk).get(ROOT_GFID, itself(root_fd), GFID_KEY) is None:
+            raise _not_for_us(directory) if os.geteuid() else _never_a_brick(directory)
+        try:
+            store = _store(disk, directory, mode, read_only=True)
+        except FileNotFoundError:
+            raise _never_a_brick(directory) from None
+        undo.callback(store.close)
+        brick = _assembled(disk, root_fd, fd, owner, store, DiskIndex(disk, fd, new_gfid, read_only=True), links=True)
+        undo.pop_all()
+        return brick
+
+
+def _assembled(
+    disk: Disk, root_fd: int, fd: int, owner: Owner, metadata: InodeMetadata, index: DiskIndex, links: bool
+) -> Brick:
+    device, privileged = disk.fstat(root_fd).st_dev, os.geteuid() == 0
+    return Brick(disk, root_fd, fd, device, owner, metadata, index, links, privileged)
+
+
+def _root(disk: Disk, directory: str, volume_id: str | None, undo: ExitStack) -> int:
+    """Open the brick directory. Raises ENODATA or EINVAL if it does not belong to the volume `volume_id`."""
+    root_fd = disk.open(directory, os.O_RDONLY | os.O_DIRECTORY)
+    undo.callback(disk.close, root_fd)
+    if volume_id is not None:
+        _check_volume(disk, directory, root_fd, volume_id)
+    return root_fd
+
+
+def _is_new(disk: Disk, root_fd: int) -> bool:
+    """Return whether the directory has never been a brick."""
+    with suppress(FileNotFoundError):
+        disk.stat(RESERVED_IN_ROOT, dir_fd=root_fd, follow_symlinks=False)
+        return False
+    return InodeMetadata(disk).get(ROOT_GFID, itself(root_fd), GFID_KEY) is None
+
+
+def _inside(disk: Disk, root_fd: int, undo: ExitStack) -> int:
+    """Open the brick's `.glusterfs` directory. Raises EACCES if it belongs to another user.
+
+    The directory is private because its handles give access to all files of the brick, regardless of their permissions.
+    """
+    try:
+        fd = disk.open(RESERVED_IN_ROOT, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=root_fd)
+    except PermissionError:
+        owner = name_of_user(disk.stat(RESERVED_IN_ROOT, dir_fd=root_fd).st_uid)
+        hint = "who lets other users in by `volgraph mount --allow-other`"
+        raise fail(errno.EACCES, f"it belongs to {owner}, {hint}") from None
+    undo.callback(disk.close, fd)
+    return fd
+
+
+def _check_symlinks(disk: Disk, directory: str, root_fd: int, fd: int) -> None:
+    """Raise EINVAL if the file system lacks symlinks, which directory handles need.
+
+    This runs before anything else is created there.
+    """
+    with suppress(FileNotFoundError):
+        disk.stat(handle_name(ROOT_GFID), dir_fd=fd, follow_symlinks=False)
+        return
+    probe = b"volgraph.probe"
+    try:
+        with suppress(FileExistsError):
+            disk.symlink(b"nowhere", probe, dir_fd=fd)
+    except OSError as error:
+        if error.errno not in NO_SYMLINKS:
+            raise
+        with suppress(OSError):  # fails if an earlier version of volgraph left files in it
+            disk.rmdir(RESERVED_IN_ROOT, dir_fd=root_fd)
+        kind = kind_of(disk, directory) or "unknown"
+        raise fail(
+            errno.EINVAL,
+            f"brick {directory}: a brick needs symbolic links, and the file system there ({kind}) has none, like FAT"
+            " and exFAT: use a disk with ext4, XFS, Btrfs or NTFS",
+        ) from None
+    disk.unlink(probe, dir_fd=fd)
+
+
+def _has_lower_handles(disk: Disk, fd: int) -> bool:
+    """Return whether a brick on an overlay has the handle of a file in a lower layer.
+
+    A write through such a handle copies up the handle alone, and the file's name keeps the old contents.
+    """
+    upper = NEW + b"/upper"
+    with suppress(FileExistsError):
+        disk.mkdir(upper, 0o700, dir_fd=fd)
+    try:
+        unmerged = _merge_signs(disk, fd, upper)
+    finally:
+        disk.rmdir(upper, dir_fd=fd)
+
+    def search(path: bytes, depth: int) -> bool:
+        st = disk.stat(path, dir_fd=fd, follow_symlinks=False)
+        if depth == 3:
+            return not is_symlink_alone(st)
+        disk.chmod(path, mode_bits.S_IMODE(st.st_mode), dir_fd=fd)  # copies it up: a lower directory is merged now
+        if _merge_signs(disk, fd, path) == unmerged:
+            return False
+        directory = disk.open(path, READ_DIRECTORY, dir_fd=fd)
+        try:
+            names = [os.fsencode(name) for name in disk.listdir(directory) if depth or len(name) == 2]
+        finally:
+            disk.close(directory)
+        return any(search(path + b"/" + name, depth + 1) for name in names)
+
+    return search(b".", 0)
+
+
+def _merge_signs(disk: Disk, fd: int, path: bytes) -> tuple[bool, bool]:
+    """Return whether a directory has a link count of 1, and whether it refuses SEEK_END.
+
+    overlayfs does both for a directory that it merges from several layers. Btrfs does the first and tmpfs the second
+    for every directory, so compare the result with that of a directory that is only in the upper layer.
+    """
+    directory = disk.open(path, READ_DIRECTORY, dir_fd=fd)
+    try:
+        one_link = disk.fstat(directory).st_nlink == 1
+        with suppress(OSError):
+            disk.lseek(directory, 0, os.SEEK_END)
+            return one_link, False
+        return one_link, True
+    finally:
+        disk.close(directory)
+
+
+def _give_new(disk: Disk, root_fd: int, fd: int) -> None:
+    """When root creates a brick in a user's directory, give `.glusterfs` to that user so that they can open it."""
+    st = disk.fstat(root_fd)
+    if os.geteuid() == 0 and disk.fstat(fd).st_uid != st.st_uid:
+        disk.chown(itself(fd), st.st_uid, st.st_gid)
+
+
+def _never_a_brick(directory: str) -> OSError:
+    return fail(
+        errno.EROFS,
+        f"brick {directory}: it cannot be written, and is not a brick yet: make it writable, and open it once",
+    )
+
+
+def _check_volume(disk: Disk, directory: str, root_fd: int, wanted: str) -> None:
+    """Check the volume id before anything is created: the directory may be the mount point of a missing disk."""
+    found = InodeMetadata(disk).get(ROOT_GFID, itself(root_fd), VOLUME_ID_KEY)
+    if found is None:
+        raise fail(
+            errno.ENODATA,
+            f"option volume-id is given, but the directory has no {VOLUME_ID_KEY} that this process can read. Is its"
+            f" disk mounted? To make it a brick of that volume, as root: setfattr -n {VOLUME_ID_KEY}"
+            f" -v 0x{wanted.replace('-', '')} {directory}",
+        )
+    if found.hex() != wanted.replace("-", ""):
+        text = Gfid(found).text if len(found) == 16 else found.hex()
+        raise fail(errno.EINVAL, f"brick {directory} belongs to volume {text}, not to {wanted} (option volume-id)")
+
+
+def _store(disk: Disk, directory: str, mode: str, read_only: bool = False) -> InodeMetadata:
+    if mode == "xattr":
+        return InodeMetadata(disk)
+    from . import sidecar  # imported lazily: SQLite is slow to import, and an xattr brick does not need it
+
+    return sidecar.SidecarMetadata(disk, f"{directory}/{RESERVED_IN_ROOT.decode()}/{sidecar.FILE_NAME}", read_only)
+
+
+# --- metadata mode ---------------------------------------------------------------------------------------------------
+
+
+def _metadata_mode(disk: Disk, directory: str, root_fd: int, fd: int, wanted: str) -> str:
+    """Determine, record and return the brick's metadata mode.
+
+    An existing brick keeps its recorded mode. A new one uses `wanted`, where `auto` selects a mode that works here.
+    """
+    recorded = _recorded_mode(disk, root_fd, fd)
+    _check_mode(directory, recorded, wanted)
+    allowed = trusted_allowed(disk, itself(fd), new=not recorded)
+    if recorded == "xattr" and not allowed:
+        raise _not_for_us(directory)
+    if wanted == "xattr" and not allowed:
+        raise fail(
+            errno.EINVAL,
+            f"brick {directory}: trusted.* attributes are refused here: run as root on a file system that has them, or"
+            " leave 'metadata' at auto",
+        )
+    for_others = disk.fstat(fd).st_uid != os.geteuid()
+    mode = recorded or (wanted if wanted != "auto" else "xattr" if allowed and not for_others else "sidecar")
+    _record_mode(disk, fd, mode)
+    return mode
+
+
+def _check_mode(directory: str, recorded: str, wanted: str) -> None:
+    if recorded and wanted not in ("auto", recorded):
+        raise fail(errno.EINVAL, f"brick {directory} keeps its metadata as '{recorded}', not as '{wanted}': {CONVERT}")
+
+
+def _not_for_us(directory: str) -> OSError:
+    if not os.geteuid():
+        return fail(
+            errno.EINVAL,
+            f"brick {directory} keeps its metadata in trusted.* attributes, and these are refused here. If it is a copy"
+            " on a file system without them: keep it, and copy its files into a new brick through the volume. In a"
+            " container: allow CAP_SYS_ADMIN",
+        )
+    return fail(
+        errno.EINVAL,
+        f"brick {directory} keeps its metadata in trusted.* attributes, which this process may not use: run as root, or"
+        f" {CONVERT}",
+    )
+
+
+def _recorded_mode(disk: Disk, root_fd: int, fd: int) -> str:
+    """Return the brick's recorded metadata mode, or "" if it is new.
+
+    A brick created by GlusterFS has no record and uses `xattr`.
+    """
+    try:
+        file = disk.open(MODE_FILE, os.O_RDONLY | os.O_NOFOLLOW, dir_fd=fd)
+    except FileNotFoundError:
+        handle = handle_name(ROOT_GFID)
+        with suppress(FileNotFoundError):
+            disk.stat(handle, dir_fd=fd, follow_symlinks=False)
+            return "xattr"
+        known = InodeMetadata(disk).get(ROOT_GFID, itself(root_fd), GFID_KEY)
+        return "" if known is None else "xattr"
+    try:
+        mode = disk.pread(file, 16, 0).decode(errors="replace").strip()
+    finally:
+        disk.close(file)
+    if mode not in ("xattr", "sidecar"):
+        raise fail(errno.EINVAL, f".glusterfs/{MODE_FILE.decode()} says '{mode}', not xattr or sidecar")
+    return mode
+
+
+def _record_mode(disk: Disk, fd: int, mode: str) -> None:
+    with suppress(FileNotFoundError):
+        disk.stat(MODE_FILE, dir_fd=fd, follow_symlinks=False)
+        return
+    fresh = MODE_FILE + b".new"
+    file = disk.open(fresh, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW, 0o600, dir_fd=fd)
+    try:
+        disk.pwrite(file, f"{mode}\n".encode(), 0)
+        disk.fsync(file)
+    finally:
+        disk.close(file)
+    disk.rename(fresh, MODE_FILE, src_dir_fd=fd, dst_dir_fd=fd)
+    disk.fsync(fd)
+
+
+# --- contents of `.glusterfs` -----------------------------------------------------------------------------------------
+
+
+def _make_folders(disk: Disk, fd: int) -> None:
+    for name in (UNLINKED, LANDFILL, NEW):
+        with suppress(FileExistsError):
+            disk.mkdir(name, 0o700, dir_fd=fd)
+    root = Handles(disk, fd).prepare(ROOT_GFID)
+    with suppress(FileExistsError):
+        disk.symlink(b"../../..", root, dir_fd=fd)
+
+
+def _links_work(disk: Disk, fd: int) -> bool:
+    """Probe for hard link support with a scratch file. Some file systems refuse hard links to every user."""
+    probe, second = NEW + b"/probe", NEW + b"/probe.link"
+    for name in (probe, second):
+        with suppress(FileNotFoundError):
+            disk.unlink(name, dir_fd=fd)
+    try:
+        disk.close(disk.open(probe, os.O_CREAT | os.O_EXCL | os.O_WRONLY | os.O_NOFOLLOW, 0o600, dir_fd=fd))
+    except OSError as error:
+        if error.errno != errno.ENOSPC:
+            raise
+        return True  # the usual case. A disk without free inodes must still open, or nothing could be deleted from it
+    try:
+        disk.link(probe, second, src_dir_fd=fd, dst_dir_fd=fd, follow_symlinks=False)
+        disk.unlink(second, dir_fd=fd)
+        return True
+    except OSError as error:
+        if error.errno not in LINK_REFUSED and error.errno != errno.ENOSPC:  # on tmpfs a link takes an inode
+            raise
+        return error.errno == errno.ENOSPC
+    finally:
+        disk.unlink(probe, dir_fd=fd)
+
+
+def _mark_root(brick: Brick, directory: str) -> None:
+    """Set the root's fixed gfid.
+
+    Raises EINVAL if the directory has another gfid, which means that it is inside another brick.
+    """
+    at = itself(brick.root_fd)
+    known = brick.metadata.get(ROOT_GFID, at, GFID_KEY)
+    if known is None:
+        drop_handles_without_gfid(brick)  # first, so that the next start resumes if this is interrupted
+        brick.metadata.set(ROOT_GFID, at, GFID_KEY, ROOT_GFID)
+        if brick.owner.ended_cleanly:  # the brick has been used before
+            log.warning(
+                "brick %s was copied without its extended attributes, so it takes its files for new ones: if the"
+                " original still exists, copy it again with cp -a or rsync -aHAX",
+                directory,
+            )
+            brick.owner.swept = False  # each handle has become a separate copy of its file
+    elif known != ROOT_GFID:
+        raise fail(errno.EINVAL, f"{directory} is a directory inside another brick: its gfid is not the root's")
+    if not brick.links:
+        raise fail(errno.EINVAL, f"brick {directory}: this file system refuses hard links; set metadata to sidecar")
+
+
+def _mend(brick: Brick) -> None:
+    """Recover from a crash: restore widened modes, and clean up unlinked files and interrupted creates and renames.
+
+    The sweep checks the handles later.
+    """
+    for gfid in brick.metadata.lent():
+        take_back(brick, gfid)
+    _empty(brick, UNLINKED, _end_unlinked)
+    _empty(brick, NEW, _end_unfinished)
+    empty_trash(brick)
+
+
+def _empty(brick: Brick, folder: bytes, end: Callable[[Brick, bytes, os.stat_result], None]) -> None:
+    fd = brick.disk.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=brick.fd)
+    try:
+        for name in map(os.fsencode, brick.disk.listdir(fd)):
+            end(brick, folder + b"/" + name, brick.disk.stat(name, dir_fd=fd, follow_symlinks=False))
+    finally:
+        brick.disk.close(fd)
+
+
+def _end_unlinked(brick: Brick, path: bytes, st: os.stat_result) -> None:
+    """Remove a file that was unlinked while open. If one of its names survived the crash, restore its handle."""
+    gfid = _gfid_at_end(path)
+    if gfid is not None and st.st_nlink > 1 and brick.handles.stat(gfid) is None:
+        brick.disk.rename(path, brick.handles.prepare(gfid), src_dir_fd=brick.fd, dst_dir_fd=brick.fd)
+        return
+    brick.disk.unlink(path, dir_fd=brick.fd)
+    if gfid is not None and st.st_nlink == 1:
+        brick.metadata.forget(gfid)
+
+
+def _end_unfinished(brick: Brick, path: bytes, st: os.stat_result) -> None:
+    """Remove an unfinished object, or commit the staged handle of a directory whose rename has completed."""
+    if mode_bits.S_ISDIR(st.st_mode):
+        in_trash = LANDFILL + b"/" + path.rpartition(b"/")[2]
+        brick.disk.rename(path, in_trash, src_dir_fd=brick.fd, dst_dir_fd=brick.fd)
+        gfid = _gfid_at_end(path)
+        if gfid is not None:
+            brick.remove_remains(gfid)
+        return
+    moved = _gfid_at_end(path.removesuffix(STAGED))
+    if path.endswith(STAGED) and moved is not None and _has_moved(brick, moved, path):
+        brick.handles.commit(moved, path)
+        return
+    brick.disk.unlink(path, dir_fd=brick.fd)
+
+
+def _has_moved(brick: Brick, gfid: Gfid, staged: bytes) -> bool:
+    """Return whether the directory is at the location that its staged handle names."""
+    place = brick.handles.place_in(staged)
+    if place is None:
+        return False
+    try:
+        parent_fd, name = brick.directory(place[0]), place[1]
+        st = brick.disk.stat(name, dir_fd=parent_fd, follow_symlinks=False)
+    except OSError as error:
+        if error.errno not in (errno.ESTALE, errno.ENOENT):
+            raise
+        return False
+    return mode_bits.S_ISDIR(st.st_mode) and brick.metadata.claim(where(parent_fd, name), st, place) == (gfid, True)
+
+
+def _gfid_at_end(path: bytes) -> Gfid | None:
+    with suppress(ValueError):
+        return Gfid.from_text(path.rpartition(b"/")[2].decode())
+    return None
+
+
+# --- copied_brick -----------------------------------------------------------------------------------------------------
+# Detection of a sidecar brick whose whole directory was copied, for example to another disk with `cp -a`.
+#
+# The sidecar identifies objects by inode number, and a copy has different numbers. If the brick treated its files as
+# new, they would lose the counters that blame other replicas, and callers would read stale data. In a copied brick, the
+# object at a recorded location is therefore taken to be the recorded object.
+
+SAMPLE = 16
+"""The number of objects sampled to decide whether the brick is a copy."""
+
+
+def recognise_copy(brick: Brick, sidecar: SidecarMetadata) -> None:
+    """If the brick is a copy, record each object's new inode number. Must precede any other use of the sidecar."""
+    if not _is_copy(brick, sidecar):
+        return
+    with sidecar.numbered_anew():
+        waiting = deque([ROOT_GFID])
+        while waiting:
+            parent = waiting.popleft()
+            for name, kind, gfid in sidecar.earlier_in(parent):
+                with _skipping_missing():
+                    fd = brick.directory(parent)
+                    st = brick.disk.stat(name, dir_fd=fd, follow_symlinks=False)
+                    if mode_bits.S_IFMT(st.st_mode) == kind:
+                        sidecar.record(gfid, where(fd, name), st, (parent, name))
+                        brick.find_and_repair(parent, fd, name)  # replaces a copied handle with a link
+                        if kind == mode_bits.S_IFDIR:
+                            waiting.append(gfid)
+    brick.owner.swept = False  # the sweep finds the remaining objects through their handles
+
+
+@contextmanager
+def _skipping_missing() -> Iterator[None]:
+    """Skip objects that no longer exist or that this user cannot access."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno not in (errno.ENOENT, errno.ESTALE, errno.ENOTDIR, errno.EACCES):
+            raise
+
+
+def _is_copy(brick: Brick, sidecar: SidecarMetadata) -> bool:
+    """Return whether most sampled objects have a different inode number than the sidecar records.
+
+    A handle is a hard link to its file, so regardless of renames its inode number differs from the record only in a
+    copy. If there are no handles, the entries of the root are compared instead.
+    """
+    moved = []
+    for gfid, number in sidecar.numbers_of_files(SAMPLE):
+        with _skipping_missing():
+            handle = brick.handles.stat(gfid)
+            if handle is not None:
+                moved.append(handle.st_ino != number)
+    if not moved:
+        for name, number in sidecar.numbers_in_root(SAMPLE):
+            with _skipping_missing():
+                st = brick.disk.stat(name, dir_fd=brick.root_fd, follow_symlinks=False)
+                moved.append(st.st_ino != number)
+    return sum(moved) * 2 > len(moved)

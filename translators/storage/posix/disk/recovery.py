@@ -1,0 +1,167 @@
+"""Crash recovery: after an unclean shutdown, a sweep checks every handle of the brick.
+
+A killed process leaves at most one handle without a name, that of the object it was creating or removing. A machine
+crash may also persist only one of two related updates. A lookup repairs everything that is still reachable by name. The
+sweep repairs the rest, and the heal index:
+
+- A handle whose object is gone or has no name is removed, together with its sidecar row.
+- An object that is missing from the sidecar gets its gfid back from its handle.
+- An object with nonzero counters is added to the heal index, and one without is removed from it.
+- The journaled pre-image of a deleted file is dropped, provided that no replica is behind.
+
+The sweep runs while the brick is in use, a few handles at a time. If the brick stops first, the next start repeats it.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+
+from volgraph.graph import ROOT_GFID, Gfid
+from volgraph.translators.storage.changelog import INDEXES, XATTROP
+
+from .brick import Brick
+from .handles import DEPTH_MAX, handle_name, is_symlink_alone
+from .paths import NOWHERE, itself, where
+
+SLICE = 64
+"""The number of handles checked between yields."""
+
+
+def sweep(brick: Brick) -> Iterator[None]:
+    """Run the sweep, yielding between slices so that the caller can let fops run."""
+    for gfid in _handles(brick):
+        if gfid is None:
+            yield
+            continue
+        with suppress(PermissionError):  # inaccessible to this user: leave the object as it is
+            _check(brick, gfid)
+    last = Gfid()
+    while known := brick.metadata.gfids(last, SLICE):
+        for gfid in known:
+            with suppress(PermissionError):
+                _check_row(brick, gfid)
+        last = known[-1]
+        yield
+    for gfid in () if brick.index.listed[XATTROP] else brick.missed.files():
+        with suppress(PermissionError):
+            _check_row(brick, gfid)
+        yield
+    brick.owner.swept = True
+
+
+def drop_handles_without_gfid(brick: Brick) -> None:
+    """Remove the file handles whose gfid is not stored on the file. Call this before the brick is used.
+
+    This is for a brick that was copied without its xattrs. `tar` preserves hard links, so a file would have no gfid
+    when found by name, but its old gfid when found by handle. A heal would then write to the wrong file.
+    """
+    for gfid in filter(None, _handles(brick)):
+        st = brick.handles.stat(gfid)
+        if st is not None and st.st_nlink > 1:
+            claim = brick.metadata.claim(where(brick.fd, handle_name(gfid)), st, NOWHERE)
+            if claim is None or claim[0] != gfid:
+                brick.remove_remains(gfid)
+
+
+def _handles(brick: Brick) -> Iterator[Gfid | None]:
+    """Yield the gfid of every handle, and None after each slice."""
+    for outer in _folders(brick, b"."):
+        for inner in _folders(brick, outer):
+            with _listed(brick, outer + b"/" + inner) as names:
+                for number, name in enumerate(names):
+                    if (gfid := _gfid(name)) is not None:
+                        yield gfid
+                    if number % SLICE == SLICE - 1:
+                        yield None
+            yield None
+
+
+def _folders(brick: Brick, above: bytes) -> list[bytes]:
+    with _listed(brick, above) as names:
+        return sorted(name for name in names if len(name) == 2 and name.strip(b"0123456789abcdef") == b"")
+
+
+@contextmanager
+def _listed(brick: Brick, folder: bytes) -> Iterator[Iterator[bytes]]:
+    """Provide a lazy iterator over the names in a directory below `.glusterfs`."""
+    fd = brick.disk.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=brick.fd)
+    try:
+        with brick.disk.scandir(fd) as entries:
+            yield (os.fsencode(entry.name) for entry in entries)
+    finally:
+        brick.disk.close(fd)
+
+
+def _gfid(name: bytes) -> Gfid | None:
+    try:
+        gfid = Gfid.from_text(name.decode())
+    except ValueError:
+        return None
+    return None if gfid == ROOT_GFID else gfid
+
+
+def _check(brick: Brick, gfid: Gfid) -> None:
+    st = brick.handles.stat(gfid)
+    if st is None or gfid in brick.opens:
+        return
+    if st.st_nlink > 1:
+        at = where(brick.fd, handle_name(gfid))
+        brick.metadata.restore(gfid, at, st)
+        brick.marks.relist(gfid, at)
+    elif is_symlink_alone(st) and _directory_is_there(brick, gfid):
+        brick.marks.relist(gfid, itself(brick.directory(gfid)))
+    else:  # if the sidecar knows the object's location, a lookup recreates the handle and the index entry
+        brick.index.drop(INDEXES, gfid)
+        brick.missed.removed(gfid)
+        brick.directories.drop(gfid)
+        brick.remove_handle(gfid, st)
+
+
+def _directory_is_there(brick: Brick, gfid: Gfid) -> bool:
+    """Return whether the handle leads to a directory.
+
+    Also restores any gfids of the directory and its ancestors that the sidecar has lost.
+    """
+    way = [gfid]
+    while brick.directories.known(way[-1]) is None:
+        place = brick.handles.place(way[-1])
+        if place is None or len(way) == DEPTH_MAX:
+            return False
+        way.append(place[0])
+    try:
+        for below in reversed(way[:-1]):
+            _recognise(brick, below)
+    except OSError as error:
+        if error.errno not in (errno.ESTALE, errno.ENOTDIR, errno.EXDEV, errno.ENOENT, errno.ELOOP):
+            raise
+        return False
+    return True
+
+
+def _recognise(brick: Brick, gfid: Gfid) -> None:
+    """Find a directory by its handle, and record its gfid again if the sidecar has lost it. May raise ESTALE."""
+    try:
+        brick.directory(gfid)
+    except OSError as error:
+        place = brick.handles.place(gfid)
+        if error.errno != errno.ESTALE or place is None:
+            raise
+        parent_fd, name = brick.directory(place[0]), place[1]
+        st = brick.disk.stat(name, dir_fd=parent_fd, follow_symlinks=False)
+        brick.metadata.restore(gfid, where(parent_fd, name), st, place)
+        brick.directory(gfid)
+
+
+def _check_row(brick: Brick, gfid: Gfid) -> None:
+    """Drop the metadata of an object that no longer exists."""
+    if gfid == ROOT_GFID or gfid in brick.opens or gfid in brick.unlinked:
+        return
+    try:
+        brick.find(gfid)
+    except OSError as error:
+        if error.errno != errno.ESTALE:
+            raise
+        brick.remove_remains(gfid)

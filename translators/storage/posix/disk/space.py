@@ -1,0 +1,202 @@
+"""The free space that a brick reserves for changelog counters and healing."""
+
+from __future__ import annotations
+
+import errno
+import math
+import os
+from collections.abc import Callable
+from contextlib import suppress
+from typing import TypeVar
+
+from volgraph.graph import Call, fail
+from volgraph.graph._attrs import define, field
+from volgraph.graph.options import OptionType, Share, percent, share
+from volgraph.graph.runtime.seams import Clock
+from volgraph.graph.runtime.syscalls import Disk
+
+# --- spare_room -------------------------------------------------------------------------------------------------------
+# The ballast file: space held below `.glusterfs` so that changelog counters can be written on a full disk.
+#
+# A heal also writes counters on its source. If that disk is too full for them, nothing can be copied from it, and a new
+# disk stays empty. A brick therefore allocates the ballast while space remains, and releases it piece by piece when a
+# counter does not fit.
+#
+# New counters may use only the first half. The rest is for clearing counters, which may also need a block but frees
+# space overall.
+
+R = TypeVar("R")
+
+FILE = b"volgraph.spare-room"
+BYTES_MAX = 64 << 20
+SMALL_BYTES, SMALL_SHARE = 4 << 20, 50
+"""The ballast is at least 4 MiB or 1/50 of the disk, whichever is less. A sidecar needs several megabytes."""
+SCARCE_SHARE = 20
+"""The ballast is allocated once free space falls below 1/20 of the disk or below four times `BYTES_MAX`."""
+PIECES = 8
+FULL = frozenset((errno.ENOSPC, errno.EDQUOT))
+
+
+@define(eq=False)
+class SpareRoom:
+    """The ballast file of one brick. `fd` is the brick's `.glusterfs` directory."""
+
+    disk: Disk
+    fd: int
+    give_back: Callable[[], None]
+    """Frees space that is only in temporary use elsewhere."""
+    held: int = field(init=False, default=0)
+    """The current size of the ballast file."""
+    short: bool = field(init=False, default=False)
+    """Whether a write has found the disk full. Until the ballast is refilled, counters use minimal space."""
+    _wanted: int = field(init=False, default=0)
+
+    def hold(self, wanted: int, free: int, total: int) -> None:
+        """Allocate the ballast if `free` space is getting low but is still sufficient.
+
+        The target size is `wanted`, or more on a small disk. A `wanted` of 0 disables the ballast.
+        """
+        self._wanted = min(max(wanted, min(total // SMALL_SHARE, SMALL_BYTES)), BYTES_MAX) if wanted else 0
+        if free >= max(total // SCARCE_SHARE, 4 * BYTES_MAX) or not self._wanted:
+            return
+        with suppress(OSError):  # for example, the file system cannot preallocate
+            self.held = self.held or self._size()
+            if self.held < self._wanted and free > 2 * self._wanted:
+                self._resize(self._wanted)
+            self.short = self.short and self.held < self._wanted
+
+    def lend(self, change: Callable[[], R], is_new: bool = False) -> R:
+        """Run `change`, releasing ballast and retrying while the disk is full.
+
+        `is_new` marks the write of a counter that must be cleared later, which may use only half of the ballast.
+        """
+        tries = 0
+        while True:
+            try:
+                return change()
+            except OSError as error:
+                if error.errno not in FULL:
+                    raise
+                tries, self.short = tries + 1, True
+                if not self._give(is_new) and tries > 1:
+                    raise
+                self.give_back()
+
+    def _give(self, is_new: bool) -> bool:
+        """Release one piece of the ballast. Return False if none is available for this kind of write."""
+        least = self._wanted // 2 if is_new else 0
+        if self.held <= least:
+            return False
+        with suppress(OSError):
+            self._resize(max(self.held - max(self._wanted // PIECES, 1), least))
+            return True
+        return False
+
+    def _size(self) -> int:
+        with suppress(FileNotFoundError):
+            return self.disk.stat(FILE, dir_fd=self.fd, follow_symlinks=False).st_size
+        return 0
+
+    def _resize(self, size: int) -> None:
+        file = self.disk.open(FILE, os.O_CREAT | os.O_WRONLY | os.O_NOFOLLOW, 0o600, dir_fd=self.fd)
+        try:
+            if size > self.held:
+                self.disk.fallocate(file, 0, 0, size)
+            else:
+                self.disk.ftruncate(file, size)
+                self.disk.fsync(file)  # some file systems free the blocks only on a sync
+        finally:
+            self.held = self.disk.fstat(file).st_size  # a failed call may have allocated part of the space
+            self.disk.close(file)
+
+
+# --- reserve (main) ---------------------------------------------------------------------------------------------------
+
+LOOK_SECONDS = 1.0
+"""The minimum interval between free space checks, unless a file was removed from a full disk."""
+CREDIT = 1 << 20
+WRITE_COST = 4096
+"""Reading the clock costs as much as a small write, so writes read it only once per `CREDIT` bytes.
+
+Each write counts as its size plus `WRITE_COST`.
+"""
+
+
+def _read(value: str) -> Share:
+    """Parse the reserve option. A bare number up to 100 is a percentage, as in GlusterFS."""
+    return Share(percent=percent.read(value)) if value.isdecimal() and int(value) <= 100 else share.read(value)
+
+
+percent_or_size = OptionType(
+    "percent or size", _read, lambda value: value if isinstance(value, Share) else _read(str(value))
+)
+
+
+@define(eq=False)
+class Reserve:
+    """Rejects changes that allocate space while less than `wanted` is available to this process.
+
+    Internal calls (a negative pid) may use the reserve, because healing must continue.
+    """
+
+    disk: Disk
+    clock: Clock
+    root_fd: int
+    wanted: Share
+    privileged: bool
+    spare_room: SpareRoom
+    _credit: float = field(init=False, default=0)
+    _next_look: float = field(init=False, default=-math.inf)
+    _full: bool = field(init=False, default=False)
+
+    def __attrs_post_init__(self) -> None:
+        if not self.wanted.of(1 << 62):
+            self._credit = math.inf
+            return
+        with suppress(OSError):  # a failing disk is detected by the first fop or the health check
+            self._look()
+
+    @property
+    def full(self) -> bool:
+        """Whether free space was below the reserve at the last check."""
+        return self._full
+
+    def learn(self, space: os.statvfs_result) -> None:
+        """Update the state from a fresh statvfs result, such as one requested by `volgraph status`.
+
+        Another process may have filled the disk or freed space since the last check.
+        """
+        self._full = self._is_full(space)
+
+    def freed(self) -> None:
+        """Note that a file was removed. On a full disk, this lets an immediate retry see the freed space."""
+        if self._full:
+            self._next_look = -math.inf
+
+    def written(self, call: Call, size: int) -> None:
+        """Account for a write of `size` bytes before it is made. May raise ENOSPC."""
+        self._credit -= size + WRITE_COST
+        if self._credit < 0:
+            self.check(call)
+
+    def check(self, call: Call) -> None:
+        """Check the reserve before any other change that allocates space. May raise ENOSPC."""
+        if self._credit == math.inf:
+            return
+        self._look()
+        self._credit = 0 if self._full else CREDIT
+        if self._full and call.pid >= 0:
+            raise fail(errno.ENOSPC, f"less than the reserve is free ({self.wanted})")
+
+    def _look(self) -> None:
+        now = self.clock.monotonic()
+        if now >= self._next_look:
+            self._next_look = now + LOOK_SECONDS
+            self._full = self._is_full(self.disk.fstatvfs(self.root_fd))
+
+    def _is_full(self, space: os.statvfs_result) -> bool:
+        free = (space.f_bfree if self.privileged else space.f_bavail) * space.f_frsize
+        total = space.f_blocks * space.f_frsize
+        wanted = self.wanted.of(total)
+        self.spare_room.hold(wanted // 2, free, total)
+        return free < wanted

@@ -1,0 +1,1 @@
+"""The fops of a posix brick, grouped by subject."""

@@ -1,0 +1,285 @@
+"""Resolution of a loc or an fd to the object that a fop acts on."""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from functools import lru_cache
+from stat import S_IFDIR, S_IFMT, S_IFREG
+from typing import Any
+
+from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Fd, Gfid, Iatt, Loc, Xdata, fail
+from volgraph.graph._attrs import define
+from volgraph.graph.runtime.syscalls import Disk
+from volgraph.graph.xdata import CONTENT_KEY, DRIFT_KEY, SUSPECT_KEY
+from volgraph.translators.storage.base import (
+    XATTR_NAMESPACES,
+    check_name,
+    check_xattr_name,
+    is_bookkeeping,
+    is_pattern,
+    matching,
+)
+from volgraph.translators.storage.changelog import COUNT_KEY, COUNT_VALUE, XATTROP
+
+from ..disk import access_checks
+from ..disk.access_checks import retry_with_owner_access
+from ..disk.brick import unlinked_name
+from ..disk.paths import READ_DIRECTORY, READ_FILE, Found, Place, Where
+from ..fds import OpenDirectory, OpenFile, Slot
+from ..lifecycle import PosixLife
+
+OPEN_AGAIN = Call(pid=-1)
+"""The internal call that reopens a file. Permissions were checked at the first open, and the mode may have changed."""
+
+
+class Reached:
+    """A context that provides access to an object's xattrs, and on exit closes any `descriptor` opened for that."""
+
+    __slots__ = ("_descriptor", "_disk", "_where")
+
+    def __init__(self, disk: Disk, where: Where, descriptor: int = -1) -> None:
+        self._disk, self._where, self._descriptor = disk, where, descriptor
+
+    def __enter__(self) -> Where:
+        return self._where
+
+    def __exit__(self, *error: object) -> None:
+        if self._descriptor >= 0:
+            self._disk.close(self._descriptor)
+
+
+@define(eq=False)
+class Objects:
+    """Finds and opens the objects of a brick. `open_slots` holds the files and directories that callers have open."""
+
+    node: PosixLife
+    open_slots: set[Slot]
+
+    def found(self, loc: Loc) -> Found:
+        """Resolve a loc by gfid, or by name if it has no gfid. Raises ESTALE, ENOENT, or EINVAL if it has neither."""
+        brick = self.node.brick
+        if loc.gfid != NULL_GFID or not loc.name:
+            return brick.find(loc.gfid)
+        dir_fd = brick.directory(loc.parent)
+        check_name(loc.parent, loc.name)
+        return brick.find_and_repair(loc.parent, dir_fd, loc.name)
+
+    # --- open files --------------------------------------------------------------------------------------------------
+
+    def keep(self, fd: Fd, slot: Slot) -> None:
+        """Register `slot` as this node's state for `fd`."""
+        node = self.node
+        fd.slots[node] = slot
+        self.open_slots.add(slot)
+        if isinstance(slot, OpenFile):
+            node.brick.opened(slot.gfid)
+
+    def check_unopened(self, fd: Fd) -> None:
+        if self.node in fd.slots:
+            raise fail(errno.EINVAL, "this fd is open already")
+
+    def gfid_of(self, fd: Fd) -> Gfid:
+        slot: Slot | None = fd.slots.get(self.node)
+        return fd.gfid if slot is None else slot.gfid
+
+    def iatt_of(self, slot: Slot) -> Iatt:
+        return Iatt(slot.gfid, self.node.disk.fstat(slot.fd), slot.hidden)
+
+    @retry_with_owner_access
+    def open_file(self, call: Call, found: Found, flags: int) -> OpenFile:
+        """Open a regular file. Other types are never opened.
+
+        Raises EISDIR for a directory, ELOOP for a symlink, ENXIO for any other type, or EACCES.
+        """
+        if not found.is_file:
+            code = errno.EISDIR if found.is_dir else errno.ELOOP if found.is_symlink else errno.ENXIO
+            raise fail(code, found.gfid.text)
+        how = flags & ~os.O_SYNC | os.O_NOFOLLOW | os.O_NONBLOCK
+        if not flags & os.O_TRUNC:
+            return OpenFile(self.node.disk.open(found.name, how, dir_fd=found.dir_fd), found.gfid, flags, found.hidden)
+        with self.node.brick.stamps.writing(call, found.gfid, found.where, empties=True):
+            descriptor = self.node.disk.open(found.name, how, dir_fd=found.dir_fd)
+        if call.uid:
+            access_checks.drop_set_id(self.node.brick, call, descriptor)
+        return OpenFile(descriptor, found.gfid, flags, found.hidden)
+
+    def open_again(self, slot: Slot) -> int:
+        """Reopen a file or directory after its disk has returned. Raises EBADF if it no longer exists."""
+        brick = self.node.brick
+        if isinstance(slot, OpenDirectory) and slot.index is not None:
+            descriptor = self.node.disk.dup(brick.fd)
+        else:
+            try:
+                found = self.still_open(slot.gfid) or brick.find(slot.gfid)
+            except OSError as error:
+                if error.errno in (errno.ENOENT, errno.ESTALE):
+                    raise fail(errno.EBADF, slot.gfid.text) from error
+                raise
+            if isinstance(slot, OpenDirectory):
+                descriptor = self.node.disk.open(found.name, READ_DIRECTORY, dir_fd=found.dir_fd)
+            else:
+                descriptor = self.open_file(OPEN_AGAIN, found, slot.flags & ~os.O_TRUNC).fd
+                brick.opened(slot.gfid)
+        self.open_slots.add(slot)
+        return descriptor
+
+    # --- anonymous fds -----------------------------------------------------------------------------------------------
+
+    def unopened(self, fd: Fd) -> Found:
+        """Resolve an fd that was never opened here, which may refer to an unlinked open file. May raise ESTALE."""
+        return self.still_open(fd.gfid) or self.node.brick.find(fd.gfid)
+
+    def still_open(self, gfid: Gfid) -> Found | None:
+        """Return an unlinked file that a caller still has open, or None."""
+        brick = self.node.brick
+        if gfid not in brick.unlinked:
+            return None
+        name = unlinked_name(gfid)
+        try:
+            st = self.node.disk.stat(name, dir_fd=brick.fd, follow_symlinks=False)
+        except FileNotFoundError:  # it never had a handle, so only its own fds can reach it
+            return None
+        return Found(gfid, brick.fd, name, st, 1)
+
+    @contextmanager
+    def anonymous(self, call: Call, fd: Fd, flags: int) -> Iterator[OpenFile]:
+        """Open the object of an fd that was never opened here, for the duration of one fop."""
+        found = self.unopened(fd)
+        disk = self.node.disk
+        if call.uid:
+            access_checks.check_anonymous(self.node.brick, call, found, flags)
+        if found.is_dir and not flags & (os.O_WRONLY | os.O_RDWR):
+            slot = OpenFile(disk.open(found.name, READ_DIRECTORY, dir_fd=found.dir_fd), fd.gfid, flags)
+        else:
+            slot = self.open_file(call, found, flags)
+        try:
+            yield slot
+        finally:
+            self.node.disk.close(slot.fd)
+
+    # --- attributes --------------------------------------------------------------------------------------------------
+
+    def reached(self, found: Found) -> Reached:
+        """Return the cheapest access to several xattrs of an object.
+
+        That is a descriptor, because each access by path costs more than opening the file. A path is used for a file
+        that this user may not read, and for a directory that is not open yet.
+        """
+        brick, kind = self.node.brick, S_IFMT(found.st.st_mode)
+        if kind == S_IFREG and not brick.metadata.apart:
+            try:
+                descriptor = brick.disk.open(found.name, READ_FILE, dir_fd=found.dir_fd)
+            except OSError:
+                return Reached(brick.disk, found.where)
+            return Reached(brick.disk, descriptor, descriptor)
+        known = brick.directories.known(found.gfid) if kind == S_IFDIR else None
+        return Reached(brick.disk, known if known is not None and brick.directories.readable(known) else found.where)
+
+
+# --- xdata ------------------------------------------------------------------------------------------------------------
+# Replies to the requests in a call's xdata.
+
+CONTENT_MAX = 1 << 20
+"""The size of the largest file whose contents a lookup returns inline (`glusterfs.content`)."""
+
+ALL = "*"
+
+
+@define
+class Question:
+    """The keys of a call's xdata, grouped by how they are answered."""
+
+    attributes: frozenset[str]
+    """The xattrs requested by exact name."""
+    patterns: tuple[str, ...]
+    """Glob patterns that request all matching xattrs. `list-xattr` counts as `*`."""
+    others: tuple[str, ...]
+    only: str
+    """The xattr name if the request consists of exactly one, or ""."""
+
+
+@lru_cache(maxsize=1024)
+def _question(keys: tuple[str, ...]) -> Question:
+    named = [key for key in keys if key.startswith(XATTR_NAMESPACES)]
+    patterns = tuple(filter(is_pattern, named)) + ((ALL,) if "list-xattr" in keys else ())
+    plain = [key for key in named if key not in patterns]
+    attributes = frozenset(filter(_may_be_told, plain))
+    only = keys[0] if len(keys) == 1 and attributes else ""
+    return Question(attributes, patterns, tuple(key for key in keys if key not in named), only)
+
+
+def _may_be_told(key: str) -> bool:
+    try:
+        check_xattr_name(key)
+    except OSError:
+        return False
+    return not is_bookkeeping(key)
+
+
+@define(eq=False)
+class XdataAnswers:
+    """Builds the reply xdata for an object."""
+
+    node: PosixLife
+    objects: Objects
+
+    def about(self, call: Call, iatt: Iatt, at: Where, place: Place | None = None) -> Xdata | None:
+        """Return the values of the xdata keys that a call requests, omitting unknown keys.
+
+        `place` is the location at which a lookup or a listing found the object.
+        """
+        asked, node = call.xdata, self.node
+        if not asked:
+            return {SUSPECT_KEY: 1} if node.suspect and iatt.gfid == ROOT_GFID else None
+        node.mirrors.observe(call, asked)
+        question = _question(tuple(asked))
+        if question.only and not call.uid and iatt.gfid != ROOT_GFID:  # fast path: may run for each entry of a listing
+            only = node.brick.metadata.get(iatt.gfid, at, question.only)
+            return None if only is None else {question.only: only}
+        answers: dict[str, Any] = self._xattrs(call, iatt.gfid, at, question)
+        for key in question.others:
+            value = self._other(call, iatt, at, place, key)
+            if value is not None:
+                answers[key] = value
+        if iatt.gfid == ROOT_GFID and node.suspect:
+            answers[SUSPECT_KEY] = 1
+        return answers or None
+
+    def _xattrs(self, call: Call, gfid: Gfid, at: Where, question: Question) -> dict[str, bytes]:
+        brick, metadata = self.node.brick, self.node.brick.metadata
+        found: dict[str, bytes] = {}
+        if question.patterns:
+            every = metadata.all(gfid, at)
+            if ALL in question.patterns and access_checks.exempt(brick, call):
+                return every
+            for pattern in question.patterns:
+                found.update(access_checks.visible_xattrs(brick, call, at, matching(every, pattern)))
+        if question.attributes:
+            named = metadata.some(gfid, at, question.attributes)
+            found |= access_checks.visible_xattrs(brick, call, at, named, by_name=True) if call.uid else named
+        return found
+
+    def _other(self, call: Call, iatt: Iatt, at: Where, place: Place | None, key: str) -> object:
+        """Return the value for a key that is not an xattr name, or None if it has none."""
+        node, brick, value = self.node, self.node.brick, call.asked(key)
+        if key == CONTENT_KEY:
+            wanted = iatt.is_file and isinstance(value, int) and iatt.size <= min(value, CONTENT_MAX)
+            return self._content(iatt, at) if wanted and access_checks.may_read(brick, call, at) else None
+        if key == DRIFT_KEY:
+            st = iatt.st
+            return brick.stamps.drift(iatt.gfid, st) if iatt.is_file and isinstance(st, os.stat_result) else None
+        if key == COUNT_KEY:
+            return len(brick.index.listed[XATTROP]) if value == COUNT_VALUE else None
+        if key.startswith("glusterfs."):
+            return node._count(iatt.gfid, key, value, brick.opens.get(iatt.gfid, 0), place)
+        return None
+
+    def _content(self, iatt: Iatt, at: Where) -> bytes:
+        if isinstance(at, int):
+            with suppress(OSError):  # the descriptor may be write-only
+                return self.node.disk.pread(at, iatt.size, 0)
+        with self.objects.anonymous(Call(), Fd(iatt.gfid), os.O_RDONLY) as slot:
+            return self.node.disk.pread(slot.fd, iatt.size, 0)

@@ -1,0 +1,577 @@
+"""The namespace fops of storage/posix: lookup, creation, removal and rename."""
+
+from __future__ import annotations
+
+import errno
+import os
+import stat as mode_bits
+from collections.abc import Callable
+from contextlib import suppress
+from functools import lru_cache
+
+from volgraph.graph import (
+    NULL_GFID,
+    ROOT_GFID,
+    Call,
+    Fd,
+    Gfid,
+    Iatt,
+    Loc,
+    LookedUp,
+    Made,
+    ReadyReply,
+    Removed,
+    Renamed,
+    Xdata,
+    fail,
+)
+from volgraph.graph._attrs import define, field
+from volgraph.graph.features import CONTENTS_KEY, NO_OBJECT, Paths, Seen, WholeFile, any_mark, by_lookup, by_lookups
+from volgraph.graph.xdata import NAMELESS_KEY
+from volgraph.translators.common.missed_changes import STOOD_KEY, refuse_others
+from volgraph.translators.storage.base import (
+    RESERVED_IN_ROOT,
+    check_device,
+    check_name,
+    is_made_by_heal,
+    is_pattern,
+    requested_file,
+    requested_gfid,
+)
+from volgraph.translators.storage.changelog import AFR_PREFIX, INDEX_OF_GFID
+
+from ..disk import access_checks
+from ..disk.access_checks import retry_with_owner_access
+from ..disk.brick import Brick
+from ..disk.create import Build, Making, remove_tree
+from ..disk.handles import handle_name
+from ..disk.paths import Found, Place, attempt, is_at, is_gone, link_to, where
+from ..fds import OPEN_FLAGS, OpenFile
+from ..lifecycle import PosixLife
+from .context import Objects, XdataAnswers
+from .times import ClientTimes
+
+RMDIR_TREE = 1
+"""The rmdir flag that removes a directory recursively."""
+
+
+@define(eq=False)
+class NameFops:
+    """The fops of `Posix` on directory entries."""
+
+    node: PosixLife
+    objects: Objects
+    xdata: XdataAnswers
+    times: ClientTimes
+
+    @retry_with_owner_access
+    def lookup(self, call: Call, loc: Loc) -> ReadyReply[LookedUp]:
+        """Look up an object by name or by gfid.
+
+        Raises ENODATA if the object was added out of band and has no gfid, and the call's xdata offers none.
+        """
+        brick = self.node.brick
+        if not loc.name:
+            return ReadyReply(self._lookup_gfid(call, loc.gfid))
+        if loc.parent in INDEX_OF_GFID:  # index entries are gfids of objects, but cannot be looked up
+            raise fail(errno.ENOENT, os.fsdecode(loc.name))
+        brick.check_place(loc.parent)
+        parent_fd = self._parent(loc)
+        if call.uid:
+            access_checks.check_search(brick, call, parent_fd)
+        found = brick.find_and_repair(loc.parent, parent_fd, loc.name)
+        if found.gfid == NULL_GFID and not self._adopted(call, found, loc.parent):
+            raise fail(errno.ENODATA, os.fsdecode(loc.name))
+        iatt = found.iatt
+        answers = self._answers_of(call, found, iatt, (loc.parent, loc.name))
+        return ReadyReply(LookedUp(iatt, self._parent_iatt(call, loc.parent, parent_fd), answers))
+
+    def _lookup_gfid(self, call: Call, gfid: Gfid) -> LookedUp:
+        if gfid in INDEX_OF_GFID:
+            return LookedUp(self._index_iatt(gfid))
+        self.node.brick.check_place(gfid)
+        try:
+            found = self.node.brick.find(gfid)
+        except OSError as error:
+            if error.errno != errno.ESTALE:
+                raise
+            raise fail(errno.ENOENT, gfid.text) from None
+        iatt = found.iatt
+        return LookedUp(iatt, None, self._answers_of(call, found, iatt))
+
+    def _answers_of(self, call: Call, found: Found, iatt: Iatt, place: Place | None = None) -> Xdata | None:
+        if not call.xdata or len(call.xdata) < 2:
+            return self.xdata.about(call, iatt, found.where, place)
+        with self.objects.reached(found) as at:
+            return self.xdata.about(call, iatt, at, place)
+
+    def _adopted(self, call: Call, found: Found, parent: Gfid) -> bool:
+        if call.asked("gfid-req") is None:
+            return False
+        return self.node.brick.adopt(found, parent, requested_gfid(call))
+
+    def _index_iatt(self, gfid: Gfid) -> Iatt:
+        """Return the attributes of a virtual heal index directory, which are those of `.glusterfs`."""
+        return Iatt(gfid, self.node.disk.fstat(self.node.brick.fd))
+
+    # --- creating ----------------------------------------------------------------------------------------------------
+
+    @retry_with_owner_access
+    def mknod(self, call: Call, loc: Loc, mode: int, rdev: int, umask: int) -> ReadyReply[Made]:
+        kind = mode_bits.S_IFMT(mode) or mode_bits.S_IFREG
+        if kind in (mode_bits.S_IFDIR, mode_bits.S_IFLNK):
+            raise fail(errno.EINVAL, os.fsdecode(loc.name))
+        if kind == mode_bits.S_IFREG:
+            file = requested_file(call) if CONTENTS_KEY in (call.xdata or ()) else None
+            return ReadyReply(self._make_file(call, loc, mode, umask, file))
+        device = rdev if kind in (mode_bits.S_IFCHR, mode_bits.S_IFBLK) else 0
+        check_device(device)
+
+        def build(dir_fd: int, name: bytes, mode: int) -> int:
+            self.node.disk.mknod(name, kind | mode, device, dir_fd=dir_fd)
+            return -1
+
+        return ReadyReply(self._make(call, loc, kind, mode, umask, build))
+
+    def _make_file(self, call: Call, loc: Loc, mode: int, umask: int, file: WholeFile | None) -> Made:
+        """Create a file, empty or with inline contents.
+
+        The file is kept open during creation, because setting each attribute by path would take three times as long.
+        """
+
+        def build(dir_fd: int, name: bytes, mode: int) -> int:
+            return self.node.disk.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW, mode, dir_fd=dir_fd)
+
+        making = self._making(call, loc, self._parent(loc), mode_bits.S_IFREG, mode, umask, build)
+        if self.node.brick.unlinked and is_made_by_heal(call):
+            self.node.let_go_of_nameless(requested_gfid(call))
+        if file is not None:
+            making.file = file
+            self.node.brick.reserve.written(call, len(file.contents))
+        iatt = making.run()
+        self.node.disk.close(making.descriptor)
+        self.node.brick.stamps.accept(call, iatt.gfid, making.st)
+        return self._made(making, iatt)
+
+    @retry_with_owner_access
+    def mkdir(self, call: Call, loc: Loc, mode: int, umask: int) -> ReadyReply[Made]:
+        def build(dir_fd: int, name: bytes, mode: int) -> int:
+            self.node.disk.mkdir(name, mode, dir_fd=dir_fd)
+            return -1
+
+        return ReadyReply(self._make(call, loc, mode_bits.S_IFDIR, mode, umask, build))
+
+    @retry_with_owner_access
+    def symlink(self, call: Call, target: bytes, loc: Loc, umask: int) -> ReadyReply[Made]:
+        def build(dir_fd: int, name: bytes, mode: int) -> int:
+            self.node.disk.symlink(target, name, dir_fd=dir_fd)
+            return -1
+
+        if b"\0" in target:
+            raise fail(errno.EINVAL, os.fsdecode(loc.name))
+        return ReadyReply(self._make(call, loc, mode_bits.S_IFLNK, 0o777, 0, build))
+
+    @retry_with_owner_access
+    def create(self, call: Call, loc: Loc, flags: int, mode: int, umask: int, fd: Fd) -> ReadyReply[Made]:
+        self.objects.check_unopened(fd)
+        kept = flags & OPEN_FLAGS & ~os.O_TRUNC
+        parent_fd = self._parent(loc)
+        if call.uid:
+            access_checks.check_search(self.node.brick, call, parent_fd)
+        if not flags & os.O_EXCL:
+            requested_gfid(call)
+            existing = self.node.brick.find_if_there(loc.parent, parent_fd, loc.name)
+            if existing is not None:
+                return ReadyReply(self._open_existing(call, loc, existing, flags, fd))
+
+        def build(dir_fd: int, name: bytes, mode: int) -> int:
+            how = kept & ~os.O_SYNC | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW
+            return self.node.disk.open(name, how, mode, dir_fd=dir_fd)
+
+        making = self._making(call, loc, parent_fd, mode_bits.S_IFREG, mode, umask, build)
+        iatt = making.run()
+        self.objects.keep(fd, OpenFile(making.descriptor, iatt.gfid, kept, making.hidden))
+        self.node.brick.stamps.accept(call, iatt.gfid, making.st)
+        if not making.xattrs:
+            self.node.brick.marks.made(iatt.gfid)
+        return ReadyReply(self._made(making, iatt))
+
+    def _open_existing(self, call: Call, loc: Loc, found: Found, flags: int, fd: Fd) -> Made:
+        if found.gfid == NULL_GFID and not self._adopted(call, found, loc.parent):
+            raise fail(errno.ENODATA, os.fsdecode(loc.name))
+        if call.uid:
+            access_checks.check_open(self.node.brick, call, found, flags)
+        self.objects.keep(fd, self.objects.open_file(call, found, flags & OPEN_FLAGS))
+        now = self.node.brick.find_and_repair(loc.parent, self._parent(loc), loc.name)
+        parent = self._parent_iatt(call, loc.parent, self._parent(loc))
+        return Made(now.iatt, parent, parent)
+
+    def _make(self, call: Call, loc: Loc, kind: int, mode: int, umask: int, build: Build) -> Made:
+        making = self._making(call, loc, self._parent(loc), kind, mode, umask, build)
+        return self._made(making, making.run())
+
+    def _making(self, call: Call, loc: Loc, parent_fd: int, kind: int, mode: int, umask: int, build: Build) -> Making:
+        """Check that the object may be created, and prepare its creation. Raises EACCES, EPERM or ENOSPC.
+
+        If the directory has a default ACL, the umask is not applied.
+        """
+        brick = self.node.brick
+        inherits_acl = brick.inherits_acl(parent_fd)
+        mode &= 0o7777 if inherits_acl else ~umask & 0o7777
+        if call.uid:
+            access_checks.check_make(brick, call, parent_fd, loc.name, kind)
+            if kind != mode_bits.S_IFDIR:
+                mode = access_checks.made_mode(brick, call, parent_fd, mode)
+        brick.reserve.check(call)
+        parent_st = self.node.disk.fstat(parent_fd)
+        if not parent_st.st_nlink:
+            brick.check_root()
+        return Making(brick, self.node.mirrors, call, loc, parent_fd, parent_st, kind, mode, build, inherits_acl)
+
+    def _made(self, making: Making, iatt: Iatt) -> Made:
+        call, parent = making.call, making.loc.parent
+        if not call.attributes:
+            return Made(iatt)
+        return Made(iatt, Iatt(parent, making.parent_st), Iatt(parent, self.node.disk.fstat(making.parent_fd)))
+
+    @retry_with_owner_access
+    def link(self, call: Call, old: Loc, new: Loc) -> ReadyReply[Made]:
+        brick = self.node.brick
+        nameless = brick.find_nameless(old.gfid) if not call.uid and call.asked(NAMELESS_KEY) else None
+        found = nameless or self.objects.found(old)
+        parent_fd = self._parent(new)
+        if call.uid:
+            access_checks.check_link(brick, call, found, parent_fd, new.name)
+        if found.is_dir:
+            raise fail(errno.EPERM, old.gfid.text)
+        pre = self._parent_iatt(call, new.parent, parent_fd)
+        self.node.disk.link(found.name, new.name, src_dir_fd=found.dir_fd, dst_dir_fd=parent_fd, follow_symlinks=False)
+        if found.gfid != NULL_GFID:
+            brick.metadata.linked(found.gfid, where(parent_fd, new.name), (new.parent, new.name))
+            brick.unsynced_handles.named(new.parent, found.gfid)
+        made = brick.find_and_repair(new.parent, parent_fd, new.name)
+        return ReadyReply(Made(made.iatt, pre, self._parent_iatt(call, new.parent, parent_fd)))
+
+    # --- removing ----------------------------------------------------------------------------------------------------
+
+    @retry_with_owner_access
+    def unlink(self, call: Call, loc: Loc, xflags: int = 0) -> ReadyReply[Removed]:
+        if loc.parent in INDEX_OF_GFID:
+            return ReadyReply(self._unlist(call, loc))
+        found = self._to_remove(call, loc)
+        if mode_bits.S_ISDIR(found.st.st_mode):
+            raise fail(errno.EISDIR, os.fsdecode(loc.name))
+        self.node.brick.reserve.freed()
+        xdata = self._stood(call, found) if call.xdata else None
+        if call.xdata and "get-link-count" in call.xdata:
+            xdata = {"get-link-count": found.names_left, **(xdata or {})}
+        disk, parent_fd = self.node.disk, found.dir_fd
+        pre = Iatt(loc.parent, disk.fstat(parent_fd)) if call.attributes else None
+        try:
+            disk.unlink(loc.name, dir_fd=parent_fd)
+        except OSError:
+            if is_gone(disk, parent_fd, loc.name):  # the unlink took effect despite the error
+                self._name_gone(found, loc)
+            raise
+        self._name_gone(found, loc)
+        return ReadyReply(Removed(pre, Iatt(loc.parent, disk.fstat(parent_fd)) if pre else None, xdata))
+
+    def _to_remove(self, call: Call, loc: Loc) -> Found:
+        """Find the entry to remove and check the caller's permission. Raises ENOENT, EACCES or EPERM."""
+        parent_fd = self._parent(loc)
+        if call.uid:
+            access_checks.check_search(self.node.brick, call, parent_fd)
+        found = self.node.brick.find_and_repair(loc.parent, parent_fd, loc.name)
+        if call.uid:
+            access_checks.check_remove(self.node.brick, call, parent_fd, found)
+        return found
+
+    def _stood(self, call: Call, gone: Found | None, moved: Found | None = None) -> Xdata | None:
+        """Return the pre-images that `STOOD_KEY` requests, or None if the call does not carry that key.
+
+        `gone` is about to be removed or replaced, and `moved` is about to be renamed. Raises ESTALE if the caller
+        expects different objects.
+        """
+        expected = call.asked(STOOD_KEY)
+        if expected is None:
+            return None
+        refuse_others(expected, gone.gfid if gone else None, moved.gfid if moved else None)
+        shown = self.times.shown
+        return self.node.brick.missed.stood(shown(gone.iatt) if gone else None, shown(moved.iatt) if moved else None)
+
+    def _name_gone(self, found: Found, loc: Loc) -> None:
+        """Update the bookkeeping after a name of a non-directory was removed or replaced."""
+        if found.names_left <= 1:
+            self.node.brick.clean_up(found)
+        elif found.hidden:
+            at = where(self.node.brick.fd, handle_name(found.gfid))
+            self.node.brick.metadata.unlinked(found.gfid, at, (loc.parent, loc.name))
+
+    def _unlist(self, call: Call, loc: Loc) -> Removed:
+        """Remove a heal index entry. An object that still has nonzero counters is listed again at its next xattrop."""
+        if call.uid and not access_checks.exempt(self.node.brick, call):
+            raise fail(errno.EACCES, os.fsdecode(loc.name))
+        index = self.node.brick.index
+        try:
+            gfid = Gfid.from_text(os.fsdecode(loc.name))
+        except ValueError:
+            raise fail(errno.ENOENT, os.fsdecode(loc.name)) from None
+        if gfid not in index.listed[INDEX_OF_GFID[loc.parent]]:
+            raise fail(errno.ENOENT, gfid.text)
+        index.drop((INDEX_OF_GFID[loc.parent],), gfid)
+        return Removed()
+
+    @retry_with_owner_access
+    def rmdir(self, call: Call, loc: Loc, xflags: int = 0) -> ReadyReply[Removed]:
+        """Remove a directory, recursively if `xflags` includes `RMDIR_TREE`."""
+        brick = self.node.brick
+        found = self._to_remove(call, loc)
+        parent_fd = found.dir_fd
+        if not found.is_dir:
+            raise fail(errno.ENOTDIR, os.fsdecode(loc.name))
+        xdata = self._stood(call, found) if call.xdata else None
+        pre = self._parent_iatt(call, loc.parent, parent_fd)
+        if xflags & RMDIR_TREE:
+            if call.uid and not access_checks.exempt(brick, call):
+                raise fail(errno.EPERM, os.fsdecode(loc.name))  # it could remove other users' files
+            remove_tree(brick, found)
+        else:
+            disk, name = self.node.disk, loc.name
+            failed = _or_enotempty(
+                loc, lambda: disk.rmdir(name, dir_fd=parent_fd), lambda: is_gone(disk, parent_fd, name)
+            )
+            brick.clean_up(found)
+            if failed is not None:
+                raise failed
+        return ReadyReply(Removed(pre, self._parent_iatt(call, loc.parent, parent_fd), xdata))
+
+    # --- renaming ----------------------------------------------------------------------------------------------------
+
+    @retry_with_owner_access
+    def rename(self, call: Call, old: Loc, new: Loc) -> ReadyReply[Renamed]:
+        brick = self.node.brick
+        old_fd, new_fd = self._parent(old), self._parent(new)
+        if call.uid:
+            access_checks.check_search(brick, call, old_fd)
+            access_checks.check_search(brick, call, new_fd)
+        source = brick.find_and_repair(old.parent, old_fd, old.name)
+        target = brick.find_if_there(new.parent, new_fd, new.name)
+        pre_old, pre_new = self._parent_iatts(call, old, old_fd, new, new_fd) if call.attributes else (None, None)
+        moves = target is None or target.st.st_ino != source.st.st_ino  # otherwise both are links to one file
+        if moves and call.uid:
+            access_checks.check_rename(brick, call, source, (old_fd, new_fd), target)
+        xdata = self._stood(call, target, source) if call.xdata else None
+        if moves:
+            self._move(source, target, new_fd, old, new)
+        if not call.attributes:
+            return ReadyReply(Renamed(source.iatt, xdata=xdata))
+        st = self.node.disk.stat(new.name, dir_fd=new_fd, follow_symlinks=False)
+        post_old, post_new = self._parent_iatts(call, old, old_fd, new, new_fd)
+        return ReadyReply(Renamed(Iatt(source.gfid, st, source.hidden), pre_old, post_old, pre_new, post_new, xdata))
+
+    def _move(self, source: Found, target: Found | None, new_fd: int, old: Loc, new: Loc) -> None:
+        """Rename an object and update its handle and metadata.
+
+        A directory's new handle is staged before the rename and committed after it. A failed rename therefore changes
+        nothing, and the next lookup of the name repairs a crash in between. The rename cannot be undone, so all later
+        steps run even if one of them fails.
+        """
+        brick, place = self.node.brick, (new.parent, new.name)
+        brick.metadata.sync_earlier_move(source)
+        staged = brick.handles.stage(source.gfid, place) if source.is_dir and source.gfid != NULL_GFID else None
+        try:
+            brick.metadata.before_rename(source, place)
+            failed = _or_enotempty(
+                new,
+                lambda: self.node.disk.rename(old.name, new.name, src_dir_fd=source.dir_fd, dst_dir_fd=new_fd),
+                lambda: is_at(self.node.disk, new_fd, new.name, source.st),
+            )
+        except OSError:
+            if staged is not None:
+                with suppress(OSError):
+                    self.node.disk.unlink(staged, dir_fd=brick.fd)
+            brick.metadata.rename_failed(source)
+            raise
+        try:
+            if target is not None:
+                self._replaced(target, new)
+        finally:
+            try:
+                if staged is not None:
+                    brick.directories.moves(source.gfid)
+                    brick.handles.commit(source.gfid, staged)
+            finally:
+                if source.gfid != NULL_GFID:
+                    brick.unsynced_handles.named(new.parent, source.gfid)
+                    if old.parent != new.parent:
+                        brick.unsynced_handles.named(old.parent, source.gfid)
+                    at = where(brick.fd, handle_name(source.gfid))
+                    brick.metadata.after_rename(source, at, (old.parent, old.name), place)
+        if failed is not None:
+            raise failed
+
+    def _replaced(self, target: Found, loc: Loc) -> None:
+        if target.is_dir:
+            self.node.brick.clean_up(target)
+        else:
+            self._name_gone(target, loc)
+
+    # --- parents -----------------------------------------------------------------------------------------------------
+
+    def _parent(self, loc: Loc) -> int:
+        """Validate the name in `loc`, and return the descriptor of its parent directory."""
+        if loc.parent in INDEX_OF_GFID:
+            raise fail(errno.EPERM, os.fsdecode(loc.name))
+        fd = self.node.brick.directory(loc.parent)
+        check_name(loc.parent, loc.name)
+        return fd
+
+    def _parent_iatt(self, call: Call, gfid: Gfid, fd: int) -> Iatt | None:
+        return Iatt(gfid, self.node.disk.fstat(fd)) if call.attributes else None
+
+    def _parent_iatts(
+        self, call: Call, old: Loc, old_fd: int, new: Loc, new_fd: int
+    ) -> tuple[Iatt | None, Iatt | None]:
+        iatt = self._parent_iatt(call, old.parent, old_fd)
+        return iatt, iatt if old_fd == new_fd else self._parent_iatt(call, new.parent, new_fd)
+
+
+def _or_enotempty(loc: Loc, call: Callable[[], None], happened: Callable[[], bool]) -> OSError | None:
+    """Like `attempt`, for a call that needs an empty directory.
+
+    Some file systems return EEXIST for a non-empty one, which is raised as ENOTEMPTY.
+    """
+    try:
+        return attempt(call, happened)
+    except FileExistsError as error:
+        raise fail(errno.ENOTEMPTY, os.fsdecode(loc.name)) from error
+
+
+# --- glancing ---------------------------------------------------------------------------------------------------------
+# Fast path resolution for storage/posix: two system calls at any depth.
+#
+# Other processes may change a brick directory at any time, so cached state is always verified. The kernel is asked:
+#
+# - for the current path of the open parent directory, which may have been moved, replaced or removed. For a frequently
+#   used directory it is enough to ask whether anything has moved (see `WatchedPaths`).
+# - for a stat of the path relative to the brick root, which also checks the permissions of the brick's user. Root needs
+#   no such check, and stats the name directly in a watched directory.
+#
+# A file's gfid is the one that an earlier lookup cached for its inode. A directory is the one that the caller expects
+# at the path if their inodes match.
+#
+# `glance` reads no xattrs and repairs nothing; any mismatch is left to a full lookup. `glances` also reads the
+# changelog counters, because other clients set them, and looks up whatever is not cached.
+
+
+@define(eq=False)
+class Glancing:
+    """The implementation of `Translator.glance` and `Translator.glances`."""
+
+    node: PosixLife
+    times: ClientTimes
+    _brick: Brick | None = field(init=False, default=None)
+    """The brick to which `_root` belongs."""
+    _root: bytes = field(init=False, default=b"")
+    """The path of the brick root as the kernel reports it, with a trailing slash."""
+
+    def glance(self, call: Call, loc: Loc, path: bytes) -> Iatt | None:
+        """See `Translator.glance`. Always returns None in worker mode, where system calls may hang."""
+        brick = self.node.brick
+        try:
+            if brick is not self._brick and not self._knows(brick):
+                return None
+            if call.uid and not access_checks.exempt(brick, call):
+                return None  # a lookup checks the caller's permissions on each ancestor
+            if not path:
+                return self.times.shown(Iatt(ROOT_GFID, brick.disk.fstat(brick.root_fd)))
+            above = path[: -len(loc.name) - 1]
+            start = brick.root_fd
+            if not above:
+                if loc.name == RESERVED_IN_ROOT or loc.parent != ROOT_GFID:
+                    return None
+            elif brick.privileged and (fd := brick.directories.watched.fd_at(loc.parent, above)) is not None:
+                start, path = fd, loc.name  # root may search any ancestor, and a removed directory has no entries
+            elif not self._stands_at(brick, loc.parent, above):
+                return None
+            try:
+                st = brick.disk.stat(path, dir_fd=start, follow_symlinks=False)
+            except FileNotFoundError:
+                is_there = start == brick.root_fd or brick.disk.fstat(start).st_nlink
+                return NO_OBJECT if is_there or self._stands_at(brick, loc.parent, above) else None
+            if st.st_dev != brick.device:
+                return None
+            gfid = brick.remembered(st)
+            if gfid is not None:
+                return self.times.shown(Iatt(gfid, st, 1))
+            # The inode number of an open directory cannot be reused, so an equal number proves identity.
+            if loc.gfid == NULL_GFID or brick.disk.fstat(brick.directory(loc.gfid)).st_ino != st.st_ino:
+                return None
+            return self.times.shown(Iatt(loc.gfid, st))
+        except OSError:
+            return None
+
+    def glances(self, call: Call, paths: Paths) -> ReadyReply[Seen]:
+        """See `Translator.glances`. The path of each parent directory is verified only once."""
+        brick, marks = self.node.brick, frozenset(call.xdata or ())
+        if self.node.works_apart:
+            return ReadyReply([None] * len(paths))
+        is_plain = _are_marks(marks) and (not call.uid or access_checks.exempt(brick, call))
+        if not is_plain or (brick is not self._brick and not self._knows(brick)):
+            return by_lookups(self.node.lookup, call, paths)
+        seen: list[Iatt | None] = []
+        checked = {(ROOT_GFID, b"")}
+        for parent, path in paths:
+            above, _, name = path.rpartition(b"/")
+            try:
+                if (parent, above) not in checked and not (above and self._stands_at(brick, parent, above)):
+                    seen.append(None)
+                    continue
+                checked.add((parent, above))
+                seen.append(self._known_file(brick, path, marks) or by_lookup(self.node.lookup, call, parent, name))
+            except OSError:
+                seen.append(None)
+        return ReadyReply(seen)
+
+    def _known_file(self, brick: Brick, path: bytes, marks: frozenset[str]) -> Iatt | None:
+        """Return the attributes of the file at `path` if its gfid is cached and none of `marks` is set on it.
+
+        Return `NO_OBJECT` if the name does not exist, and None if a lookup is needed.
+        """
+        try:
+            st = brick.disk.stat(path, dir_fd=brick.root_fd, follow_symlinks=False)
+        except FileNotFoundError:
+            return NO_OBJECT if b"/" in path else None  # in the root, a lookup must check whether the brick is gone
+        gfid = brick.remembered(st) if st.st_dev == brick.device else None
+        if gfid is None or (marks and any_mark(brick.metadata.some(gfid, self._root + path, marks).values())):
+            return None
+        return self.times.shown(Iatt(gfid, st, 1))
+
+    def _stands_at(self, brick: Brick, directory: Gfid, path: bytes) -> bool:
+        """Return whether the directory is currently at `path`. The kernel's path is never stale and has no symlinks."""
+        fd, watched = brick.directory(directory), brick.directories.watched
+        if watched.fd_at(directory, path) is not None and brick.disk.fstat(fd).st_nlink:
+            return True
+        place = brick.disk.readlink(link_to(fd))
+        if place != self._root + path:
+            if not place.startswith(self._root):
+                brick.when_astray()
+            return False
+        watched.seen_at(directory, fd, self._root, path)
+        return True
+
+    def _knows(self, brick: Brick) -> bool:
+        """Cache the root path of a newly opened brick, which may be on another disk.
+
+        Return False in worker mode, or if a lookup must first determine whether the brick stores client timestamps.
+        """
+        if self.node.works_apart or not self.times.known_of(brick):
+            return False
+        self._brick, self._root = brick, brick.disk.readlink(link_to(brick.root_fd)).rstrip(b"/") + b"/"
+        return True
+
+
+@lru_cache(maxsize=64)
+def _are_marks(keys: frozenset[str]) -> bool:
+    """Return whether all keys are literal afr xattr names. Any other key needs the checks of a lookup."""
+    return all(key.startswith(AFR_PREFIX) and key.isprintable() and not is_pattern(key) for key in keys)

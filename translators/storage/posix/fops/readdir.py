@@ -1,0 +1,177 @@
+"""The directory listing fops of storage/posix."""
+
+from __future__ import annotations
+
+import errno
+import os
+import stat as mode_bits
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+from volgraph.graph import NULL_GFID, ROOT_GFID, Acknowledged, Call, Entries, Entry, Fd, Loc, ReadyReply, fail
+from volgraph.graph._attrs import define
+from volgraph.graph.errors import DAMAGED, UNUSABLE
+from volgraph.translators.storage.base import RESERVED_IN_ROOT
+from volgraph.translators.storage.changelog import INDEX_OF_GFID
+
+from ..disk import access_checks
+from ..disk.access_checks import retry_with_owner_access
+from ..disk.paths import READ_DIRECTORY
+from ..fds import ListedNames, OpenDirectory
+from ..lifecycle import PosixLife
+from .context import Objects, XdataAnswers
+
+LISTING_BYTES_MAX = 1 << 20
+"""The maximum size of one reply, regardless of the size requested."""
+ENTRY_BYTES = 24
+ENTRY_BYTES_WITH_IATT = 192
+"""The per-entry overhead, excluding the name, that counts against the size requested from readdir."""
+
+_FILE_KIND = mode_bits.S_IFREG >> 12
+
+
+@define(eq=False)
+class ListingFops:
+    """The fops of `Posix` that list directories.
+
+    A listing shows the names that existed when it started at offset 0, and an entry's offset is its position in that
+    snapshot. Concurrent creates and removes therefore never cause another name to be repeated or skipped.
+    """
+
+    node: PosixLife
+    objects: Objects
+    xdata: XdataAnswers
+
+    @retry_with_owner_access
+    def opendir(self, call: Call, loc: Loc, fd: Fd) -> ReadyReply[Acknowledged]:
+        self.objects.check_unopened(fd)
+        self.objects.keep(fd, self._open_directory(call, loc))
+        return ReadyReply(Acknowledged())
+
+    def _open_directory(self, call: Call, loc: Loc, anonymous: bool = False) -> OpenDirectory:
+        """Open a directory or a heal index. Raises ENOTDIR or EACCES."""
+        index = INDEX_OF_GFID.get(loc.gfid)
+        if index is not None:
+            if call.uid and not access_checks.exempt(self.node.brick, call):
+                raise fail(errno.EACCES, loc.gfid.text)
+            return OpenDirectory(self.node.disk.dup(self.node.brick.fd), loc.gfid, index=index)
+        found = self.objects.found(loc)
+        if not found.is_dir:
+            raise fail(errno.ENOTDIR, found.gfid.text)
+        if call.uid:
+            (access_checks.check_anonymous if anonymous else access_checks.check_open)(
+                self.node.brick, call, found, os.O_RDONLY
+            )
+        descriptor = self.node.disk.open(found.name, READ_DIRECTORY, dir_fd=found.dir_fd)
+        return OpenDirectory(descriptor, found.gfid)
+
+    @retry_with_owner_access
+    def readdir(self, call: Call, fd: Fd, size: int, offset: int) -> ReadyReply[Entries]:
+        with self._directory(call, fd) as slot:
+            return ReadyReply(self._list(slot, size, offset, ENTRY_BYTES, self._entry))
+
+    @retry_with_owner_access
+    def readdirp(self, call: Call, fd: Fd, size: int, offset: int) -> ReadyReply[Entries]:
+        """List entries with their attributes.
+
+        An entry has no iatt if it was added out of band and no lookup has assigned it a gfid yet, or if the caller may
+        not search the directory.
+        """
+
+        def full(slot: OpenDirectory, name: bytes, kind: int, number: int) -> Entry | None:
+            return self._full_entry(call, slot, name, kind, number)
+
+        with self._directory(call, fd) as slot:
+            names_alone = slot.index or (call.uid and not access_checks.may_search(self.node.brick, call, slot.fd))
+            build = self._entry if names_alone else full
+            return ReadyReply(self._list(slot, size, offset, ENTRY_BYTES_WITH_IATT, build))
+
+    @contextmanager
+    def _directory(self, call: Call, fd: Fd) -> Iterator[OpenDirectory]:
+        slot = fd.slots.get(self.node)
+        if slot is not None:
+            if not isinstance(slot, OpenDirectory):
+                raise fail(errno.ENOTDIR, slot.gfid.text)
+            if slot.fd < 0:
+                raise fail(errno.EBADF, fd.gfid.text)
+            yield slot
+            return
+        slot = self._open_directory(call, Loc(fd.gfid), anonymous=True)
+        try:
+            yield slot
+        finally:
+            self.node.disk.close(slot.fd)
+
+    def _list(
+        self,
+        slot: OpenDirectory,
+        size: int,
+        offset: int,
+        entry_bytes: int,
+        build: Callable[[OpenDirectory, bytes, int, int], Entry | None],
+    ) -> Entries:
+        if slot.names is None or offset == 0:
+            slot.names = ListedNames(self._named(slot))
+        room = min(size, LISTING_BYTES_MAX)
+        found: list[Entry] = []
+        number = max(offset, 0)
+        for name, kind in slot.names.behind(number):
+            room -= entry_bytes + len(name)
+            if room < 0 and found:
+                return Entries(found)
+            number += 1
+            entry = build(slot, name, kind, number)
+            if entry is not None:
+                found.append(entry)
+        return Entries(found, end=True)
+
+    def _named(self, slot: OpenDirectory) -> Iterator[tuple[bytes, int]]:
+        """Yield every name with its dirent type."""
+        if slot.index is not None:
+            for gfid in self.node.brick.index.listed[slot.index]:
+                yield gfid.text.encode(), _FILE_KIND
+            return
+        hidden = RESERVED_IN_ROOT if slot.gfid == ROOT_GFID else b""
+        with self.node.disk.scandir(slot.fd) as entries:
+            for entry in entries:
+                name = os.fsencode(entry.name)
+                if name != hidden:
+                    yield name, _kind_of(entry)
+
+    def _entry(self, slot: OpenDirectory, name: bytes, kind: int, number: int) -> Entry | None:
+        return Entry(name, number, kind)
+
+    def _full_entry(self, call: Call, slot: OpenDirectory, name: bytes, kind: int, number: int) -> Entry | None:
+        """Build an entry with attributes, or return None if the name no longer exists.
+
+        A damaged or unusable object is listed without attributes, as in `ls -l`, so that it does not hide the other
+        entries.
+        """
+        try:
+            found = self.node.brick.find_and_repair(slot.gfid, slot.fd, name)
+        except FileNotFoundError:
+            return None
+        except OSError as error:
+            if error.errno == errno.EACCES and call.pid >= 0:  # the directory is readable but not searchable
+                return Entry(name, number)
+            if error.errno not in DAMAGED and error.errno not in UNUSABLE:
+                raise
+            return Entry(name, number, kind)
+        kind = found.st.st_mode >> 12
+        if found.gfid == NULL_GFID:
+            return Entry(name, number, kind)
+        iatt = found.iatt
+        answers = self.xdata.about(call, iatt, found.where, (slot.gfid, name)) if call.xdata else None
+        return Entry(name, number, kind, found.gfid, iatt, answers)
+
+
+def _kind_of(entry: os.DirEntry[str]) -> int:
+    """Return the dirent type of a file, directory or symlink, and 0 for any other or unknown type."""
+    try:
+        if entry.is_file(follow_symlinks=False):
+            return 8
+        if entry.is_dir(follow_symlinks=False):
+            return 4
+        return 10 if entry.is_symlink() else 0
+    except OSError:  # the file system stores no types in directories, and the stat failed
+        return 0

@@ -1,0 +1,216 @@
+"""The xattr fops of storage/posix, including xattrop on the changelog counters."""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import Mapping
+from socket import gethostname
+
+from volgraph.graph import ROOT_GFID, Acknowledged, Call, Fd, Gfid, Iatt, Loc, ReadyReply, XattropKind, Xattrs, fail
+from volgraph.graph._attrs import define
+from volgraph.graph.xdata import HANDLE_TIME_KEY, PATH_KEY, SUSPECT_KEY
+from volgraph.translators.common.baseline import LAST_EQUAL_KEY
+from volgraph.translators.common.missed_changes import MISSED_KEY
+from volgraph.translators.storage import permissions
+from volgraph.translators.storage.base import (
+    check_trust,
+    check_xattr_flags,
+    check_xattr_name,
+    check_xattrs,
+    is_bookkeeping,
+    unknown_path,
+)
+from volgraph.translators.storage.changelog import INDEX_GFID_OF_KEY, XATTROP, index_of, join_all
+from volgraph.translators.storage.missed_changes import is_meant
+from volgraph.translators.storage.permissions import ACCESS
+
+from ..disk import access_checks
+from ..disk.access_checks import retry_with_owner_access
+from ..disk.index import counting, setting
+from ..disk.paths import Found, Where
+from ..lifecycle import PosixLife
+from .context import Objects, XdataAnswers
+
+PATHINFO = "trusted.glusterfs.pathinfo"
+"""A virtual xattr of the root that gives the brick's location. A GlusterFS healer crawls only its own host's bricks."""
+
+ONLY_BYTES = frozenset((bytes,))
+
+
+@define(eq=False)
+class XattrFops:
+    """The fops of `Posix` on extended attributes."""
+
+    node: PosixLife
+    objects: Objects
+    xdata: XdataAnswers
+
+    def getxattr(self, call: Call, loc: Loc, name: str | None) -> ReadyReply[Xattrs]:
+        found = self.objects.found(loc)
+        if name == LAST_EQUAL_KEY and found.is_file and permissions.exempt(call):
+            known, now = self.node.brick.last_equal, self.node.seams.clock.time_ns()
+            if known.is_current(found.gfid, found.st):  # a healer does not store a current baseline again
+                self.node.brick.stamps.accept(call, found.gfid, found.st)
+            return ReadyReply(Xattrs({name: known.answer(found.gfid, found.st, now)}))
+        return ReadyReply(self._get(call, found.gfid, found.where, name))
+
+    def fgetxattr(self, call: Call, fd: Fd, name: str | None) -> ReadyReply[Xattrs]:
+        gfid, at = self._object(fd)
+        return ReadyReply(self._get(call, gfid, at, name))
+
+    def _get(self, call: Call, gfid: Gfid, at: Where, name: str | None) -> Xattrs:
+        metadata = self.node.brick.metadata
+        if name is None:
+            return Xattrs(access_checks.visible_xattrs(self.node.brick, call, at, metadata.all(gfid, at)))
+        check_xattr_name(name)
+        if call.uid:
+            access_checks.check_get_xattr(self.node.brick, call, at, name)
+        if name in INDEX_GFID_OF_KEY and gfid == ROOT_GFID:
+            return Xattrs({name: INDEX_GFID_OF_KEY[name]})
+        if is_meant(call, gfid, name):
+            return Xattrs({name: self.node.brick.missed.answer(call)})
+        if name == PATHINFO and gfid == ROOT_GFID:
+            return Xattrs({name: os.fsencode(f"<POSIX({self.node.directory}):{gethostname()}:{self.node.directory}/>")})
+        if name == PATH_KEY:  # a GlusterFS healer skips objects for which this key fails
+            return Xattrs({name: self.node.brick.handles.path(gfid) or unknown_path(gfid)})
+        if name == HANDLE_TIME_KEY:
+            return Xattrs({name: b"%d" % self.node.brick.handles.folder_time_ns(gfid)})
+        value = None if is_bookkeeping(name) else metadata.get(gfid, at, name)
+        if value is None:
+            raise fail(errno.ENODATA, name)
+        return Xattrs({name: value})
+
+    @retry_with_owner_access
+    def setxattr(self, call: Call, loc: Loc, values: Mapping[str, bytes], flags: int = 0) -> ReadyReply[Acknowledged]:
+        """Set xattrs.
+
+        An internal call (a negative pid) sets `volgraph.suspect` on the root to `0` once everything that the brick may
+        have lost has been healed.
+        """
+        if SUSPECT_KEY in values:
+            return ReadyReply(self._trust(call, loc, values))
+        found = self.objects.found(loc)
+        if LAST_EQUAL_KEY in values and found.is_file and permissions.exempt(call):
+            known, now = self.node.brick.last_equal, self.node.seams.clock.time_ns()
+            known.learn(found.gfid, found.st, values[LAST_EQUAL_KEY], now)
+            self.node.brick.stamps.accept(call, found.gfid, found.st)
+            return ReadyReply(Acknowledged())
+        return ReadyReply(self._set(call, found.gfid, found.where, values, flags))
+
+    @retry_with_owner_access
+    def fsetxattr(self, call: Call, fd: Fd, values: Mapping[str, bytes], flags: int = 0) -> ReadyReply[Acknowledged]:
+        gfid, at = self._object(fd)
+        return ReadyReply(self._set(call, gfid, at, values, flags))
+
+    def _trust(self, call: Call, loc: Loc, values: Mapping[str, bytes]) -> Acknowledged:
+        check_trust(call, loc.gfid, values)
+        self.node.brick.owner.trust()
+        self.node.suspect = False
+        return Acknowledged()
+
+    def _set(self, call: Call, gfid: Gfid, at: Where, values: Mapping[str, bytes], flags: int) -> Acknowledged:
+        """Set xattrs. As in GlusterFS, bookkeeping keys such as `trusted.gfid` are silently ignored."""
+        wanted = {key: bytes(value) for key, value in values.items() if not is_bookkeeping(key)}
+        check_xattrs(wanted)
+        check_xattr_flags(flags)
+        if call.uid:
+            access_checks.check_set_xattrs(self.node.brick, call, at, wanted)
+        marks = self.node.brick.marks
+        with marks.reserving(call, self.node.mirrors, gfid, at, wanted):
+            marks.set(gfid, at, wanted, flags)
+        if call.uid and ACCESS in wanted:
+            access_checks.drop_set_gid(self.node.brick, call, at)
+        return Acknowledged()
+
+    @retry_with_owner_access
+    def removexattr(self, call: Call, loc: Loc, name: str) -> ReadyReply[Acknowledged]:
+        found = self.objects.found(loc)
+        return ReadyReply(self._remove(call, found.gfid, found.where, name))
+
+    @retry_with_owner_access
+    def fremovexattr(self, call: Call, fd: Fd, name: str) -> ReadyReply[Acknowledged]:
+        gfid, at = self._object(fd)
+        return ReadyReply(self._remove(call, gfid, at, name))
+
+    def _remove(self, call: Call, gfid: Gfid, at: Where, name: str) -> Acknowledged:
+        if is_bookkeeping(name):
+            raise fail(errno.EPERM, name)
+        check_xattr_name(name)
+        if is_meant(call, gfid, name):
+            self.node.brick.missed.forget_asked(call)
+            return Acknowledged()
+        if call.uid:
+            access_checks.check_set_xattrs(self.node.brick, call, at, (name,))
+        self.node.brick.marks.remove(gfid, at, name)
+        return Acknowledged()
+
+    # --- xattrop -----------------------------------------------------------------------------------------------------
+
+    def xattrop(self, call: Call, loc: Loc, kind: XattropKind, values: Mapping[str, bytes]) -> ReadyReply[Xattrs]:
+        return ReadyReply(self._xattrop(call, self.objects.found(loc), kind, values))
+
+    def fxattrop(self, call: Call, fd: Fd, kind: XattropKind, values: Mapping[str, bytes]) -> ReadyReply[Xattrs]:
+        slot = fd.slots.get(self.node)
+        if slot is None:
+            found = self.objects.unopened(fd)
+            return ReadyReply(self._xattrop(call, found, kind, values))
+        joined = self._join(call, slot.gfid, slot.fd, kind, values)
+        if not call.attributes and not call.xdata:
+            return ReadyReply(Xattrs(joined))
+        post = self.objects.iatt_of(slot)
+        return ReadyReply(self._xattrop_reply(call, joined, post, post, slot.fd))
+
+    def _xattrop(self, call: Call, found: Found, kind: XattropKind, values: Mapping[str, bytes]) -> Xattrs:
+        with self.objects.reached(found) as at:
+            return self._xattrop_at(at, call, found, kind, values)
+
+    def _xattrop_at(
+        self, at: Where, call: Call, found: Found, kind: XattropKind, values: Mapping[str, bytes]
+    ) -> Xattrs:
+        joined = self._join(call, found.gfid, at, kind, values)
+        if not call.attributes and (not call.xdata or call.xdata.keys() == {MISSED_KEY}):
+            return Xattrs(joined)
+        st = self.node.disk.stat(found.name, dir_fd=found.dir_fd, follow_symlinks=False)
+        return self._xattrop_reply(call, joined, found.iatt, Iatt(found.gfid, st, found.hidden), at)
+
+    def _xattrop_reply(self, call: Call, joined: dict[str, bytes], pre: Iatt, post: Iatt, at: Where) -> Xattrs:
+        answers = self.xdata.about(call, post, at) if call.xdata else None
+        return Xattrs(joined, pre, post, answers) if call.attributes else Xattrs(joined, xdata=answers)
+
+    def _join(
+        self, call: Call, gfid: Gfid, at: Where, kind: XattropKind, values: Mapping[str, bytes]
+    ) -> dict[str, bytes]:
+        """Apply an xattrop as one read-modify-write, with no other fop in between.
+
+        Nothing is written until every new value has been computed.
+        """
+        brick = self.node.brick
+        if call.uid:
+            access_checks.check_xattrop(brick, call, at, values)
+        self.node.mirrors.observe(call, values)
+        stored = brick.marks.counters_before(gfid, at, values)
+        sent = tuple(values.items())
+        if not ONLY_BYTES.issuperset(map(type, values.values())):  # other buffer types cannot be cache keys
+            sent = tuple((key, bytes(value)) for key, value in sent)
+        if (counted := counting(kind, tuple(stored.items()), sent)) is not None:
+            answer, change = counted
+        else:
+            found = {key: brick.metadata.get(gfid, at, key) for key in values if index_of(key) is None}
+            others = {key: value for key, value in found.items() if value is not None}
+            answer, wanted = join_all(kind, stored | others, values)
+            check_xattrs(wanted)
+            change = setting(stored, wanted)
+        if (change.touches_blame or call.xdata) and gfid not in brick.unlinked:
+            brick.missed.before_counting(call, gfid, stored, change.values, brick.index.listed[XATTROP])
+        if change.values:
+            brick.marks.count(gfid, at, change)
+        return answer.copy()
+
+    def _object(self, fd: Fd) -> tuple[Gfid, Where]:
+        """Return the gfid and the xattr target of an fd."""
+        slot = fd.slots.get(self.node)
+        if slot is not None:
+            return slot.gfid, slot.fd
+        found = self.objects.unopened(fd)
+        return found.gfid, found.where

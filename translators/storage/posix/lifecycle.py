@@ -1,0 +1,882 @@
+"""The lifecycle of a brick: start, going down on a disk failure, recovery, and stop."""
+
+from __future__ import annotations
+
+import errno
+import logging
+import os
+import shlex
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import ExitStack, asynccontextmanager, suppress
+from typing import Any, ClassVar, TypeAlias, TypeVar, cast
+
+import anyio
+import attrs
+
+from volgraph.graph import (
+    ChildDown,
+    ChildUp,
+    Event,
+    Fd,
+    Gfid,
+    Graph,
+    ParentUp,
+    ReadyReply,
+    ReplyFuture,
+    State,
+    Translator,
+    fail,
+    option,
+)
+from volgraph.graph.options import Share, boolean, duration, one_of, path, uuid
+from volgraph.graph.runtime.syscalls import Disk
+from volgraph.graph.translator import MAKE_WRITABLE
+
+from ..base import Forgotten, Leaf
+from .disk.brick import Brick
+from .disk.diagnose import NO_COPY, brick_at, may_be_made
+from .disk.health import (
+    REPLACED,
+    RESTORED,
+    LastCheck,
+    Watch,
+    Worker,
+    can_be_written,
+    check_place,
+    examine,
+    look_at,
+    text_of,
+)
+from .disk.lockfile import EJECTED, Ejected, Owner, lock_new, unlock_new
+from .disk.open import IN_LOWER_LAYER, LEAVE_LOWER_LAYER, open_brick
+from .disk.paths import is_pulled_out, may_hang, mount_point_of
+from .disk.records import StampTable
+from .disk.recovery import sweep
+from .disk.space import Reserve, percent_or_size
+from .fds import OpenFile, Slot
+
+# --- settings ---------------------------------------------------------------------------------------------------------
+# The options of storage/posix.
+
+IGNORED_OPTIONS = frozenset(
+    (
+        "background-unlink",
+        "batch-fsync-*",
+        "brick-gid",
+        "brick-uid",
+        "create-*mask",
+        "export-statfs-size",
+        "force-*-mode",
+        "gfid2path*",
+        "glusterd-uuid",
+        "hostname",
+        "inode-lru-limit",
+        "janitor-sleep-duration",
+        "linux-aio",
+        "linux-io_uring",
+        "mandate-attribute",
+        "max-hardlinks",
+        "node-uuid-pathinfo",
+        "o-direct",
+        "shared-brick-count",
+        "span-devices",
+        "update-link-count-parent",
+    )
+)
+
+
+@attrs.define(eq=False, repr=False)
+class PosixSettings(Leaf):
+    """The options of `Posix`."""
+
+    directory: str = option(path, help="the brick's directory, which nothing else uses")
+    metadata: str = option(
+        one_of("auto", "xattr", "sidecar"),
+        default="auto",
+        help="where gfids and trusted.* attributes are kept: xattr: on the files, as GlusterFS does; sidecar: in a"
+        " database beside them, which needs no root; auto: as the brick always has, and on first use what works here"
+        " for the owner of the directory",
+    )
+    reserve: Share = option(
+        percent_or_size,
+        default=Share(percent=1.0),
+        help="how much of the disk stays free, in percent or as a size: when less is free, changes that take space are"
+        " refused with ENOSPC, except for healing; 0: no reserve",
+    )
+    volume_id: str | None = option(
+        uuid,
+        default=None,
+        help="what trusted.glusterfs.volume-id of the directory must be: a brick does not start if its disk is not"
+        " mounted, or belongs to another volume",
+    )
+    io_mode: str = option(
+        one_of("auto", "inline", "worker"),
+        default="auto",
+        help="where system calls are made: inline: on the event loop, which is fastest for cached data; worker: all on"
+        " a thread of the brick's own, for file systems that wait for a server and may hang; auto: worker on NFS, CIFS,"
+        " FUSE and the like, else inline",
+    )
+    io_timeout: float = option(
+        duration(0.01),
+        default=30.0,
+        help="io-mode worker: a system call that takes longer than this takes the brick down",
+    )
+    health_check_interval: float = option(
+        duration(0),
+        default=30.0,
+        help="time between checks that the disk can be written and read; 0: check only while the brick is down",
+    )
+    health_check_timeout: float = option(
+        duration(0), default=20.0, help="a check that takes longer than this takes the brick down; 0: no limit"
+    )
+    ctime: bool = option(
+        boolean,
+        default=True,
+        help="on: where GlusterFS keeps times of its clients' clocks (trusted.glusterfs.mdata), update and return them;"
+        " off: return the times of the file system",
+    )
+
+    ignored_options: ClassVar[frozenset[str]] = IGNORED_OPTIONS
+
+    def warnings(self) -> Sequence[str]:
+        wholes = {"/": "this machine", os.path.expanduser("~"): "your home directory"}
+        whole = wholes.get(os.path.normpath(self.directory))
+        return [] if whole is None else [f"everything in {whole} belongs to the volume: name a directory of its own"]
+
+
+# --- life (main) ------------------------------------------------------------------------------------------------------
+
+R = TypeVar("R")
+FopTable: TypeAlias = Mapping[str, Callable[..., Awaitable[Any]]]
+"""Fops by name."""
+
+log = logging.getLogger("volgraph.posix")
+
+_GONE = frozenset(
+    (
+        errno.ENODATA,  # the volume-id is missing: an empty mount point
+        errno.ENOENT,
+        errno.EIO,
+        errno.ENODEV,
+        errno.ENXIO,
+        errno.EROFS,  # the kernel remounted the disk read-only after errors
+        errno.ENOSPC,
+        errno.EDQUOT,
+        errno.EUCLEAN,
+        errno.ESTALE,
+        errno.ENOTCONN,
+        errno.ETIMEDOUT,
+        errno.EREMOTEIO,
+        errno.EHOSTDOWN,
+        errno.EHOSTUNREACH,
+    )
+)
+"""Errors that indicate a missing directory, a failing or full disk, or a file system that may come back.
+
+Below a cluster translator, such a brick starts as a child that is down, and the rest of the cluster stays available.
+"""
+
+NEW_DISK_SECONDS = 15.0
+"""The time that `take_new_disk` and `take_back` wait for the brick to come up."""
+
+
+class Away:
+    """A placeholder for the brick, disk and locks of a node that is down. Any use raises ENOTCONN.
+
+    This saves each fop an explicit check that the brick is up.
+    """
+
+    def __init__(self, node: PosixLife) -> None:
+        self._node = node
+
+    def __getattr__(self, name: str) -> Any:
+        raise fail(errno.ENOTCONN, f"{self._node.name}: {self._node.absent}")
+
+
+@attrs.define(eq=False, repr=False)
+class PosixLife(PosixSettings):
+    """A node that opens, monitors and closes a brick. `Posix` adds the fops.
+
+    The components of `Posix` use `brick`, `disk` and `locks`, and run blocking calls through `on_thread`.
+    """
+
+    suspect: bool = attrs.field(init=False, default=False, repr=False)
+    """Whether the machine went down while the brick was in use, so that unsynced data may be lost."""
+    space: os.statvfs_result | None = attrs.field(init=False, default=None, repr=False)
+    """The free space at the last health check."""
+    brick: Brick = attrs.field(init=False, repr=False)
+    """The brick that fops use. It is `Away` before the start, and in inline mode while the brick is down."""
+    disk: Disk = attrs.field(init=False, repr=False)
+    """The disk that fops use. It is `Away` in inline mode while the brick is down."""
+    _real_disk: Disk = attrs.field(init=False, repr=False)
+    _opened: Brick | None = attrs.field(init=False, default=None, repr=False)
+    """The open brick, whether the node is up or down."""
+    _claimed: Owner | None = attrs.field(init=False, default=None, repr=False)
+    """The brick's lock, held here until the brick is opened."""
+    _new_fd: int = attrs.field(init=False, default=-1, repr=False)
+    """The descriptor that locks a directory until it has become a brick."""
+    _absent: str = attrs.field(init=False, default="not started", repr=False)
+    """The reason why the brick is down, or "" while it is up."""
+    _may_begin: bool = attrs.field(init=False, default=False, repr=False)
+    """Whether the operator has accepted the directory as a new disk."""
+    _may_be_made: bool = attrs.field(init=False, default=False, repr=False)
+    """Whether the directory was missing at the start and is safe for the operator to create."""
+    _ejected: Ejected | None = attrs.field(init=False, default=None, repr=False)
+    """The ejection in progress, if any."""
+    _is_lent: bool = attrs.field(init=False, default=False, repr=False)
+    """Whether another node has the directory open for reading (`opened_to_read`)."""
+    _pulled_out: bool = attrs.field(init=False, default=False, repr=False)
+    """Whether the disk was unplugged while the brick was in use, so that unsynced data may be lost."""
+    _has_failed: bool = attrs.field(init=False, default=False, repr=False)
+    """Whether a health check has failed with EIO since the brick was last up."""
+    _replaced_on: int | None = attrs.field(init=False, default=None, repr=False)
+    """The `st_dev` of the disk on which the directory was replaced or restored while the brick was in use.
+
+    The directory there is now a copy, and may hold an older state.
+    """
+    _last_check: LastCheck = attrs.field(init=False, factory=LastCheck, repr=False)
+    _on_worker: bool = attrs.field(init=False, default=False, repr=False)
+    _open_slots: set[Slot] = attrs.field(init=False, factory=set, repr=False)
+    """The files and directories that callers have open."""
+    _worker: Worker = attrs.field(init=False, repr=False)
+    _watch: Watch = attrs.field(init=False, repr=False)
+
+    def __attrs_post_init__(self) -> None:
+        super().__attrs_post_init__()
+        self.brick = cast(Brick, Away(self))
+
+    # --- state -------------------------------------------------------------------------------------------------------
+
+    @property
+    def absent(self) -> str:
+        """The reason why the brick is down, or "" while it is up."""
+        return self._absent
+
+    @property
+    def health(self) -> str:
+        """The state for display. Does not access the disk.
+
+        It is either `up`, followed by any of `suspect`, `full` and `read-only` separated by commas, or `down: ` and the
+        reason.
+        """
+        if self._absent:
+            return f"down: {self._absent}"
+        full = self._opened is not None and self._opened.reserve.full
+        read_only = bool(self.read_only)
+        return ", ".join(["up"] + ["suspect"] * self.suspect + ["full"] * full + ["read-only"] * read_only)
+
+    @property
+    def read_only(self) -> str:
+        """The reason why the brick is up but read-only, or ""."""
+        return self._opened.read_only if self._opened is not None and not self._absent else ""
+
+    @property
+    def way_back(self) -> str:
+        if IN_LOWER_LAYER in (self.read_only or self._absent):
+            return LEAVE_LOWER_LAYER
+        if (self.read_only or self._absent).endswith(os.strerror(errno.EROFS)):
+            # Do not resolve the mount point on a disk that may hang.
+            place = self.directory if self._on_worker else mount_point_of(self._real_disk, self.directory)
+            return f"{MAKE_WRITABLE}{place}"
+        if self.read_only:
+            return f"let this user write {self.directory}"
+        if self._absent.endswith((os.strerror(errno.ENOSPC), os.strerror(errno.EDQUOT))):
+            return f"make some room in {self.directory}: a full disk cannot store the ids that it needs here"
+        if not self._absent.endswith(os.strerror(errno.ENOENT)):
+            return ""
+        if self._on_worker:
+            return f"mount the disk at {self.directory}"
+        from .disk.diagnose import way_back_of  # imported lazily: rarely needed
+
+        # A mirror that is up without this replica, or has quarantined one, has seen this disk. Otherwise it may be new.
+        is_new = all(node.state is not State.UP and not node.kept_out for node in self.parents)
+        return way_back_of(self._real_disk, self.directory, may_be_made=self._may_be_made and is_new)
+
+    @property
+    def holds_disk(self) -> bool:
+        """Whether files on the disk are open. A brick that is down may keep them open, as it may come up again."""
+        return self._opened is not None
+
+    # --- where fops run ----------------------------------------------------------------------------------------------
+
+    def choose_thread(self) -> bool:
+        """Decide from `io-mode` whether fops run on the worker thread, and return the result."""
+        disk, mode = self.seams.blocking.disk, self.io_mode
+        self._on_worker = mode == "worker" or (mode == "auto" and may_hang(disk, self.directory))
+        return self._on_worker
+
+    @property
+    def works_apart(self) -> bool:
+        """Whether fops run on the worker thread."""
+        return self._on_worker
+
+    def run_on_worker(self, work: Callable[..., R], *args: object) -> ReadyReply[R] | ReplyFuture[R]:
+        """Run a call on the worker thread. Raises ENOTCONN if the brick is down, or EAGAIN if the queue is full."""
+        self.check_up()
+        return self._worker.run(work, *args)
+
+    def check_up(self) -> None:
+        """Raise ENOTCONN if the brick is down."""
+        if self._absent:
+            raise fail(errno.ENOTCONN, f"{self.name}: {self._absent}")
+
+    def on_thread(self, slot: Slot, work: Callable[..., R], *args: object, others: Sequence[Slot] = ()) -> Awaitable[R]:
+        """Run `work(descriptor, *args)` on the brick's threads, with a duplicate descriptor that is closed afterwards.
+
+        The descriptors of `others` are duplicated too, and passed after the first. In worker mode the caller is already
+        on the worker thread, so `work` is called directly.
+        """
+        descriptors = [each.fd for each in (slot, *others)]
+        if self._on_worker:
+            return ReadyReply(work(*descriptors, *args))
+        disk, worker = self.disk, self._worker
+        worker.check_room()
+        own, era = [], worker.era
+        with ExitStack() as stack:
+            for descriptor in descriptors:
+                own.append(disk.dup(descriptor))
+                stack.callback(disk.close, own[-1])
+            duplicates = stack.pop_all()
+
+        def run() -> R:
+            with duplicates:
+                worker.check(era)
+                return work(*own, *args)
+
+        return worker.run_anyway(run)
+
+    # --- start -------------------------------------------------------------------------------------------------------
+
+    def claim_disk(self) -> None:
+        """Lock the brick. Errors other than EBUSY are left to `start`, which encounters them again.
+
+        On a disk that may hang, the lock is taken later instead, when the worker thread opens the brick.
+        """
+        if self._on_worker:
+            return
+        try:
+            disk = self.seams.blocking.disk
+            self._claimed = Owner.claim(disk, self.directory)
+            if self._claimed is None:
+                self._new_fd = lock_new(disk, self.directory)
+                self._claimed = Owner.claim(disk, self.directory)  # another process may have just made it a brick
+        except OSError as error:
+            if error.errno == errno.EBUSY:
+                raise
+
+    def unclaim_disk(self) -> None:
+        claimed, self._claimed = self._claimed, None
+        if claimed is not None:
+            claimed.abandon()
+        self._unlock_new()
+
+    def _unlock_new(self) -> None:
+        fd, self._new_fd = self._new_fd, -1
+        if fd >= 0:
+            unlock_new(self.seams.blocking.disk, fd)
+
+    async def start(self) -> None:
+        """Open the brick.
+
+        Raises `FileNotFoundError` if the directory is missing, EBUSY if another process has the brick, and EINVAL if it
+        uses a different kind of metadata. Below a cluster translator a missing directory is not an error: the brick
+        starts as a child that is down.
+        """
+        blocking, clock = self.seams.blocking, self.seams.clock
+        self._real_disk = self.disk = blocking.disk
+        if self._on_worker:
+            self._worker = Worker(blocking.alone(1), clock, self.io_timeout, self._hangs)
+            self.tasks.start_daemon(self._worker.watch())
+        else:
+            self._worker = Worker(blocking.alone(), clock)
+        checks = Worker(blocking.alone(1), clock)
+        self._watch = Watch(self, clock, self._worker, checks, self.health_check_interval, self.health_check_timeout)
+        try:
+            await self._run(self._open)
+        except OSError as error:
+            if error.errno not in _GONE or not self._in_cluster():
+                if error.errno == errno.ENOENT and error.filename == self.directory:
+                    self._absent = text_of(error)
+                    make = f"mkdir -p {shlex.quote(self.directory)}"
+                    error.add_note(f"{self.way_back}, or for a new brick: {make}")
+                raise
+            self._absent = text_of(error)
+            self._may_be_made = not self._on_worker and may_be_made(blocking.disk, self.directory)
+        else:
+            self._come_up()
+        self.tasks.start_daemon(self._watch.run())
+
+    async def _run(self, call: Callable[[], None]) -> None:
+        """Run `call` where fops run: on the worker thread, or inline."""
+        if self._on_worker:
+            await self._worker.run(call)
+        else:
+            call()
+
+    def _open(self) -> None:
+        """Open the brick.
+
+        On the worker thread this may finish after the timeout. The health check then brings the brick up, or `stop`
+        releases it.
+        """
+        disk, door = self._real_disk, self.graph.has_door
+        claimed, self._claimed = self._claimed, None
+        try:
+            alone, new_gfid = not self._in_cluster(), self.seams.new_gfid
+            brick = open_brick(disk, self.directory, self.metadata, self.volume_id, new_gfid, alone, claimed, door)
+        except OSError as error:
+            _say_which_brick(error, self.directory)
+            raise
+        finally:
+            self._unlock_new()
+        if brick.read_only:
+            log.warning("%s: brick %s is read-only: %s", self.name, self.directory, brick.read_only)
+        elif self._pulled_out or brick.device == self._replaced_on:
+            brick.owner.distrust()
+        self._pulled_out, self._replaced_on = False, None
+        wanted = Share() if brick.read_only else self.reserve
+        if not self._on_worker:  # the worker thread cannot reach the event loop, so rely on the next check
+            brick.when_astray = self._watch.check_soon
+        brick.reserve = Reserve(disk, self.seams.clock, brick.root_fd, wanted, brick.privileged, brick.spare_room)
+        brick.stamps = StampTable(brick.disk, brick.fd, self.mirrors, self.seams.clock.time_ns, brick.opens)
+        self._opened = brick
+
+    def notify(self, event: Event) -> None:
+        if isinstance(event, ParentUp) and self.state is State.UNKNOWN:
+            self.rise(ChildDown(self, self._absent) if self._absent else ChildUp(self))
+
+    def _in_cluster(self) -> bool:
+        """Return whether an ancestor has other children too, and can continue without this node."""
+        above, seen = list(self.parents), set[Translator]()
+        while above:
+            node = above.pop()
+            if len(node.below) > 1:
+                return True
+            if node not in seen:
+                seen.add(node)
+                above += node.parents
+        return False
+
+    def disconnect(self, client: str) -> None:
+        if not self._absent:
+            super().disconnect(client)
+            return
+        self.mirrors.disconnect(client)
+        for whose in self._lockers.values():  # the clients that held locks when the brick went down
+            whose -= {each for each in whose if each[0] == client}
+
+    def _unlock_through(self, fd: Fd) -> None:
+        if self._absent:
+            self._lockers.pop(fd, None)
+        else:
+            super()._unlock_through(fd)
+
+    # --- going down and recovering -----------------------------------------------------------------------------------
+
+    def go_down(self, reason: str) -> None:
+        """Take the brick down: fail all pending and future fops with ENOTCONN.
+
+        All locks are dropped, and fds through which applications held locks become unusable.
+        """
+        was_up, self._absent = not self._absent, reason
+        if self._opened is not None and reason.endswith((REPLACED, RESTORED)):
+            self._replaced_on = self._opened.device
+        if not was_up:
+            self.down_reason = reason
+            self._worker.give_up(f"{self.name}: {reason}")
+            self._watch.check_soon()
+            return
+        away: Any = Away(self)
+        self._lockers = self._holders()
+        locks, self.locks = self.locks, away
+        if not self._on_worker:  # in worker mode a running fop still needs its brick
+            self.brick = self.disk = away
+        if self.state is not State.UNKNOWN:
+            # Notify before failing any call, so that a client that gets its reply does not consider the brick up.
+            self.rise(ChildDown(self, reason))
+        log.warning("%s is down: %s", self.name, reason)
+        self._worker.give_up(f"{self.name}: {reason}")
+        locks.close()
+        self._watch.check_soon()
+
+    def _hangs(self) -> None:
+        self.go_down(f"{self.directory}: a system call takes longer than {self.io_timeout:g} s (io-timeout)")
+
+    def _come_up(self) -> None:
+        brick = self._opened
+        assert brick is not None
+        self.brick, self.disk, self._absent, self._may_be_made = brick, brick.disk, "", False
+        self.suspect, self._has_failed = brick.owner.suspect, False
+        if isinstance(self.locks, Away):
+            self._forget_locks()
+        if not brick.owner.swept:
+            self.tasks.start_daemon(self._sweep(brick))
+        if self.state is not State.UNKNOWN:
+            self.rise(ChildUp(self))
+
+    async def _sweep(self, brick: Brick) -> None:
+        """Run the crash recovery sweep, interleaved with fops.
+
+        If it fails or the brick goes down, it restarts the next time the brick comes up.
+        """
+        slices = sweep(brick)
+        with suppress(OSError):
+            while self._opened is brick and not self._absent and not brick.owner.swept:
+                if self._on_worker:
+                    await self._worker.run(next, slices, None)
+                else:
+                    next(slices, None)
+                await self.seams.clock.sleep(0)
+
+    async def check_health(self) -> None:
+        """Write to the brick and read the data back, opening the brick first if necessary. Raises `OSError`."""
+        if self._is_lent:
+            raise OSError(errno.EROFS, os.strerror(errno.EROFS), self.directory)
+        if self._ejected is not None:
+            if not self._ejected.is_over:
+                raise OSError(errno.ENODEV, EJECTED)
+            self._forget_ejection()
+        if self._opened is None:
+            await self._run(self._open_again)
+        assert self._opened is not None
+        text = f"{self.seams.clock.time_ns():020d} {os.getpid():010d}".encode()
+        descriptor = self._real_disk.dup(self._opened.fd)  # a duplicate, because `stop` may close the brick meanwhile
+        try:
+            checks = self._watch.checks
+            if self._opened.read_only:
+                self.space = await checks.run_anyway(look_at, self._real_disk, descriptor, self.directory)
+                if self._opened.read_only != IN_LOWER_LAYER:  # an overlay would pass the write probe
+                    descriptor = self._real_disk.dup(self._opened.fd)
+                    if await checks.run_anyway(can_be_written, self._real_disk, descriptor, self.directory, text):
+                        await self._open_anew("its disk can be written again")
+            else:
+                place = self._real_disk, descriptor, self.directory
+                self.space = await checks.run_anyway(examine, *place, text, self._last_check)
+                # In worker mode the disk may hang, so the update is left to the next write.
+                if self._opened is not None and not self._on_worker:
+                    self._opened.reserve.learn(self.space)
+        except OSError as error:
+            _say_which_brick(error, self.directory)
+            self._has_failed = self._has_failed or error.errno == errno.EIO
+            if error.strerror == RESTORED:
+                await self._open_anew(text_of(error))
+                return
+            if self._absent and not self._worker.busy:
+                with suppress(OSError):
+                    await self._run(self._leave_if_gone)
+                self.graph.node_changed()
+            raise
+
+    async def _open_anew(self, reason: str) -> None:
+        """Close and reopen the brick as on any start, because its disk has become writable or has other contents."""
+        self.go_down(reason)
+        await self._worker.idle()
+        await self._run_anyway(self._give_back, False)
+        await self._run(self._open_again)
+
+    def look_at_place(self) -> None:
+        """Go down now, rather than at the next health check, if the open brick is no longer at its path.
+
+        Does nothing in worker mode.
+        """
+        if self._absent or self._opened is None or self._on_worker:
+            return
+        try:
+            check_place(self._real_disk, self._opened.fd, self.directory)
+        except OSError as error:
+            _say_which_brick(error, self.directory)
+            self.go_down(text_of(error))
+
+    async def look_again(self) -> None:
+        """If the brick is down, check it immediately. Used when a call finds no replica online."""
+        if self._absent:
+            await self._watch.look_again()
+
+    def calls_for_check(self, error: OSError) -> bool:
+        """Return whether `error` may mean that the disk has failed or that Linux has remounted it read-only.
+
+        Only a health check can distinguish a failed disk from a single damaged object.
+        """
+        if error.errno == errno.EROFS:
+            return self._opened is not None and not self._opened.read_only
+        return error.errno in (errno.EIO, errno.EUCLEAN) and self.health_check_interval > 0
+
+    async def check_now(self) -> None:
+        """Run a health check, at most once a second, and wait until it finishes or takes too long."""
+        await self._watch.look_again()
+
+    def _leave_if_gone(self) -> None:
+        """Release a failing brick if its disk is no longer the one at the directory.
+
+        Otherwise the open files would keep that disk from ever being fully unmounted. They are reopened when it
+        returns. A disk that failed before it disappeared counts as unplugged, because the kernel does not report that
+        for every disk. One that was only unmounted is released cleanly.
+        """
+        brick, disk = self._opened, self._real_disk
+        if brick is None:
+            return
+        is_pulled = is_pulled_out(disk, brick.device)
+        try:
+            is_there = os.path.samestat(disk.fstat(brick.root_fd), disk.stat(self.directory))
+        except OSError:
+            is_there = False  # the mount is dead, or the directory is missing
+        if is_pulled or not is_there:
+            self._pulled_out = is_pulled or self._has_failed
+            with suppress(OSError):
+                self._give_back(not self._pulled_out and not self._on_worker)  # in worker mode a sync may hang
+
+    # --- rescuing files from a read-only disk ------------------------------------------------------------------------
+
+    @property
+    def can_only_be_read(self) -> bool:
+        """Whether the brick is down because its disk is read-only."""
+        return self._absent.endswith(os.strerror(errno.EROFS))
+
+    @asynccontextmanager
+    async def opened_to_read(self) -> AsyncIterator[Translator]:
+        """Yield a second, standalone node for the directory, which is up even though the disk is read-only.
+
+        This node stays down meanwhile, even if the disk becomes writable. Otherwise clients could modify what the
+        caller is copying.
+        """
+        self._is_lent = True
+        try:
+            await self._watch.checks.idle()
+            await self._worker.idle()
+            if not self._absent:
+                raise fail(errno.EAGAIN, f"{self.name} can be written again: type the command again")
+            with suppress(OSError):
+                await self._run_anyway(self._give_back, False)
+            async with Graph(attrs.evolve(self), self.seams) as graph:
+                yield graph.top
+        finally:
+            self._is_lent = False
+
+    # --- ejecting the disk -------------------------------------------------------------------------------------------
+
+    async def eject(self) -> None:
+        """Sync the disk and release it.
+
+        The brick comes up again once the disk has been removed and has returned, or on `take_back`. Raises `OSError`,
+        and leaves the brick as it is, if the initial sync fails.
+        """
+        if self._ejected is not None:
+            return
+        if not self._absent:  # write most of the data while the brick is still in use
+            await self._synced()
+        with anyio.CancelScope(shield=True):  # never leave the brick down with its files still open
+            await self._let_go()
+
+    async def _let_go(self) -> None:
+        ejected = self._ejected = Ejected()
+        was_up = not self._absent
+        self.go_down(EJECTED)
+        try:
+            with suppress(OSError):  # the directory is already missing
+                await self._run_anyway(ejected.begin, self.directory)
+            if was_up:
+                await self._synced()
+        finally:
+            await self._worker.idle()  # these calls hold their own descriptors
+            await self._watch.checks.idle()
+            await self._run_anyway(self._give_back, was_up)
+            await self._run_anyway(ejected.watch_owner, self.directory)
+            self.graph.node_changed()
+
+    async def take_back(self) -> None:
+        """Cancel an ejection and resume using the disk. Return when the brick is up or the wait times out."""
+        self._forget_ejection()
+        await self._come_back()
+
+    def _forget_ejection(self) -> None:
+        ejected, self._ejected = self._ejected, None
+        if ejected is not None:
+            ejected.end()
+
+    async def _synced(self) -> None:
+        """Sync the file system on a thread, without a timeout."""
+        brick = self._opened
+        assert brick is not None
+        await self._worker.run_anyway(self._real_disk.syncfs, brick.fd)
+
+    async def _run_anyway(self, call: Callable[..., None], *args: object) -> None:
+        """Like `_run`, but run `call` even if the brick goes down."""
+        if self._on_worker:
+            await self._worker.run_anyway(call, *args)
+        else:
+            call(*args)
+
+    async def take_new_disk(self) -> None:
+        """Open the directory as a new disk that the operator has accepted for resync, even if it is not a brick yet.
+
+        Return when the brick is up or the wait times out.
+        """
+        if not self._absent:
+            return
+        try:
+            await self._run(self._find_new_disk)
+        except OSError as error:
+            self.go_down(text_of(error))
+            return
+        self._forget_ejection()
+        self._may_begin, self._last_check = True, LastCheck()
+        try:
+            await self._come_back()
+        finally:
+            self._may_begin = False
+
+    async def _come_back(self) -> None:
+        self._watch.check_soon()
+        with anyio.move_on_after(NEW_DISK_SECONDS):
+            while self._absent:
+                await self.graph.next_change()
+
+    def _find_new_disk(self) -> None:
+        """Like `_find_directory`, but also raise ENODEV if a new brick must not be created there."""
+        from .disk.diagnose import make_on_empty_disk
+
+        make_on_empty_disk(self._real_disk, self.directory)
+        self._find_directory()
+        try:
+            brick_at(self._real_disk, self.directory)
+        except OSError as error:
+            if error.strerror != NO_COPY:
+                raise
+
+    def _find_directory(self) -> None:
+        if is_pulled_out(self._real_disk, self._real_disk.stat(self.directory).st_dev):
+            raise OSError(errno.ENODEV, "the disk was pulled out, and is still mounted: unmount it", self.directory)
+
+    def _open_again(self) -> None:
+        """Open the directory if it is already a brick.
+
+        A new brick must not be created in the mount point of a missing disk, unless the operator has accepted it as a
+        new disk.
+        """
+        self._find_directory()
+        if not self._may_begin:
+            brick_at(self._real_disk, self.directory)
+        self._open()
+
+    def check_passed(self) -> None:
+        """Bring the brick up after a passed health check.
+
+        If the disk was ejected and taken back during the check, the brick is closed, and the next check opens it.
+        """
+        if self._absent and self._opened is not None and self._ejected is None and not self._is_lent:
+            self._come_up()
+
+    # --- stop --------------------------------------------------------------------------------------------------------
+
+    async def stop(self) -> None:
+        """Release the brick. If its disk hangs, the worker thread releases it when the disk responds."""
+        was_up, self._absent = not self._absent, "stopped"
+        self._forget_ejection()
+        if was_up:
+            self.locks.close()
+        try:
+            if not self._on_worker:
+                written = False
+                try:
+                    written = was_up and await self._written_back()
+                finally:
+                    self._give_back(written)
+            else:
+                given = self._worker.run_anyway(self._give_back, was_up)
+                with anyio.move_on_after(self.io_timeout if was_up else 0):
+                    await given
+        finally:
+            self._worker.close()
+            self._watch.checks.close()
+
+    async def _written_back(self) -> bool:
+        """Sync the file system and wait for the other calls on threads. Return False on an error or a timeout.
+
+        The sync runs on a thread because it may be slow.
+        """
+        brick = self._opened
+        assert brick is not None
+        with suppress(OSError):
+            answer = self._worker.run_anyway(brick.disk.syncfs, brick.fd)
+            if isinstance(answer, ReadyReply):  # a seam without threads has already run it
+                return True
+            with anyio.move_on_after(self.io_timeout):
+                await answer
+                await self._worker.idle()
+                return True
+        return False
+
+    def _give_back(self, clean: bool) -> None:
+        brick, self._opened, self.brick = self._opened, None, cast(Brick, Away(self))
+        if brick is None:
+            return
+        self._close_all(brick)
+        brick.stamps.close()
+        if not clean:
+            brick.owner.abandon()
+        brick.close()
+
+    # --- files -------------------------------------------------------------------------------------------------------
+
+    def release(self, fd: Fd) -> None:
+        self._unlock_through(fd)
+        if not self._on_worker or self._opened is None:
+            self._release(fd)
+        elif not self._worker.closed:  # otherwise `stop` closes all files
+            self._worker.run_anyway(self._release, fd)  # queued, so that it follows a pending open of this fd
+
+    def _release(self, fd: Fd) -> None:
+        slot = fd.slots.pop(self, None)
+        if isinstance(slot, Forgotten):
+            slot = slot.was
+        if slot is not None and slot in self._open_slots:
+            assert self._opened is not None
+            self._close(slot, self._opened)
+
+    def _close_all(self, brick: Brick) -> None:
+        for slot in list(self._open_slots):
+            self._close(slot, brick)
+            slot.leave(self._open_file_again)
+
+    def let_go_of_nameless(self, gfid: Gfid) -> None:
+        """Close an unlinked file. On its next use, each of its fds opens whichever file has this gfid by then."""
+        if gfid not in self.brick.unlinked:
+            return
+        for slot in [slot for slot in self._open_slots if slot.gfid == gfid]:
+            self._close(slot, self.brick)
+            slot.leave(self._open_file_again)
+
+    def _open_file_again(self, slot: Slot) -> int:
+        """Reopen a file or directory that was open when the disk disappeared, and return its new descriptor.
+
+        Raises EBADF if it does not exist on the current disk.
+        """
+        raise NotImplementedError  # implemented by `Posix`, which can resolve objects
+
+    def _close(self, slot: Slot, brick: Brick) -> None:
+        """Close a file or directory, even if the brick is down.
+
+        Errors are ignored: flush and fsync have reported those that matter, and the next start removes what is left of
+        an unlinked file.
+        """
+        self._open_slots.discard(slot)
+        descriptor, slot.fd = slot.fd, -1
+        try:
+            if descriptor >= 0:
+                brick.stamps.seal(slot.gfid, descriptor)
+                self._real_disk.close(descriptor)
+        except OSError:
+            pass
+        try:
+            if isinstance(slot, OpenFile):
+                brick.closed(slot.gfid)
+        except OSError:
+            pass
+
+
+def _say_which_brick(error: OSError, directory: str) -> None:
+    """Add the brick's directory to an error, because a descriptor or a relative name does not identify the brick."""
+    subject = error.filename
+    if directory not in str(error):
+        about = os.fsdecode(subject) if isinstance(subject, bytes | str) else error.strerror
+        error.filename = f"brick {directory}: {about}"

@@ -1,0 +1,155 @@
+"""Status queries to the running nodes of a graph.
+
+Bricks are asked for latency and space, afrs for pending heals and advice, servers for the status of the volume they
+serve, and GlusterFS volumes whether they are writable.
+"""
+
+from __future__ import annotations
+
+import errno
+import json
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+import anyio
+
+from volgraph.graph import ROOT_LOC, Call, Graph, State, Translator, children_first
+from volgraph.graph.status import NodeStatus, Probe, node_from_json, status_of
+from volgraph.graph.xdata import STATUS_KEY, SUSPECT_KEY
+
+from ..sharing import owner_of
+from . import versions_kept, waiting
+
+if TYPE_CHECKING:
+    from volgraph.translators.cluster.afr import Afr
+
+# --- advice -----------------------------------------------------------------------------------------------------------
+# Advice for the operator about mirrors and GlusterFS volumes.
+
+ADVICE_SECONDS = 5.0
+NO_SUCH_KEY = "user.volgraph-nothing"
+
+
+async def advice(graph: Graph) -> dict[str, str]:
+    """Collect advice by node name. Nodes that have none, or do not reply in time, are omitted."""
+    if (owner := owner_of(graph)) is not None:
+        return await owner.advice()
+    from volgraph.translators.cluster.afr import Afr
+
+    found: dict[str, str] = {}
+
+    async def ask(node: Translator) -> None:
+        with suppress(OSError):
+            found[node.name] = await (advice_of_mirror(node) if isinstance(node, Afr) else advice_of_cluster(node))
+
+    with anyio.move_on_after(ADVICE_SECONDS):
+        async with anyio.create_task_group() as tasks:
+            for node in graph.nodes:
+                if isinstance(node, Afr) or node.exchanges_child:
+                    tasks.start_soon(ask, node)
+    return {name: what for name, what in found.items() if what}
+
+
+async def advice_of_mirror(afr: Afr) -> str:
+    """Return advice about a mirror's children, or ""."""
+    from volgraph.translators.cluster.afr.membership.reconfigure import advice, which_to_keep
+
+    return await which_to_keep(afr, afr.known) or (await advice(afr) if afr.state is State.UP else "")
+
+
+async def advice_of_cluster(watch: Translator) -> str:
+    """Return advice if an administrator has made the GlusterFS volume read-only, otherwise "".
+
+    GlusterFS bricks reveal this only by refusing a change, so this removes an xattr that does not exist.
+    """
+    from volgraph.translators.protocol.spec_watch import SpecWatch
+
+    assert isinstance(watch, SpecWatch)
+    bricks = [node for node in children_first(watch) if node.name in watch.bricks and node.state is State.UP]
+    for brick in bricks:
+        try:
+            await brick.removexattr(Call(), ROOT_LOC, NO_SUCH_KEY)
+        except OSError as error:
+            if error.errno != errno.EROFS:
+                return ""
+    option = f"gluster volume set {watch.volfile_id} features.read-only off"
+    return f"read-only (to allow changes: {option}; or features.worm, if that is on)" if bricks else ""
+
+
+# --- probing (main) ---------------------------------------------------------------------------------------------------
+
+PROBE_SECONDS = 5.0
+
+
+async def present_state(graph: Graph) -> NodeStatus:
+    """Return which nodes are up, without probing. If another process owns the bricks, ask it."""
+    owner = owner_of(graph)
+    return status_of(graph.top, {}, {}) if owner is None else await owner.status()
+
+
+async def asked(top: Translator) -> NodeStatus:
+    """Probe a node and everything below it, and return their status."""
+    nodes = children_first(top)
+    return status_of(top, await waiting(nodes), await probe(nodes))
+
+
+async def probe(nodes: Sequence[Translator]) -> dict[str, Probe]:
+    """Probe every afr, GlusterFS volume and online leaf concurrently. Return the timely results by node name."""
+    from volgraph.translators.cluster.afr import Afr
+
+    found: dict[str, Probe] = {}
+
+    async def ask(node: Translator) -> None:
+        with suppress(OSError):
+            if isinstance(node, Afr):
+                found[node.name] = await _ask_mirror(node)
+            elif node.exchanges_child:
+                found[node.name] = Probe(advice=await advice_of_cluster(node))
+            else:
+                found[node.name] = await _ask_leaf(node)
+
+    with anyio.move_on_after(PROBE_SECONDS):
+        async with anyio.create_task_group() as tasks:
+            for node in nodes:
+                if isinstance(node, Afr) or node.exchanges_child or (node.state is State.UP and not node.below):
+                    tasks.start_soon(ask, node)
+    return found
+
+
+async def _ask_mirror(afr: Afr) -> Probe:
+    from volgraph.translators.cluster.afr.membership.clients import not_used_by_all
+    from volgraph.translators.cluster.afr.membership.outdated import last_change
+    from volgraph.translators.cluster.afr.superblock import history_of
+
+    advice, history = await advice_of_mirror(afr), await history_of(afr)
+    return Probe(
+        advice=advice,
+        healed_at=history.healed_at or None,
+        compared_at=history.compared_at or None,
+        last_change=await last_change(afr) if 0 < len(afr.copies.up) < len(afr.children) else None,
+        versions=await versions_kept(afr),
+        unused=await not_used_by_all(afr),
+    )
+
+
+async def _ask_leaf(leaf: Translator) -> Probe:
+    clock = leaf.seams.clock
+    began = clock.time_ns()  # not monotonic(): a loop's clock may be frozen within one iteration
+    reply = await leaf.lookup(Call(), ROOT_LOC)
+    latency = max(0, clock.time_ns() - began) / 1e9
+    suspect = bool((reply.xdata or {}).get(SUSPECT_KEY))
+    behind = await status_behind(leaf) if getattr(leaf, "chains", False) else None
+    try:
+        space = await leaf.statfs(Call(), ROOT_LOC)
+    except OSError:
+        return Probe(latency, suspect, behind=behind)
+    return Probe(latency, suspect, space.blocks * space.frsize, space.room, behind)
+
+
+async def status_behind(client: Translator) -> NodeStatus | None:
+    """Return the status of a served volume, or None if it is malformed or unavailable, as with GlusterFS."""
+    with suppress(OSError, ValueError, RecursionError):
+        values: Mapping[str, bytes] = (await client.getxattr(Call(), ROOT_LOC, STATUS_KEY)).values
+        return node_from_json(json.loads(values.get(STATUS_KEY, b"")))
+    return None

@@ -1,0 +1,260 @@
+"""Healing the mirrors behind servers: both sides of the request.
+
+A request asks a server for one *pass* over its volume. The server first passes the request on to its own servers, then
+heals its own mirrors, and reports what was healed and what is left. Only the client that started the heal repeats the
+pass, so the number of heals of a mirror does not grow with its depth.
+
+The request is a `getxattr` of `HEAL_KEY` on the root, with a `Request` in its xdata. A heal can take hours, so the
+server runs it as a job and replies EAGAIN after `POLL_SECONDS`. The client repeats the request until the job is done,
+and then reads the report page by page. A job that is no longer polled is cancelled.
+"""
+
+from __future__ import annotations
+
+import errno
+import json
+import logging
+import math
+import os
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import anyio
+import attrs
+
+from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Graph, ReplyFuture, State, Translator, Xattrs, fail
+from volgraph.graph._attrs import define, field, frozen
+from volgraph.graph.graph import Branch
+from volgraph.graph.status import Fields, NodeStatus, status_of
+from volgraph.graph.xdata import HEAL_KEY
+from volgraph.translators.cluster.afr.report import HealItem, HealReport, NamedPath
+from volgraph.translators.protocol.client.client import Client
+
+from ..sharing.rpc import report_as_json, report_from_json
+
+log = logging.getLogger("volgraph")
+
+POLL_SECONDS = 2.0
+RETRY_SECONDS = 0.01
+ABANDONED_SECONDS = 30.0
+JOBS_MAX = 16  # for each served volume
+PAGE_BYTES = 256 * 1024
+REPORT_BYTES_MAX = 1 << 30
+
+
+@frozen
+class Request:
+    """All that a client may ask for. There is deliberately no way to accept, resolve or forget."""
+
+    job: str
+    path: str
+    verify: bool
+    rate: float | None
+    offset: int = 0
+    """The position in the report at which to continue reading."""
+
+    def encode(self) -> bytes:
+        return json.dumps(attrs.asdict(self)).encode()
+
+    @classmethod
+    def decode(cls, raw: Any) -> Request:
+        """Raise EINVAL if the request is malformed."""
+        try:
+            fields = Fields.of(json.loads(raw))
+            job, verify = fields.get("job", str, ""), fields.get("verify", bool, False)
+            path = os.fsdecode(os.fsencode(fields.get("path", str, "/")))
+            return cls(job, path, verify, fields.number("rate") or None, fields.count("offset") or 0)
+        except (OSError, ValueError, TypeError, RecursionError):
+            raise fail(errno.EINVAL, HEAL_KEY) from None
+
+
+# --- the client ------------------------------------------------------------------------------------------------------
+
+
+@define
+class Subtrees:
+    """The served volumes below a graph, during one heal."""
+
+    graph: Graph
+    path: str
+    rate: float
+    progress: Callable[[HealReport], object] | None
+    passes_left: int
+    healed: list[HealItem] = field(init=False, factory=list)
+    _latest: dict[Client, HealReport] = field(init=False, factory=dict)
+    """The last report of each server."""
+    _compared: HealReport = field(init=False, factory=HealReport)
+    """What a comparison could not heal. These objects may have no pending counters, so a later pass can miss them."""
+
+    async def heal(self, verify: bool) -> dict[Translator, list[HealItem]]:
+        """Run one pass on all servers concurrently. Return what was healed behind each client, if anything."""
+        self.passes_left -= 1
+        reports = {node: HealReport() for node in self.graph.find(Client) if node.state is State.UP}
+        request = Request("", self.path, verify, None if self.rate == math.inf else self.rate)
+
+        async def heal_behind(client: Client) -> None:
+            reports[client] = _attributed(await _heal_behind(client, request), client)
+
+        async with anyio.create_task_group() as tasks:
+            for client in reports:
+                if client.server_heals is not False:
+                    tasks.start_soon(heal_behind, client)
+        self._latest |= reports
+        for report in reports.values():
+            self.healed += report.healed
+            if verify:
+                self._compared.add(report)
+            if self.progress is not None and report.healed:
+                self.progress(HealReport(report.healed))
+        return {client: report.healed for client, report in reports.items() if report.healed}
+
+    def add_to(self, report: HealReport) -> None:
+        """Add the results of all passes to the report of the local mirrors."""
+        report.healed[:0] = self.healed
+        for latest in self._latest.values():
+            report.add(attrs.evolve(latest, healed=[]))
+        seen = {(item.gfid, item.reason) for item in (*report.split_brain, *report.failed)}
+        report.split_brain += [item for item in self._compared.split_brain if (item.gfid, item.reason) not in seen]
+        report.failed += [item for item in self._compared.failed if (item.gfid, item.reason) not in seen]
+
+
+async def _heal_behind(client: Client, request: Request) -> HealReport:
+    from .probe import status_behind
+
+    if client.server_heals is None:
+        served = await status_behind(client)
+        if served is not None and served.children and request.verify:
+            log.warning("the server of %s is too old to compare its replicas on request", client.name)
+        return HealReport(pending=[] if served is None else list(_unavailable(served)))
+    try:
+        return await _fetch_report(client, attrs.evolve(request, job=client.seams.new_gfid().text))
+    except OSError as error:
+        return HealReport(failed=[_about_volume(f"not healed: {error.strerror}")])
+
+
+async def _fetch_report(client: Client, request: Request) -> HealReport:
+    received = bytearray()
+    while len(received) < REPORT_BYTES_MAX:
+        call = Call().with_xdata({HEAL_KEY: attrs.evolve(request, offset=len(received)).encode()})
+        try:
+            page = (await client.getxattr(call, ROOT_LOC, HEAL_KEY)).values.get(HEAL_KEY, b"")
+        except BlockingIOError:
+            await client.seams.clock.sleep(RETRY_SECONDS)
+            continue
+        try:
+            received += page
+            if len(page) < PAGE_BYTES:
+                return report_from_json(json.loads(received))
+        except (ValueError, TypeError, RecursionError):
+            break
+    raise fail(errno.EPROTO)
+
+
+def _attributed(report: HealReport, client: Client) -> HealReport:
+    """Name the server in each item. Conflicts lose their versions, because only the server can choose between them."""
+
+    def attribute(item: HealItem) -> Iterator[HealItem]:
+        where = f"behind {client.name} at {client.server}"
+        if not item.conflicts:
+            yield attrs.evolve(item, reason=f"{where}: {item.reason}" if item.reason else where)
+        for conflict in item.conflicts:
+            path = NamedPath(os.path.join(item.path, conflict.name)) if item.path and conflict.name else item.path
+            yield attrs.evolve(item, path=path, reason=f"{where}: {conflict.reason}", conflicts=())
+
+    parts = (report.healed, report.pending, report.split_brain, report.failed)
+    healed, pending, split_brain, failed = ([new for item in part for new in attribute(item)] for part in parts)
+    return HealReport(healed, pending, split_brain, failed)
+
+
+def _unavailable(tree: NodeStatus) -> Iterator[HealItem]:
+    """Yield an item for each child that a heal cannot reach, and for each mirror that reports pending heals."""
+    from .health import with_served
+
+    for node in with_served(tree):
+        if node.pending:
+            yield _about_volume(f"{node.name} has {node.pending:,} to be healed: run volgraph heal on its server")
+        for child in node.children if len(node.children) > 1 else ():
+            if child.state == "up" and child.kept_out:
+                yield _about_volume(f"{child.name} of {node.name} is quarantined", child.name)
+            elif child.state != "up" and not child.kept_out:  # else it was forgotten
+                yield _about_volume(f"{child.name} of {node.name} is offline: {child.reason}", child.name)
+
+
+def _about_volume(reason: str, *replicas: str) -> HealItem:
+    return HealItem(ROOT_GFID, replicas, reason=reason, path=NamedPath(b"/"))
+
+
+# --- the server ------------------------------------------------------------------------------------------------------
+
+
+@define(eq=False)
+class Job:
+    polled_at: float
+    report: ReplyFuture[bytes] = field(factory=ReplyFuture)
+    scope: anyio.CancelScope | None = None
+
+
+_jobs: WeakKeyDictionary[Translator, dict[tuple[str, str], Job]] = WeakKeyDictionary()
+"""The jobs of each served volume, by client and job name."""
+
+
+async def serve_heal(volume: Translator, call: Call) -> Xattrs:
+    """Start or poll a job. Raise EAGAIN while it runs, and EBUSY if too many do."""
+    request = Request.decode(call.asked(HEAL_KEY))
+    jobs, key, now = _jobs.setdefault(volume, {}), (call.client, request.job), volume.seams.clock.monotonic()
+    job = jobs.get(key)
+    if job is None:
+        if request.offset or len(jobs) >= JOBS_MAX:
+            raise fail(errno.ESTALE if request.offset else errno.EBUSY)
+        job = jobs[key] = Job(now)
+        volume.tasks.start_daemon(_run_job(volume, request, job, lambda: jobs.pop(key)))
+    job.polled_at = now
+    with anyio.move_on_after(POLL_SECONDS):
+        page = (await job.report)[request.offset : request.offset + PAGE_BYTES]
+        if len(page) < PAGE_BYTES and job.scope is not None:
+            job.scope.cancel()
+        return Xattrs({HEAL_KEY: page})
+    raise fail(errno.EAGAIN)
+
+
+async def _run_job(volume: Translator, request: Request, job: Job, remove: Callable[[], object]) -> None:
+    """Heal, and keep the job until its report has been read or its client stops polling."""
+
+    async def heal() -> None:
+        try:
+            report = await _heal_served(volume, request)
+        except OSError as error:
+            absent = error.errno in (errno.ENOENT, errno.ENOTDIR)  # the mirror above has yet to create the path here
+            report = HealReport(failed=[] if absent else [_about_volume(f"not healed: {error.strerror}")])
+        except Exception:  # a client's request must not stop the server
+            log.exception("%s: a requested heal failed", volume.name)
+            report = HealReport(failed=[_about_volume("not healed: see the log of the server")])
+        job.report.resolve(json.dumps(report_as_json(report)).encode())
+
+    clock = volume.seams.clock
+    try:
+        async with anyio.create_task_group() as tasks:
+            job.scope = tasks.cancel_scope
+            tasks.start_soon(heal)
+            while (left := job.polled_at + ABANDONED_SECONDS - clock.monotonic()) > 0:
+                await clock.sleep(max(left, POLL_SECONDS))
+            tasks.cancel_scope.cancel()
+    finally:
+        remove()
+
+
+async def _heal_served(top: Translator, request: Request) -> HealReport:
+    from ..volume import Volume
+    from .heal import heal
+    from .probe import advice
+
+    whole = top.graph.whole if isinstance(top.graph, Branch) else top.graph
+    assert isinstance(whole, Graph)
+    graph = whole.subgraph(top)
+    with closing(Volume(graph)) as volume:
+        report = await heal(volume, request.path, request.verify, {}, rate=request.rate or math.inf, passes=1)
+    unavailable = list(_unavailable(status_of(top, {}, {})))
+    report.pending += unavailable or [_about_volume(f"{name}: {what}") for name, what in (await advice(graph)).items()]
+    return report

@@ -1,0 +1,643 @@
+"""Running a command's coroutine until it returns or a signal stops it."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import errno
+import logging
+import os
+import re
+import signal
+import sys
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
+from importlib.util import find_spec
+from typing import TYPE_CHECKING, Any
+from unicodedata import combining, normalize
+
+import anyio
+
+from volgraph.graph import ROOT_GFID, Call, Graph, Translator, all_that_is_wrong, copies_below, load_class
+from volgraph.graph._attrs import frozen
+from volgraph.graph.net.base import name_of_user
+from volgraph.graph.options import size
+from volgraph.graph.render import ASCII, Strokes
+from volgraph.volspec import Spec, SpecError, load, parse
+from volgraph.volspec.errors import printable
+from volgraph.volspec.reading import SCHEME, in_cluster, not_found
+from volgraph.volspec.source import FILE_SIZE_MAX
+
+from ..opening import YAML, fetched, fetched_when_started, graph_of, volume_on
+from ..text import quoted
+from ..vfs.bricks import bricks_of
+from ..vfs.portal import loop_options
+from ..vfs.resolver import components
+from ..volume import Volume
+from . import COMMANDS, OTHER_NAMES, startup
+
+if TYPE_CHECKING:
+    from volgraph.translators.cluster.afr import HealReport
+
+
+class EndedBySignal(Exception):
+    """A signal stopped the command. The argument is the signal number."""
+
+
+class WithoutTraceback(logging.Formatter):
+    """Omits tracebacks, so that a command without a log prints one line per error."""
+
+    def formatException(self, ei: object) -> str:
+        return ""
+
+
+def run(work: Callable[..., Awaitable[Any]], *args: object) -> Any:
+    """Run a command's coroutine on asyncio, with uvloop if it is installed.
+
+    SIGTERM and SIGHUP cancel the coroutine, so volumes are still closed and temporary files removed.
+    """
+    if logging.lastResort is not None:
+        logging.lastResort.setFormatter(WithoutTraceback())
+    return anyio.run(_until_signal, work, *args, backend="asyncio", backend_options=loop_options())
+
+
+async def _until_signal(work: Callable[..., Awaitable[Any]], *args: object) -> Any:
+    scope, received = anyio.CancelScope(), list[int]()
+
+    def end(number: int) -> None:
+        received.append(number)
+        scope.cancel()
+
+    loop = asyncio.get_running_loop()
+    loop.call_later(startup.SHORT_SECONDS, startup.resume)
+    for number in (signal.SIGTERM, signal.SIGHUP):
+        if signal.getsignal(number) is signal.SIG_DFL:  # keep SIGHUP ignored under nohup
+            loop.add_signal_handler(number, end, number)
+    with scope:
+        return await work(*args)
+    raise EndedBySignal(received[0])
+
+
+# --- arguments --------------------------------------------------------------------------------------------------------
+# Arguments shared by many commands: `SPEC:/path`, and the options that control how a spec is read.
+
+WAIT_SECONDS = 10.0
+
+
+class Usage(Exception):
+    """An invalid command line. The message says what to run instead."""
+
+
+# --- SPEC:/path ------------------------------------------------------------------------------------------------------
+
+
+@frozen
+class VolumePath:
+    """`SPEC:/path`: a path inside the volume of a spec."""
+
+    spec: str
+    path: str
+
+    def __fspath__(self) -> str:
+        return self.path
+
+    def __str__(self) -> str:
+        return f"{self.spec}:{self.path}"
+
+    def join(self, name: str) -> VolumePath:
+        return VolumePath(self.spec, os.path.join(self.path, name))
+
+
+def any_path(text: str) -> VolumePath | str:
+    """Parse a path that is either inside a volume or local.
+
+    The first `:/` separates spec and path, or the second in `gluster://HOST/ID:/path`. A local path that contains `:/`
+    is written `./a:/b`, which names a volume only if a file `a` exists and `a:` does not. Raise ENOENT if the spec does
+    not exist and the text looks like a GlusterFS volume.
+    """
+    scheme = SCHEME if text.startswith(SCHEME) else ""
+    spec, divider, path = text.removeprefix(scheme).partition(":/")
+    spec = scheme + spec
+    is_local = text.startswith("./") and (not os.path.isfile(spec) or os.path.lexists(f"{spec}:"))
+    if not divider or not spec or is_local:
+        return text
+    if in_cluster(text) and not os.path.lexists(spec):  # only here is the whole argument available
+        raise OSError(errno.ENOENT, not_found(text, spec), spec)
+    return VolumePath(spec, "/" + path)
+
+
+def is_same_spec(one: str, other: str) -> bool:
+    """Return whether two spec names, relative or absolute, refer to the same file."""
+    (above, name), (its_above, its_name) = os.path.split(one), os.path.split(other)
+    return one == other or (
+        name == its_name and os.path.isfile(one) and os.path.realpath(above) == os.path.realpath(its_above)
+    )
+
+
+def path_or_root(text: str) -> VolumePath:
+    """Parse a path inside a volume. A bare spec means the root of its volume."""
+    found = any_path(text)
+    if isinstance(found, VolumePath):
+        return found
+    if meant := with_slash(text):
+        raise OSError(errno.ENOENT, f"No such file or directory (did you mean {meant}?)", text)
+    if meant := with_divider(text):
+        raise OSError(errno.ENOTDIR, f"Not a directory (did you mean {meant}?)", text)
+    return VolumePath(found, "/")
+
+
+def with_slash(text: str) -> str:
+    """Suggest `photos.vol:/2020` for `photos.vol:2020`, or `photos.vol:/` for `photos.vol:`.
+
+    Return "" unless `photos.vol` is a file and nothing exists under the whole text.
+    """
+    spec, colon, path = text.partition(":")
+    return f"{spec}:/{path}" if colon and os.path.isfile(spec) and not os.path.lexists(text) else ""
+
+
+def with_divider(text: str) -> str:
+    """Suggest `photos.vol:/2020` for `photos.vol/2020` if `photos.vol` is a file. Otherwise return ""."""
+    spec, slash, path = text.rpartition("/")
+    while slash and not os.path.isfile(spec):
+        spec, slash, more = spec.rpartition("/")
+        path = f"{more}/{path}"
+    return f"{spec}:/{path}" if slash else ""
+
+
+def with_colon(text: str) -> str:
+    """Suggest `gluster://nas/photos:/2020` for `gluster://nas/photos/2020`. Otherwise return "".
+
+    Use this only where a path is required, because a volume name may also contain a slash.
+    """
+    found = re.fullmatch(r"(gluster://[^/]+/[^/:]+)(/.*)?", text)
+    return f"{found[1]}:{found[2] or '/'}" if found else ""
+
+
+def full_path(text: str) -> VolumePath:
+    """Parse `SPEC:/path`. Raise `Usage` if the `:/` is missing."""
+    found = any_path(text)
+    if isinstance(found, str):
+        meant = with_slash(text) or with_divider(text) or with_colon(text)
+        meant = meant or f"{text if os.path.isfile(text) else 'SPEC'}:/path"
+        raise Usage(f"{text}: this is no path in a volume: write {meant}")
+    return found
+
+
+def require_spec_first(command: str, spec: str, other: str) -> None:
+    """Raise `Usage` for swapped arguments, as in `eject b photos.vol`."""
+    if os.path.isfile(other) and not os.path.isfile(spec):
+        raise Usage(f"{command}: the spec comes first: write volgraph {command} {quoted(other)} {quoted(spec)}")
+
+
+# --- commands and their options --------------------------------------------------------------------------------------
+
+
+def add_command(commands: Any, name: str, description: str = "") -> argparse.ArgumentParser:
+    """Add a subcommand. Its help text is its summary from `COMMANDS`, followed by `description`."""
+    help = COMMANDS[name].help
+    others = [other for other, meant in OTHER_NAMES.items() if meant == name]
+    parser: argparse.ArgumentParser = commands.add_parser(
+        name, aliases=others, help=help, description=f"{help[0].upper()}{help[1:]}. {description}".strip()
+    )
+    return parser
+
+
+def add_spec_options(parser: argparse.ArgumentParser, *, waits: bool = True) -> None:
+    group = parser.add_argument_group("how the spec is read")
+    group.add_argument(
+        "--set",
+        action="append",
+        default=[],
+        metavar="NAME=VALUE",
+        help="put VALUE in the place of ${NAME} in the spec",
+        dest="params",
+    )
+    add_plugin_option(group)
+    group.add_argument(
+        "--dialect", choices=("modern", "1.3"), default="modern", help="grammar of the volfile (default modern)"
+    )
+    group.add_argument("--top", metavar="VOLUME", help="use this volume of the spec instead of the last one")
+    if waits:
+        group.add_argument(
+            "--wait",
+            type=seconds,
+            action=WaitAsSaid,
+            default=WAIT_SECONDS,
+            metavar="SECONDS",
+            help=f"how long to wait for bricks and servers (default {WAIT_SECONDS:g}). If you say it, also for servers"
+            " that have yet to start",
+        )
+
+
+class WaitAsSaid(argparse.Action):
+    """An explicit `--wait` also sets `args.patient`, to wait for servers that have not started yet."""
+
+    def __call__(
+        self, parser: argparse.ArgumentParser, args: argparse.Namespace, value: object, option: str | None = None
+    ) -> None:
+        args.wait, args.patient = value, True
+
+
+def add_plugin_option(parser: argparse._ActionsContainer) -> None:
+    parser.add_argument(
+        "--plugin",
+        action="append",
+        default=[],
+        metavar="[TYPE=]MODULE:CLASS",
+        help="use a translator of your own; without TYPE= its type is the type_name of the class, or"
+        " features/<class-name>",
+    )
+
+
+def spec_options_of(args: argparse.Namespace) -> list[str]:
+    """Return the spec options as command-line words, for use in suggested commands."""
+    words = [word for pair in args.params for word in ("--set", pair)]
+    words += [word for plugin in args.plugin for word in ("--plugin", plugin)]
+    words += [] if args.dialect == "modern" else ["--dialect", args.dialect]
+    return words + ([] if args.top is None else ["--top", args.top])
+
+
+def byte_rate(text: str) -> float:
+    """Parse a rate in bytes per second, such as `20MB`."""
+    try:
+        return float(size(1).read(text))
+    except ValueError as error:
+        raise argparse.ArgumentTypeError(str(error)) from None
+
+
+def seconds(text: str) -> float:
+    try:
+        number = float(text)
+    except ValueError:
+        number = -1.0
+    if not number >= 0:  # also rejects "nan"
+        raise argparse.ArgumentTypeError(f"'{text}' is no number of seconds: write 0 or more")
+    return number
+
+
+# --- specs ------------------------------------------------------------------------------------------------------------
+# Reading, linking and opening the specs that a command line names.
+
+
+def params(args: argparse.Namespace) -> dict[str, str]:
+    """Return the values given with --set, by name."""
+    pairs = [text.partition("=") for text in args.params]
+    for name, equals, value in pairs:
+        if not name or not equals:
+            shown = re.sub(r"(\W).+", r"\1...", name + equals + value, flags=re.DOTALL)  # the rest may be a password
+            raise Usage(f"--set {shown}: write NAME=VALUE")
+    return {name: value for name, _, value in pairs}
+
+
+def plugins(args: argparse.Namespace) -> dict[str, type[Translator]]:
+    """Load the --plugin classes, by type name. Their modules may be in the current directory."""
+    found: dict[str, type[Translator]] = {}
+    if args.plugin and os.getcwd() not in sys.path:
+        sys.path.append(os.getcwd())
+    for text in args.plugin:
+        name, equals, reference = text.rpartition("=")
+        try:
+            cls = load_class(reference)
+        except ValueError as error:
+            raise Usage(f"--plugin {text}: {error}") from error
+        found[name if equals else type_name(cls)] = cls
+    return found
+
+
+def type_name(cls: type[Translator]) -> str:
+    """Return a plugin's `type_name`, or derive one from its class: `UpperCase` becomes `features/upper-case`."""
+    kebab = re.sub(r"(?<=[a-z0-9])(?=[A-Z])", "-", cls.__name__).lower()
+    return cls.declared_type or f"features/{kebab}"
+
+
+def patient(args: argparse.Namespace) -> bool:
+    """Return whether --wait was given."""
+    return getattr(args, "patient", False)
+
+
+async def read(args: argparse.Namespace, spec: str) -> Spec:
+    """Load a spec from a file, or fetch it from a server."""
+    if spec.startswith(SCHEME):
+        wait = getattr(args, "wait", WAIT_SECONDS)
+        fetch = fetched_when_started if patient(args) else fetched
+        return await fetch(spec, wait, params(args), plugins(args), args.dialect)
+    return load(spec, params=params(args), dialect=args.dialect)
+
+
+async def linked(args: argparse.Namespace, spec: str, serve: bool = False) -> Graph:
+    """Return a spec's graph, not started. Unless `serve`, it binds no port and its top is the exported volume."""
+    source = await read(args, spec) if spec.startswith(SCHEME) else spec
+    try:
+        graph = graph_of(source, args.top, params(args), plugins(args), args.dialect, serve=serve)
+    except IsADirectoryError as error:
+        from ..fuse.mountpoint import TYPE, mounted_at, real_path
+
+        point = mounted_at(real_path(spec))
+        if point is not None and point.type == TYPE:
+            error.strerror = f"a volume is mounted here. Name its spec, {quoted(point.source)}"
+        raise
+    graph.patient = patient(args)
+    return graph
+
+
+def from_stdin(args: argparse.Namespace) -> Graph:
+    """Return the graph of the spec on stdin, not started. Relative paths resolve against the current directory."""
+    text = sys.stdin.buffer.read(FILE_SIZE_MAX + 1)
+    if not text.strip():
+        raise Usage("-: there is nothing on stdin: write `volgraph ... - <SPEC`, or name the file")
+    types, is_yaml = plugins(args), YAML.search(text.decode(errors="replace"))
+    try:
+        spec = parse(text, "<stdin>", args.dialect, params(args), "yaml" if is_yaml else "vol")
+    except SpecError as error:
+        raise all_that_is_wrong(error, types) from None
+    spec.folder = os.getcwd()
+    return graph_of(spec, args.top, types=types, serve=False)
+
+
+def one_volume(graph: Graph, spec: str) -> Graph:
+    """Return the graph, or raise `Usage` if its top is a server with several independent exports."""
+    if graph.top.listens:
+        names = ", ".join(child.name for child in graph.top.children)
+        raise Usage(f"{spec}: {graph.top.name} exports several volumes: name one with --top: {names}")
+    return graph
+
+
+@asynccontextmanager
+async def opened(args: argparse.Namespace, spec: str) -> AsyncIterator[Volume]:
+    """Open a spec's volume. Its errors name paths as `SPEC:/path`."""
+    async with volume_on(one_volume(await linked(args, spec), spec), args.wait, spec, brief=True) as volume:
+        yield volume
+
+
+@asynccontextmanager
+async def volumes(args: argparse.Namespace) -> AsyncIterator[Callable[[str], Awaitable[Volume]]]:
+    """Yield a function that returns a spec's volume. Each spec is opened only once."""
+    async with AsyncExitStack() as stack:
+        found: dict[str, Volume] = {}
+
+        async def volume_of(spec: str) -> Volume:
+            spec = next((each for each in found if is_same_spec(each, spec)), spec)
+            if spec not in found:
+                found[spec] = await stack.enter_async_context(opened(args, spec))
+            return found[spec]
+
+        yield volume_of
+
+
+# --- screen -----------------------------------------------------------------------------------------------------------
+# Human-readable output: drawn with rich on a terminal if that is installed, otherwise plain text.
+
+NODE_MATTERS = (errno.ENOTCONN, errno.EIO, errno.ENOSPC)
+"""Errors that are printed with the node that raised them, so that the user knows where to look."""
+
+
+def name_of(name: str, literal: bool = False) -> str:
+    """Format a file name for output.
+
+    On a terminal it is quoted as by GNU ls, so that control characters are not interpreted. With `literal`, or if
+    stdout is not a terminal, it is unchanged.
+    """
+    return quoted(name) if sys.stdout.isatty() and not literal else name
+
+
+def describe(error: OSError) -> str:
+    """Format an error as one line: `mirror.vol:/a: No such file or directory`."""
+    text = error.strerror or str(error) or type(error).__name__
+    if text.startswith(of_sockets := os.strerror(errno.ENOTCONN)):  # the reason may follow
+        text = "it cannot be reached now" + text.removeprefix(of_sockets)
+    elif text == os.strerror(errno.E2BIG):  # "Argument list too long"
+        text = "its extended attributes are too large for the file system"
+    names = [os.fsdecode(name) for name in (error.filename, error.filename2) if isinstance(name, str | bytes)]
+    if names:
+        text = f"{' -> '.join(names)}: {text}"
+    notes: list[str] = getattr(error, "__notes__", [])
+    if error.errno not in NODE_MATTERS:
+        notes = [note for note in notes if not note.startswith("from ")]
+    text += "".join(f" ({note})" for note in notes)
+    return printable(text)
+
+
+def complain(error: OSError) -> None:
+    print(f"volgraph: {describe(error)}", file=sys.stderr)
+
+
+def watched() -> bool:
+    """Return whether the output is a terminal and rich is installed."""
+    return sys.stdout.isatty() and sys.stderr.isatty() and find_spec("rich") is not None
+
+
+def strokes() -> Strokes:
+    return Strokes() if (sys.stdout.encoding or "").lower().startswith("utf") else ASCII
+
+
+def table(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
+    if watched():
+        from rich import box
+        from rich.console import Console
+        from rich.table import Table
+        from rich.text import Text
+
+        drawn = Table(*headers, box=box.SIMPLE_HEAD, header_style="bold")
+        for row in rows:
+            drawn.add_row(*(Text(cell) for cell in row))
+        Console().print(drawn)
+        return
+    widths = [max(len(line[column]) for line in (headers, *rows)) for column in range(len(headers) - 1)]
+    for line in (headers, *rows):
+        print(*(cell.ljust(width) for cell, width in zip(line, widths, strict=False)), line[-1], sep="  ")
+
+
+@contextmanager
+def progress(title: str, total: int | None = None) -> Iterator[Callable[[str, int], None]]:
+    """Show a progress bar on a terminal. `total` is the number of bytes, if known.
+
+    Yield a function to call with each path and the bytes copied since the previous call.
+    """
+    if not watched():
+        yield lambda path, size: None
+        return
+    from rich.console import Console
+    from rich.progress import BarColumn, DownloadColumn, Progress, SpinnerColumn, TextColumn, TransferSpeedColumn
+
+    columns = (SpinnerColumn(), TextColumn("{task.description}", markup=False), BarColumn(), DownloadColumn())
+    with Progress(*columns, TransferSpeedColumn(), console=Console(stderr=True), transient=True) as shown:
+        task = shown.add_task(printable(title), total=total)
+        names, last = 0, ""
+
+        def step(path: str, size: int) -> None:
+            nonlocal names, last
+            names, last = names + (path != last), path
+            shown.update(task, advance=size, description=printable(f"{title}: {names} name{'' if names == 1 else 's'}"))
+
+        yield step
+
+
+@contextmanager
+def at_work(title: str, elsewhere: Callable[[str], None] = lambda text: None) -> Iterator[Callable[[str], None]]:
+    """Show a spinner, a status text and the elapsed time on a terminal.
+
+    Yield a function that sets the text. Without a terminal, yield `elsewhere` instead.
+    """
+    if not watched():
+        yield elsewhere
+        return
+    from rich.console import Console
+    from rich.progress import Progress, SpinnerColumn, TextColumn, TimeElapsedColumn
+
+    columns = (SpinnerColumn(), TextColumn("{task.description}", markup=False), TimeElapsedColumn())
+    with Progress(*columns, console=Console(stderr=True), transient=True) as shown:
+        task = shown.add_task(printable(title), total=None)
+        yield lambda text: shown.update(task, description=printable(f"{title}: {text}"))
+
+
+# --- summaries --------------------------------------------------------------------------------------------------------
+# Summaries of many objects as counts per directory.
+
+FOLDERS_SHOWN = 20
+"""With more directories than this, the deepest are merged into their parents."""
+
+
+class ByFolder:
+    """Counts objects of one kind by directory and `about`, the rest of their line, such as the blamed replica."""
+
+    def __init__(self, title: str) -> None:
+        self._title = title
+        self._counts = Counter[tuple[str, str]]()
+
+    def add(self, path: str, about: str) -> None:
+        self._counts[os.path.dirname(path) or "/", about] += 1
+
+    def lines(self) -> Iterator[str]:
+        counts = self._counts
+        while len(counts) > FOLDERS_SHOWN and (deepest := max(folder.count("/") for folder, _ in counts)) > 1:
+            above = Counter[tuple[str, str]]()
+            for (folder, about), count in counts.items():
+                above[os.path.dirname(folder) if folder.count("/") == deepest else folder, about] += count
+            counts = above
+        for (folder, about), count in sorted(counts.items()):
+            yield printable(f"{self._title:11}  {count:,} more in {folder}{about}")
+
+
+# --- missing_paths ----------------------------------------------------------------------------------------------------
+# Hints for a missing path: a similar one that exists, or the directory to create first.
+
+NOT_MADE = "No such directory (mkdir makes it)"
+NOT_MADE_ABOVE = "The directory above it does not exist (mkdir -p makes it)"
+COMPARED_MAX = 5000
+"""In larger directories fuzzy matching would take seconds, so only differences in case or accents are found."""
+
+
+async def say_what_is_meant(volume: Volume, where: VolumePath, error: OSError) -> None:
+    """If `error` is an ENOENT for this path, add a suggestion to its message."""
+    if error.errno != errno.ENOENT or await _is_there(volume, where.path):
+        return
+    if meant := await _meant(volume, where.path):
+        error.strerror = f"No such file or directory (did you mean {quoted(f'{where.spec}:{meant}')}?)"
+    elif set("*?") & set(where.path):
+        error.strerror = "No such file or directory (a shell finds no names in a volume: write each, or mount it)"
+
+
+@asynccontextmanager
+async def saying_what_is_meant(volume: Volume, where: VolumePath) -> AsyncIterator[None]:
+    try:
+        yield
+    except OSError as error:
+        await say_what_is_meant(volume, where, error)
+        raise
+
+
+async def say_what_to_make(volume: Volume, new: VolumePath, error: OSError) -> None:
+    """If a new path failed because its directory is missing, say so in the error's message."""
+    path = new.path.rstrip("/")
+    if error.errno == errno.ENOTDIR and path != new.path and not await volume.exists(path):
+        error.strerror = NOT_MADE
+    elif error.errno == errno.ENOENT and not await volume.exists(os.path.dirname(path)):
+        error.strerror = NOT_MADE_ABOVE
+
+
+async def _meant(volume: Volume, path: str) -> str:
+    """Return an existing path that differs in one component, or ""."""
+    here, names = "/", [os.fsdecode(name) for name in components(os.fsencode(path))]
+    for depth, name in enumerate(names, 1):
+        below = os.path.join(here, name)
+        if not await _is_there(volume, below):
+            like = _like(name, await volume.listdir(here))
+            found = os.path.join(here, like, *names[depth:])
+            return found if like and await _is_there(volume, found) else ""
+        here = below
+    return ""
+
+
+async def _is_there(volume: Volume, path: str) -> bool:
+    try:
+        await volume.lstat(path)
+    except OSError:
+        return False
+    return True
+
+
+def _like(name: str, others: Sequence[str]) -> str:
+    from difflib import get_close_matches
+
+    plain = {_plain(other): other for other in others}
+    if _plain(name) in plain:
+        return plain[_plain(name)]
+    found = get_close_matches(_plain(name), plain, 1, 0.7) if len(plain) <= COMPARED_MAX else ()
+    return plain[found[0]] if found else ""
+
+
+def _plain(name: str) -> str:
+    """Fold case and strip accents."""
+    return "".join(char for char in normalize("NFKD", name) if not combining(char)).casefold()
+
+
+# --- new_mirror -------------------------------------------------------------------------------------------------------
+# A warning for a newly initialised mirror, since the disks of an existing one may just be unmounted.
+
+
+async def warn_if_new(graph: Graph, spec: str) -> None:
+    """Warn if a new mirror was started and is empty. If it has files, the directories in use are evidently there."""
+    if all(node.type_name != "cluster/afr" for node in graph.nodes):
+        return
+    from volgraph.graph.helpers import NO_FILES
+    from volgraph.translators.cluster.afr import Afr
+    from volgraph.translators.cluster.afr.listing import entries_of
+
+    if not any(afr.known.began_new for afr in graph.find(Afr)):
+        return
+    names = set[bytes]()  # read the replicas directly: the volume does not list files added out of band yet
+    for copy in copies_below(graph.top):
+        with suppress(OSError):
+            names |= {entry.name for entry in await entries_of(copy, Call(), ROOT_GFID)}
+    if names <= NO_FILES:
+        print(
+            printable(f"volgraph: {spec}: a new mirror begins: if yours is not new, mount its disks first"),
+            file=sys.stderr,
+        )
+
+
+# --- strange_owners ---------------------------------------------------------------------------------------------------
+# Hints for brick files that an unprivileged user cannot heal because another user, such as root, owns them.
+
+REFUSED = (os.strerror(errno.EPERM), os.strerror(errno.EACCES))
+
+
+def strange_owners(graph: Graph, report: HealReport) -> Iterator[str]:
+    """For each local brick with such failures, yield the files' owner and the `chown` command that fixes them."""
+    paths = [item.path for item in report.failed if item.path and item.reason.rstrip(")").endswith(REFUSED)]
+    if not paths or not os.geteuid():
+        return
+    for brick, directory in bricks_of(graph).items():
+        found = dict[str, int]()
+        for path in paths:
+            place = directory + os.fsdecode(path)
+            with suppress(OSError):
+                found[place] = os.lstat(place).st_uid
+        strange = [place for place, uid in found.items() if uid != os.geteuid()]
+        if strange:
+            what = strange[0] if len(strange) == 1 else f"{strange[0]} and {len(strange) - 1:,} more"
+            where = strange[0] if len(strange) == 1 else directory
+            command = f"sudo chown -hR {os.geteuid()}:{os.getegid()} {quoted(where)}"
+            owner = name_of_user(found[strange[0]])
+            yield f"{printable(f'{brick}: {what} belongs to {owner}')}: {command}; then heal again"

@@ -1,0 +1,296 @@
+"""cp: copy files and directories into a volume, out of it, or from one volume to another."""
+
+from __future__ import annotations
+
+import argparse
+import errno
+import os
+import stat as mode_bits
+import sys
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager, suppress
+from typing import Any
+
+from volgraph.graph import Call, Gfid, Graph, Loc, Translator, children_first
+from volgraph.graph._attrs import define, field
+from volgraph.volspec.errors import printable
+from volgraph.volspec.reading import YAML_SUFFIXES
+
+from ..admin import children_of_mirrors
+from ..admin.report import leads_to
+from ..copy import Copy, LocalTree, Tree
+from ..copy.copy import IN_A_BRICK
+from ..copy.trees import VolumeReader, VolumeTree
+from ..text import SpecWords
+from ..vfs.bricks import bricks_of
+from ..volume import Volume
+from .common import (
+    NOT_MADE,
+    NOT_MADE_ABOVE,
+    Usage,
+    VolumePath,
+    add_command,
+    add_spec_options,
+    any_path,
+    complain,
+    is_same_spec,
+    linked,
+    one_volume,
+    progress,
+    run,
+    say_what_is_meant,
+    spec_options_of,
+    volumes,
+    warn_if_new,
+    with_colon,
+    with_divider,
+    with_slash,
+)
+from .files import is_directory, last_name
+
+# --- one_copy ---------------------------------------------------------------------------------------------------------
+# The source of `cp --copy`: one replica, read without the mirror that would refuse an incomplete file.
+
+
+def marks_of_parts(graph: Graph, copy: str) -> list[str]:
+    """Return the xattr keys with which the mirrors above a replica flag an incomplete file."""
+    from volgraph.translators import Afr
+    from volgraph.translators.cluster.afr.changelog import Field
+
+    above = [afr for afr in graph.find(Afr) if any(each.name == copy for each in children_first(afr)[:-1])]
+    return [Field.INCOMPLETE.key(afr.name) for afr in above]
+
+
+@define
+class OneCopy(VolumeTree):
+    """The tree of one replica.
+
+    An incomplete file is copied, as it may be all that is left, but with a warning, as it may look complete. A
+    distribute link file is refused, because it would look like an empty file.
+    """
+
+    marks: Sequence[str] = ()
+    parts: int = field(init=False, default=0)
+
+    @asynccontextmanager
+    async def reading(self, path: str, follow: bool) -> AsyncIterator[VolumeReader]:
+        async with VolumeTree.reading(self, path, follow) as reader:
+            if not reader.size and (place := await leads_to(self.volume.graph.top, Loc(reader.file._fd.gfid))):
+                told = f"{self.volume.graph.top.name} has only a link to this file, which stands on {place}"
+                raise OSError(errno.ENODATA, f"{told}: read it with --copy {place}", self.named(path))
+            if self.marks and await self._is_part(reader.file._fd.gfid):
+                self.parts += 1
+                told = f"{self.named(path)}: {self.volume.graph.top.name} may have only a part of this file"
+                print(printable(f"volgraph: {told}: check it, or get it from another copy"), file=sys.stderr)
+            yield reader
+
+    async def _is_part(self, gfid: Gfid) -> bool:
+        with suppress(OSError):  # the reads will report any error
+            found = await self.volume.graph.top.lookup(Call(xdata=dict.fromkeys(self.marks, 1)), Loc(gfid))
+            values = map((found.xdata or {}).get, self.marks)
+            return any(isinstance(value, bytes) and any(value) for value in values)
+        return False
+
+
+# --- cp (main) --------------------------------------------------------------------------------------------------------
+
+
+def register(commands: Any) -> None:
+    parser = add_command(
+        commands,
+        "cp",
+        "Times, modes, links and extended attributes are kept, as cp -a does it. With -r, a symlink that is named as"
+        " FROM is copied as a symlink; FROM/ is the directory that it leads to. If a file cannot be copied completely,"
+        " an error is printed, and the incomplete copy is removed, unless TO had a file of this name before. That file"
+        " is not touched if the free space is too small for the new one."
+        " `cp -r FROM/. TO` finishes the copy of a directory that was broken off.",
+    )
+    parser.add_argument("-r", action="store_true", help="copy directories, with everything below them")
+    parser.add_argument(
+        "--copy",
+        metavar="CHILD",
+        help="read from this copy of the mirror alone, also a file in conflict; TO is a local path",
+    )
+    parser.add_argument("sources", nargs="+", metavar="FROM", help="a local path or SPEC:/path")
+    parser.add_argument("target", metavar="TO", help="a local path or SPEC:/path: the new name, or a directory")
+    add_spec_options(parser)
+    parser.set_defaults(run=lambda args: run(cp, args))
+
+
+async def cp(args: argparse.Namespace) -> int:
+    """Copy each source. On an error, print it, continue with the rest, and return 1."""
+    sources, target = [any_path(text) for text in args.sources], any_path(args.target)
+    if isinstance(target, str) and any(isinstance(source, str) for source in sources):
+        texts = [args.target, *args.sources]
+        hints = (*map(with_slash, texts), *map(with_divider, texts), *map(with_colon, texts), *map(_as_volume, texts))
+        meant = next(filter(None, hints), "SPEC:/path")
+        raise Usage(f"both are local paths: write one of them as {meant}, or use the cp of your system")
+    if isinstance(target, str) and (meant := _meant(target, sources)):
+        raise Usage(f"cp: write {meant} for a path in the volume, or ./{target} for a file here")
+    marks = [key for source in sources if args.copy is not None for key in await _require_copy(args, source, target)]
+    copies = argparse.Namespace(**{**vars(args), "top": args.copy})
+    status = 0
+    async with volumes(args) as volume_of, volumes(copies) as copy_of:
+        read_from = volume_of if args.copy is None else copy_of
+        there, goal_of = await _target(volume_of, target, len(sources) > 1)
+        for source in sources:
+            here: Tree = LocalTree()
+            if isinstance(source, VolumePath):
+                volume = await read_from(source.spec)
+                here = VolumeTree(volume) if args.copy is None else OneCopy(volume, marks)
+            try:
+                failed = await _copy(args, here, source, there, goal_of(source))
+            except OSError as error:
+                if error.strerror == IN_A_BRICK and isinstance(target, VolumePath) and isinstance(source, str):
+                    error.strerror += _way_out(args, (await volume_of(target.spec)).graph, source, target.spec)
+                if isinstance(source, VolumePath) and error.filename == str(source):
+                    await say_what_is_meant(await read_from(source.spec), source, error)
+                complain(error)
+                failed = 1
+            status |= failed > 0 or (args.r and isinstance(here, OneCopy) and here.parts > 0)
+    return status
+
+
+def _meant(target: str, sources: Sequence[VolumePath | str]) -> str:
+    """Suggest `photos.vol:/` if the target looks like a mistyped volume path. Otherwise return "".
+
+    Without this check the copy would become a local file, or even overwrite the spec.
+    """
+    if meant := with_colon(target) or (_is_spec(target.partition(":")[0]) and with_slash(target)):
+        return meant
+    return "" if all(_is_spec(last_name(source)) for source in sources) else _as_volume(target)
+
+
+def _as_volume(text: str) -> str:
+    """Suggest `photos.vol:/` for `photos.vol` if that is a spec file. Otherwise return ""."""
+    return f"{text}:/" if _is_spec(text) and os.path.isfile(text) else ""
+
+
+def _is_spec(name: str) -> bool:
+    return not name.startswith("./") and name.lower().endswith((".vol", *YAML_SUFFIXES))
+
+
+def _way_out(args: argparse.Namespace, graph: Graph, source: str, spec: str) -> str:
+    """Return a hint to use `--copy` for a source that was given as a path inside a brick, or ""."""
+    path = os.path.realpath(source)
+    for copy, directory in bricks_of(graph).items():
+        inside = os.path.relpath(path, os.path.realpath(directory))
+        if inside != "." and inside.split("/")[0] not in ("..", ".glusterfs"):
+            words = ["--copy", copy, *["-r"] * os.path.isdir(path)]
+            command = SpecWords(spec, spec_options_of(args)).command("cp", *words, path=f"/{inside}")
+            return f"; to get what {copy} has there: {command} HERE"
+    return ""
+
+
+async def _require_copy(args: argparse.Namespace, source: VolumePath | str, target: VolumePath | str) -> list[str]:
+    """Validate `--copy`. Return the xattr keys that flag an incomplete file on that replica."""
+    if isinstance(source, str):
+        raise Usage(f"{source}: --copy reads one copy of a volume: write SPEC:/path")
+    if isinstance(target, VolumePath) and is_same_spec(target.spec, source.spec):
+        raise Usage(
+            f"{target}: with --copy the volume itself is not open: copy to a local path first, then from there to the"
+            " volume"
+        )
+    graph = one_volume(await linked(args, source.spec), source.spec)
+    if all(node.name != args.copy for node in graph.nodes):
+        known = ", ".join(children_of_mirrors(graph)) or "none"
+        raise Usage(
+            f"{source.spec} has no copy '{args.copy}' (it has: {known}). A copy below a server can be read only on that"
+            " machine, with the spec that is served"
+        )
+    if passed := _readers_above(graph, args.copy):
+        how = f"{args.copy} is read as it is stored, without what {' and '.join(passed)} above it makes of the bytes"
+        print(printable(f"volgraph: {how}"), file=sys.stderr)
+    return marks_of_parts(graph, args.copy)
+
+
+def _readers_above(graph: Graph, copy: str) -> list[str]:
+    """Return the nodes above a replica that may transform the data read, such as a cipher."""
+    from volgraph.translators import Afr, Distribute, Unify
+
+    plain = [kind.readv for kind in (Translator, Afr, Distribute, Unify)]
+    above = [node for node in graph.nodes if any(each.name == copy for each in children_first(node)[:-1])]
+    return [node.name for node in above if type(node).readv not in plain]
+
+
+async def _target(
+    volume_of: Callable[[str], Awaitable[Volume]], target: VolumePath | str, several: bool
+) -> tuple[Tree, Callable[[VolumePath | str], VolumePath | str]]:
+    """Return the destination tree, and a function that maps a source to its destination path.
+
+    Raise ENOENT if the target's parent does not exist, and ENOTDIR if there are several sources and the target is not a
+    directory.
+    """
+    tree: Tree
+    above = os.path.dirname(os.fspath(target).rstrip("/"))
+    if isinstance(target, VolumePath):
+        volume = await volume_of(target.spec)
+        await warn_if_new(volume.graph, target.spec)
+        tree = VolumeTree(volume)
+        into = await is_directory(volume, target)
+        is_there = into or await volume.exists(target)
+        is_above = is_there or await volume.exists(above)
+    else:
+        tree = LocalTree()
+        into, is_there, is_above = os.path.isdir(target), os.path.exists(target), _may_be_there(above or ".")
+    if not is_above:
+        raise OSError(errno.ENOENT, NOT_MADE_ABOVE, str(target))
+    if several and not into:
+        raise OSError(errno.ENOTDIR, "Not a directory" if is_there else NOT_MADE, str(target))
+
+    def goal_of(source: VolumePath | str) -> VolumePath | str:
+        if not into:
+            return target
+        name = last_name(source)
+        return target.join(name) if isinstance(target, VolumePath) else os.path.join(target, name)
+
+    return tree, goal_of
+
+
+def _may_be_there(path: str) -> bool:
+    """Return False only if the path definitely does not exist."""
+    try:
+        os.stat(path)
+    except FileNotFoundError:
+        return False
+    except OSError:
+        pass
+    return True
+
+
+async def _copy(
+    args: argparse.Namespace, here: Tree, source: VolumePath | str, there: Tree, goal: VolumePath | str
+) -> int:
+    """Copy one source. Return the number of entries that failed."""
+    path = os.fspath(source)
+    st = await here.stat(path, False)
+    follow = not mode_bits.S_ISLNK(st.st_mode) or await _follows(args, here, path)
+    if follow and mode_bits.S_ISLNK(st.st_mode):
+        st = await here.stat(path, True)
+    if follow and not args.r and not mode_bits.S_ISREG(st.st_mode):
+        code, kind = (errno.EISDIR, "Is a directory") if mode_bits.S_ISDIR(st.st_mode) else (errno.EINVAL, "Not a file")
+        raise OSError(code, f"{kind} (cp -r copies it)", str(source))
+    if str(goal).endswith("/") and not mode_bits.S_ISDIR(st.st_mode):
+        raise OSError(errno.ENOENT, NOT_MADE, str(goal))
+    size = st.st_size if mode_bits.S_ISREG(st.st_mode) else None
+    with progress(f"{source} -> {goal}", size) as step:
+        copy = Copy(here, there, progress=step, on_error=complain)
+        return (await copy.run(path, os.fspath(goal), follow)).failed
+
+
+async def _follows(args: argparse.Namespace, tree: Tree, link: str) -> bool:
+    """Return whether to follow a symlink named on the command line.
+
+    As with cp(1), it is followed only without -r. With --copy the symlink itself may be in conflict, so it is followed
+    only if it points to a regular file.
+    """
+    if args.r:
+        return False
+    try:
+        return mode_bits.S_ISREG((await tree.stat(link, True)).st_mode) or args.copy is None
+    except FileNotFoundError:
+        if args.copy is None:
+            raise OSError(errno.ENOENT, "Is a symlink that leads nowhere (cp -r copies it)", tree.named(link)) from None
+    except OSError:
+        return args.copy is None
+    return False

@@ -1,0 +1,68 @@
+"""demo: demonstrate a mirror on this machine."""
+
+from __future__ import annotations
+
+from argparse import ArgumentTypeError, Namespace
+from typing import Any
+
+from ..demo.gluster import demo_gluster
+from ..demo.mirror import FILES_MAX, FILES_MIN, demo
+from ..demo.tree import FILES_MAX as TREE_FILES_MAX
+from ..demo.tree import demo_tree
+from ..demo.unify import demo_unify
+from .common import add_command, run
+
+
+def register(commands: Any) -> None:
+    parser = add_command(
+        commands,
+        "demo",
+        "It copies files into a mirror of a local directory and a served one, kills the server half-way, and heals."
+        " Then it edits a disk by hand, and decides the conflict. At last it mounts the mirror, where that is possible."
+        " Everything happens in a temporary directory, and takes less than a minute.",
+    )
+    parser.add_argument(
+        "--files",
+        type=_files,
+        help=f"how many files to copy at most (default {FILES_MAX}; {TREE_FILES_MAX} with --tree)",
+    )
+    which = parser.add_mutually_exclusive_group()
+    which.add_argument(
+        "--tree",
+        action="store_true",
+        help="show eight replicas in a tree whose inner nodes are servers: count the bytes that the client sends, kill"
+        " an inner node during a copy, heal, and compare all bricks",
+    )
+    which.add_argument(
+        "--unify",
+        action="store_true",
+        help="show a unify in place of a mirror: three disks as one tree; one is full before, one goes away and is then"
+        " emptied, and a mirror gets all pictures",
+    )
+    which.add_argument(
+        "--gluster",
+        action="store_true",
+        help="show a volume of a real GlusterFS, which must be installed: filled by volgraph and pandas, read by"
+        " GlusterFS, while a brick is dead. Needs root",
+    )
+    parser.set_defaults(run=_run)
+
+
+def _run(args: Namespace) -> int:
+    if args.gluster:
+        return demo_gluster()
+    status: int
+    if args.tree:
+        status = run(demo_tree, args.files or TREE_FILES_MAX)
+    elif args.unify:
+        status = run(demo_unify)
+    else:
+        status = run(demo, args.files or FILES_MAX)
+    return status
+
+
+def _files(text: str) -> int:
+    count = int(text) if text.isdecimal() else 0
+    if count < FILES_MIN:
+        raise ArgumentTypeError(f"'{text}' is too few to show anything: write {FILES_MIN} or more")
+    return count

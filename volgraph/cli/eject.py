@@ -1,0 +1,52 @@
+"""eject: release the disk of one replica, so that it can be unplugged."""
+
+from __future__ import annotations
+
+import argparse
+import logging
+from typing import Any
+
+from volgraph.volspec.errors import printable
+
+from ..admin import eject, without_self_heal
+from ..opening import entered
+from ..sharing import owner_of
+from ..text import SpecWords, quoted
+from .common import add_command, add_spec_options, linked, require_spec_first, run, spec_options_of
+
+
+def register(commands: Any) -> None:
+    parser = add_command(
+        commands,
+        "eject",
+        "Programs go on with the other copies. It returns when everything is on the disk, and no file there is open."
+        " When the disk is back, the copy gets what it has missed.",
+    )
+    parser.add_argument("spec", metavar="SPEC", help="a volume with a mirror or a unify")
+    parser.add_argument("copy", metavar="COPY", help="the name of the copy in the spec, as `volgraph status` shows it")
+    parser.add_argument("--undo", action="store_true", help="use the copy again: the disk stays in")
+    add_spec_options(parser)
+    parser.set_defaults(run=lambda args: run(take_out, args))
+
+
+async def take_out(args: argparse.Namespace) -> int:
+    require_spec_first("eject", args.spec, args.copy)
+    async with entered(without_self_heal(await linked(args, args.spec)), args.wait, brief=True) as graph:
+        logging.disable(logging.WARNING)  # the replica is meant to go offline
+        try:
+            points, stays = await eject(graph, args.copy, args.undo), owner_of(graph) is not None
+        finally:
+            logging.disable(logging.NOTSET)
+    if args.undo:
+        print(printable(f"{args.copy} is in use again"))
+        return 0
+    first = f", after: umount {' '.join(map(quoted, points))}" if points else ""
+    print(printable(f"{args.copy} may be unplugged now{first}"))
+    if stays:
+        undo = SpecWords(args.spec, spec_options_of(args)).command("eject", "--undo")
+        print(
+            f"It comes back by itself when the disk is mounted again. If the disk stays in: {undo} {quoted(args.copy)}"
+        )
+    else:
+        print("Do that before the next command: it uses the disk again while that is mounted")
+    return 0

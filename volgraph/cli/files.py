@@ -1,0 +1,286 @@
+"""ls, tree, cat, stat, mkdir, mv, rm: files and directories inside volumes."""
+
+from __future__ import annotations
+
+import argparse
+import errno
+import os
+import stat as mode_bits
+import sys
+from collections.abc import Awaitable, Callable
+from time import localtime, strftime
+from typing import Any, TypeAlias
+
+from volgraph.graph import ROOT_GFID
+from volgraph.volspec.errors import printable
+
+from ..admin.probe import advice
+from ..vfs.dirs import DirEntry, stat_result
+from ..vfs.file import IO_BYTES_MAX
+from ..volume import Volume
+from .common import (
+    NOT_MADE_ABOVE,
+    Usage,
+    VolumePath,
+    add_command,
+    add_spec_options,
+    complain,
+    full_path,
+    is_same_spec,
+    name_of,
+    opened,
+    path_or_root,
+    run,
+    say_what_is_meant,
+    say_what_to_make,
+    strokes,
+    volumes,
+    warn_if_new,
+)
+
+Work: TypeAlias = Callable[[argparse.Namespace, Volume, VolumePath], Awaitable[None]]
+
+
+def register(commands: Any) -> None:
+    def add(name: str, work: Work, *flags: tuple[str, str], root: bool = False) -> None:
+        """Add a command that runs `work` on each path. With `root`, a bare spec means the root of its volume."""
+        parser = add_command(commands, name)
+        for flag, meaning in flags:
+            parser.add_argument(flag, action="store_true", help=meaning, dest=flag.lstrip("-"))
+        metavar, also = ("SPEC[:/path]", "; without :/path, its root") if root else ("SPEC:/path", "")
+        parser.add_argument("places", nargs="+", metavar=metavar, help=f"a path inside the volume of a spec{also}")
+        add_spec_options(parser)
+        parser.set_defaults(run=lambda args: run(at_each, args, path_or_root if root else full_path, work))
+
+    add(
+        "ls",
+        ls,
+        ("-l", "print mode, owner, size and time too"),
+        ("-N", "print names as they are, without quotes, on a terminal too"),
+        root=True,
+    )
+    add("tree", tree, root=True)
+    add("cat", cat)
+    add("stat", stat, root=True)
+    add(
+        "mkdir",
+        mkdir,
+        ("-p", "make missing directories above too; no error if the directory is there"),
+    )
+    add(
+        "rm",
+        rm,
+        ("-r", "remove directories, with everything below them"),
+        ("-f", "no error if the path does not exist"),
+        ("--everything", "with -r: allow SPEC:/, which removes everything in the volume"),
+    )
+    parser = add_command(commands, "mv")
+    parser.add_argument("old", metavar="SPEC:/old", help="the present path")
+    parser.add_argument("new", metavar="SPEC:/new", help="the new path, or a directory to move into")
+    add_spec_options(parser)
+    parser.set_defaults(run=lambda args: run(mv, args))
+
+
+async def at_each(args: argparse.Namespace, parse: Callable[[str], VolumePath], work: Work) -> int:
+    """Run `work` on each path argument. On an error, print it, continue with the rest, and return 1."""
+    paths = [parse(text) for text in args.places]
+    status, seen = 0, set[str]()
+    async with volumes(args) as volume_of:
+        for where in paths:
+            volume = await volume_of(where.spec)
+            if work in (ls, tree, cat, stat) and where.spec not in seen:
+                await warn_if_new(volume.graph, where.spec)
+            seen.add(where.spec)
+            try:
+                await work(args, volume, where)
+            except OSError as error:
+                if error.filename is None:  # not from the volume: stdout is closed, or its disk is full
+                    raise
+                await say_what_is_meant(volume, where, error)
+                complain(error)
+                status = 1
+    return status
+
+
+# --- listing ---------------------------------------------------------------------------------------------------------
+
+
+async def ls(args: argparse.Namespace, volume: Volume, where: VolumePath) -> None:
+    st = await volume.lstat(where)
+    listed, broken_off = [(where.path, st)], None
+    if mode_bits.S_ISDIR(st.st_mode):
+        found, broken_off = await _entries(volume, where.path)
+        listed = [(entry.name, stat_result(entry.iatt)) for entry in found]
+        if len(args.places) > 1:
+            print(f"{name_of(str(where))}:")
+        if not listed and not broken_off:
+            await warn_if_empty_copy(volume, where)
+    for name, each in sorted(listed):
+        print(await _long(volume, where.join(name), name, each, args.N) if args.l else name_of(name, args.N))
+    if broken_off:
+        raise broken_off
+
+
+async def warn_if_empty_copy(volume: Volume, where: VolumePath) -> None:
+    """Print advice when the root is empty, since the mirror may have one empty replica and one full one."""
+    if (await volume.stat(where)).st_ino == ROOT_GFID.ino:
+        for name, what in (await advice(volume.graph)).items():
+            print(f"volgraph: {printable(f'{where.spec}: {name}: {what}')}", file=sys.stderr)
+
+
+async def _long(volume: Volume, where: VolumePath, name: str, st: os.stat_result, literal: bool) -> str:
+    time = when(st.st_mtime_ns // 10**9)
+    if not (st.st_nlink or st.st_ctime_ns):  # only the file type is known
+        kind = mode_bits.filemode(st.st_mode)[0]
+        return f"{kind}????????? {'?':>5} {'?':>5} {'?':>10} {'?':>{len(time)}} {name_of(name, literal)}"
+    shown = await _with_target(volume, where, name, st, literal)
+    return f"{mode_bits.filemode(st.st_mode)} {st.st_uid:5} {st.st_gid:5} {st.st_size:10} {time} {shown}"
+
+
+async def _with_target(volume: Volume, where: VolumePath, name: str, st: os.stat_result, literal: bool = False) -> str:
+    if not mode_bits.S_ISLNK(st.st_mode):
+        return name_of(name, literal)
+    return f"{name_of(name, literal)} -> {name_of(await volume.readlink(where), literal)}"
+
+
+async def tree(args: argparse.Namespace, volume: Volume, where: VolumePath) -> None:
+    lines = strokes()
+    counts = [0, 0]
+    todo, broken_off = await _branches(volume, where.path, "")
+    if not todo and not broken_off:
+        await warn_if_empty_copy(volume, where)
+    print(name_of(str(where)))
+    while todo:
+        lead, last, entry = todo.pop()
+        shown = name_of(entry.name)
+        if entry.is_symlink():
+            shown += f" -> {name_of(await volume.readlink(entry.path))}"
+        print(f"{lead}{lines.end if last else lines.fork}{shown}")
+        counts[not entry.is_dir()] += 1
+        if entry.is_dir():
+            try:
+                branches, error = await _branches(volume, entry.path, lead + (lines.gap if last else lines.bar))
+            except OSError as unreadable:  # reported after the rest of the tree
+                branches, error = [], unreadable
+            todo += branches
+            broken_off = broken_off or error
+    directories, others = counts
+    print(f"\n{directories} director{'y' if directories == 1 else 'ies'}, {others} other{'' if others == 1 else 's'}")
+    if broken_off:
+        raise broken_off
+
+
+async def _branches(
+    volume: Volume, path: str, lead: str
+) -> tuple[list[tuple[str, bool, DirEntry[str]]], OSError | None]:
+    """Return a directory's entries in reverse order, for `tree` to pop, and any listing error.
+
+    Each entry comes with its line prefix and whether it is the last in its directory.
+    """
+    found, broken_off = await _entries(volume, path)
+    found.sort(key=lambda entry: entry.name, reverse=True)
+    return [(lead, number == 0, entry) for number, entry in enumerate(found)], broken_off
+
+
+async def _entries(volume: Volume, path: str) -> tuple[list[DirEntry[str]], OSError | None]:
+    """Return a directory's entries, and the error if the listing broke off. A partial listing is still shown."""
+    found: list[DirEntry[str]] = []
+    try:
+        async for entry in volume.scandir(path):
+            found.append(entry)
+    except OSError as error:
+        if not found:
+            raise
+        return found, error
+    return found, None
+
+
+# --- one file --------------------------------------------------------------------------------------------------------
+
+
+async def cat(args: argparse.Namespace, volume: Volume, where: VolumePath) -> None:
+    async with volume.open(where, "rb") as file:
+        while data := await file.read(IO_BYTES_MAX):
+            sys.stdout.buffer.write(data)
+    sys.stdout.buffer.flush()
+
+
+async def stat(args: argparse.Namespace, volume: Volume, where: VolumePath) -> None:
+    st = await volume.lstat(where)
+    kind = mode_bits.filemode(st.st_mode)
+    print(await _with_target(volume, where, str(where), st))
+    print(f"  mode   {kind} ({mode_bits.S_IMODE(st.st_mode):04o})  links {st.st_nlink}  inode {st.st_ino}")
+    print(f"  owner  {st.st_uid}:{st.st_gid}")
+    print(f"  size   {st.st_size} bytes in {st.st_blocks} blocks")
+    for name, ns in (("access", st.st_atime_ns), ("modify", st.st_mtime_ns), ("change", st.st_ctime_ns)):
+        seconds, part = divmod(ns, 10**9)
+        print(f"  {name} {when(seconds)}.{part:09d}")
+
+
+def when(seconds: int) -> str:
+    """Format a timestamp as local time."""
+    try:
+        return strftime("%Y-%m-%d %H:%M:%S", localtime(seconds))
+    except (OverflowError, ValueError, OSError):  # a server may send any number
+        return f"@{seconds}"
+
+
+# --- making, moving, removing ----------------------------------------------------------------------------------------
+
+
+async def mkdir(args: argparse.Namespace, volume: Volume, where: VolumePath) -> None:
+    if args.p:
+        await volume.makedirs(where, exist_ok=True)
+        return
+    try:
+        await volume.mkdir(where)
+    except FileNotFoundError as error:
+        error.strerror = NOT_MADE_ABOVE
+        raise
+
+
+async def rm(args: argparse.Namespace, volume: Volume, where: VolumePath) -> None:
+    try:
+        st = await volume.lstat(where)
+    except (FileNotFoundError, NotADirectoryError):
+        if args.f:
+            return
+        raise
+    if not mode_bits.S_ISDIR(st.st_mode):
+        await volume.unlink(where)
+    elif args.r and not args.everything and st.st_ino == ROOT_GFID.ino:
+        raise OSError(errno.EPERM, "Is the whole volume (rm -r --everything empties it)", str(where))
+    elif args.r:
+        await volume.rmtree(where)
+    else:
+        raise OSError(errno.EISDIR, "Is a directory (rm -r removes it)", str(where))
+
+
+async def mv(args: argparse.Namespace) -> None:
+    from ..volume import refuse_link_onto_its_file
+
+    old, new = full_path(args.old), full_path(args.new)
+    if not is_same_spec(old.spec, new.spec):
+        raise Usage("mv works within one volume: use cp, then rm")
+    async with opened(args, old.spec) as volume:
+        try:
+            goal = await goal_of(volume, old, new)
+            await refuse_link_onto_its_file(volume, old, goal)
+            await volume.rename(old, goal)
+        except OSError as error:
+            await say_what_is_meant(volume, old, error)
+            await say_what_to_make(volume, new, error)
+            raise
+
+
+async def goal_of(volume: Volume, source: VolumePath, target: VolumePath) -> VolumePath:
+    """Return the destination. As in cp(1) and mv(1), a directory as target gets the source's name appended."""
+    return target.join(last_name(source)) if await is_directory(volume, target) else target
+
+
+async def is_directory(volume: Volume, where: VolumePath) -> bool:
+    return await volume.exists(where) and mode_bits.S_ISDIR((await volume.stat(where)).st_mode)
+
+
+def last_name(source: VolumePath | str) -> str:
+    return os.path.basename(os.fspath(source).rstrip("/"))

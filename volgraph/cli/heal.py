@@ -1,0 +1,688 @@
+"""heal: bring every replica up to date, and apply the operator's decisions on conflicts and membership."""
+
+from __future__ import annotations
+
+import argparse
+import errno
+import json
+import math
+import os
+import re
+import stat
+import sys
+import time
+from collections import Counter
+from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager, suppress
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import anyio
+
+from volgraph.graph import Graph, State
+from volgraph.graph.errors import CopiesDiffer
+from volgraph.volspec.errors import printable
+
+from ..admin import (
+    OldNames,
+    accept,
+    add_those_that_came_back,
+    children_of_mirrors,
+    children_of_unifies,
+    forget,
+    kept_out,
+    latest_change,
+    look_over,
+    names_only_on,
+    with_paths,
+    without_self_heal,
+)
+from ..admin.health import commands_for_servers, commands_in, is_tiered, missing_children, progress_of
+from ..admin.membership import ONLY_FORMER_DISK, TAKES_THE_PLACE, Remaining
+from ..admin.pools import mirrors_pools
+from ..admin.probe import advice, present_state
+from ..opening import entered, not_connected, started, warn_of_missing_copies
+from ..sharing import owner_of, state_of
+from ..text import SpecWords
+from ..vfs.dirs import stat_result
+from ..volume import Volume
+from .common import (
+    Usage,
+    VolumePath,
+    add_command,
+    add_spec_options,
+    at_work,
+    byte_rate,
+    linked,
+    name_of,
+    opened,
+    path_or_root,
+    run,
+    saying_what_is_meant,
+    spec_options_of,
+    strange_owners,
+    warn_if_new,
+)
+from .files import when
+from .heal_output import (
+    HealedLines,
+    NowAndThen,
+    ProgressLine,
+    found_as_json,
+    found_lines,
+    is_left,
+    lines_of,
+    missing_lines,
+    report_as_json,
+)
+
+if TYPE_CHECKING:
+    from volgraph.translators.cluster.afr import HealItem, HealReport
+    from volgraph.translators.cluster.unify.maintenance.fsck import Finding
+
+# --- heal_forget ------------------------------------------------------------------------------------------------------
+# `heal --forget`: permanently give up a mirror's replica or a unify's disk.
+
+
+async def latest(graph: Graph) -> str:
+    """Describe the newest change on the available replicas, since the missing one may have newer data."""
+    newest = await latest_change(graph)
+    return f"the latest change on the copies that are here is of {when(newest // 10**9)}" if newest else ""
+
+
+async def heal_forget(args: argparse.Namespace, where: VolumePath) -> int:
+    """Forget a replica or disk.
+
+    Without `--anyway`, raise ENODATA if the remaining replicas are known to lack something, since this may be the only
+    complete one.
+    """
+    if args.info or args.verify or args.resolve is not None or args.accept:
+        raise Usage("heal --forget does nothing else: type the other options without it")
+    in_spec, spec = without_self_heal(await linked(args, where.spec)), SpecWords(where.spec, spec_options_of(args))
+    of_unify = args.forget in children_of_unifies(in_spec) or not children_of_mirrors(in_spec)
+    async with entered(in_spec, args.wait, brief=True) as graph:
+        left = await forget(graph, args.forget, args.anyway)
+        is_in_spec = args.forget in children_of_mirrors(graph)
+        known = await latest(graph)
+    if not left.is_whole and not args.anyway:
+        _list(left)
+        raise _refused(args.forget, left, spec)
+    if of_unify:
+        print(printable(f"{args.forget} is forgotten: now leave it out of {where.spec}"))
+        lists = f"{spec.command('heal')} then lists them, with the command that removes each"
+        print(printable(f"If it had files, their names stay. {lists}"))
+        return 0
+    then = (
+        f"now leave it out of {where.spec}, or it will be kept out"
+        if is_in_spec
+        else "the other copies no longer record what it misses"
+    )
+    print(printable(f"{args.forget} is forgotten: {then}"))
+    newer = f"it may have newer files{f': {known}' if known else ''}"
+    print(printable(f"If the disk is found again, {newer}. heal --accept {args.forget} then lists what differs"))
+    for copy in left.empty:
+        print(printable(f"{copy} is empty, and is used as it is"))
+    for copy in left.incomplete:
+        print(printable(f"{copy} is used as it is: names may be missing, and files be old"))
+    _list(left)
+    if any(left.incomplete.values()):
+        print("It may be that only a part of a file is left: heal --info shows how to use it")
+    return 0
+
+
+def _list(left: Remaining) -> None:
+    for path in sorted({path for paths in left.incomplete.values() for path in paths}):
+        print(printable(f"{'incomplete':11}  {os.fsdecode(path)}"))
+
+
+def _refused(name: str, left: Remaining, spec: SpecWords) -> OSError:
+    copies, what = (left.empty, "empty") if left.empty else (tuple(left.incomplete), "not complete")
+    fills = spec.command("heal", *(("--accept", copies[0]) if left.empty else ()))
+    return OSError(
+        errno.ENODATA,
+        f"{name} is not forgotten, as it may have the only whole files:"
+        f" {' and '.join(copies)} {'is' if len(copies) == 1 else 'are'} {what}. Bring {name} back, and type: {fills}."
+        f" Only if {name} is lost for good: {spec.command('heal', '--forget', name, '--anyway')}",
+    )
+
+
+# --- kept_versions ----------------------------------------------------------------------------------------------------
+# heal --versions: list the conflict copies that heals have saved, with commands to remove or restore them.
+
+WITHOUT_FILE = "without a file and perhaps the only copy"
+
+
+class Risk(NamedTuple):
+    """Why a conflict copy may hold the only copy of the latest work, worded for one file and for a count."""
+
+    of_one: str
+    of_many: str
+
+
+async def kept_versions(args: argparse.Namespace, where: VolumePath) -> int:
+    async with opened(args, where.spec) as volume, saying_what_is_meant(volume, where):
+        found = await _below(volume, where.path)
+        risks = {path: risk for path, st in found if (risk := await _risk_of(volume, path, st))}
+        for path, st in found:
+            is_directory = stat.S_ISDIR(st.st_mode)
+            size = "directory" if is_directory else f"{st.st_size:,} byte{'' if st.st_size == 1 else 's'}"
+            if args.discard:
+                if path in risks and risks[path].of_many == WITHOUT_FILE:
+                    print(printable(f"{'discarding':11}  {name_of(path)}  {risks[path].of_one}"), flush=True)
+                await (volume.rmtree(path) if is_directory else volume.unlink(path))
+            elif path in risks:
+                size += f", {risks[path].of_one}"
+            about = f"{size}  {when(st.st_mtime_ns // 10**9)}"
+            print(printable(f"{'discarded' if args.discard else 'kept':11}  {name_of(path)}  {about}"))
+        version = next((path for path, st in found if not stat.S_ISDIR(st.st_mode)), "")
+        file = version and await _real_file_of(volume, version)
+        directory = next((path for path, st in found if stat.S_ISDIR(st.st_mode)), "")
+        own_name = directory and await _free_name_for(volume, directory)
+        strays = [each for each in await look_over(volume.graph, where.path, change=False) if each.kind == "stray"]
+    words = SpecWords(where.spec, spec_options_of(args))
+    print(f"{len(found):,} {'discarded' if args.discard else 'kept'}")
+    if found and not args.discard:
+        print(*_advice(found, risks.values(), file, own_name, where, words), sep="\n")
+    for line in found_lines([each for each in strays if versions_among([each])], words):
+        print(line)  # a unify lists its mirrors' conflict copies only after its next heal
+    return 0
+
+
+def _advice(
+    found: Sequence[tuple[str, os.stat_result]],
+    risks: Iterable[Risk],
+    file: str,
+    own_name: str,
+    where: VolumePath,
+    words: SpecWords,
+) -> Iterator[str]:
+    """Yield the commands that restore or remove conflict copies.
+
+    `file` is the original of the first one. `own_name` is an unused name for the first directory, which is more than a
+    version: its files may exist nowhere else.
+    """
+    directories = [path for path, st in found if stat.S_ISDIR(st.st_mode)]
+    files = [path for path, st in found if not stat.S_ISDIR(st.st_mode)]
+    if files:
+        take = words.command("mv", path=files[0], after=f"{where.spec}:{file}")
+        yield f"To take one in place of its file: {take}"
+    if directories:
+        keep = words.command("mv", path=directories[0], after=f"{where.spec}:{own_name}")
+        yield f"A directory may have files that are nowhere else. To keep it, give it a name of its own: {keep}"
+    yield f"To remove one: {words.command('rm', *['-r'] * (not files), path=(files or directories)[0])}"
+    remove_all = words.command("heal", "--versions", "--discard", path=where.path if where.path != "/" else "")
+    counts = Counter(risk.of_many for risk in risks)
+    at_risk = "".join(f", {count:,} of them {what}" for what, count in counts.items())
+    yield f"To remove them all{at_risk}{', directories too' * bool(directories)}: {remove_all}"
+
+
+async def _free_name_for(volume: Volume, directory: str) -> str:
+    """Return an unused name for a saved directory, since `mv` would move it into an existing one.
+
+    Part of a table keeps its leading `_`.
+    """
+    from volgraph.translators.common.cluster import without_tag
+
+    above, kept = os.path.split(directory)
+    name, number = os.path.join(above, os.fsdecode(without_tag(os.fsencode(kept)))), 2
+    while await volume.exists(f"{name}-{number}"):
+        number += 1
+    return f"{name}-{number}"
+
+
+async def _risk_of(volume: Volume, version: str, st: os.stat_result) -> Risk | None:
+    """Return the risk of discarding a conflict copy. It is None for a directory, or if the original is no older."""
+    if stat.S_ISDIR(st.st_mode):
+        return None
+    try:
+        file = await volume.lstat(await _real_file_of(volume, version))
+    except FileNotFoundError:
+        return Risk(f"there is no file {name_of(_file_of(version))}, so this may be the only copy", WITHOUT_FILE)
+    except OSError as error:
+        why = os.strerror(error.errno or errno.EIO)
+        return Risk(f"its file cannot be read ({why})", "beside a file that cannot be read")
+    return Risk("newer than its file", "newer than the file") if st.st_mtime_ns > file.st_mtime_ns else None
+
+
+def _file_of(version: str) -> str:
+    from volgraph.translators.common.cluster import file_of
+
+    above, name = os.path.split(version)
+    return os.path.join(above, os.fsdecode(file_of(os.fsencode(name))))
+
+
+async def _real_file_of(volume: Volume, version: str) -> str:
+    """Return the path of a conflict copy's original, even if the copy's name was truncated."""
+    from volgraph.translators.common.cluster import may_be_shortened, may_be_version_of
+
+    above, name = os.path.split(version)
+    if may_be_shortened(os.fsencode(name)) and not await volume.exists(_file_of(version)):
+        names = await volume.listdir(above)
+        files = [each for each in names if may_be_version_of(os.fsencode(name), os.fsencode(each))]
+        if len(files) == 1:
+            return os.path.join(above, files[0])
+    return _file_of(version)
+
+
+def versions_among(healed: Iterable[HealItem | Finding]) -> int:
+    """Count the conflict copies among these objects."""
+    from volgraph.translators.common.cluster import is_kept_version
+
+    return sum(is_kept_version(os.path.basename(item.path)) for item in healed if item.path is not None)
+
+
+async def _below(volume: Volume, path: str) -> Sequence[tuple[str, os.stat_result]]:
+    """Find the conflict copies at or below a path, or those of the file at that path.
+
+    A directory that was saved as a whole counts as one.
+    """
+    from volgraph.translators.common.cluster import is_kept_version
+
+    st = await volume.lstat(path)
+    if is_kept_version(os.fsencode(os.path.basename(path))):
+        return [(path, st)]
+    is_directory = stat.S_ISDIR(st.st_mode)
+    found, todo = [], [path if is_directory else os.path.dirname(path)]
+    while todo:
+        with suppress(CopiesDiffer):  # skip a directory until its own conflict is resolved
+            async for entry in volume.scandir(todo.pop()):
+                if is_kept_version(os.fsencode(entry.name)):
+                    if is_directory or _file_of(entry.path) == path:
+                        found.append((entry.path, stat_result(entry.iatt)))
+                elif is_directory and entry.is_dir():
+                    todo.append(entry.path)
+    return sorted(found, key=lambda each: each[0])
+
+
+# --- lost_files -------------------------------------------------------------------------------------------------------
+# heal --lost: list the files of a `cluster/unify` that no disk has any more, and remove their entries.
+
+
+async def lost_files(args: argparse.Namespace, where: VolumePath) -> int:
+    """List or discard lost files. While a disk is offline, nothing counts as lost and nothing is removed."""
+    words = SpecWords(where.spec, spec_options_of(args))
+    async with opened(args, where.spec) as volume:
+        try:
+            found = await look_over(volume.graph, where.path, change=args.discard, discard=args.discard)
+        except OSError as error:
+            if args.discard and error.errno == errno.ENOTCONN:
+                error.strerror = "nothing is removed, as a disk that is away may have the files"
+            raise
+        missing = missing_children(await present_state(volume.graph))
+    kind = "discarded" if args.discard else "lost"
+    for line in found_lines([each for each in found if each.kind in (kind, "failed")], words, where.path):
+        print(line)
+    print(f"{sum(each.kind == kind for each in found):,} {kind}")
+    for line in missing_lines(missing, words):
+        print(line)
+    return int(bool(missing) or any(each.kind == "failed" for each in found))
+
+
+# --- heal (main) ------------------------------------------------------------------------------------------------------
+
+ABOUT = (
+    "The output has a line for each object. `healed`: all copies are equal now. `pending`: a copy is away; heal again"
+    " when it is back. `conflict`: the copies have different versions, and a person has to decide; for each version"
+    " there is the command that keeps it. `failed`: an error, which the line names. `away`: a copy, or a part of the"
+    " volume, cannot be reached; the files of a part are not healed. Mirrors behind servers are healed too."
+    " The exit status is 1 if anything is left to do."
+)
+
+
+PROGRESS_SECONDS = 0.5
+SHOWN = 20
+"""The number of objects listed per kind, on a terminal or while a replica is filled. The rest are counted by directory.
+
+For objects still pending after a heal, the limit applies to any output.
+"""
+
+
+def register(commands: Any) -> None:
+    parser = add_command(commands, "heal", ABOUT)
+    parser.add_argument(
+        "spec",
+        metavar="SPEC[:/path]",
+        help="a volume; with a path, only what is at the path and below it",
+    )
+    parser.add_argument("--info", action="store_true", help="change nothing: only list what is to be healed or decided")
+    parser.add_argument(
+        "--verify",
+        "--full",
+        action="store_true",
+        help="compare all files of all copies, byte by byte, not only those that are known to differ",
+    )
+    _add_decisions(parser)
+    parser.add_argument(
+        "--rate",
+        type=byte_rate,
+        metavar="SIZE",
+        help="copy and compare at most so much a second, such as 20MB; without it, a heal leaves half of the time to"
+        " programs that work with the volume",
+    )
+    parser.add_argument(
+        "--list",
+        action="store_true",
+        help="print a line for each object, and for each name in conflict; without it, a terminal gets 20 of a kind,"
+        " and then their number by folder",
+    )
+    parser.add_argument("--format", choices=("text", "json"), default="text", help="default text")
+    add_spec_options(parser)
+    parser.set_defaults(run=lambda args: run(heal, args))
+
+
+def _add_decisions(parser: argparse.ArgumentParser) -> None:
+    """Add the options that list and resolve what a heal cannot decide by itself."""
+    parser.add_argument(
+        "--resolve",
+        metavar="RULE",
+        help="decide conflicts: keep the version of source=CHILD, or the newest, the largest, or that of the majority."
+        " The other versions stay beside it, as NAME.conflict-CHILD-DATE.jpg",
+    )
+    parser.add_argument(
+        "--versions", action="store_true", help="heal nothing: list the other versions that heals have kept so"
+    )
+    parser.add_argument(
+        "--lost",
+        action="store_true",
+        help="heal nothing: list the files of a cluster/unify that no disk has any more",
+    )
+    parser.add_argument(
+        "--discard",
+        action="store_true",
+        help="with --resolve or --versions: remove these other versions; with --lost: remove the names of these files",
+    )
+    parser.add_argument(
+        "--accept",
+        metavar="CHILD",
+        help="fill this copy from the others: its disk is new or restored, or its directory was empty from the start",
+    )
+    parser.add_argument(
+        "--join",
+        action="store_true",
+        help="with --accept: the disk belongs to another mirror, and its files are to be joined with those of this one",
+    )
+    parser.add_argument(
+        "--forget", metavar="CHILD", help="stop waiting for this copy or disk: it is dead, or has another use now"
+    )
+    parser.add_argument(
+        "--anyway",
+        action="store_true",
+        help="with --forget or --accept: go on with the other copies as they are, also if they are empty, old or not"
+        " complete",
+    )
+    parser.add_argument(
+        "--adopt",
+        action="store_true",
+        help="for a cluster/unify: enter files that only a disk has, such as those of a disk that was full before; this"
+        " also builds a lost namespace anew",
+    )
+    parser.add_argument(
+        "--keep",
+        metavar="CHILD",
+        default="",
+        help="for a file that is on several disks of a cluster/unify: keep the one of this disk, and remove the others",
+    )
+
+
+def _refuse_what_does_not_go_together(args: argparse.Namespace, where: VolumePath) -> None:
+    others = (args.info, args.verify, args.resolve is not None, args.accept, args.forget, args.adopt, args.keep)
+    for option, is_set in (("--versions", args.versions), ("--lost", args.lost)):
+        if is_set and (any(others) or args.format == "json" or args.versions is args.lost):
+            raise Usage(f"heal {option} does nothing else: type it alone, or with --discard")
+    if args.versions or args.lost:
+        return
+    if args.info and (args.verify or args.resolve is not None or args.discard or args.accept):
+        raise Usage("heal --info changes nothing: leave it out, or the other options")
+    if args.discard and args.resolve is None:
+        raise Usage(
+            "heal --discard: say with --resolve which version counts, or what else to remove: --versions or --lost"
+        )
+    if args.info and (args.adopt or args.keep):
+        raise Usage("heal --info changes nothing: leave it out, or the other options")
+    if args.keep and where.path in ("", "/"):
+        raise Usage("heal --keep: say of which file, as SPEC:/path")
+    if args.join and not args.accept:
+        raise Usage("heal --join: say with --accept which disk's files are to be joined")
+    if args.anyway and not (args.forget or args.accept):
+        raise Usage("heal --anyway: say with --forget or --accept which copy is lost for good")
+    if args.forget and args.format == "json":
+        raise Usage("heal --forget has no --format json: leave one of them out")
+
+
+async def heal(args: argparse.Namespace) -> int:
+    where = path_or_root(args.spec)
+    _refuse_what_does_not_go_together(args, where)
+    if args.versions:
+        return await kept_versions(args, where)
+    if args.lost:
+        return await lost_files(args, where)
+    if args.forget:
+        return await heal_forget(args, where)
+    words = SpecWords(where.spec, spec_options_of(args))
+    # Accept before opening the volume, which may be down until the replica is accepted.
+    before, old = await _accepted(args, where, words) if args.accept else (None, ())
+    adopted = await _namespaces_built(args, where) if args.adopt else []
+    limit = SHOWN if (args.accept or sys.stdout.isatty()) and not args.list else math.inf
+    healed = HealedLines(limit)
+    async with opened_to_look(args, where.spec) if args.info else opened_to_heal(args, where.spec) as volume:
+        async with saying_what_is_meant(volume, where):
+            with _saying_how_to_go_on(args):
+                report = await (volume.pending(where) if args.info else _healed(args, volume, where, healed))
+        if before is not None:
+            report.healed = [*(await with_paths(volume.graph, before)).healed, *report.healed]
+            await add_those_that_came_back(volume.graph, old, report)
+        try:
+            with _saying_how_to_go_on(args):
+                found = adopted + await look_over(volume.graph, where.path, args.adopt, args.keep, not args.info)
+                if not args.info and any(each.kind == "adopted" for each in found):
+                    # Only now can the mirrors below see these files and find that their replicas differ.
+                    again = await _healed(args, volume, where, healed)
+                    again.healed[:0] = report.healed
+                    again.unlisted += report.unlisted
+                    report = again
+        except OSError:
+            if report.items and args.format != "json":  # a later heal could not report the restored entries
+                healed.end(report.healed)
+                print(*lines_of(report, words, healed=False, limit=limit, all_names=args.list), sep="\n")
+            raise
+        # Query while the volume is open: a protocol client goes down as soon as it is closed.
+        out, advised, away = kept_out(volume.graph), await advice(volume.graph), _away(volume.graph)
+        tree = await present_state(volume.graph)
+        missing = missing_children(tree)
+        if (missing or not report.clean) and any(node.remote for node in volume.graph.nodes):
+            tree = await state_of(volume.graph)  # includes the volumes behind servers
+    all_seen = all(parent.is_mirror for parent, _ in missing)  # only a mirror has an offline child's files elsewhere
+    if missing and is_tiered(tree):  # an offline child may hide a subtree that needs a heal
+        all_seen = False
+    status = 0 if report.clean and all_seen and not out and not advised and not is_left(found) else 1
+    if args.format == "json":
+        print(json.dumps({**report_as_json(report, out, advised, missing), "found": found_as_json(found)}, indent=2))
+        return status
+    healed.end(report.healed)
+    waiting = limit if args.info or args.list else SHOWN  # keep the hints below from being buried
+    for line in lines_of(report, words, healed=False, limit=limit, all_names=args.list, pending=waiting):
+        print(line)
+    if not args.info and (count := versions_among(report.healed)):
+        print(f"{count:,} kept beside as another version. To list all such: {words.command('heal', '--versions')}")
+    for line in _what_helps(report, away, words, "heal again" if args.resolve is None else "type this again"):
+        print(printable(line))
+    for line in missing_lines(missing, words):
+        print(line)
+    for each in commands_for_servers(tree, words):
+        print(printable(f"{'':11}  {each.line}  # {each.purpose}"))
+    for line in found_lines(found, words, where.path, limit):
+        print(line)
+    for line in strange_owners(volume.graph, report):
+        print(line)
+    for name, why in out.items():
+        print(printable(f"{'kept out':11}  {name}: {why}"))
+        for each in commands_in(why, [name], words):
+            print(f"{'':11}  {each.line}  # {printable(each.purpose)}")
+    for name, what in advised.items():
+        print(printable(f"{name}: {what}"))
+    return status
+
+
+async def _accepted(
+    args: argparse.Namespace, where: VolumePath, words: SpecWords
+) -> tuple[HealReport, Sequence[OldNames]]:
+    """Accept a replica. Return what that healed, and the entries that only its disk had beforehand."""
+    async with entered(without_self_heal(await linked(args, where.spec)), args.wait, brief=True) as graph:
+        try:
+            with _saying_how_to_go_on(args):
+                old = await names_only_on(graph, args.accept)
+                return await accept(graph, args.accept, args.join, args.anyway), old
+        except OSError as error:
+            if error.errno == errno.ENOTCONN and "--forget" in str(error) and (known := await latest(graph)):
+                error.filename = f"{error.filename}; {known}"
+            elif error.errno == errno.ENOTCONN and not re.search("cannot be filled|can be accepted", str(error)):
+                error.add_note("when it is back, type this command again")  # it went offline midway
+            anyway = words.command("heal", "--accept", args.accept, "--anyway")
+            if error.errno == errno.ENODATA and ONLY_FORMER_DISK in str(error):
+                error.add_note(f"Bring that disk back. Only if it is lost for good, or was restored: {anyway}")
+            if error.errno == errno.ENODATA and TAKES_THE_PLACE in str(error):
+                error.add_note(
+                    f"If another machine has that copy, leave {args.accept} out of this spec: two machines cannot each"
+                    f" mirror one server. If {args.accept} is to replace it: {anyway}"
+                )
+            if error.errno in (errno.ENOSPC, errno.EDQUOT):
+                error.add_note(f"make some room there first, such as by {words.command('rm', path='/PATH')}")
+            raise
+
+
+async def _namespaces_built(args: argparse.Namespace, where: VolumePath) -> list[Finding]:
+    """Rebuild lost namespaces before opening the volume. A mirror of pools that all lost theirs is down."""
+    spec = without_self_heal(await linked(args, where.spec))
+    if not mirrors_pools(spec):
+        return []
+    async with entered(spec, args.wait, brief=True) as graph:
+        found = [] if graph.top.state is State.UP else await look_over(graph, adopt=True)
+    return [each for each in found if each.kind in ("adopted", "empty")]
+
+
+def _what_helps(report: HealReport, away: Sequence[str], words: SpecWords, go_on: str = "heal again") -> Iterator[str]:
+    """Yield advice on fixing the disks before the next heal. `go_on` is the step to take after freeing space."""
+    if report.split_brain and away:
+        yield f"before you decide, bring back {', '.join(away)}: a copy that is away may have the right version"
+    if unwritable := _that_say(report, errno.EROFS):
+        yield f"{', '.join(unwritable)} cannot be written: {words.command('status')} says what helps; then heal again"
+    if _has_damage(report):
+        yield f"unmount the damaged disk, repair it with fsck, mount it again, and then: {words.command('heal')}"
+    if failing := _that_cannot(report):
+        yield (
+            f"the disk of {', '.join(failing)} is failing (dmesg tells more): replace it once the other copies have all"
+            " files. A file that no copy can read: restore it from a backup, or rescue it from the disk with ddrescue"
+        )
+    if crowded := _that_say(report, errno.E2BIG):
+        yield (
+            f"the extended attributes of a file exceed the limit of the file system of {', '.join(crowded)}: remove"
+            " the largest (getfattr -d -m - lists them), then heal again"
+        )
+    if full := _that_say(report, errno.ENOSPC, errno.EDQUOT):
+        room = words.command("rm", path="/PATH")
+        yield f"{', '.join(full)} has no room: make some first, such as by {room}; then {go_on}"
+
+
+def _has_damage(report: HealReport) -> bool:
+    """Detect a damaged file system from the reason text, which also works for another process's report."""
+    from volgraph.translators.cluster.afr.report import DAMAGED_ON
+
+    return any(DAMAGED_ON in item.reason for item in report.failed)
+
+
+def _that_cannot(report: HealReport) -> list[str]:
+    """Return the replicas whose disks failed with EIO while reading or writing file data."""
+    said = re.compile(rf"\b(?:not read|not healed|;) on (\S+): {re.escape(os.strerror(errno.EIO))}")
+    return sorted({copy for item in report.failed for copy in said.findall(item.reason)})
+
+
+def _that_say(report: HealReport, *codes: int) -> list[str]:
+    """Return the replicas on which the heal hit one of these errnos."""
+    found = set[str]()
+    for item in (*report.failed, *report.pending):
+        for text in map(os.strerror, codes):
+            if text in item.reason:
+                copies = {*item.blamed, *item.sources}
+                told = {
+                    copy for copy in copies if f"{copy}: {text}" in item.reason or f"{text}: {copy!r}" in item.reason
+                }
+                found |= told or set(item.blamed)
+    return sorted(found)
+
+
+def _away(graph: Graph) -> list[str]:
+    """Return the offline replicas of all mirrors."""
+    if (owner := owner_of(graph)) is not None:
+        return owner.away
+    names = children_of_mirrors(graph)
+    return [node.name for node in graph.nodes if node.name in names and node.state is State.DOWN]
+
+
+@contextmanager
+def _saying_how_to_go_on(args: argparse.Namespace) -> Iterator[None]:
+    """If filling a replica is interrupted, print that it is incomplete and how to resume."""
+    try:
+        yield
+    except anyio.get_cancelled_exc_class():
+        if args.accept:
+            text = f"{args.accept} is being filled and not complete: heal --accept {args.accept} goes on"
+            print(printable(f"volgraph: {text}"), file=sys.stderr)
+        raise
+
+
+async def _healed(args: argparse.Namespace, volume: Volume, where: VolumePath, healed: HealedLines) -> HealReport:
+    """Heal, printing each object as soon as it is healed if its path is already known."""
+
+    def step(report: HealReport) -> None:
+        line.healed(len(report.healed))
+        for item in report.healed:
+            if item.path is not None and args.format == "text":
+                healed.show(item)
+
+    how = {"resolve": args.resolve, "verify": args.verify or args.accept is not None, "discard": args.discard}
+    with _progress_shown(volume, f"{where}: {'comparing all copies' if args.verify else 'healing'}") as line:
+        return await volume.heal(where, **how, progress=step, rate=args.rate)
+
+
+@contextmanager
+def _progress_shown(volume: Volume, title: str) -> Iterator[ProgressLine]:
+    """Show a heal's progress, speed and time left: live on a terminal, otherwise once a minute."""
+    over = False
+
+    async def look(line: ProgressLine) -> None:
+        while not over:
+            line.progressed(progress_of(volume.status()))
+            await anyio.sleep(PROGRESS_SECONDS)
+
+    with at_work(title, NowAndThen(title, time.monotonic).say) as say:
+        line = ProgressLine(say, time.monotonic)
+        volume.graph.tasks.start_daemon(look(line))
+        try:
+            yield line
+        finally:
+            over = True
+
+
+@asynccontextmanager
+async def opened_to_heal(args: argparse.Namespace, spec: str) -> AsyncIterator[Volume]:
+    """Open a volume with background healing off, since those heals would be missing from the output."""
+    async with started(without_self_heal(await linked(args, spec)), args.wait, brief=True) as graph:
+        volume = Volume(graph, label=spec)
+        try:
+            yield volume
+        finally:
+            volume.close()
+
+
+@asynccontextmanager
+async def opened_to_look(args: argparse.Namespace, spec: str) -> AsyncIterator[Volume]:
+    """Open a volume for inspection, with background healing off."""
+    async with entered(without_self_heal(await linked(args, spec)), args.wait, brief=True) as graph:
+        if graph.top.state is not State.UP:
+            raise not_connected(graph, args.wait)
+        await warn_of_missing_copies(graph)
+        await warn_if_new(graph, spec)
+        volume = Volume(graph, label=spec)
+        try:
+            yield volume
+        finally:
+            volume.close()

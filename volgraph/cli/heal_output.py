@@ -1,0 +1,388 @@
+"""The text output of `volgraph heal`: one line per object, and the commands that resolve each conflict."""
+
+from __future__ import annotations
+
+import math
+import os
+import sys
+from collections import Counter, deque
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from itertools import groupby
+from pathlib import PurePosixPath
+from typing import TYPE_CHECKING, Any
+
+import attrs
+
+from volgraph.graph._attrs import define, field, frozen
+from volgraph.graph.status import HealProgress
+from volgraph.graph.translator import IN_SPEC
+from volgraph.volspec.errors import printable
+
+from ..admin.health import commands_in, duration, fills_new_disk, may_be_new, ways_back
+from ..text import SpecWords, human
+from .common import ByFolder
+from .files import when
+
+if TYPE_CHECKING:
+    from volgraph.graph.status import NodeStatus
+    from volgraph.translators.cluster.afr.report import Conflict, HealItem, HealReport, NameChange, Version
+    from volgraph.translators.cluster.unify.maintenance.fsck import Finding
+
+
+def lines_of(
+    report: HealReport,
+    spec: SpecWords,
+    healed: bool = True,
+    limit: float = math.inf,
+    all_names: bool = False,
+    pending: float = math.inf,
+) -> Iterator[str]:
+    """Yield a line per object, the lines for each conflict, and the totals.
+
+    Healed objects are listed only if `healed` is set. Beyond `limit` objects of one kind, or `pending` pending ones,
+    the rest are counted by directory. With `all_names`, files that differ only in owner or mode are named too.
+    """
+    conflicts = list(_conflicts(report.split_brain))
+    done = report.healed if healed else ()
+    for title, items in (("healed", done), ("pending", report.pending), ("failed", report.failed)):
+        more = ByFolder(title)
+        for number, item in enumerate(items):
+            if number < (min(limit, pending) if title == "pending" else limit):
+                yield line_of(title, item)
+            else:
+                more.add(_path(item), _about_item(item))
+        yield from more.lines()
+    removed = [(item, each) for item in report.items for each in item.removed]
+    came_back = [(item, each) for item in report.items for each in item.came_back]
+    yield from _name_lines("removed", "on", removed, limit)
+    yield from _name_lines("came back", "from", came_back, limit)
+    yield from _conflict_lines(conflicts, spec, limit, all_names)
+    counts = (len(report.healed), len(report.pending), len(conflicts), len(report.failed))
+    more_counts = f", {len(removed):,} removed" * bool(removed) + f", {len(came_back):,} came back" * bool(came_back)
+    yield "{} healed, {} pending, {} in conflict, {} failed".format(*counts) + more_counts
+
+
+def missing_lines(missing: Iterable[tuple[NodeStatus, NodeStatus]], spec: SpecWords) -> Iterator[str]:
+    """Yield a line per offline child, followed by the commands that help. `missing` has (parent, child) pairs.
+
+    For example: `away         part b: nas:/b: Connection refused`.
+    """
+    for parent, child in missing:
+        reason = f": {child.reason}" if child.reason else ""
+        back = f" ({ways_back(child).replace(IN_SPEC, f'in {spec.name}')})" if ways_back(child) else ""
+        yield printable(f"{'away':11}  {'copy' if parent.is_mirror else 'part'} {child.name}{reason}{back}")
+        new = [fills_new_disk(child, spec)] if parent.is_mirror and may_be_new(child) else []
+        for each in (*commands_in(f"{child.reason} {ways_back(child)}", [child.name], spec), *new):
+            yield printable(f"{'':11}  {each.line}  # {each.purpose}")
+
+
+def _name_lines(title: str, word: str, names: Sequence[tuple[HealItem, NameChange]], limit: float) -> Iterator[str]:
+    """Yield lines for entries that a heal removed from a replica or restored from it: `removed  /x.jpg  on b`."""
+    more = ByFolder(title)
+    found = sorted((os.path.join(_path(item), os.fsdecode(each.path)), f"  {word} {each.copy}") for item, each in names)
+    for number, (path, about) in enumerate(found):
+        if number < limit:
+            yield printable(f"{title:11}  {path}{about}")
+        else:
+            more.add(path, about)
+    yield from more.lines()
+
+
+@define(eq=False)
+class HealedLines:
+    """Prints a line for each healed object, without duplicates."""
+
+    limit: float
+    """Beyond this many lines, objects are counted by directory."""
+    _printed: Counter[str] = field(init=False, factory=Counter)
+    _count: int = field(init=False, default=0)
+    _more: ByFolder = field(init=False, factory=lambda: ByFolder("healed"))
+
+    def show(self, item: HealItem) -> None:
+        """Print or count an object that has just been healed."""
+        line = line_of("healed", item)
+        self._printed[line] += 1
+        self._count += 1
+        if self._count <= self.limit:
+            print(line, flush=True)
+        else:
+            self._more.add(_path(item), _about_item(item))
+
+    def end(self, items: Iterable[HealItem]) -> None:
+        """Finish the output. `items` are all healed objects, including those whose path was found only at the end."""
+        for item in items:
+            line = line_of("healed", item)
+            if self._printed[line]:
+                self._printed[line] -= 1
+            else:
+                self.show(item)
+                self._printed[line] -= 1
+        for line in self._more.lines():
+            print(line)
+
+
+def line_of(title: str, item: HealItem) -> str:
+    return printable(f"{title:11}  {_path(item)}{_about_item(item)}")
+
+
+def _about_item(item: HealItem) -> str:
+    behind = f"  on {', '.join(item.blamed)}" if item.blamed else ""
+    return f"{behind}{f'  ({item.reason})' if item.reason else ''}"
+
+
+def _path(item: HealItem) -> str:
+    return item.gfid.text if item.path is None else os.fsdecode(item.path)
+
+
+@frozen
+class ConflictAt:
+    """A conflict with its path."""
+
+    path: str
+    conflict: Conflict
+
+    @property
+    def of_attributes(self) -> bool:
+        return self.conflict.reason.startswith(tuple(OF_MANY))
+
+    @property
+    def kind(self) -> tuple[str, str]:
+        """The grouping key: directory and reason."""
+        return os.path.dirname(self.path), self.conflict.reason
+
+
+MANY = 5
+"""More conflicts of one kind than this are printed and resolved as a group. Attribute conflicts always are."""
+OF_MANY = {"it belongs to ": "belong to ", "its mode is ": "have the mode "}
+"""Maps the start of an attribute conflict's reason from its singular form to its plural form."""
+
+
+def _conflicts(items: Iterable[HealItem]) -> Iterator[ConflictAt]:
+    """Yield one conflict per path, even if both the entry and the object it names are in conflict."""
+    from volgraph.translators.cluster.afr.report import Conflict
+
+    seen = set[str]()
+    for item in items:
+        for each in item.conflicts or (Conflict(item.reason),):
+            path = os.path.join(_path(item), os.fsdecode(each.name)) if each.name else _path(item)
+            if path not in seen:
+                seen.add(path)
+                yield ConflictAt(path, each)
+
+
+def _conflict_lines(conflicts: Sequence[ConflictAt], spec: SpecWords, limit: float, all_names: bool) -> Iterator[str]:
+    """Yield a line per conflict, then a line per version with the command that keeps it."""
+    example = ""
+    counts = Counter(each.kind for each in conflicts)
+    below = Counter(os.fspath(above) for each in conflicts for above in PurePosixPath(each.path).parents)
+
+    def group_of(each: ConflictAt) -> tuple[str, str]:
+        return each.kind if each.of_attributes or counts[each.kind] > MANY else (each.path, "")
+
+    for (path, _), found in groupby(sorted(conflicts, key=group_of), group_of):
+        group = list(found)
+        conflict = group[0].conflict
+        if len(group) > 1:
+            yield printable(f"{'conflict':11}  {path}: {len(group):,} {_of_many(group)}")
+            about = {each.copy: "" for each in conflict.versions}
+        else:
+            path = group[0].path
+            yield printable(f"{'conflict':11}  {path}  ({conflict.reason})")
+            about = {each.copy: _about(each) for each in conflict.versions}
+        if not path.startswith("/"):  # the object has no path on any replica, so no command can name it
+            continue
+        widths = [max(map(len, words), default=0) for words in (about, about.values())]
+        for copy, text in about.items():
+            command = spec.command("heal", "--resolve", f"source={copy}", path=path)
+            yield f"    {printable(f'{copy:{widths[0]}}  {text:>{widths[1]}}').rstrip()}  {command}"
+            if not group[0].of_attributes:
+                whole = ["-r"] if any(each.kind == "directory" for each in conflict.versions) else []
+                example = example or spec.command("cp", *whole, "--copy", copy, path=group[0].path)
+        if len(group) > 1 and (all_names or not group[0].of_attributes):
+            shown = sorted(each.path for each in group)
+            yield from (printable(f"    {each}") for number, each in enumerate(shown) if number < limit)
+            if len(shown) > limit:
+                yield f"    To see {len(shown) - int(limit):,} more: {spec.command('heal', '--info', '--list')}"
+        others = below[path] - (len(group) if len(group) > 1 else 0)
+        if others:
+            yield printable(f"    Each of these commands also decides the other conflicts below {path}: {others:,}")
+    if example:
+        yield f"To read a version first: {example} HERE"
+
+
+def _about(version: Version) -> str:
+    size = f"{version.size:,} byte{'' if version.size == 1 else 's'}" if version.kind == "file" else version.kind
+    return f"{size}  {when(version.mtime_ns // 10**9)}"
+
+
+def _of_many(group: Sequence[ConflictAt]) -> str:
+    """Describe a group of conflicts, such as `files belong to 1000:1000 on a, to 0:0 on b`."""
+    if not group[0].of_attributes:
+        return f"names ({group[0].conflict.reason}); heal --info with the path of one shows its versions"
+    kinds = {version.kind for each in group for version in each.conflict.versions}
+    reason = group[0].conflict.reason
+    start = next(start for start in OF_MANY if reason.startswith(start))
+    return f"{'files' if kinds == {'file'} else 'names'} {OF_MANY[start]}{reason.removeprefix(start)}"
+
+
+# --- heal_json --------------------------------------------------------------------------------------------------------
+# The output of `volgraph heal --format json`.
+
+
+def report_as_json(
+    report: HealReport,
+    kept_out: Mapping[str, str],
+    advice: Mapping[str, str],
+    missing: Iterable[tuple[NodeStatus, NodeStatus]],
+) -> dict[str, Any]:
+    """Return the report as a JSON value. Undecodable bytes in names become U+DC80 to U+DCFF, as in `os.fsdecode`."""
+    return {
+        "healed": list(map(_item, report.healed)),
+        "pending": list(map(_item, report.pending)),
+        "conflicts": list(map(_item, report.split_brain)),
+        "failed": list(map(_item, report.failed)),
+        "kept_out": dict(kept_out),
+        "advice": dict(advice),
+        "away": {child.name: child.reason for _, child in missing},
+    }
+
+
+def _item(item: HealItem) -> dict[str, Any]:
+    return {
+        "path": None if item.path is None else os.fsdecode(item.path),
+        "gfid": item.gfid.text,
+        "blamed": list(item.blamed),
+        "sources": list(item.sources),
+        "reason": item.reason,
+        "conflicts": list(map(_conflict, item.conflicts)),
+        "removed": [{"copy": each.copy, "name": os.fsdecode(each.path)} for each in item.removed],
+        "came_back": [{"copy": each.copy, "name": os.fsdecode(each.path)} for each in item.came_back],
+    }
+
+
+def _conflict(conflict: Conflict) -> dict[str, Any]:
+    versions = [attrs.asdict(version) for version in conflict.versions]
+    return {"reason": conflict.reason, "name": os.fsdecode(conflict.name), "versions": versions}
+
+
+# --- heal_progress ----------------------------------------------------------------------------------------------------
+# The progress line of a heal: `42 %, 1,234 of 2,900, 18.3 MiB/s, 3 min left`.
+
+LINE_SECONDS = 60.0
+LOOKED_BACK = 20
+"""The number of samples over which the speed is averaged, since heals are bursty."""
+
+
+class Speed:
+    """The moving average rate of a byte counter, per second."""
+
+    def __init__(self, now: Callable[[], float]) -> None:
+        self._now = now
+        self._seen: deque[tuple[float, int]] = deque(maxlen=LOOKED_BACK)
+
+    def of(self, count: int) -> float:
+        if self._seen and count < self._seen[-1][1]:  # a new heal has started
+            self._seen.clear()
+        self._seen.append((self._now(), count))
+        (began, before), (now, _) = self._seen[0], self._seen[-1]
+        return (count - before) / (now - began) if now > began else 0.0
+
+
+class NowAndThen:
+    """Prints progress to stderr once a minute, for output that is not a terminal."""
+
+    def __init__(self, title: str, now: Callable[[], float]) -> None:
+        self._title = title
+        self._now = now
+        self._said_at = now()
+
+    def say(self, text: str) -> None:
+        if self._now() - self._said_at >= LINE_SECONDS:
+            self._said_at = self._now()
+            print(printable(f"volgraph: {self._title}: {text}"), file=sys.stderr, flush=True)
+
+
+class ProgressLine:
+    """The progress display of one heal. `say` replaces the displayed text."""
+
+    def __init__(self, say: Callable[[str], None], now: Callable[[], float]) -> None:
+        self._say = say
+        self._speed = Speed(now)
+        self._healed = 0
+        self._progress = ""
+
+    def healed(self, count: int) -> None:
+        self._healed += count
+        self._show()
+
+    def progressed(self, progress: HealProgress | None) -> None:
+        if progress is not None:
+            self._progress = f", {progress_line(progress, self._speed.of(progress.bytes))}"
+            self._show()
+
+    def _show(self) -> None:
+        self._say(f"{self._healed:,} healed{self._progress}")
+
+
+def progress_line(progress: HealProgress, speed: float) -> str:
+    words = [] if progress.fills else [f"{progress.percent} %", f"{progress.done:,} of {progress.total:,}"]
+    words.append(f"{human(int(speed))}/s")
+    if progress.seconds_left is not None:
+        words.append(f"{duration(progress.seconds_left)} left")
+    return ", ".join(words)
+
+
+# --- found_lines ------------------------------------------------------------------------------------------------------
+# The output of `volgraph heal` for a `cluster/unify`: one line per finding, and the commands that fix them.
+
+
+def found_lines(found: Sequence[Finding], spec: SpecWords, path: str = "/", limit: float = math.inf) -> Iterator[str]:
+    """Yield the lines for the findings under `path`. Beyond `limit` per kind, findings are only counted."""
+    shown = Counter[str]()
+    adopt, lost = spec.command("heal", "--adopt"), sum(each.kind == "lost" for each in found)
+    for each in found:
+        if each.kind == "empty":
+            yield f"{each.kind:11}  {', '.join(each.children)}  (new, or not mounted?)"
+            name = each.children[0] if len(each.children) == 1 else "NAME"
+            yield "    if it was not mounted, mount it, and then type:"
+            yield from (f"    {command}" for command in (spec.command("heal", "--accept", name), adopt))
+            continue
+        if each.kind == "few":
+            continue
+        shown[each.kind] += 1
+        if shown[each.kind] > limit:
+            continue
+        at = os.fsdecode(each.path)
+        where = f"  on {', '.join(each.children)}" if each.children else ""
+        yield printable(f"{each.kind:11}  {at}{where}{f'  ({each.note})' if each.note else ''}")
+        if each.kind == "double":
+            for child in each.children:
+                yield f"    {spec.command('heal', '--keep', child, path=at)}"
+    for kind, count in shown.items():
+        if count > limit:
+            yield f"{kind:11}  {count - int(limit):,} more. With --list each has a line"
+    if shown["double"]:
+        yield "--keep removes the other versions of the file: copy those that you need from their disks first"
+    if lost:
+        names = "its name" if lost == 1 else f"these {lost:,} names"
+        remove = spec.command("heal", "--lost", "--discard", path=path if path != "/" else "")
+        yield f"If fsck or a person has removed a file on its disk, the bytes may still be there. At once: {adopt}"
+        yield "To restore lost files from a backup, remove their names first: rsync would skip them"
+        yield f"If the disk with the contents does not come back, this removes {names}: {remove}"
+    if any(each.kind == "stray" for each in found):
+        yield f"To enter the strays into the volume: {adopt}"
+    for few in (each.note for each in found if each.kind == "few"):
+        files = "1 file has" if few == "1" else f"{few} files have"
+        yield f"{files} fewer copies than the pattern asks for. To make them: {spec.command('balance')}"
+
+
+def is_left(found: Sequence[Finding]) -> bool:
+    """Return whether any finding needs the operator's attention."""
+    return any(each.kind not in ("adopted", "discarded", "empty", "few", "older", "skipped") for each in found)
+
+
+def found_as_json(found: Sequence[Finding]) -> list[dict[str, Any]]:
+    return [
+        {"kind": each.kind, "path": os.fsdecode(each.path), "children": list(each.children), "note": each.note}
+        for each in found
+    ]

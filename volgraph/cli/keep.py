@@ -1,0 +1,192 @@
+"""keep: hold a volume open and keep it healthy. `serve` shares these functions."""
+
+from __future__ import annotations
+
+import argparse
+import logging
+import math
+import shlex
+import shutil
+import signal
+import sys
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import TYPE_CHECKING, Any
+
+import anyio
+
+from volgraph.graph import Graph
+from volgraph.graph.options import duration
+
+from .common import WAIT_SECONDS, add_command, add_spec_options, byte_rate, from_stdin, linked, run, spec_options_of
+
+if TYPE_CHECKING:
+    from ..daemon.daemon import Plan
+
+log = logging.getLogger("volgraph")
+
+ABOUT = (
+    "It heals a copy that is back, and what a copy has missed; it logs each copy that is lost or back, each heal and"
+    " each conflict. A volume that is down is waited for. While"
+    " another program has its disks, that one heals, and this one waits for its turn."
+)
+
+
+def register(commands: Any) -> None:
+    parser = add_command(commands, "keep", ABOUT)
+    parser.add_argument(
+        "spec", metavar="SPEC", help="a file, or gluster://HOST[:PORT]/ID; - reads the text of a spec from stdin"
+    )
+    add_keeping_options(parser)
+    parser.add_argument(
+        "--until-idle",
+        type=_time,
+        metavar="TIME",
+        help="end as soon as no client has been attached for so long; else only SIGTERM or Ctrl-C ends it",
+    )
+    add_spec_options(parser)
+    parser.set_defaults(run=lambda args: run(keep, args))
+
+
+def add_keeping_options(parser: argparse.ArgumentParser) -> None:
+    """Add the options common to `keep` and `serve`."""
+    parser.add_argument(
+        "--on-event",
+        type=_command,
+        default=[],
+        metavar="COMMAND",
+        help="run this for each event, without a shell. The environment variables VOLGRAPH_EVENT (lost, back, kept-out,"
+        " down, up, healed, removed, conflict, versions, strays, failing or verified), VOLGRAPH_TEXT and others tell"
+        " what has happened",
+    )
+    parser.add_argument(
+        "--verify-every",
+        type=_interval,
+        metavar="TIME",
+        help="compare all files of all copies, byte by byte, so long after the last time, such as 30d. This"
+        " works a fifth of the time, goes on after a restart, and lets every heal go first",
+    )
+    parser.add_argument(
+        "--rate",
+        type=byte_rate,
+        default=math.inf,
+        metavar="SIZE",
+        help="with --verify-every: compare at most so much a second, such as 20MB",
+    )
+    parser.add_argument(
+        "--http",
+        type=_http_address,
+        metavar="[HOST:]PORT",
+        help="serve a page that shows how the volume is, with /health.json and /metrics (for Prometheus); without HOST"
+        " only to this machine",
+    )
+
+
+async def keep(args: argparse.Namespace) -> int:
+    from ..daemon.daemon import until_idle
+    from ..daemon.events import logging_to_stderr
+
+    graph = from_stdin(args) if args.spec == "-" else await linked(args, args.spec)
+    with logging_to_stderr(), anyio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
+        if args.until_idle is None and _describes_server(graph):
+            log.warning("keep exports nothing: to serve %s as well, run volgraph serve instead", args.spec)
+        if args.until_idle is None and not await _has_turn(args, graph, signals):
+            return 0
+        async with keeping(args, graph), anyio.create_task_group() as ends:
+
+            async def end_when_idle() -> None:
+                await until_idle(graph, args.until_idle)
+                ends.cancel_scope.cancel()
+
+            if args.until_idle is not None:
+                ends.start_soon(end_when_idle)
+            print(f"keeping {graph.top.name}", flush=True)
+            async for _ in signals:
+                ends.cancel_scope.cancel()
+    return 0
+
+
+def _describes_server(graph: Graph) -> bool:
+    return graph.spec is not None and any(each.type.text == "protocol/server" for each in graph.spec.volumes.values())
+
+
+async def _has_turn(args: argparse.Namespace, graph: Graph, signals: AsyncIterator[signal.Signals]) -> bool:
+    """Wait while another process owns the bricks. Return False if a signal arrives first."""
+    from ..daemon.daemon import ServiceManager
+    from ..sharing.acquire import turn
+
+    ended: list[OSError | None] = []
+
+    def waits_for(busy: OSError) -> None:
+        text = f"{busy.filename}, which heals the copies meanwhile. This program takes over when that one ends"
+        log.warning("%s", text)
+        manager = ServiceManager()
+        manager.ready()  # otherwise systemd's start timeout would kill us
+        manager.status(text)
+
+    async def wait() -> None:
+        try:
+            await turn(graph, args.wait, waits_for)
+            ended.append(None)
+        except OSError as error:
+            ended.append(error)
+        group.cancel_scope.cancel()
+
+    async with anyio.create_task_group() as group:
+        group.start_soon(wait)
+        async for _ in signals:
+            group.cancel_scope.cancel()
+    if ended and ended[0] is not None:
+        raise ended[0]
+    return bool(ended)
+
+
+@asynccontextmanager
+async def keeping(args: argparse.Namespace, graph: Graph) -> AsyncIterator[None]:
+    """Open a graph as its owner and run the daemon tasks. Other processes attach to this one."""
+    from ..daemon.daemon import kept
+    from ..sharing.acquire import owned
+
+    async with owned(graph, getattr(args, "wait", WAIT_SECONDS)), kept(graph, _plan(args)) as url:
+        if url:
+            print(f"{url} shows how it is", flush=True)
+        yield
+
+
+def _plan(args: argparse.Namespace) -> Plan:
+    from ..daemon.daemon import Plan
+    from ..text import SpecWords
+
+    spec = SpecWords("SPEC" if args.spec == "-" else args.spec, spec_options_of(args))
+    return Plan(spec, getattr(args, "wait", WAIT_SECONDS), args.on_event, args.verify_every, args.rate, args.http)
+
+
+def _command(text: str) -> list[str]:
+    """Split a command into argv without a shell, and check that the program exists."""
+    try:
+        words = shlex.split(text)
+    except ValueError as error:
+        raise argparse.ArgumentTypeError(f"{text!r}: {error}: close the quotes") from None
+    if not words or shutil.which(words[0]) is None:
+        raise argparse.ArgumentTypeError(f"{text!r}: no such program: write its path, and words after it if needed")
+    return words
+
+
+def _time(text: str) -> float:
+    try:
+        return float(duration(0).read(text))
+    except ValueError as error:
+        raise argparse.ArgumentTypeError(str(error)) from None
+
+
+def _interval(text: str) -> float:
+    if text.isdecimal():
+        print(f"volgraph: --verify-every {text} means {text} seconds; {text}d means days", file=sys.stderr)
+    return _time(text)
+
+
+def _http_address(text: str) -> tuple[str, int]:
+    host, _, port = text.rpartition(":")
+    if not port.isascii() or not port.isdecimal() or int(port) > 65535:
+        raise argparse.ArgumentTypeError(f"{text!r}: write a port, such as 8080, or 127.0.0.1:8080")
+    return host.removeprefix("[").removesuffix("]") or "127.0.0.1", int(port)

@@ -1,0 +1,164 @@
+"""mount: make a volume available as a directory."""
+
+from __future__ import annotations
+
+import argparse
+import logging
+import os
+import signal
+import sys
+from collections.abc import Awaitable, Callable
+from contextlib import ExitStack
+from typing import Any
+
+import anyio
+
+from ..fuse import CACHE_SECONDS
+from .common import add_command, add_spec_options, require_spec_first, run, seconds, spec_options_of
+from .parser import close_to
+
+# --- mount_options ----------------------------------------------------------------------------------------------------
+# `volgraph mount -o ro,cache=5`: mount options in the syntax of mount(8).
+#
+# Options accumulate over repeated `-o`, and the later of two opposites wins. An unknown option is refused, because a
+# misspelt `ro` would allow writes.
+
+OWN = ("ro", "noexec", "sync", "dirsync", "nosymfollow", "allow_other", "cache", "wait")
+OPPOSITES = {"rw": "ro", "exec": "noexec", "async": "sync", "symfollow": "nosymfollow"}
+"""Each option that clears a mount flag, and that flag."""
+UNSUPPORTED = ("suid", "dev", "mand", "context", "fscontext", "defcontext", "rootcontext")
+"""Accepted with a warning."""
+_IGNORED = """
+    defaults auto noauto nofail _netdev _rnetdev user nouser users owner group comment remount silent loud helper
+    uhelper fsname subtype nosuid nodev nomand default_permissions iversion noiversion
+    atime noatime diratime nodiratime relatime norelatime strictatime nostrictatime lazytime nolazytime
+"""
+IGNORED = frozenset(_IGNORED.split())
+"""Meant for mount(8) or systemd, always in effect, or decided by the file systems of the bricks."""
+IGNORED_PREFIXES = ("x-", "X-")
+"""As in `x-systemd.automount`."""
+KNOWN = IGNORED.union(OWN, OPPOSITES, UNSUPPORTED)
+
+
+def parse_options(text: str) -> list[tuple[str, float | None]]:
+    """Parse one `-o` argument into names, each with its seconds if it takes any. Raise ArgumentTypeError."""
+    options = []
+    for each in text.split(","):
+        name, _, value = each.partition("=")
+        if name in KNOWN:
+            options.append((name, seconds(value) if name in ("cache", "wait") else None))
+        elif name and not name.startswith(IGNORED_PREFIXES):
+            hint = close_to(name.replace("-", "_"), OWN) or close_to(name, KNOWN) or f": it has {', '.join(OWN)}"
+            raise argparse.ArgumentTypeError(f"a mount has no option '{name}'{hint}")
+    return options
+
+
+def apply_options(args: argparse.Namespace) -> None:
+    """Apply `args.o` to the other arguments and set `args.flags`. `rw` does not undo `--read-only`."""
+    args.flags = set()
+    for name, value in args.o:
+        if name == "allow_other":
+            args.allow_other = True
+        elif name == "cache":
+            args.cache = value
+        elif name == "wait":
+            args.wait, args.patient = value, True
+        elif name in OWN:
+            args.flags.add(name)
+        elif name in OPPOSITES:
+            args.flags.discard(OPPOSITES[name])
+        elif name in UNSUPPORTED:
+            print(f"warning: mount option {name} is not supported and has no effect", file=sys.stderr)
+
+
+# --- mount (main) -----------------------------------------------------------------------------------------------------
+
+STAYS_SECONDS = 0.5
+"""How long a background mount must survive before the command reports success.
+
+Nobody would notice it exit later, and writes would then land on the file system underneath the mount point.
+"""
+
+
+def register(commands: Any) -> None:
+    parser = add_command(commands, "mount", "`volgraph unmount DIR`, Ctrl-C or SIGTERM ends it.")
+    parser.add_argument("spec", metavar="SPEC", help="a file, or gluster://HOST[:PORT]/ID")
+    parser.add_argument("directory", metavar="DIR", help="an empty directory")
+    parser.add_argument("--background", action="store_true", help="return as soon as the directory can be used")
+    parser.add_argument("--read-only", action="store_true", help="refuse all changes")
+    parser.add_argument(
+        "--allow-other", action="store_true", help="let other users in, too, each with their own rights"
+    )
+    parser.add_argument(
+        "--cache",
+        type=seconds,
+        default=CACHE_SECONDS,
+        metavar="SECONDS",
+        help="how long the kernel may remember names and attributes if it hears of no change (default"
+        f" {CACHE_SECONDS:g})",
+    )
+    parser.add_argument(
+        "-o",
+        type=parse_options,
+        action="extend",
+        default=[],
+        metavar="OPTIONS",
+        help="options as in mount(8), such as ro,noexec,sync; may be repeated",
+    )
+    add_spec_options(parser)
+    parser.set_defaults(run=start)
+
+
+def start(args: argparse.Namespace) -> int:
+    require_spec_first("mount", args.spec, args.directory)
+    apply_options(args)
+    if not args.background:
+        from ..daemon.daemon import ServiceManager
+
+        return int(run(mount, args, ServiceManager().ready))
+    from ..fuse.mount import in_background
+
+    return in_background(lambda ready: int(run(mount, args, ready)))
+
+
+async def mount(args: argparse.Namespace, ready: Callable[[], None]) -> int:
+    """Serve the mount until it is unmounted or a signal arrives."""
+    from ..daemon.daemon import tell_states
+    from ..daemon.schedule import look_for_stale_copies
+    from ..fuse.mount import mounted
+    from ..fuse.mountpoint import usable
+    from ..opening import SCHEME, volume_on
+    from ..text import SpecWords
+    from .common import linked, one_volume, warn_if_new
+
+    logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s")
+    graph = one_volume(await linked(args, args.spec), args.spec)
+    usable(graph, args.directory)  # fail early, not after waiting for the volume
+    source = args.spec if args.spec.startswith(SCHEME) else os.path.abspath(args.spec)
+    how = {"cache": args.cache, "read_only": args.read_only, "allow_other": args.allow_other, "flags": args.flags}
+    with ExitStack() as last:
+        async with volume_on(graph, args.wait, args.spec) as volume:
+            await warn_if_new(volume.graph, args.spec)
+            look_for_stale_copies(volume.graph)
+            volume.graph.tasks.start_daemon(tell_states(volume.graph, SpecWords(args.spec, spec_options_of(args))))
+            with anyio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
+                async with (
+                    mounted(volume.graph, args.directory, source=source, options=spec_options_of(args), **how) as mount,
+                    anyio.create_task_group() as ends,
+                ):
+                    last.enter_context(mount.sign.dup())  # hold the liveness socket until the volume is closed
+                    if args.background:
+                        await anyio.sleep(STAYS_SECONDS)
+                    waits = sys.stdout.isatty() and not args.background
+                    how_to_go_on = " (Ctrl-C ends it; with --background the command returns)" if waits else ""
+                    print(f"{args.spec} is mounted at {args.directory}{how_to_go_on}", flush=True)
+                    ready()
+                    ends.start_soon(_cancel_after, mount.unmounted, ends.cancel_scope)
+                    async for _ in signals:
+                        ends.cancel_scope.cancel()
+    return 0
+
+
+async def _cancel_after(end: Awaitable[None], scope: anyio.CancelScope) -> None:
+    await end
+    scope.cancel()

@@ -1,0 +1,209 @@
+"""new: scaffold a package with a translator, an example spec and tests, or with a crash-safe program."""
+
+from __future__ import annotations
+
+import argparse
+import errno
+import os
+import re
+import sys
+from pathlib import Path
+from typing import Any
+
+from volgraph.graph.registry import BUILT_IN, KEEPERS_OF_DATA, KNOWN_TO_GLUSTERFS
+
+from . import new_program
+from .common import Usage, add_command
+
+NAME = re.compile(r"[a-z][a-z0-9]*(-[a-z0-9]+)*")
+NAME_MAX = 60
+
+PYPROJECT = """\
+[build-system]
+requires = ["setuptools>=61"]
+build-backend = "setuptools.build_meta"
+
+[project]
+name = "volgraph-{name}"
+version = "0.1"
+description = "A volgraph translator: {type}"
+readme = "README.md"
+requires-python = ">=3.11"
+dependencies = ["volgraph"]
+
+[project.optional-dependencies]
+test = ["pytest>=8", "volgraph[test]"]
+
+# Here volgraph finds the translator: the type that a spec names, and its class.
+[project.entry-points."volgraph.translators"]
+"{type}" = "{module}:{cls}"
+
+[tool.setuptools]
+py-modules = ["{module}"]
+"""
+
+MODULE = '''\
+"""The translator {type}. It limits the size of files; change it to what you need."""
+
+import errno
+
+import attrs
+from volgraph import Translator, fail, option
+from volgraph.graph import Buffer, Call, Fd, Written
+from volgraph.graph.options import size
+
+
+@attrs.define(eq=False)
+class {cls}(Translator):
+    """Refuses writes that make a file larger than a limit.
+
+    volume {name}
+      type {type}
+      option largest 1GB
+      subvolumes brick
+    end-volume
+    """
+
+    type_name = "{type}"
+
+    largest: int = option(size(), default=0, help="the size that a file may have; 0: no limit")
+
+    # A fop that you do not override goes straight to the child. volgraph.graph.fops lists all fops.
+    async def writev(
+        self, call: Call, fd: Fd, data: Buffer, offset: int, flags: int = 0
+    ) -> Written:
+        if self.largest and offset + len(data) > self.largest:
+            raise fail(errno.EFBIG, self.name)
+        return await self.child.writev(call, fd, data, offset, flags)
+'''
+
+TEST = '''\
+"""Tests: the contracts that every translator must keep, failing disks, and the size limit that this one adds."""
+
+import errno
+from pathlib import Path
+
+import pytest
+import volgraph
+from volgraph import testing
+from volgraph.translators import Memory
+
+from {module} import {cls}
+
+
+def test_it_keeps_every_contract_of_a_translator() -> None:
+    testing.check(lambda child: {cls}("{name}", [child]))
+
+
+def test_it_keeps_what_was_acknowledged_whatever_fails() -> None:
+    testing.hunt(lambda disks: {cls}("{name}", disks), copies=1, scenes=20)
+
+
+def test_a_file_stays_below_the_size_that_is_set() -> None:
+    top = {cls}("{name}", [Memory("brick")], largest=1024)
+    with volgraph.open_sync(top) as vol:
+        vol.write_bytes("/small", bytes(1024))
+        with pytest.raises(OSError) as caught:
+            vol.write_bytes("/large", bytes(1025))
+
+    assert caught.value.errno == errno.EFBIG
+
+
+def test_a_spec_finds_it_once_the_package_is_installed() -> None:
+    with volgraph.open_sync(Path(__file__).with_name("example.vol")) as vol:
+        assert isinstance(vol.graph.top, {cls})
+'''
+
+SPEC = """\
+volume brick
+  type storage/memory
+end-volume
+
+volume {name}
+  type {type}
+  option largest 1GB
+  subvolumes brick
+end-volume
+"""
+
+README = """\
+# volgraph-{name}
+
+A translator for volgraph: `{type}`.
+
+```sh
+pip install -e '.[test]'
+pytest
+volgraph explain {type}
+volgraph check example.vol
+```
+
+| file | holds |
+|---|---|
+| `{module}.py` | the translator |
+| `test_{module}.py` | its tests: the contracts of every translator, failing disks, and the size limit |
+| `example.vol` | a volume that uses it |
+| `pyproject.toml` | the entry point, by which volgraph finds the type |
+"""
+
+
+def register(commands: Any) -> None:
+    parser = add_command(
+        commands,
+        "new",
+        "The package is the new directory volgraph-NAME; with --program it is NAME.",
+    )
+    parser.add_argument(
+        "--program",
+        action="store_true",
+        help="no translator, but a program that saves a file, with a test that takes it through losses of power",
+    )
+    parser.add_argument(
+        "name", metavar="NAME", help="in small letters, such as my-cipher: the type is then features/my-cipher"
+    )
+    parser.set_defaults(run=new)
+
+
+def new(args: argparse.Namespace) -> None:
+    """Create a package with a translator, or with a program that survives power loss."""
+    name: str = args.name
+    if not NAME.fullmatch(name) or len(name) > NAME_MAX:
+        raise Usage(f"{name}: write a name in small letters, digits and single hyphens, such as my-cipher")
+    if args.program and name in sys.stdlib_module_names:
+        raise Usage(f"{name}: Python has a module of this name; choose another")
+    folder = Path(name if args.program else f"volgraph-{name}")
+    try:
+        folder.mkdir()
+    except FileExistsError as error:
+        raise OSError(errno.EEXIST, os.strerror(errno.EEXIST), str(folder)) from error
+    for path, text in (new_program.files_of(name) if args.program else files_of(name)).items():
+        (folder / path).write_text(text)
+    what = "a program that saves a file" if args.program else f"a translator of the type {type_of(name)}"
+    if not args.program and type_of(name) != f"features/{name}":
+        what += f", as features/{name} is a type of GlusterFS"
+    print(f"{folder} has {what}. Next: read {folder}/README.md")
+
+
+def type_of(name: str) -> str:
+    """Return a type name that is not already in use. A built-in type of the same name would shadow the new one."""
+    plain = f"features/{name}"
+    return f"features/my-{name}" if plain in (*BUILT_IN, *KNOWN_TO_GLUSTERFS, *KEEPERS_OF_DATA) else plain
+
+
+def files_of(name: str) -> dict[str, str]:
+    """Return the package's contents by file name."""
+    module = "volgraph_" + name.replace("-", "_")
+    words = {
+        "name": name,
+        "type": type_of(name),
+        "module": module,
+        "cls": "".join(part.capitalize() for part in name.split("-")),
+    }
+    texts = {
+        "pyproject.toml": PYPROJECT,
+        f"{module}.py": MODULE,
+        f"test_{module}.py": TEST,
+        "example.vol": SPEC,
+        "README.md": README,
+    }
+    return {path: text.format(**words) for path, text in texts.items()}

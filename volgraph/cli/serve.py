@@ -1,0 +1,80 @@
+"""serve: export the volumes of a spec to other machines."""
+
+from __future__ import annotations
+
+import argparse
+import logging
+import os
+import signal
+import textwrap
+from typing import Any
+
+import anyio
+
+from volgraph.graph import Graph
+from volgraph.graph.redaction import redacted
+
+from .common import Usage, add_command, add_spec_options, linked, run, spec_options_of
+from .keep import add_keeping_options, keeping
+
+log = logging.getLogger("volgraph")
+
+WARNING_CHARS_MAX = 250
+
+
+def register(commands: Any) -> None:
+    parser = add_command(
+        commands,
+        "serve",
+        "The spec needs a volume of type protocol/server, as examples/served.vol has one.",
+    )
+    parser.add_argument("spec", metavar="SPEC", help="a file, or gluster://HOST[:PORT]/ID")
+    add_keeping_options(parser)
+    add_spec_options(parser, waits=False)
+    parser.set_defaults(run=lambda args: run(serve, args))
+
+
+async def serve(args: argparse.Namespace) -> int:
+    """Serve the spec's volumes, and keep its mirrors healthy as `volgraph keep` does."""
+    from volgraph.translators.protocol.server.server import Server
+
+    from ..daemon.events import logging_to_stderr
+
+    graph = await linked(args, args.spec, serve=True)
+    servers = graph.find(Server)
+    if not servers:
+        raise Usage(
+            f"{args.spec}: nothing to serve: add a volume of type protocol/server above {graph.top.name}, or name one"
+            " with --top"
+        )
+    if os.path.isfile(args.spec):
+        args.spec = os.path.abspath(args.spec)  # commands in the log must work from any directory
+        for server in servers:
+            server.spec_words = (args.spec, *redacted(spec_options_of(args)))
+    with logging_to_stderr(), anyio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
+        async with keeping(args, graph):
+            for warning in unsaid_warnings(graph):  # only now, so that they cannot obscure a startup error
+                log.warning("%s", _abridged(warning))
+            for server in servers:
+                exports = ", ".join(child.name for child in server.children)
+                # Write the line and its newline together, or servers that share an output would interleave.
+                print(f"serving {exports} on {server.bind_address}:{server.port}\n", end="", flush=True)
+            async for _ in signals:
+                break
+    return 0
+
+
+def _abridged(warning: str) -> str:
+    """A server logs its warnings at every start, so a long explanation is left to `volgraph check`."""
+    if len(warning) <= WARNING_CHARS_MAX:
+        return warning
+    return textwrap.shorten(warning, WARNING_CHARS_MAX // 2, placeholder=" ...") + " (see volgraph check)"
+
+
+def unsaid_warnings(graph: Graph) -> list[str]:
+    """Return the spec's warnings, except those about passwords, which clients logged when they started."""
+    from volgraph.translators.protocol.auth import SHOWN_PASSWORD
+    from volgraph.translators.protocol.client.client import Client
+
+    said = {f"volume {client.name}: {SHOWN_PASSWORD}" for client in graph.find(Client)}
+    return [warning for warning in graph.warnings if warning not in said]

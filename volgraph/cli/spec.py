@@ -1,0 +1,197 @@
+"""check, show, explain: inspect specs and translator types without opening a volume."""
+
+from __future__ import annotations
+
+import argparse
+import inspect
+import sys
+import textwrap
+from collections.abc import Iterator
+from typing import Any
+
+from volgraph.graph import Graph, Option, Translator, Types, options_of, render
+from volgraph.graph.options import nearest
+from volgraph.graph.redaction import secret_options
+from volgraph.graph.registry import also_declared
+from volgraph.volspec import Spec, SpecError
+
+from ..vfs.bricks import Overlap, bricks_of, overlaps, same_exports
+from .common import (
+    Usage,
+    add_command,
+    add_plugin_option,
+    add_spec_options,
+    complain,
+    linked,
+    plugins,
+    read,
+    run,
+    strokes,
+    table,
+)
+from .pages import children_of, default_of, fops_of, listed, page, summary_of
+
+FORMATS = ("tree", "mermaid", "dot", "json", "vol", "yaml")
+SPEC_HELP = "a file, or gluster://HOST[:PORT]/ID"
+HAS_PASSWORD = "this spec has a password: let nobody else read the file (chmod 600 FILE)"
+
+
+def register(commands: Any) -> None:
+    check_parser = add_command(
+        commands,
+        "check",
+        "Each error is printed with file, line and column, and a hint. The exit status is 1 if there are errors;"
+        " warnings do not count.",
+    )
+    check_parser.add_argument("specs", nargs="+", metavar="SPEC", help=SPEC_HELP)
+    check_parser.set_defaults(run=lambda args: run(check, args))
+    show_parser = add_command(commands, "show")
+    show_parser.add_argument("spec", metavar="SPEC", help=SPEC_HELP)
+    show_parser.add_argument(
+        "--format", choices=FORMATS, default="tree", help="default tree; vol and yaml are specs themselves"
+    )
+    show_parser.set_defaults(run=lambda args: run(show, args))
+    explain_parser = add_command(commands, "explain")
+    explain_parser.add_argument(
+        "type", nargs="?", metavar="TYPE", help="such as storage/posix, or posix; without it all types are listed"
+    )
+    add_plugin_option(explain_parser)
+    explain_parser.add_argument("--format", choices=("text", "markdown"), default="text", help="default text")
+    explain_parser.set_defaults(run=explain)
+    for parser in (check_parser, show_parser):
+        add_spec_options(parser, waits=False)
+
+
+async def check(args: argparse.Namespace) -> int:
+    status = 0
+    for spec in args.specs:
+        try:
+            graph = await linked(args, spec, serve=True)
+        except SpecError as error:
+            print(error, file=sys.stderr)
+            status = 1
+            continue
+        except OSError as error:
+            complain(error)
+            status = 1
+            continue
+        for warning in [*graph.warnings, *_unused_plugins(graph), *same_exports(graph), *await _unknown_hosts(graph)]:
+            print(f"{spec}: warning: {warning}", file=sys.stderr)
+        if shared := list(overlaps(bricks_of(graph))):
+            print(_refused(await read(args, spec), shared), file=sys.stderr)
+            status = 1
+            continue
+        count = len(graph.nodes)
+        print(f"{spec}: ok, {count} volume{'' if count == 1 else 's'}, top {graph.top.name}")
+    return status
+
+
+async def _unknown_hosts(graph: Graph) -> list[str]:
+    from volgraph.translators.protocol.server.server import Server
+
+    return [f"volume {each.name}: {warning}" for each in graph.find(Server) for warning in await each.resolve_hosts()]
+
+
+def _refused(spec: Spec, shared: list[Overlap]) -> SpecError:
+    problems = []
+    for brick, how, other in shared:
+        (directory,) = (option.value for option in spec.volumes[brick].options if option.key.text == "directory")
+        message = f"the directory {directory} {how} that of brick '{other}'"
+        hint = "give each brick a directory of its own, beside the others"
+        problems.append(spec.problem(message, directory.position, brick, hint))
+    return SpecError(problems)
+
+
+def _unused_plugins(graph: Graph) -> Iterator[str]:
+    for name in sorted({node.type_name for node in graph.nodes}):
+        for reference in also_declared(name):
+            yield f"type {name} is the built-in one, not {reference} of an installed package: give that another name"
+
+
+async def show(args: argparse.Namespace) -> int:
+    if args.format in ("vol", "yaml"):
+        spec = await read(args, args.spec)
+        print(spec.to_vol() if args.format == "vol" else spec.to_yaml(), end="")
+        if any(secret_options(spec, Types(plugins(args)))):
+            print(f"{args.spec}: warning: {HAS_PASSWORD}", file=sys.stderr)
+        return 0
+    top = (await linked(args, args.spec, serve=True)).top
+    match args.format:
+        case "tree":
+            print(render.tree(top, strokes=strokes()))
+        case "mermaid":
+            print(render.mermaid(top))
+        case "dot":
+            print(render.dot(top))
+        case _:
+            print(render.as_json(top))
+    return 0
+
+
+def explain(args: argparse.Namespace) -> int:
+    types = Types(plugins(args))
+    if args.type is None:
+        if args.format == "markdown":
+            raise Usage("explain --format markdown describes one type: name it, such as storage/posix")
+        table(("TYPE", "WHAT IT DOES"), [(name, _summary(types, name)) for name in types])
+        return 0
+    name = _full_name(args.type, types)
+    try:
+        cls = types[name]
+    except ValueError as error:
+        raise Usage(str(error)) from error
+    if args.format == "markdown":
+        print(page(name, [name], cls), end="")
+    else:
+        _explain(name, cls)
+    return 0
+
+
+def _full_name(asked: str, types: Types) -> str:
+    """Resolve a type's full name or its last component, such as `afr` for `cluster/afr`."""
+    if asked in types:
+        return asked
+    ending = [name for name in types if name.rpartition("/")[2] == asked]
+    if len(ending) == 1:
+        return ending[0]
+    if ending:
+        raise Usage(f"several types are called {asked}: write {' or '.join(ending)}")
+    close = nearest(asked, [*types, *(name.rpartition("/")[2] for name in types)])
+    hint = f"did you mean '{close}'?" if close else "`volgraph explain` lists all types"
+    raise Usage(f"unknown type '{asked}'; {hint}")
+
+
+def _summary(types: Types, name: str) -> str:
+    try:
+        return summary_of(types[name])
+    except ValueError as error:  # a broken plugin must not hide the other types
+        return f"({error})"
+
+
+def _explain(name: str, cls: type[Translator]) -> None:
+    print(f"{name}  ({cls.__module__}:{cls.__qualname__})\n")
+    print(inspect.getdoc(cls) or "No description.", end="\n\n")
+    for title, text in (
+        ("subvolumes", children_of(cls)),
+        ("can", listed(cls.leaf_capabilities)),
+        ("needs", listed(cls.needs)),
+        ("cannot", listed(cls.loses)),
+        ("handles", fops_of(cls)),
+        ("ignores", ", ".join(sorted(cls.ignored_options))),
+    ):
+        if text:
+            print(_wrapped(title, text))
+    declared = options_of(cls)
+    if declared:
+        print()
+        table(("OPTION", "TYPE", "DEFAULT", "MEANING"), [_row(option) for option in declared])
+
+
+def _wrapped(title: str, text: str) -> str:
+    first, rest = f"{title:12}", " " * 12
+    return textwrap.fill(text, 110, initial_indent=first, subsequent_indent=rest, break_on_hyphens=False)
+
+
+def _row(option: Option) -> tuple[str, str, str, str]:
+    also = f" (also {', '.join(option.aliases)})" if option.aliases else ""
+    return option.key, option.type.name, default_of(option), option.help + also

@@ -1,0 +1,126 @@
+"""status: report a volume's health, and the commands that fix any problems."""
+
+from __future__ import annotations
+
+import argparse
+import errno
+import json
+import os
+import sys
+from time import localtime, strftime
+from typing import Any, NoReturn
+
+import anyio
+
+from volgraph.volspec.errors import printable
+
+from ..admin import without_self_heal
+from ..admin.health import Health, health_of, with_served
+from ..admin.render import lines_of
+from ..opening import entered
+from .common import Usage, add_command, add_spec_options, describe, linked, run, spec_options_of, strokes, warn_if_new
+
+WATCH_SECONDS = 2.0
+HOME, CLEAR_LINE, CLEAR_BELOW = "\x1b[H", "\x1b[K", "\x1b[K\x1b[J"
+"""ANSI escapes: cursor to the top, clear to the end of the line, clear to the end of the screen."""
+
+
+def register(commands: Any) -> None:
+    parser = add_command(
+        commands,
+        "status",
+        "First comes the verdict: healthy, degraded, healing, conflicts or down; then the state of each node; then what"
+        " to type. Nothing is changed. The exit status is 1 if the volume is down.",
+    )
+    parser.add_argument("spec", metavar="SPEC", help="a file, gluster://HOST[:PORT]/ID, or the directory of a mount")
+    parser.add_argument("--format", choices=("tree", "json"), default="tree", help="default tree")
+    parser.add_argument(
+        "--check",
+        action="store_true",
+        help="print nothing if the volume is healthy; otherwise print the verdict and exit with status 1",
+    )
+    parser.add_argument(
+        "--strict", action="store_true", help="for cron: like --check, but also report conflict copies and exit with 1"
+    )
+    parser.add_argument(
+        "--watch",
+        action="store_true",
+        help="go on until Ctrl-C: on a terminal the picture is drawn again, else each new verdict is a line",
+    )
+    add_spec_options(parser)
+    parser.set_defaults(run=lambda args: run(status, args))
+
+
+async def status(args: argparse.Namespace) -> int:
+    """Print the volume's status. This also works if the volume is down."""
+    check = args.check or args.strict
+    if check + args.watch + (args.format != "tree") > 1:
+        flag = "--strict" if args.strict else "--check"
+        raise Usage(f"status: {flag}, --watch and --format json exclude each other: type one of them")
+    if args.spec.endswith(":/") and not os.path.lexists(args.spec):  # accept `SPEC:/`, like the other commands
+        args.spec = args.spec.removesuffix(":/")
+    if args.watch:
+        await _watch(args)
+    health = await _health(args)
+    if check:
+        failed = health.verdict != "healthy" or (
+            args.strict and any(node.versions for node in with_served(health.tree))
+        )
+        if failed:
+            print(printable(f"{args.spec}: {health.sentence}"))
+        return int(failed)
+    if args.format == "json":
+        print(json.dumps(health.as_json(), indent=2))
+    else:
+        print("\n".join(lines_of(health, strokes())))
+    return 0 if health.tree.state == "up" else 1
+
+
+async def _health(args: argparse.Namespace) -> Health:
+    from ..fuse.mountpoint import is_mount
+
+    if is_mount(args.spec):
+        from ..fuse.status import ask
+
+        return await ask(args.spec)
+    if os.path.isdir(args.spec):
+        hint = "nothing is mounted here: type `volgraph mount SPEC DIR`, or name the spec of the volume"
+        raise OSError(errno.EINVAL, hint, args.spec)
+    async with entered(without_self_heal(await linked(args, args.spec)), args.wait, brief=True) as graph:
+        health = await health_of(graph, args.spec, spec_options_of(args))
+        await warn_if_new(graph, args.spec)
+    return health
+
+
+async def _watch(args: argparse.Namespace) -> NoReturn:
+    """Poll the status until a signal arrives.
+
+    The bricks are released between polls. If another process holds them with a different spec, that error is shown as
+    the status.
+    """
+    last: object = None
+    while True:
+        try:
+            health = await _health(args)
+            news, sentence = _news(health), printable(health.sentence)
+            picture = "\n".join(lines_of(health, strokes()))
+        except OSError as error:
+            if last is None and error.errno != errno.EBUSY:
+                raise
+            news = sentence = picture = describe(error)
+        if sys.stdout.isatty():
+            print(HOME + picture.replace("\n", f"{CLEAR_LINE}\n"), CLEAR_BELOW, sep="\n", end="", flush=True)
+        elif news != last:
+            print(strftime("%Y-%m-%d %H:%M:%S", localtime()), sentence, flush=True)
+        last = news
+        await anyio.sleep(WATCH_SECONDS)
+
+
+def _news(health: Health) -> object:
+    """Return the value whose change prints a new line.
+
+    It excludes the reason why a node is offline, because that varies between polls: one sees the replica go, the next
+    finds it gone.
+    """
+    away = [node.name for node in with_served(health.tree) if node.state != "up"]
+    return (health.verdict, away) if away else health.sentence

@@ -1,0 +1,508 @@
+"""The copy algorithm, which is the same for every kind of source and target.
+
+Like `cp -a`, a copy preserves modes, times (to the nanosecond), xattrs, symlinks, hard links within the tree, holes,
+fifos, sockets and devices. When run as root, it also preserves owners.
+
+Copying a file may fail midway. A file that the copy created is then removed, because a partial file looks complete
+under its name. A file that already existed is left incomplete, and the error says so. It is not touched if the new
+contents are known not to fit (see `room`).
+
+If the source or target is remote, the new small files of a directory are copied concurrently. A file that replaces
+another is always copied on its own, as other files could otherwise use up the space that was checked for it.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import stat as mode_bits
+from collections import Counter
+from collections.abc import Awaitable, Callable, Collection, Mapping
+from contextlib import suppress
+
+import anyio
+import attrs
+
+from volgraph.graph._attrs import define, field, frozen
+from volgraph.graph.features import WHOLE_MAX
+
+from ..vfs.client import side_by_side
+from .trees import CLEAN_UP_SECONDS, Identity, Reader, Tree, Writer, bytes_in, identity_of
+
+Choose = Callable[[str], bool]
+Progress = Callable[[str, int], None]
+OnError = Callable[[OSError], object]
+
+ONTO_ITSELF = "Cannot be copied onto or into itself"
+"""The error message for a copy onto or into its source."""
+
+IN_A_BRICK = "Is a brick of the volume, or lies in one"
+"""The error message for a path in one of a volume's brick directories."""
+
+PROGRESS_BYTES = 16 << 20
+"""For a large file, `progress` is called at intervals of this many bytes."""
+
+SMALL_BYTES_MAX = WHOLE_MAX
+"""Larger files are copied sequentially. Otherwise a unify would place them all before any had used space."""
+
+BETTER_ALONE = frozenset((errno.EEXIST, errno.ENOSPC, errno.EDQUOT))
+"""A file that fails with one of these errors in a concurrent batch is retried on its own."""
+
+COMPARED_BYTES = 1 << 17
+
+INO_OF_GFID_MIN = 1 << 63
+"""The lowest inode number of an object with a random gfid. A match this high is not a coincidence."""
+SAME_TIME_SECONDS = 2
+"""How much the mtime of a file may differ between its replicas."""
+
+NO_LINK = frozenset((errno.EPERM, errno.EOPNOTSUPP, errno.EMLINK, errno.EXDEV))
+"""Errors that mean the target cannot create a hard link. The file is then copied again."""
+
+
+@define
+class CopyCount:
+    """The counts for one copy operation.
+
+    `links` counts additional hard links to files already copied. `specials` counts fifos, sockets and devices. `bytes`
+    excludes holes. `failed` counts the entries that could not be copied.
+    """
+
+    files: int = 0
+    directories: int = 0
+    symlinks: int = 0
+    links: int = 0
+    specials: int = 0
+    bytes: int = 0
+    failed: int = 0
+
+
+@frozen
+class _Item:
+    """One entry to copy."""
+
+    here: str
+    """Its path in the source."""
+    there: str
+    """Its path in the target."""
+    st: os.stat_result
+    """Its attributes in the source."""
+    is_top: bool = False
+    """Whether this is the path that the caller gave. Only there may a symlink be followed."""
+    filled: bool = False
+    """Marks a directory whose contents have been copied, so that only its own attributes remain."""
+    only_new: bool = False
+    """Marks a file in a concurrent batch. It must not replace an existing file."""
+
+    @property
+    def is_small_file(self) -> bool:
+        """Whether this is a small regular file with one link. Further links must wait for the first to be copied."""
+        return mode_bits.S_ISREG(self.st.st_mode) and self.st.st_size <= SMALL_BYTES_MAX and self.st.st_nlink == 1
+
+
+@define(eq=False)
+class Copy:
+    """One copy operation, of a file or of a directory with everything below it.
+
+    `on_error` is called with the error for each entry that cannot be copied, and the copy continues. Without
+    `on_error`, the first error aborts the copy. `progress` is called with each finished path and the number of bytes
+    copied since the last call; for a large file it is called several times.
+    """
+
+    source: Tree
+    target: Tree
+    choose: Choose | None = None
+    progress: Progress | None = None
+    on_error: OnError | None = None
+    count: CopyCount = field(init=False, factory=CopyCount)
+    _first: dict[Identity, tuple[str, int]] = field(init=False, factory=dict)
+    """For each hard-linked file: the path of its copy, and the number of links not seen yet."""
+    _bricks: frozenset[Identity] = field(init=False, default=frozenset())
+    _goal: int = field(init=False, default=0)
+    """The inode number of the top directory in the target."""
+    _unsure_bytes: Counter[str] = field(init=False, factory=Counter)
+    """The bytes copied so far for each file in a concurrent batch, by path.
+
+    They are counted only once the file is complete, as it may be copied again.
+    """
+    _reported_bytes: int = field(init=False, default=0)
+    """`count.bytes` at the last call of `progress`."""
+
+    async def run(self, path: str, goal: str, follow: bool = True) -> CopyCount:
+        """Copy `path` recursively to `goal`. If `follow` is false, a symlink at `path` is copied as a symlink.
+
+        Raise EINVAL if `goal` is the source or is inside it.
+        """
+        for name in ("choose", "progress", "on_error"):
+            if not (getattr(self, name) is None or callable(getattr(self, name))):
+                raise TypeError(f"{name} must be a function")  # fail before a file is half replaced
+        top = _Item(path, goal, await self.source.stat(path, follow), is_top=True)
+        await self._refuse_into_itself(top)
+        self._bricks = self.target.bricks()
+        todo = [top]
+        while todo:
+            item = todo.pop()
+            try:
+                await (self._several(item, todo) if item.only_new else self._one(item, todo))
+            except BaseException:  # an error or a cancellation
+                await self._finish_begun([*todo, item])
+                raise
+        return self.count
+
+    async def _several(self, first: _Item, todo: list[_Item]) -> None:
+        """Copy the small files of one directory concurrently. Those to retry on their own go back on `todo`."""
+        files, alone = [first], list[_Item]()
+        while todo[-1].only_new:
+            files.append(todo.pop())
+        await side_by_side(lambda item: self._one(item, alone), files)
+        todo += sorted(alone, key=lambda each: each.here, reverse=True)
+
+    async def _one(self, item: _Item, todo: list[_Item]) -> None:
+        try:
+            if item.filled:
+                await self._finish(item)
+            elif mode_bits.S_ISDIR(item.st.st_mode):
+                await self._directory(item, todo)
+            elif item.only_new:
+                await self._beside_others(item, todo)
+            elif item.st.st_nlink or item.is_top:
+                await self._other(item)
+            else:  # listed without attributes; its disk may be back online by now
+                await self._other(attrs.evolve(item, st=await self.source.stat(item.here, False)))
+        except OSError as error:
+            self.count.failed += 1
+            if self.on_error is None:
+                raise
+            self.on_error(error)
+
+    async def _beside_others(self, item: _Item, alone: list[_Item]) -> None:
+        try:
+            await self._file(item)
+        except OSError as error:
+            if error.errno not in BETTER_ALONE:
+                raise
+            alone.append(attrs.evolve(item, only_new=False))
+        else:
+            self.count.files += 1
+            self.count.bytes += self._unsure_bytes[item.there]
+            self._report_progress(item)
+        finally:
+            del self._unsure_bytes[item.there]
+
+    async def _finish(self, item: _Item) -> None:
+        """Set the attributes of a directory. If its xattrs cannot be read, it still gets its mode and times."""
+        xattrs: Mapping[str, bytes] = {}
+        try:
+            xattrs = await self.source.xattrs(item.here, True)
+        finally:
+            await self.target.finish(item.there, item.st, xattrs)
+
+    async def _finish_begun(self, todo: list[_Item]) -> None:
+        """After an abort, set the modes of the unfinished directories. Until then only their owner can enter them."""
+        with anyio.move_on_after(CLEAN_UP_SECONDS, shield=True):
+            for item in reversed(todo):
+                if item.filled:
+                    with suppress(OSError):
+                        await self._finish(item)
+
+    async def _directory(self, item: _Item, todo: list[_Item]) -> None:
+        """Create a directory or use the existing one, then push its entries on `todo` in reverse order.
+
+        The top-level target may be a symlink to a directory, because the caller named it. No symlink below it is
+        followed.
+        """
+        if identity_of(item.st) in self._bricks:
+            raise _in_a_brick(self.source, item.here)
+        if item.st.st_ino == self._goal >= INO_OF_GFID_MIN:  # one side is a mount of the other: endless recursion
+            raise self._itself(item)
+        try:
+            await self.target.mkdir(item.there)
+        except FileExistsError:
+            if not mode_bits.S_ISDIR((await self.target.stat(item.there, item.is_top)).st_mode):
+                raise
+        if item.is_top:
+            self._goal = (await self.target.stat(item.there, True)).st_ino
+        self.count.directories += 1
+        self._report_progress(item)
+        todo.append(attrs.evolve(item, filled=True))
+        found: list[_Item] = []
+        try:
+            async for name, st in self.source.entries(item.here):
+                here = os.path.join(item.here, name)
+                if self.choose is None or self.choose(here):
+                    found.append(_Item(here, os.path.join(item.there, name), st))
+        finally:  # even if only part of the directory could be read
+            if self.source.is_remote or self.target.is_remote:
+                found = [attrs.evolve(each, only_new=each.is_small_file) for each in found]
+            todo += sorted(found, key=lambda each: (not each.only_new, each.here), reverse=True)
+
+    async def _other(self, item: _Item) -> None:
+        st, mode = item.st, item.st.st_mode
+        if await self._linked(item):
+            self.count.links += 1
+        elif mode_bits.S_ISREG(mode):
+            await self._refuse_same_file(item)
+            await self._file(item)
+            self.count.files += 1
+        elif mode_bits.S_ISLNK(mode):
+            target = await self.source.readlink(item.here)
+            await self._replacing(item.there, lambda: self.target.symlink(target, item.there))
+            await self.target.finish(item.there, st, await self.source.xattrs(item.here, False))
+            self.count.symlinks += 1
+        else:
+            await self._replacing(item.there, lambda: self.target.mknod(item.there, mode, st.st_rdev))
+            await self.target.finish(item.there, st, await self.source.xattrs(item.here, False))
+            self.count.specials += 1
+        if st.st_nlink > 1:
+            self._remember(item)
+        self._report_progress(item)
+
+    async def _replacing(self, path: str, make: Callable[[], Awaitable[None]]) -> None:
+        """Create an entry. If the name is taken, replace the existing entry unless it is a directory."""
+        try:
+            await make()
+        except FileExistsError:
+            await self.target.unlink(path)
+            await make()
+
+    # --- hard links --------------------------------------------------------------------------------------------------
+
+    async def _linked(self, item: _Item) -> bool:
+        """If another link to this file was already copied, hard-link to that copy. Return whether that was done."""
+        first = self._first.get(identity_of(item.st))
+        if first is None:
+            return False
+        try:
+            await self._replacing(item.there, lambda: self.target.link(first[0], item.there))
+        except OSError as error:
+            if error.errno not in NO_LINK:
+                raise
+            return False
+        return True
+
+    def _remember(self, item: _Item) -> None:
+        key = identity_of(item.st)
+        path, left = self._first.get(key, (item.there, item.st.st_nlink))
+        if left > 1:
+            self._first[key] = (path, left - 1)
+        else:
+            del self._first[key]
+
+    # --- files -------------------------------------------------------------------------------------------------------
+
+    async def _file(self, item: _Item) -> None:
+        async with self.source.reading(item.here, item.is_top) as reader:
+            try:
+                if not await self._made_whole(item, reader):
+                    await refuse_second_way(item.st, self.source.named(item.here), self.target, item.there, item.is_top)
+                    await self._filled(item, reader)
+            except PermissionError:
+                if not await self._is_there_already(item, reader):
+                    raise
+
+    async def _is_there_already(self, item: _Item, reader: Reader) -> bool:
+        """Return whether the target is already identical.
+
+        A repeated copy cannot write to the read-only files that it created earlier, and does not need to.
+        """
+        with suppress(OSError):
+            st, there = item.st, await self.target.stat(item.there, item.is_top)
+            is_alike = (there.st_mode, there.st_mtime_ns) == (st.st_mode, st.st_mtime_ns)
+            return is_alike and await self._has_same_bytes(item, reader)
+        return False
+
+    async def _has_same_bytes(self, item: _Item, reader: Reader) -> bool:
+        with suppress(OSError):
+            st, there = item.st, await self.target.stat(item.there, item.is_top)
+            if not mode_bits.S_ISREG(there.st_mode) or there.st_size != st.st_size:
+                return False
+            async with self.target.reading(item.there, item.is_top) as other:
+                offset = 0
+                while data := await other.read(COMPARED_BYTES, offset):
+                    if data != await reader.read(len(data), offset):
+                        return False
+                    offset += len(data)
+            return offset == st.st_size
+        return False
+
+    async def _made_whole(self, item: _Item, reader: Reader) -> bool:
+        """Create a small file atomically if the target supports that. Return whether it was created."""
+        st, most = item.st, self.target.whole_max
+        if st.st_size > most or st.st_blocks * 512 < st.st_size:
+            return False
+        contents = await reader.read(st.st_size + 1, 0)
+        if len(contents) != st.st_size or await reader.read(1, len(contents)):  # it is being modified
+            return False
+        if not await self.target.make_whole(item.there, item.is_top, st, contents, await reader.xattrs()):
+            return False
+        self.count.bytes += len(contents)
+        return True
+
+    async def _filled(self, item: _Item, reader: Reader) -> None:
+        """Create the target file, or truncate the existing one, and write the data.
+
+        A file that already has the same data is not truncated: otherwise a repeated copy that is interrupted again
+        would destroy a complete file. It is still overwritten, as only one of its replicas was compared.
+        """
+        st, has_holes = item.st, item.st.st_blocks * 512 < item.st.st_size
+        keeps = st.st_size > 0 and not (has_holes or item.only_new) and await self._has_same_bytes(item, reader)
+        begun: list[Identity | None] = []
+        try:
+            writing = self.target.writing(item.there, item.is_top, begun.append, bytes_in(st), item.only_new, keeps)
+            async with writing as writer:
+                size: int | None
+                if has_holes:
+                    size = await self._with_holes(item, reader, writer)
+                else:
+                    end = await self._range(item, reader, writer, 0, None)
+                    size = end if keeps and end < st.st_size else None  # the source has shrunk meanwhile
+                await writer.finish(st, size, await reader.xattrs())
+        except BaseException as error:  # an error or a cancellation
+            stays = bool(begun) and not (keeps and begun[0] is None)
+            try:
+                stays = stays and await self._stays_incomplete(item, begun[0])
+            finally:  # even after a second Ctrl-C
+                if stays:
+                    self._report_incomplete(item, error)
+            raise
+
+    async def _stays_incomplete(self, item: _Item, made: Identity | None) -> bool:
+        """Remove an incomplete file if this copy created it. Return True if an incomplete file remains.
+
+        One remains if it existed before the copy, or if the target is no longer reachable.
+        """
+        with anyio.move_on_after(CLEAN_UP_SECONDS, shield=True), suppress(OSError):
+            there = await _found(self.target, item.there, item.is_top and made is None)
+            if made is None:
+                return there is not None and mode_bits.S_ISREG(there.st_mode)  # a device is not left incomplete
+            if there is not None and identity_of(there) == made:
+                await self.target.unlink(item.there)
+            return False
+        return True
+
+    def _report_incomplete(self, item: _Item, error: BaseException) -> None:
+        """Add a note to the error. A cancellation is never shown to the user, so `on_error` gets EINTR for it."""
+        name = self.target.named(item.there)
+        error.add_note(f"{name} is left incomplete")
+        if self.on_error is not None and not isinstance(error, Exception):
+            self.on_error(OSError(errno.EINTR, "Is left incomplete: the copy was interrupted", name))
+
+    async def _with_holes(self, item: _Item, reader: Reader, writer: Writer) -> int:
+        """Copy the data between the holes, and return the size of the file."""
+        at = 0
+        while (found := await reader.data_after(at)) is not None:
+            at = await self._range(item, reader, writer, *found)
+            if at < found[1]:  # the file has shrunk meanwhile
+                return at
+        return max(at, item.st.st_size)
+
+    async def _range(self, item: _Item, reader: Reader, writer: Writer, start: int, end: int | None) -> int:
+        """Copy the bytes from `start` to `end`, or to the end of the file. Return the offset that was reached."""
+        offset, at_once = start, writer.bytes_at_once
+        while end is None or offset < end:
+            size = at_once if end is None else min(end - offset, at_once)
+            data = await reader.read(size, offset)
+            if not data:
+                break
+            await writer.write(data, offset)
+            offset += len(data)
+            if item.only_new:
+                self._unsure_bytes[item.there] += len(data)
+                continue
+            self.count.bytes += len(data)
+            if self.count.bytes - self._reported_bytes >= PROGRESS_BYTES:
+                self._report_progress(item)
+        return offset
+
+    def _report_progress(self, item: _Item) -> None:
+        if self.progress is not None:
+            size, self._reported_bytes = self.count.bytes - self._reported_bytes, self.count.bytes
+            self.progress(item.there, size)
+
+    # --- copies onto the source ---------------------------------------------------------------------------------------
+
+    async def _refuse_into_itself(self, top: _Item) -> None:
+        """Raise EINVAL, before anything is created, for a copy that would never end or would damage a brick.
+
+        - The target is the source, or is inside it.
+        - The target is inside a brick of the source volume.
+        - The source is inside a brick of the target volume.
+        """
+        here, there = top.here, top.there
+        if mode_bits.S_ISLNK(top.st.st_mode):  # a symlink is copied as such, so check its directory, not its target
+            await self._refuse_link_onto_itself(top)
+            here, there = os.path.dirname(here) or ".", os.path.dirname(there) or "."
+        elif self.source == self.target and await _lies_in(self.target, there, {identity_of(top.st)}):
+            raise self._itself(top)
+        await refuse_brick(self.target, there, self.source)
+        await refuse_brick(self.source, here, self.target)
+
+    async def _refuse_link_onto_itself(self, link: _Item) -> None:
+        """Raise EINVAL if the target is the symlink itself or the file it points to, which would be removed."""
+        there = await _found(self.target, link.there, False) if self.source == self.target else None
+        if there is None:
+            return
+        own = {identity_of(link.st)}
+        with suppress(OSError):  # a dangling symlink
+            own.add(identity_of(await self.source.stat(link.here, True)))
+        if identity_of(there) in own:
+            raise self._itself(link)
+
+    async def _refuse_same_file(self, item: _Item) -> None:
+        """Raise EINVAL if the target is a hard link to the source. Opening it would truncate the data to be read."""
+        if item.st.st_nlink > 1 and self.source == self.target:
+            there = await _found(self.target, item.there, item.is_top)
+            if there is not None and identity_of(there) == identity_of(item.st):
+                raise self._itself(item)
+
+    def _itself(self, item: _Item) -> OSError:
+        return OSError(errno.EINVAL, ONTO_ITSELF, self.source.named(item.here))
+
+
+async def refuse_brick(tree: Tree, path: str, other: Tree) -> None:
+    """Raise EINVAL if `path` is inside a brick of `other`. The file that is truncated could be the one being read."""
+    if await _lies_in(tree, path, other.bricks()):
+        raise _in_a_brick(tree, path)
+
+
+async def refuse_second_way(st: os.stat_result, name: str, target: Tree, path: str, follow: bool = True) -> None:
+    """Raise EINVAL if the target `path` is the source file `st`, reached through a mount or another spec.
+
+    The inode number shows this. A backup of a disk has the same inode numbers, so between two volumes the size and
+    mtime must match as well.
+    """
+    there = await _found(target, path, follow) if st.st_ino >= INO_OF_GFID_MIN else None
+    if there is None or there.st_ino != st.st_ino:
+        return
+    is_mounted = bool(there.st_dev or st.st_dev)
+    if is_mounted or (there.st_size == st.st_size and abs(there.st_mtime - st.st_mtime) <= SAME_TIME_SECONDS):
+        raise OSError(errno.EINVAL, ONTO_ITSELF, name)
+
+
+def _in_a_brick(tree: Tree, path: str) -> OSError:
+    return OSError(errno.EINVAL, IN_A_BRICK, tree.named(path))
+
+
+async def _found(tree: Tree, path: str, follow: bool) -> os.stat_result | None:
+    try:
+        return await tree.stat(path, follow)
+    except FileNotFoundError:
+        return None
+
+
+async def _lies_in(tree: Tree, path: str, places: Collection[Identity]) -> bool:
+    """Return whether `path` or one of its ancestors is in `places`."""
+    if not places:
+        return False
+    st = await _found(tree, path, True)
+    if st is not None and identity_of(st) in places:
+        return True
+    is_dir = st is not None and mode_bits.S_ISDIR(st.st_mode)
+    above = path if is_dir else os.path.dirname(path.rstrip("/")) or "."
+    last: os.stat_result | None = None
+    while (st := await _found(tree, above, True)) is not None:
+        if identity_of(st) in places:
+            return True
+        if last is not None and identity_of(st) == identity_of(last):  # the root is its own `..`
+            return False
+        last, above = st, os.path.join(above, "..")
+    return False

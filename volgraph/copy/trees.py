@@ -1,0 +1,695 @@
+"""Check that there is enough free space to replace a file.
+
+The old file is truncated and overwritten in place, so that its hard links and open descriptors see the new contents. If
+the disk then filled up, both versions would be lost. So a copy that cannot fit is refused in advance. If in doubt, it
+is attempted.
+"""
+
+from __future__ import annotations
+
+import errno
+import math
+import os
+import stat as mode_bits
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
+from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager, contextmanager, suppress
+from typing import TYPE_CHECKING, Protocol
+
+import anyio
+
+from volgraph.graph import Buffer, Call, Gfid, Loc, NewAttributes, State
+from volgraph.graph._attrs import define
+from volgraph.graph.features import WHOLE_MAX, WholeFile
+from volgraph.graph.helpers import bytes_at_once
+from volgraph.graph.status import UNIFY
+from volgraph.graph.xdata import HOLDER_KEY
+
+from ..sharing import state_of
+from ..text import human
+from ..vfs.bricks import bricks_of
+from ..vfs.dirs import stat_result
+from ..vfs.file import IO_BYTES_MAX, File, Mode
+from ..vfs.file_ops import VolumeFiles
+
+if TYPE_CHECKING:
+    from volgraph.graph import Space
+    from volgraph.graph.status import NodeStatus
+
+BLOCK_BYTES = 512
+"""The unit of `st_blocks`."""
+
+
+def bytes_in(st: os.stat_result) -> int:
+    """Return the minimum space that a copy of this file needs. Holes need none."""
+    return min(st.st_size, st.st_blocks * BLOCK_BYTES)
+
+
+def growth(old: os.stat_result, needs: int) -> int:
+    """Return how many more bytes the new contents need than truncating `old` frees."""
+    return needs - old.st_blocks * BLOCK_BYTES
+
+
+def free_in_volume(space: Space) -> float:
+    """Like `free_in`, for a volume."""
+    return (space.bfree if os.geteuid() == 0 else space.bavail) * space.frsize if space.blocks else math.inf
+
+
+def free_in(space: os.statvfs_result) -> float:
+    """Return the bytes available to this process. A file system that reports no size is unlimited."""
+    blocks = space.f_bfree if os.geteuid() == 0 else space.f_bavail
+    return blocks * space.f_frsize if space.f_blocks else math.inf
+
+
+def most_for_a_file(node: NodeStatus, holder: str = "") -> float:
+    """Return the most space that one file can use, which may be more than statfs reports.
+
+    A volume reports the space of its smallest replica. But a mirror continues without a full replica while most of its
+    replicas have space; one of two is enough. In a unify, the file stays on the child `holder`, if that is known.
+    """
+    if node.behind is not None:
+        return most_for_a_file(node.behind, holder)
+    children = node.children
+    if node.type in UNIFY:  # its last child is the namespace
+        children = tuple(child for child in children if child.name == holder) or children[:-1]
+    rooms = sorted((most_for_a_file(child, holder) for child in children if child.state == "up"), reverse=True)
+    if not rooms:
+        return math.inf if node.free is None or not node.size else node.free
+    return rooms[: (len(node.children) + 1) // 2][-1] if node.is_mirror else sum(rooms)
+
+
+def no_room(name: str, lacking: float) -> OSError:
+    """Return the error for a copy that is refused for lack of space."""
+    advice = f"the file that is there is unchanged: make {human(math.ceil(lacking))} of room, and copy again"
+    return OSError(errno.ENOSPC, f"{os.strerror(errno.ENOSPC)} ({advice})", name)
+
+
+# --- trees ------------------------------------------------------------------------------------------------------------
+# The interface of a copy's source and target. Paths are str; names that are not text go through `os.fsdecode`.
+
+Identity = tuple[int, int]
+"""The st_dev and st_ino of an object. st_dev is 0 in a volume, so a volume's object never matches a local one."""
+
+
+CLEAN_UP_SECONDS = 5.0
+"""How long a cancelled copy may take to remove an incomplete file and to finish its directories."""
+
+Begun = Callable[[Identity | None], None]
+"""Called with the identity of a file that the copy created, or with None if the file already existed."""
+
+
+def identity_of(st: os.stat_result) -> Identity:
+    return st.st_dev, st.st_ino
+
+
+class Reader(Protocol):
+    """An open source file."""
+
+    async def read(self, size: int, offset: int) -> Buffer:
+        """Return at most `size` bytes, and none at the end of the file."""
+        ...
+
+    async def data_after(self, offset: int) -> tuple[int, int] | None:
+        """Return the start and end of the next data range, or None if only a hole follows."""
+        ...
+
+    async def xattrs(self) -> Mapping[str, bytes]: ...
+
+
+class Writer(Protocol):
+    """A new or truncated target file. Until `finish`, a new file is accessible only to its owner."""
+
+    @property
+    def bytes_at_once(self) -> int:
+        """The most efficient size for one write."""
+        ...
+
+    async def write(self, data: Buffer, offset: int) -> None: ...
+
+    async def finish(self, st: os.stat_result, size: int | None, xattrs: Mapping[str, bytes]) -> None:
+        """Set owner, xattrs, mode and times. Also set `size` if given, as the file may end in a hole."""
+        ...
+
+
+class Tree(Protocol):
+    """The source or target of a copy. Creating a name that exists raises EEXIST, except in `writing`."""
+
+    def named(self, path: str) -> str:
+        """Return `path` as it should appear in error messages."""
+        ...
+
+    def bricks(self) -> frozenset[Identity]:
+        """Return the identities of the local directories in which a volume stores its data."""
+        ...
+
+    @property
+    def is_remote(self) -> bool:
+        """Whether each operation waits for another process."""
+        ...
+
+    async def stat(self, path: str, follow: bool) -> os.stat_result: ...
+    def entries(self, path: str) -> AsyncIterator[tuple[str, os.stat_result]]: ...
+    async def readlink(self, path: str) -> str: ...
+    async def xattrs(self, path: str, follow: bool) -> Mapping[str, bytes]: ...
+    def reading(self, path: str, follow: bool) -> AbstractAsyncContextManager[Reader]: ...
+
+    def writing(
+        self, path: str, follow: bool, begun: Begun, needs: int = 0, only_new: bool = False, keeps: bool = False
+    ) -> AbstractAsyncContextManager[Writer]:
+        """Create a file or truncate the existing one, and open it for writing.
+
+        `begun` is called as soon as that has happened, even if the caller is cancelled meanwhile. An existing file is
+        left unchanged with ENOSPC if there is no space for `needs` bytes, and with EEXIST if `only_new` is true. With
+        `keeps`, it is not truncated.
+        """
+        ...
+
+    @property
+    def whole_max(self) -> int:
+        """The maximum file size for `make_whole`, or -1 if that is not supported."""
+        ...
+
+    async def make_whole(
+        self, path: str, follow: bool, st: os.stat_result, contents: Buffer, xattrs: Mapping[str, bytes]
+    ) -> bool:
+        """Create a file that gets its name only once complete. Return False if unsupported or the name is taken."""
+        ...
+
+    async def mkdir(self, path: str) -> None: ...
+    async def symlink(self, target: str, path: str) -> None: ...
+    async def mknod(self, path: str, mode: int, device: int) -> None: ...
+    async def link(self, old: str, new: str) -> None: ...
+    async def unlink(self, path: str) -> None: ...
+    async def finish(self, path: str, st: os.stat_result, xattrs: Mapping[str, bytes]) -> None:
+        """Set owner, xattrs, mode and times of anything but a regular file."""
+        ...
+
+
+# --- attributes -------------------------------------------------------------------------------------------------------
+# The owner, mode and xattrs that a copy preserves.
+
+NO_HOLES = frozenset((errno.EINVAL, errno.EOPNOTSUPP, errno.ENOSYS))
+"""Errors that mean the source cannot report the holes of a file."""
+NO_XATTRS = frozenset((errno.EOPNOTSUPP, errno.EPERM, errno.EACCES))
+"""Errors that mean the source or target refuses an xattr. The xattr is then skipped, as `cp -a` does."""
+
+PRIVATE = 0o600
+"""The permissions of a file until its copy is complete."""
+
+CAPABILITY = "security.capability"
+"""The xattr for file capabilities. A write or a change of owner removes it, so it is set last."""
+
+NEVER_COPIED = (
+    *("trusted.afr.", "trusted.gfid", "trusted.pgfid.", "trusted.glusterfs.", "trusted.volgraph."),
+    *("security.selinux", "security.ima", "security.evm"),
+)
+"""Prefixes of the xattrs by which a brick or the system describes one particular object."""
+
+
+def kept(xattrs: Mapping[str, bytes]) -> dict[str, bytes]:
+    """Return the xattrs to copy. Only root may set any other than `user.` xattrs and ACLs."""
+    wanted = (
+        ("user.", "system.posix_acl_", "trusted.", "security.") if os.geteuid() == 0 else ("user.", "system.posix_acl_")
+    )
+    return {
+        name: value for name, value in xattrs.items() if name.startswith(wanted) and not name.startswith(NEVER_COPIED)
+    }
+
+
+def owner_of(st: os.stat_result) -> tuple[int, int] | None:
+    """Return the uid and gid for a copy, or None if this process is not root and so cannot change owners."""
+    return (st.st_uid, st.st_gid) if os.geteuid() == 0 else None
+
+
+def mode_of(st: os.stat_result, owned: bool) -> int:
+    """Return the permissions for a copy. `owned` means that the copy has the owner of its source.
+
+    An executable keeps its set-id bits only if it keeps its owner and group. Otherwise it would run as a different
+    user.
+    """
+    mode = mode_bits.S_IMODE(st.st_mode)
+    if owned or mode_bits.S_ISDIR(st.st_mode) or (st.st_uid, st.st_gid) == (os.geteuid(), os.getegid()):
+        return mode
+    return mode & ~(mode_bits.S_ISUID | mode_bits.S_ISGID)
+
+
+@contextmanager
+def ignoring_refused_xattrs() -> Iterator[None]:
+    """Suppress the errors for an xattr that cannot be read or set."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno not in NO_XATTRS:
+            raise
+
+
+# --- local_tree -------------------------------------------------------------------------------------------------------
+# The local file system as the source or target of a copy.
+
+
+@define
+class LocalReader:
+    path: str
+    fd: int
+    size: int
+
+    async def read(self, size: int, offset: int) -> Buffer:
+        with naming(self.path):
+            return os.pread(self.fd, size, offset)
+
+    async def data_after(self, offset: int) -> tuple[int, int] | None:
+        try:
+            start = os.lseek(self.fd, offset, os.SEEK_DATA)
+            return start, os.lseek(self.fd, start, os.SEEK_HOLE)
+        except OSError as error:
+            if error.errno == errno.ENXIO:
+                return None
+            if error.errno not in NO_HOLES:
+                error.filename = self.path
+                raise
+        return (offset, self.size) if offset < self.size else None
+
+    async def xattrs(self) -> Mapping[str, bytes]:
+        return _xattrs(self.fd)
+
+
+@define
+class LocalWriter:
+    path: str
+    fd: int
+    _offset: int = 0
+
+    @property
+    def bytes_at_once(self) -> int:
+        return IO_BYTES_MAX
+
+    async def write(self, data: Buffer, offset: int) -> None:
+        """Write with write(2) rather than pwrite(2), as a device accepts only sequential writes."""
+        with naming(self.path):
+            if offset != self._offset:
+                os.lseek(self.fd, offset, os.SEEK_SET)
+            view = memoryview(data)
+            while view:
+                view = view[os.write(self.fd, view) :]
+            self._offset = offset + len(data)
+
+    async def finish(self, st: os.stat_result, size: int | None, xattrs: Mapping[str, bytes]) -> None:
+        if not mode_bits.S_ISREG(os.fstat(self.fd).st_mode):  # a device, such as /dev/null, keeps its attributes
+            return
+        with naming(self.path):
+            if size is not None:
+                os.ftruncate(self.fd, size)
+            owned = _chown(self.fd, st)
+            for name, value in kept(xattrs).items():
+                with ignoring_refused_xattrs():
+                    os.setxattr(self.fd, name, value)
+            os.fchmod(self.fd, mode_of(st, owned))
+            os.utime(self.fd, ns=(st.st_atime_ns, st.st_mtime_ns))
+
+
+@define
+class LocalTree:
+    """The local file system. No symlink is followed below the path that the caller gave.
+
+    As a target: the names come from a volume, and a server may send forged ones. Following a symlink could redirect a
+    write outside the target. As a source: a file may be replaced by a symlink during the copy. A fifo that replaces a
+    file does not block the copy either.
+    """
+
+    def named(self, path: str) -> str:
+        return path
+
+    def bricks(self) -> frozenset[Identity]:
+        return frozenset()
+
+    @property
+    def is_remote(self) -> bool:
+        return False
+
+    async def stat(self, path: str, follow: bool) -> os.stat_result:
+        return os.stat(path, follow_symlinks=follow)
+
+    async def entries(self, path: str) -> AsyncIterator[tuple[str, os.stat_result]]:
+        with os.scandir(path) as listed:
+            for entry in listed:
+                with suppress(FileNotFoundError):  # removed during the copy
+                    yield entry.name, os.lstat(entry.path)
+
+    async def readlink(self, path: str) -> str:
+        return os.readlink(path)
+
+    async def xattrs(self, path: str, follow: bool) -> Mapping[str, bytes]:
+        return _xattrs(path, follow)
+
+    @asynccontextmanager
+    async def reading(self, path: str, follow: bool) -> AsyncIterator[LocalReader]:
+        with opened(path, os.O_RDONLY, follow) as fd:
+            st = os.fstat(fd)
+            if not mode_bits.S_ISREG(st.st_mode):
+                raise OSError(errno.ESTALE, "Was a file when the copy began, and is none now", path)
+            yield LocalReader(path, fd, st.st_size)
+
+    @asynccontextmanager
+    async def writing(
+        self, path: str, follow: bool, begun: Begun, needs: int = 0, only_new: bool = False, keeps: bool = False
+    ) -> AsyncIterator[LocalWriter]:
+        with ExitStack() as stack:
+            made: Identity | None = None
+            try:
+                fd = stack.enter_context(opened(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, follow))
+                made = identity_of(os.fstat(fd))
+            except FileExistsError:
+                if only_new:
+                    raise
+                require_room(path, follow, needs)
+                fd = stack.enter_context(opened(path, os.O_WRONLY | os.O_CREAT | (0 if keeps else os.O_TRUNC), follow))
+            begun(made)
+            yield LocalWriter(path, fd)
+
+    @property
+    def whole_max(self) -> int:
+        return -1
+
+    async def make_whole(
+        self, path: str, follow: bool, st: os.stat_result, contents: Buffer, xattrs: Mapping[str, bytes]
+    ) -> bool:
+        return False
+
+    async def mkdir(self, path: str) -> None:
+        os.mkdir(path, 0o700)
+
+    async def symlink(self, target: str, path: str) -> None:
+        os.symlink(target, path)
+
+    async def mknod(self, path: str, mode: int, device: int) -> None:
+        os.mknod(path, mode, device)
+
+    async def link(self, old: str, new: str) -> None:
+        os.link(old, new, follow_symlinks=False)
+
+    async def unlink(self, path: str) -> None:
+        os.unlink(path)
+
+    async def finish(self, path: str, st: os.stat_result, xattrs: Mapping[str, bytes]) -> None:
+        follow = mode_bits.S_ISDIR(st.st_mode)
+        owned = _chown(path, st, follow)
+        try:
+            for name, value in kept(xattrs).items():
+                with ignoring_refused_xattrs():
+                    os.setxattr(path, name, value, follow_symlinks=follow)
+        finally:  # even if there is no space for the xattrs
+            if not mode_bits.S_ISLNK(st.st_mode):
+                os.chmod(path, mode_of(st, owned))
+            os.utime(path, ns=(st.st_atime_ns, st.st_mtime_ns), follow_symlinks=follow)
+
+
+@contextmanager
+def opened(path: str, flags: int, follow: bool) -> Iterator[int]:
+    """Open a file and yield its descriptor. Opening never blocks: a fifo without a reader raises ENXIO."""
+    fd = os.open(path, flags | os.O_NONBLOCK | os.O_NOCTTY | (0 if follow else os.O_NOFOLLOW), PRIVATE)
+    try:
+        os.set_blocking(fd, True)
+        yield fd
+    finally:
+        os.close(fd)
+
+
+def require_room(path: str, follow: bool, needs: int) -> None:
+    """Raise ENOSPC if `needs` bytes are known not to fit in place of the existing file."""
+    try:
+        old = os.stat(path, follow_symlinks=follow)
+        lacking = growth(old, needs) - free_in(os.statvfs(path)) if mode_bits.S_ISREG(old.st_mode) else 0
+    except OSError:  # unknown, so try the copy
+        return
+    if lacking > 0:
+        raise no_room(path, lacking)
+
+
+def _chown(where: str | int, st: os.stat_result, follow: bool = True) -> bool:
+    """Give a copy the owner of its source. Return False if the copy still belongs to this process."""
+    owner = owner_of(st)
+    if owner is None:
+        return False
+    try:
+        if isinstance(where, int):
+            os.fchown(where, *owner)
+        else:
+            os.chown(where, *owner, follow_symlinks=follow)
+    except PermissionError:  # a file system without owners, such as vfat
+        return False
+    return True
+
+
+def _xattrs(where: str | int, follow: bool = True) -> dict[str, bytes]:
+    found = {}
+    with ignoring_refused_xattrs():
+        for name in os.listxattr(where, follow_symlinks=follow):
+            with suppress(OSError):  # removed meanwhile, or this process may not read it
+                found[name] = os.getxattr(where, name, follow_symlinks=follow)
+    return found
+
+
+@contextmanager
+def naming(path: str) -> Iterator[None]:
+    """Add the path to an error from a call that takes only a file descriptor."""
+    try:
+        yield
+    except OSError as error:
+        error.filename = path
+        raise
+
+
+# --- volume_tree ------------------------------------------------------------------------------------------------------
+# A volume as the source or target of a copy.
+
+READ, WRITE, NEW = Mode.parse("rb"), Mode.parse("wb"), Mode.parse("xb")
+OVER = Mode(readable=False, writable=True, create=True, exclusive=False, truncate=False, append=False)
+
+
+@define
+class VolumeReader:
+    file: File
+    size: int
+    _end: int = -1
+    """The end of the file, once a read has reached it. This saves the final, empty read."""
+
+    async def read(self, size: int, offset: int) -> Buffer:
+        if offset == self._end:
+            return b""
+        data = await self.file.pread_buffer(size, offset)
+        if len(data) < size:
+            self._end = offset + len(data)
+        return data
+
+    async def data_after(self, offset: int) -> tuple[int, int] | None:
+        try:
+            start = await self.file.seek(offset, os.SEEK_DATA)
+            return start, await self.file.seek(start, os.SEEK_HOLE)
+        except OSError as error:
+            if error.errno == errno.ENXIO:
+                return None
+            if error.errno not in NO_HOLES:
+                raise
+        return (offset, self.size) if offset < self.size else None
+
+    async def xattrs(self) -> Mapping[str, bytes]:
+        return await self.file.xattrs()
+
+
+@define
+class VolumeWriter:
+    file: File
+
+    @property
+    def bytes_at_once(self) -> int:
+        return bytes_at_once(self.file._top)
+
+    async def write(self, data: Buffer, offset: int) -> None:
+        await self.file.pwrite(data, offset)
+
+    async def finish(self, st: os.stat_result, size: int | None, xattrs: Mapping[str, bytes]) -> None:
+        if size is not None:
+            await self.file.truncate(size)
+        await _finish(self.file.set_attributes, lambda name, value: self.file.set_xattrs({name: value}), st, xattrs)
+
+
+@define
+class VolumeTree:
+    volume: VolumeFiles
+
+    def named(self, path: str) -> str:
+        return os.fsdecode(self.volume._caller.named(path))
+
+    def bricks(self) -> frozenset[Identity]:
+        found = set()
+        for directory in bricks_of(self.volume.graph).values():
+            with suppress(OSError):
+                found.add(identity_of(os.stat(directory)))
+        return frozenset(found)
+
+    @property
+    def is_remote(self) -> bool:
+        return self.volume._caller.waits_for_others
+
+    async def stat(self, path: str, follow: bool) -> os.stat_result:
+        return await self.volume.stat(path, follow_symlinks=follow)
+
+    async def entries(self, path: str) -> AsyncIterator[tuple[str, os.stat_result]]:
+        async for entry in self.volume.scandir(path):
+            yield entry.name, stat_result(entry.iatt)
+
+    async def readlink(self, path: str) -> str:
+        return await self.volume.readlink(path)
+
+    async def xattrs(self, path: str, follow: bool) -> Mapping[str, bytes]:
+        return await self.volume._getxattr(path, None, follow)
+
+    @asynccontextmanager
+    async def reading(self, path: str, follow: bool) -> AsyncIterator[VolumeReader]:
+        async with await self.volume._open(path, READ, 0, follow) as file:
+            size = (await file.stat()).st_size
+            if not size:
+                await self._require_bytes(file._fd.gfid)
+            yield VolumeReader(file, size)
+
+    async def _require_bytes(self, gfid: Gfid) -> None:
+        """Raise ENODATA if the volume is one replica of a mirror, opened alone, and only an arbiter for this file."""
+        from volgraph.translators.storage.changelog import says_it_stands_in
+
+        top, counters = self.volume.graph.top, b""
+        key = f"trusted.afr.{top.name}"
+        with suppress(OSError):  # the xattr is absent unless a mirror wrote it
+            counters = (await top.getxattr(Call(), Loc(gfid), key)).values.get(key, b"") if not top.below else b""
+        if says_it_stands_in(counters):
+            raise OSError(errno.ENODATA, f"{top.name} has only the name of this file: other copies hold its bytes")
+
+    @asynccontextmanager
+    async def writing(
+        self, path: str, follow: bool, begun: Begun, needs: int = 0, only_new: bool = False, keeps: bool = False
+    ) -> AsyncIterator[VolumeWriter]:
+        """Implement `Tree.writing`.
+
+        A create that has reached a replica cannot be recalled, so it runs to completion even if the caller is
+        cancelled. Otherwise an empty file would remain and look complete.
+        """
+        top = self.volume.graph.top
+        was_up = top.state is State.UP  # if it goes down meanwhile, the open may succeed and only its reply be lost
+        opening = self.volume.graph.tasks.start(self._made_or_emptied(path, follow, needs, only_new, keeps))
+        try:
+            file, made = await opening
+        except OSError as error:
+            if error.errno == errno.ENOTCONN and was_up and top.state is not State.UP and not keeps:
+                error.add_note(f"{self.named(path)} may be left empty")
+            raise
+        except BaseException as error:
+            if not isinstance(error, Exception):  # a cancellation
+                with anyio.move_on_after(CLEAN_UP_SECONDS, shield=True), suppress(OSError):
+                    file, made = await opening
+                    file.drop()
+                    begun(made)
+            raise
+        begun(made)
+        async with file:
+            yield VolumeWriter(file)
+
+    async def _made_or_emptied(
+        self, path: str, follow: bool, needs: int, only_new: bool, keeps: bool
+    ) -> tuple[File, Identity | None]:
+        try:
+            file = await self.volume._open(path, NEW, PRIVATE, follow)
+            return file, (0, file._fd.gfid.ino)
+        except FileExistsError:
+            if only_new:
+                raise
+            await self.require_room(path, follow, needs)
+            return await self.volume._open(path, OVER if keeps else WRITE, PRIVATE, follow), None
+
+    async def require_room(self, path: str, follow: bool, needs: int) -> None:
+        """Raise ENOSPC if `needs` bytes are known not to fit in place of the existing file."""
+        if (lacking := await self._lacks_room(path, follow, needs)) > 0:
+            raise no_room(self.named(path), lacking) from None
+
+    async def _lacks_room(self, path: str, follow: bool, needs: int) -> float:
+        """Return how many bytes are known to be lacking to replace this file; zero or less if none."""
+        with suppress(OSError):
+            old = await self.stat(path, follow)
+            more = growth(old, needs) if mode_bits.S_ISREG(old.st_mode) else 0
+            if more > 0:
+                caller, place = self.volume._caller, await self.volume._paths.find(path)
+                space = await caller.wind(caller.top.statfs, caller.call.with_xdata({HOLDER_KEY: 1}), place.loc)
+                if more > (free := free_in_volume(space)):
+                    holder = (space.xdata or {}).get(HOLDER_KEY)
+                    name = holder.decode(errors="replace") if isinstance(holder, bytes) else ""
+                    return more - max(free, most_for_a_file(await state_of(self.volume.graph), name))
+        return 0
+
+    @property
+    def whole_max(self) -> int:
+        return WHOLE_MAX if self.volume.graph.top.whole_files else -1
+
+    async def make_whole(
+        self, path: str, follow: bool, st: os.stat_result, contents: Buffer, xattrs: Mapping[str, bytes]
+    ) -> bool:
+        """Implement `Tree.make_whole`, except for set-id bits and ACLs, which must be set in order (see `_finish`)."""
+        owner, wanted = owner_of(st), kept(xattrs)
+        mode = mode_of(st, owner is not None)
+        if mode & ~0o777 or any(not name.startswith("user.") for name in wanted):
+            return False
+        uid, gid = owner or (None, None)
+        file = WholeFile(contents, uid, gid, st.st_atime_ns, st.st_mtime_ns)
+        try:
+            return await self.volume._made_whole(path, file, mode, wanted, follow)
+        except PermissionError:  # the owner or an xattr was refused: fall back to a copy without it
+            return False
+
+    async def mkdir(self, path: str) -> None:
+        await self.volume.mkdir(path, 0o700)
+
+    async def symlink(self, target: str, path: str) -> None:
+        await self.volume.symlink(target, path)
+
+    async def mknod(self, path: str, mode: int, device: int) -> None:
+        await self.volume.mknod(path, mode, device)
+
+    async def link(self, old: str, new: str) -> None:
+        await self.volume.link(old, new)
+
+    async def unlink(self, path: str) -> None:
+        await self.volume.unlink(path)
+
+    async def finish(self, path: str, st: os.stat_result, xattrs: Mapping[str, bytes]) -> None:
+        follow = mode_bits.S_ISDIR(st.st_mode)
+        await _finish(
+            lambda new: self.volume._setattr(path, new, follow),
+            lambda name, value: self.volume.setxattr(path, name, value, follow_symlinks=follow),
+            st,
+            xattrs,
+        )
+
+
+async def _finish(
+    set_attributes: Callable[[NewAttributes], Awaitable[object]],
+    set_xattr: Callable[[str, bytes], Awaitable[object]],
+    st: os.stat_result,
+    xattrs: Mapping[str, bytes],
+) -> None:
+    """Set the xattrs, then owner, mode and times. Capabilities come last, as a change of owner removes them."""
+    wanted = kept(xattrs)
+    capability = wanted.pop(CAPABILITY, None)
+    try:
+        for name, value in wanted.items():
+            with ignoring_refused_xattrs():
+                await set_xattr(name, value)
+    finally:  # even if there is no space for the xattrs
+        try:
+            await set_attributes(_attributes(st, owner_of(st)))
+        except PermissionError:
+            await set_attributes(_attributes(st, None))
+    if capability is not None:
+        with ignoring_refused_xattrs():
+            await set_xattr(CAPABILITY, capability)
+
+
+def _attributes(st: os.stat_result, owner: tuple[int, int] | None) -> NewAttributes:
+    uid, gid = owner or (None, None)
+    mode = None if mode_bits.S_ISLNK(st.st_mode) else mode_of(st, owner is not None)
+    return NewAttributes(mode, uid, gid, atime_ns=st.st_atime_ns, mtime_ns=st.st_mtime_ns)

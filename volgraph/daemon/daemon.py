@@ -1,0 +1,223 @@
+"""Healing and event reporting for an open graph."""
+
+from __future__ import annotations
+
+import logging
+import math
+import os
+import socket
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager, suppress
+from functools import partial
+from typing import TYPE_CHECKING
+from weakref import WeakSet
+
+from volgraph.graph import Graph, State, Translator, children_first
+from volgraph.graph._attrs import frozen
+from volgraph.graph.translator import IN_SPEC
+
+from ..admin.health import commands_in
+from ..text import SpecWords
+from .events import Heals, OnEvent, heard_by, tell
+from .schedule import Scrubs, look_for_stale_copies
+
+if TYPE_CHECKING:
+    from volgraph.translators.cluster.afr import Afr
+
+# --- states -----------------------------------------------------------------------------------------------------------
+# Events for a volume that goes down or comes back, and for quarantined replicas.
+
+ACCEPTING_SECONDS = 1.0
+"""The delay before reporting a quarantine. A new disk is quarantined briefly during `heal --accept`."""
+
+
+async def tell_states(graph: Graph, spec: SpecWords, changed: Callable[[], object] = lambda: None) -> None:
+    """Log state changes for as long as the graph runs. Call `changed` after each one."""
+    from volgraph.translators.cluster.afr import Afr
+
+    down, kept_out = dict[Translator, set[str]](), dict[Translator, set[str]]()
+    while True:
+        mirrors = graph.find(Afr)  # when a cluster changes, its mirrors are replaced
+        for afr in mirrors:
+            before = kept_out.get(afr, set())
+            if set(afr.kept_out) - before:
+                await graph.seams.clock.sleep(ACCEPTING_SECONDS)
+            kept_out[afr] = set(afr.kept_out)
+            for copy in sorted(kept_out[afr] - before):
+                _tell_kept_out(afr, copy, spec)
+        for node in dict.fromkeys([*mirrors, graph.top]):
+            ways = _ways_back(node) if node.state is State.DOWN else []
+            if node.state is State.DOWN and not (node in down and down[node].issuperset(ways)):
+                down.setdefault(node, set()).update(ways)  # log again for a new remedy, such as a wrong password
+                reason = (node.down_reason or "down") + (f" ({'; '.join(ways)})" if ways else "")
+                tell(logging.WARNING, f"{node.name} is down: {reason}", "down", volume=node.name, reason=reason)
+            elif node.state is State.UP and node in down:
+                del down[node]
+                tell(logging.WARNING, f"{node.name} is up again", "up", volume=node.name)
+        changed()
+        await graph.next_change()
+
+
+def _tell_kept_out(afr: Afr, copy: str, spec: SpecWords) -> None:
+    """Log a quarantine with the command that ends it, since only the operator can."""
+    reason = afr.kept_out[copy]
+    commands = list(commands_in(reason, [copy], spec))
+    facts = {"mirror": afr.name, "copy": copy, "reason": reason, "command": commands[0].line if commands else ""}
+    where = "" if afr.exported_by is None else f", on {os.uname().nodename}"
+    what_to_type = f". To type next{where}: {commands[0].line} ({commands[0].purpose})" if commands else ""
+    tell(logging.WARNING, f"{afr.name} keeps {copy} out: {reason}{what_to_type}", "kept-out", **facts)
+
+
+def _ways_back(top: Translator) -> list[str]:
+    """Return the remedies for the offline servers and bricks below a node."""
+    ways = dict.fromkeys(node.way_back for node in children_first(top) if node.state is State.DOWN and node.way_back)
+    return [f"{way} and start this program again" if way.endswith(IN_SPEC) else way for way in ways]
+
+
+# --- systemd ----------------------------------------------------------------------------------------------------------
+# Status notifications to the service manager; see sd_notify(3).
+
+
+class ServiceManager:
+    """Sends notifications to the socket named by NOTIFY_SOCKET, if that is set."""
+
+    def __init__(self) -> None:
+        self._address = os.environ.get("NOTIFY_SOCKET", "")
+        self._status = ""
+
+    def ready(self) -> None:
+        self._send("READY=1")
+
+    def stopping(self) -> None:
+        self._send("STOPPING=1")
+
+    def status(self, text: str) -> None:
+        """Set the line shown by `systemctl status`, if it has changed."""
+        if text != self._status:
+            self._status = text
+            self._send(f"STATUS={text}")
+
+    def _send(self, message: str) -> None:
+        if not self._address:
+            return
+        address = f"\0{self._address[1:]}" if self._address.startswith("@") else self._address
+        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender, suppress(OSError):  # best effort
+            sender.setblocking(False)
+            sender.sendto(message.encode(errors="replace"), address)
+
+
+# --- keep (main) ------------------------------------------------------------------------------------------------------
+
+log = logging.getLogger("volgraph")
+
+
+@frozen
+class Plan:
+    """The daemon's settings."""
+
+    spec: SpecWords
+    wait: float
+    """How long to wait for bricks and servers to come up."""
+    on_event: Sequence[str] = ()
+    """The argv of the command to run for each event."""
+    verify_every: float | None = None
+    """Seconds from the end of one scrub to the start of the next."""
+    rate: float = math.inf
+    """The maximum read rate of a scrub, in bytes per second."""
+    http: tuple[str, int] | None = None
+    """The host and port of the status page."""
+
+
+@asynccontextmanager
+async def kept(graph: Graph, plan: Plan) -> AsyncIterator[str]:
+    """Run the daemon tasks for a graph, and yield the URL of the status page, or "".
+
+    Enter this right after the graph, with no `await` in between, or the first heals go unreported.
+    """
+    manager, heals, on_event = ServiceManager(), Heals(graph, plan.spec), OnEvent(plan.on_event, plan.spec.name)
+    with heard_by(on_event):
+        async with _shown(graph, plan, heals) as url:
+            for daemon in (heals.run(), on_event.run(), _keep(graph, plan, manager, heals)):
+                graph.tasks.start_daemon(daemon)
+            try:
+                yield url
+            finally:
+                manager.stopping()
+                heals.tell_rest()
+                await on_event.rest()
+
+
+@asynccontextmanager
+async def _shown(graph: Graph, plan: Plan, heals: Heals) -> AsyncIterator[str]:
+    """Serve the status page if the plan asks for it."""
+    if plan.http is None:
+        yield ""
+        return
+    from .web import HealthPage, HttpServer
+
+    page = HealthPage(graph, plan.spec, heals)
+    server = HttpServer(graph, *plan.http, page.pages)
+    with heard_by(page):
+        await server.start()
+        try:
+            yield server.url
+        finally:
+            server.stop()
+
+
+async def _keep(graph: Graph, plan: Plan, manager: ServiceManager, heals: Heals) -> None:
+    from volgraph.translators.cluster.afr import Afr
+
+    mirrors = graph.find(Afr)
+    look_for_stale_copies(graph)
+    await graph.heard_from_all(plan.wait)
+    manager.ready()
+    for afr in mirrors:
+        afr.absences.tell_missing(afr.kept_out, partial(_why_missing, afr))
+        if not afr.self_heal_daemon:
+            log.warning("%s does not heal by itself: its option self-heal-daemon is off", afr.name)
+        if plan.verify_every is not None:
+            graph.tasks.start_daemon(Scrubs(afr, plan.verify_every, plan.rate).run())
+    await heals.tell_versions()
+    await tell_states(graph, plan.spec, lambda: manager.status(_status(graph, mirrors)))
+
+
+def _why_missing(afr: Afr, name: str) -> str:
+    child = next(child for child in afr.children if child.name == name)
+    return child.down_reason or "no answer yet"
+
+
+def _status(graph: Graph, mirrors: Sequence[Afr]) -> str:
+    """Return a one-line status, such as `photos is up, without b`."""
+    missing = [child.name for afr in mirrors for child in afr.children if afr.copies.index[child] not in afr.copies.up]
+    return f"{graph.top.name} is {graph.top.state.value}" + (f", without {', '.join(missing)}" if missing else "")
+
+
+# --- idle -------------------------------------------------------------------------------------------------------------
+# Idle shutdown for a process that was started only to serve clients.
+
+LOOKS = 10
+"""The number of checks for clients per idle period."""
+
+_wanted: WeakSet[Graph] = WeakSet()
+"""The graphs whose bricks a long-running process is waiting for."""
+
+
+def make_way(graph: Graph) -> None:
+    """Make `until_idle` return for this graph. The clients fail over to the next owner."""
+    _wanted.add(graph)
+
+
+async def until_idle(graph: Graph, seconds: float) -> None:
+    """Return once there has been no client for `seconds`, or another process wants the bricks."""
+    from volgraph.translators.protocol.server.server import Server
+
+    clock, accepted = graph.seams.clock, -1
+    used_at = clock.monotonic()
+    while clock.monotonic() - used_at < seconds and graph not in _wanted:
+        nodes = [*graph.nodes, *graph.top.parents]  # a server may have been put above the volume
+        servers = [node for node in nodes if isinstance(node, Server)]
+        before, accepted = accepted, sum(server.accepted for server in servers)
+        if accepted != before or any(server.clients for server in servers):
+            used_at = clock.monotonic()
+        await clock.sleep(seconds / LOOKS)

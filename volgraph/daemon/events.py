@@ -1,0 +1,385 @@
+"""Events: records of the `volgraph` logger that carry structured fields in `record.facts`.
+
+| event | facts |
+|---|---|
+| lost | mirror, copy, reason |
+| back | mirror, copy |
+| kept-out | mirror, copy, reason, command |
+| down | volume, reason |
+| up | volume |
+| healed | mirror, copies, count, paths |
+| removed | mirror, copy, count |
+| conflict | mirror, path, reason, command; for those beyond the first 20 of a heal: mirror, count, command |
+| versions | mirror, count, command |
+| strays | mirror, count, paths, command |
+| failing | mirror, path, reason |
+| verified | mirror, healed, conflicts |
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import re
+import time
+from collections import Counter, deque
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, suppress
+from functools import partial
+from typing import TYPE_CHECKING
+
+import anyio
+
+from volgraph.graph import Gfid, Graph, ReplyFuture
+from volgraph.graph._attrs import define, field, frozen
+
+from ..admin import mirrors_up, not_entered, versions_kept, with_paths
+from ..admin.health import versions_wait
+from ..text import SpecWords
+
+if TYPE_CHECKING:
+    from volgraph.translators.cluster.afr import HealReport
+    from volgraph.translators.cluster.afr.report import Conflict, HealItem
+
+log = logging.getLogger("volgraph")
+
+
+def tell(level: int, text: str, event: str, **facts: str) -> None:
+    """Log one event."""
+    log.log(level, "%s", text, extra={"facts": {"event": event, **facts}})
+
+
+def facts_of(record: logging.LogRecord) -> Mapping[str, str] | None:
+    """Return the fields of an event, or None for any other record."""
+    facts: Mapping[str, str] | None = getattr(record, "facts", None)
+    return facts
+
+
+def visible(text: str) -> str:
+    """Escape unprintable characters, so that a file name can neither control the terminal nor split a log line."""
+    return "".join(char if char.isprintable() else _escape(char) for char in text)
+
+
+def _escape(char: str) -> str:
+    if "\udc80" <= char <= "\udcff":  # an undecodable byte (surrogateescape)
+        return f"\\x{ord(char) - 0xDC00:02x}"
+    return char.encode("unicode_escape").decode()
+
+
+class _Dated(logging.Formatter):
+    def __init__(self) -> None:
+        super().__init__("%(asctime)s %(levelname)s %(message)s")
+
+    def formatMessage(self, record: logging.LogRecord) -> str:
+        record.message = visible(record.message)
+        return super().formatMessage(record)
+
+
+class _Once(logging.Filter):
+    """Passes events and warnings, except a brick's warning that repeats the reason in the preceding event."""
+
+    _reason = ""
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        if (facts := facts_of(record)) is not None:
+            self._reason = facts.get("reason", "")
+            return True
+        repeats = bool(self._reason) and record.getMessage().endswith(f": {self._reason}")
+        return record.levelno >= logging.WARNING and not repeats
+
+
+@contextmanager
+def heard_by(handler: logging.Handler, logger: logging.Logger = log) -> Iterator[None]:
+    """Send all events to a handler, whatever the configured log level."""
+    level = log.level
+    if not log.isEnabledFor(logging.INFO):
+        log.setLevel(logging.INFO)
+    logger.addHandler(handler)
+    try:
+        yield
+    finally:
+        logger.removeHandler(handler)
+        log.setLevel(level)
+
+
+def logging_to_stderr() -> AbstractContextManager[None]:
+    """Log events and warnings to stderr, with timestamps."""
+    handler = logging.StreamHandler()
+    handler.setFormatter(_Dated())
+    handler.addFilter(_Once())
+    return heard_by(handler, logging.getLogger())
+
+
+# --- on_event ---------------------------------------------------------------------------------------------------------
+# Runs the operator's command for each event, for example to send mail or show a desktop notification.
+#
+# The event's fields are passed as environment variables, so a file name never appears on a command line where a shell
+# could execute it.
+
+WAITING_MAX = 1000
+"""The queue length. On overflow the oldest events are dropped."""
+COMMAND_SECONDS = 60.0
+"""A command is killed after this time, because it blocks the next event."""
+LAST_SECONDS = 10.0
+"""The time allowed for the remaining commands when the volume is closed."""
+
+
+class OnEvent(logging.Handler):
+    """A log handler that queues events. `run` executes the command for one event at a time."""
+
+    def __init__(self, command: Sequence[str], spec: str) -> None:
+        super().__init__()
+        self._command = command
+        self._spec = spec
+        self._waiting: deque[dict[str, str]] = deque(maxlen=WAITING_MAX)
+        self._news: ReplyFuture[None] = ReplyFuture()
+        self._done: ReplyFuture[None] = ReplyFuture()
+        """Resolved when the queue has drained."""
+
+    def emit(self, record: logging.LogRecord) -> None:
+        facts = facts_of(record)
+        if facts is not None and self._command:
+            when = time.strftime("%Y-%m-%dT%H:%M:%S%z", time.localtime(record.created))
+            told = {**facts, "text": visible(record.getMessage()), "time": when, "spec": self._spec}
+            self._waiting.append({f"VOLGRAPH_{name.upper()}": value.replace("\0", "") for name, value in told.items()})
+            self._news.resolve(None)
+
+    async def run(self) -> None:
+        while True:
+            await self._news
+            while self._waiting:
+                await self._run_for(self._waiting.popleft())
+            self._news, done = ReplyFuture(), self._done
+            done.resolve(None)
+            self._done = ReplyFuture()
+
+    async def rest(self) -> None:
+        """Wait for the queued commands, before the volume is closed."""
+        with anyio.move_on_after(LAST_SECONDS, shield=True):
+            if self._news.settled:
+                await self._done
+
+    async def _run_for(self, facts: dict[str, str]) -> None:
+        try:
+            with anyio.fail_after(COMMAND_SECONDS):
+                done = await anyio.run_process(
+                    self._command, env={**os.environ, **facts}, stdout=None, stderr=None, check=False
+                )
+            trouble = f"ended with status {done.returncode}" if done.returncode else ""
+        except TimeoutError:
+            trouble = f"was killed after {COMMAND_SECONDS:g} s"
+        except OSError as error:
+            trouble = str(error)
+        if trouble:
+            log.warning("the command for events, %s, %s", self._command[0], trouble)
+
+
+# --- heals ------------------------------------------------------------------------------------------------------------
+# Events for what a graph's healers did and what they left for the operator. Each is reported once.
+
+REST_SECONDS, TOGETHER_SECONDS = 1.0, 60.0
+"""Heals are reported in a batch once the healer has been idle for the first duration, or busy for the second."""
+SEARCH_SECONDS = 10.0
+"""The time limit for finding paths. An object does not record its path, and the tree may be large."""
+NAMED = 3
+"""The number of healed files that an event names. The rest are counted."""
+ERRNO = re.compile(r"^\[Errno \d+\] ")
+CONFLICTS_TOLD = 20
+"""The number of conflicts per heal that get their own event."""
+
+
+@frozen
+class OpenConflict:
+    """A conflict that awaits the operator's decision."""
+
+    item: HealItem
+    conflict: Conflict
+    compared: bool
+    """Found by a comparison. It may have no pending counters, so that only another comparison would find it."""
+
+    @property
+    def path(self) -> str:
+        above = path_of(self.item)
+        return os.path.join(above, os.fsdecode(self.conflict.name)) if self.conflict.name else above
+
+
+@define
+class Untold:
+    """What has happened in one mirror since its last events."""
+
+    healed: list[HealItem] = field(factory=list)
+    unlisted: int = 0
+    """The number of healed objects that are not listed."""
+    conflicts: list[OpenConflict] = field(factory=list)
+    failed: list[HealItem] = field(factory=list)
+
+
+@define(eq=False)
+class Heals:
+    """Collects the results of every healer. `run` logs them as events."""
+
+    graph: Graph
+    spec: SpecWords
+    conflicts: dict[tuple[str, Gfid, bytes], OpenConflict] = field(init=False, factory=dict)
+    """Keyed by afr name, gfid and, for an entry conflict, the entry's name."""
+    _new: dict[str, Untold] = field(init=False, factory=dict)
+    """Unreported results, by afr name."""
+    _nameless: dict[str, Untold] = field(init=False, factory=dict)
+    """The unreported results whose paths are being looked up."""
+    _troubles: set[tuple[str, str]] = field(init=False, factory=set)
+    """The errors that have been reported and still persist."""
+    _versions: Counter[str] = field(init=False, factory=Counter)
+    """The last count of conflict copies, by afr name."""
+    _news: ReplyFuture[None] = field(init=False, factory=ReplyFuture)
+
+    def __attrs_post_init__(self) -> None:
+        from volgraph.translators.cluster.afr import Afr
+
+        for afr in self.graph.find(Afr):
+            afr.crawler.listeners.append(partial(self._heard, afr.name))
+
+    def _heard(self, afr: str, gfid: Gfid | None, compared: bool, report: HealReport) -> None:
+        new = self._new.setdefault(afr, Untold())
+        new.healed += report.healed
+        new.unlisted += report.unlisted
+        new.conflicts += self._new_conflicts(afr, gfid, compared, report)
+        if gfid is None and not report.failed:
+            self._troubles = {trouble for trouble in self._troubles if trouble[0] != afr}
+        for item in report.failed:
+            if (afr, item.reason) not in self._troubles:
+                self._troubles.add((afr, item.reason))
+                new.failed.append(item)
+        if new.healed or new.conflicts or new.failed:
+            self._news.resolve(None)
+
+    def _new_conflicts(self, afr: str, gfid: Gfid | None, compared: bool, report: HealReport) -> list[OpenConflict]:
+        """Record a report's conflicts and return the new ones. Drop known ones that this heal would have found."""
+        from volgraph.translators.cluster.afr.report import Conflict
+
+        found = {
+            (afr, item.gfid, each.name): OpenConflict(item, each, compared)
+            for item in report.split_brain
+            for each in item.conflicts or (Conflict(item.reason),)
+        }
+        for key, known in list(self.conflicts.items()):
+            looked_at = key[1] == gfid if gfid is not None else compared or not known.compared
+            if key[0] == afr and looked_at and key not in found:
+                del self.conflicts[key]
+        new = {key: conflict for key, conflict in found.items() if key not in self.conflicts}
+        self.conflicts |= new
+        return list(new.values())
+
+    async def run(self) -> None:
+        from volgraph.translators.cluster.afr import HealReport
+
+        clock = self.graph.seams.clock
+        while True:
+            await self._news
+            began = clock.monotonic()
+            while clock.monotonic() - began < TOGETHER_SECONDS:
+                self._news = ReplyFuture()
+                if not await clock.within(REST_SECONDS, self._news):
+                    break
+            self._nameless, self._new = self._new, {}
+            for new in self._nameless.values():
+                in_conflict = [each.item for each in new.conflicts]
+                with anyio.move_on_after(SEARCH_SECONDS):
+                    await with_paths(self.graph, HealReport(new.healed, [], in_conflict, new.failed))
+            healed = {afr: [item for item in new.healed if item.path] for afr, new in self._nameless.items()}
+            self._tell_all(self._nameless)
+            await self._tell_strays(healed)
+            await self.tell_versions()
+
+    async def _tell_strays(self, healed: Mapping[str, Collection[HealItem]]) -> None:
+        """Report healed files that the `cluster/unify` above the mirror does not list.
+
+        A file put on a brick out of band is replicated, but stays hidden: only the operator can confirm that it is not
+        a file that was deleted long ago.
+        """
+        for afr, items in healed.items():
+            with suppress(OSError):  # the namespace is offline; `volgraph heal` finds them too
+                if not (strays := await not_entered(self.graph, afr, items)):
+                    continue
+                names, command = [path_of(item) for item in strays], self.spec.command("heal", "--adopt")
+                more = f" and {len(names) - NAMED:,} more" if len(names) > NAMED else ""
+                text = (
+                    f"{afr} has {', '.join(names[:NAMED])}{more}, which the volume does not show. To enter: {command}"
+                )
+                facts = {"count": str(len(names)), "paths": "\n".join(map(visible, names[:NAMED])), "command": command}
+                tell(logging.WARNING, text, "strays", mirror=afr, **facts)
+
+    async def tell_versions(self) -> None:
+        """Warn if the number of conflict copies has grown.
+
+        Otherwise an operator who reads only warnings would not learn that a file was edited on two replicas.
+        """
+        for afr in mirrors_up(self.graph):
+            with suppress(OSError):  # a replica went offline; the next heal reports it
+                count = await versions_kept(afr)
+                if count > self._versions[afr.name]:
+                    command = self.spec.command("heal", "--versions")
+                    text = f"{afr.name}: {versions_wait(count)}. To list them: {command}"
+                    tell(logging.WARNING, text, "versions", mirror=afr.name, count=str(count), command=command)
+                self._versions[afr.name] = count
+
+    def tell_rest(self) -> None:
+        """Report everything outstanding, before the volume is closed."""
+        self._tell_all(self._nameless)
+        self._tell_all(self._new)
+
+    def _tell_all(self, news: dict[str, Untold]) -> None:
+        while news:
+            self._tell(*news.popitem())
+
+    def _tell(self, afr: str, new: Untold) -> None:
+        if new.healed:
+            self._tell_healed(afr, new.healed, new.unlisted)
+        for each in new.conflicts[:CONFLICTS_TOLD]:
+            path, reason = each.path, each.conflict.reason
+            command = self.spec.command("heal", "--info", path=path)
+            text = f"{afr} has a conflict at {path}: {reason}. To decide it: {command}"
+            tell(logging.WARNING, text, "conflict", mirror=afr, path=path, reason=reason, command=command)
+        others = len(new.conflicts) - CONFLICTS_TOLD
+        if others > 0:
+            command = self.spec.command("heal", "--info")
+            text = f"{afr} has {others:,} more conflicts. To see them: {command}"
+            tell(logging.WARNING, text, "conflict", mirror=afr, count=str(others), command=command)
+        for item in new.failed:
+            path, reason = path_of(item), ERRNO.sub("", item.reason)
+            text = f"{afr} cannot heal {path} now: {reason}"
+            tell(logging.WARNING, text, "failing", mirror=afr, path=path, reason=reason)
+
+    def _tell_healed(self, afr: str, items: Iterable[HealItem], unlisted: int) -> None:
+        """Log one event for each set of healed replicas.
+
+        In a single event, one file that came back from a restored disk would be lost among thousands that the disk
+        lacked. A directory is omitted if one of its entries was healed too.
+        """
+        items = list(items)
+        above = {os.path.dirname(item.path.rstrip(b"/")) for item in items if item.path not in (None, b"/")}
+        groups: dict[tuple[str, ...], list[HealItem]] = {}
+        for item in items:
+            if item.path not in above:
+                groups.setdefault(tuple(sorted(item.blamed)), []).append(item)
+        *small, (copies, most) = sorted(groups.items(), key=lambda group: len(group[1]))
+        for each, few in small:
+            self._tell_group(afr, ", ".join(each), few, 0)
+        self._tell_group(afr, ", ".join(copies), most, unlisted)
+        for copy, count in sorted(Counter(each.copy for item in items for each in item.removed).items()):
+            what = f"{count:,} name{'' if count == 1 else 's'}"
+            text = f"{afr} has removed {what} on {copy} that the volume had removed"
+            tell(logging.INFO, text, "removed", mirror=afr, copy=copy, count=str(count))
+
+    def _tell_group(self, afr: str, copies: str, items: Sequence[HealItem], unlisted: int) -> None:
+        """Log one `healed` event. Objects without a path are only counted; most have been deleted since."""
+        names = list(dict.fromkeys(path_of(item) for item in items if item.path is not None))[:NAMED]
+        count = len({item.gfid for item in items}) + unlisted
+        what = ", ".join(names) or f"{count:,} object{'' if count == 1 else 's'}"
+        more = f" and {count - len(names):,} more" if names and count > len(names) else ""
+        text = f"{afr} has healed {what}{more}{f' on {copies}' if copies else ''}"
+        facts = {"copies": copies, "count": str(count), "paths": "\n".join(map(visible, names))}
+        tell(logging.INFO, text, "healed", mirror=afr, **facts)
+
+
+def path_of(item: HealItem) -> str:
+    return item.gfid.text if item.path is None else os.fsdecode(item.path)

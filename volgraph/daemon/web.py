@@ -1,0 +1,403 @@
+"""A minimal HTTP server for read-only pages. It supports GET and HEAD, with one request per connection.
+
+To prevent DNS rebinding, the Host header must be an IP address, `localhost` or the name configured for this server. Any
+client that reaches the port may read, but another site's page must not. Such a site could point its own name at this
+machine and read through a visitor's browser, which would send that name as the host.
+"""
+
+from __future__ import annotations
+
+import errno
+import ipaddress
+import json
+import logging
+import math
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from functools import partial
+from http import HTTPStatus
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Generic, TypeAlias, TypeVar
+
+import anyio
+import attrs
+
+from volgraph.graph import Buffer, Graph, ReplyFuture, State
+from volgraph.graph._attrs import define, field, frozen
+from volgraph.graph.net.base import Connection, Listener
+from volgraph.graph.status import NodeStatus, Probe, status_of
+
+from ..admin import waiting
+from ..admin.health import VERDICTS, Health, NextCommand, judged, nodes_of
+from ..admin.probe import probe
+from ..text import SpecWords
+from .events import Heals, OpenConflict, facts_of, visible
+
+if TYPE_CHECKING:
+    from volgraph.translators.cluster.afr.heal.pending import Waiting
+
+log = logging.getLogger("volgraph")
+
+HEAD_BYTES_MAX = 8192
+CONNECTIONS_MAX = 64
+CONNECTION_SECONDS = 30.0
+"""The maximum lifetime of a connection, active or not."""
+CHECK_SECONDS = 5.0
+HEADERS = {
+    "Cache-Control": "no-store",
+    "Connection": "close",
+    "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self';"
+    " img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
+    "Cross-Origin-Resource-Policy": "same-origin",
+    "Referrer-Policy": "no-referrer",
+    "X-Content-Type-Options": "nosniff",
+}
+
+
+@frozen
+class Page:
+    """A response body. `kind` is its media type."""
+
+    kind: str
+    content: bytes
+
+
+Pages: TypeAlias = Mapping[str, Callable[[], Awaitable[Page]]]
+"""Maps each path to the function that builds its page."""
+
+
+@frozen
+class Refusal(Exception):
+    status: HTTPStatus
+    advice: str = ""
+
+
+class HttpServer:
+    def __init__(self, graph: Graph, host: str, port: int, pages: Pages) -> None:
+        self.graph, self.pages = graph, pages
+        self.visits: dict[Visit, None] = {}
+        self._host, self._port = host, port
+        self._listener: Listener | None = None
+
+    async def start(self) -> None:
+        """Start listening. Raise EADDRINUSE or another network error on failure."""
+        try:
+            self._listener = await self.graph.seams.network.listen(self._host, self._port, self._accept)
+        except OSError as error:
+            why = "another program has the port" if error.errno == errno.EADDRINUSE else error.strerror
+            raise OSError(error.errno, f"{why}: choose another one with --http", f"{self._host}:{self._port}") from None
+        self.graph.tasks.start_daemon(self._close_old())
+
+    def stop(self) -> None:
+        if self._listener is not None:
+            self._listener.close()
+        for visit in list(self.visits):
+            visit.connection.close()
+
+    @property
+    def url(self) -> str:
+        assert self._listener is not None
+        host = f"[{self._host}]" if ":" in self._host else self._host
+        return f"http://{host}:{self._listener.port}/"
+
+    def require_own(self, host: str) -> None:
+        """Reject a Host header that could be another site's name."""
+        name = host[1:].partition("]")[0] if host.startswith("[") else host.rpartition(":")[0] or host
+        if name.lower() in ("localhost", self._host.lower()):
+            return
+        try:
+            ipaddress.ip_address(name)
+        except ValueError:
+            advice = f"open {self.url}, or start volgraph with --http and the name that you want to use"
+            raise Refusal(HTTPStatus.MISDIRECTED_REQUEST, advice) from None
+
+    def _accept(self, connection: Connection) -> Visit:
+        visit = Visit(self, connection, self.graph.seams.clock.monotonic())
+        self.visits[visit] = None
+        if len(self.visits) > CONNECTIONS_MAX:
+            connection.close()
+        return visit
+
+    async def _close_old(self) -> None:
+        clock = self.graph.seams.clock
+        while True:
+            await clock.sleep(CHECK_SECONDS)
+            for visit in list(self.visits):
+                if clock.monotonic() - visit.began_at > CONNECTION_SECONDS:
+                    visit.connection.close()
+
+
+class Visit:
+    """The `Receiver` for one connection."""
+
+    def __init__(self, server: HttpServer, connection: Connection, began_at: float) -> None:
+        self.connection, self.began_at = connection, began_at
+        self._server = server
+        self._head = bytearray()
+        self._answered = False
+
+    def received(self, data: Buffer) -> None:
+        if self._answered:
+            return
+        self._head += data
+        end = self._head.find(b"\r\n\r\n")
+        if 0 <= end <= HEAD_BYTES_MAX:
+            self._answered = True
+            self._server.graph.tasks.start_daemon(self._answer(self._head[:end].decode("latin-1")))
+        elif len(self._head) > HEAD_BYTES_MAX:
+            self._answered = True
+            self._refuse(Refusal(HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE))
+
+    def drained(self) -> None:
+        pass
+
+    def lost(self, error: OSError | None) -> None:
+        self._server.visits.pop(self, None)
+
+    async def _answer(self, head: str) -> None:
+        try:
+            method, path, host = _read(head)
+            self._server.require_own(host)
+            if path not in self._server.pages:
+                raise Refusal(HTTPStatus.NOT_FOUND, f"there are {', '.join(self._server.pages)}")
+            self._send(HTTPStatus.OK, await self._server.pages[path](), method == "HEAD")
+        except Refusal as refusal:
+            self._refuse(refusal)
+        except Exception:  # a failing page must not stop the volume
+            log.exception("the page %s cannot be made", head.partition("\r\n")[0])
+            self._refuse(Refusal(HTTPStatus.INTERNAL_SERVER_ERROR, "the log of volgraph tells more"))
+
+    def _refuse(self, refusal: Refusal) -> None:
+        text = f"{refusal.status.phrase}{f': {refusal.advice}' if refusal.advice else ''}\n"
+        self._send(refusal.status, Page("text/plain; charset=utf-8", text.encode()))
+
+    def _send(self, status: HTTPStatus, page: Page, without_content: bool = False) -> None:
+        headers = {**HEADERS, "Content-Type": page.kind, "Content-Length": str(len(page.content))}
+        lines = [f"HTTP/1.1 {status.value} {status.phrase}", *(f"{key}: {value}" for key, value in headers.items())]
+        head = "\r\n".join([*lines, "", ""]).encode("latin-1")
+        self.connection.send([head] if without_content else [head, page.content])
+        self.connection.finish()
+
+
+def _read(head: str) -> tuple[str, str, str]:
+    """Parse a request head into method, path without query, and host."""
+    first, *lines = head.split("\r\n")
+    words = first.split(" ")
+    if len(words) != 3 or not words[2].startswith("HTTP/1."):
+        raise Refusal(HTTPStatus.BAD_REQUEST)
+    if words[0] not in ("GET", "HEAD"):
+        raise Refusal(HTTPStatus.METHOD_NOT_ALLOWED, "these pages can only be read")
+    hosts = [value.strip() for name, _, value in (line.partition(":") for line in lines) if name.lower() == "host"]
+    if len(hosts) != 1:
+        raise Refusal(HTTPStatus.BAD_REQUEST, "exactly one Host is needed")
+    return words[0], words[1].partition("?")[0], hosts[0]
+
+
+# --- latest -----------------------------------------------------------------------------------------------------------
+# A cache for an expensive result that many callers poll.
+
+R = TypeVar("R")
+
+FRESH_SECONDS = 5.0
+SHARE = 10
+"""Refreshing takes at most 1/SHARE of the time."""
+PATIENCE_SECONDS = 1.0
+
+
+@define(eq=False)
+class Latest(Generic[R]):
+    """A cached result of `work`. Await a call to get it.
+
+    If the result is stale, a refresh starts and the caller waits for it. After `PATIENCE_SECONDS` the caller gets the
+    stale result instead, so that a hung server does not block monitoring.
+    """
+
+    graph: Graph
+    work: Callable[[], Awaitable[R]]
+    first: R
+    """The result to use until `work` has produced one."""
+    _old: ReplyFuture[R] = field(init=False, factory=ReplyFuture)
+    _new: ReplyFuture[R] = field(init=False, factory=ReplyFuture)
+    """Unresolved during a refresh."""
+    _old_at: float = field(init=False, default=0.0)
+
+    def __attrs_post_init__(self) -> None:
+        self._new.resolve(self.first)
+
+    async def __call__(self) -> R:
+        if self._new.settled and self.graph.seams.clock.monotonic() >= self._old_at:
+            self._old, self._new = self._new, ReplyFuture()
+            self.graph.tasks.start_daemon(self._renew())
+        with anyio.move_on_after(PATIENCE_SECONDS):
+            return await self._new
+        return await self._old
+
+    def expire(self) -> None:
+        """Mark the result as stale, so that the next call refreshes it."""
+        self._old_at = 0.0
+
+    async def _renew(self) -> None:
+        now = self.graph.seams.clock.monotonic
+        began = now()
+        self._old_at = math.inf
+        try:
+            answer = await self.work()
+        except Exception as error:  # raised in the callers
+            self._new.reject(error)
+        else:
+            self._new.resolve(answer)
+        self._old_at = min(self._old_at, now() + max(FRESH_SECONDS, SHARE * (now() - began)))
+
+
+# --- metrics ----------------------------------------------------------------------------------------------------------
+# A volume's status in the Prometheus text format.
+
+OF_NODES: dict[str, tuple[str, Callable[[NodeStatus], float | None]]] = {
+    "volgraph_up": (
+        "1 if the node is up, and not kept out",
+        lambda node: int(node.state == "up" and not node.kept_out),
+    ),
+    "volgraph_pending": ("objects that a mirror has to heal", lambda node: node.pending),
+    "volgraph_conflicts": (
+        "those of them that a person decides",
+        lambda node: node.conflicts if node.is_mirror else None,
+    ),
+    "volgraph_versions": (
+        "other versions of files that heals have kept beside them",
+        lambda node: node.versions if node.is_mirror else None,
+    ),
+    "volgraph_misses": ("objects that a copy has missed", lambda node: None if node.is_mirror else node.misses),
+    "volgraph_latency_seconds": ("time of one question to a brick", lambda node: node.latency),
+    "volgraph_size_bytes": ("size of a brick", lambda node: node.size),
+    "volgraph_free_bytes": ("free room of a brick", lambda node: node.free),
+    "volgraph_healed_timestamp_seconds": ("end of the last heal", lambda node: node.healed_at),
+    "volgraph_compared_timestamp_seconds": ("end of the last comparison of all files", lambda node: node.compared_at),
+}
+"""The help text and getter of each metric. Nodes without a value are omitted."""
+
+
+def metrics(health: Health) -> str:
+    return "\n".join([*_lines(health), ""])
+
+
+def _lines(health: Health) -> Iterator[str]:
+    yield "# HELP volgraph_verdict 1 for the verdict on the volume"
+    yield "# TYPE volgraph_verdict gauge"
+    for verdict in VERDICTS:
+        yield f'volgraph_verdict{{verdict="{verdict}"}} {int(verdict == health.verdict)}'
+    nodes = nodes_of(health.tree)
+    for name, (text, value_of) in OF_NODES.items():
+        told = [(node, value) for node in nodes if (value := value_of(node)) is not None]
+        if told:
+            yield f"# HELP {name} {text}"
+            yield f"# TYPE {name} gauge"
+        for node, value in told:
+            yield f'{name}{{node="{_escaped(node.name)}",type="{_escaped(node.type)}"}} {value}'
+
+
+def _escaped(text: str) -> str:
+    return text.replace("\\", r"\\").replace('"', r"\"").replace("\n", r"\n")
+
+
+# --- page -------------------------------------------------------------------------------------------------------------
+# The status page of a volume, and its machine-readable forms.
+#
+# `/` serves `browser/index.html`, whose script polls `/health.json` and renders it. `/metrics` is for Prometheus.
+
+Answers: TypeAlias = "tuple[dict[str, Waiting], dict[str, Probe]]"
+"""The heal backlog and the probe results, by node name."""
+
+FOLDER = Path(__file__).parent / "browser"
+FILES = {
+    "/": ("index.html", "text/html; charset=utf-8"),
+    "/page.css": ("page.css", "text/css; charset=utf-8"),
+    "/page.js": ("page.js", "text/javascript; charset=utf-8"),
+}
+EVENTS_SHOWN = 20
+CONFLICTS_SHOWN = 100
+
+
+class HealthPage(logging.Handler):
+    """The status pages, and a log handler that collects recent events for them."""
+
+    def __init__(self, graph: Graph, spec: SpecWords, heals: Heals) -> None:
+        super().__init__()
+        self._graph, self._spec, self._heals = graph, spec, heals
+        self._events: deque[dict[str, Any]] = deque(maxlen=EVENTS_SHOWN)
+        self._answers: Latest[Answers] = Latest(graph, self._ask, ({}, {}))
+
+    @property
+    def pages(self) -> Pages:
+        files = {path: partial(_file, *file) for path, file in FILES.items()}
+        return {**files, "/health.json": self._as_json, "/metrics": self._metrics}
+
+    def emit(self, record: logging.LogRecord) -> None:
+        facts = facts_of(record)
+        if facts is not None:
+            told = {"time": record.created, "event": facts["event"], "text": visible(record.getMessage())}
+            self._events.appendleft(told)
+            self._answers.expire()
+
+    async def _health(self) -> Health:
+        """Return the volume's health.
+
+        Node states are always current; only probe results may be cached. Those of offline bricks are dropped, so that
+        no size is shown for them.
+        """
+        to_heal, probes = await self._answers()
+        away = {node.name for node in self._graph.nodes if not node.below and node.state is not State.UP}
+        known = {name: probe for name, probe in probes.items() if name not in away}
+        return judged(status_of(self._graph.top, to_heal, known), self._spec)
+
+    async def _ask(self) -> Answers:
+        """Collect everything that needs I/O to bricks and servers."""
+        nodes = self._graph.nodes
+        try:
+            return await waiting(nodes), await probe(nodes)
+        except OSError:  # a replica went offline during the query
+            return {}, {}
+
+    async def _as_json(self) -> Page:
+        health, conflicts = await self._health(), list(self._heals.conflicts.values())
+        told = {
+            **attrs.evolve(health, commands=tuple(filter(self._is_needed, health.commands))).as_json(),
+            "decisions": [self._decision(each) for each in conflicts[:CONFLICTS_SHOWN]],
+            "events": list(self._events),
+        }
+        return Page("application/json", json.dumps(told).encode())
+
+    def _is_needed(self, command: NextCommand) -> bool:
+        """Return False for a plain `heal` command if every mirror has self-heal-daemon on, as it then heals itself."""
+        from volgraph.translators.cluster.afr import Afr
+
+        by_itself = all(afr.self_heal_daemon for afr in self._graph.find(Afr))
+        return not by_itself or command.line != self._spec.command("heal")
+
+    def _decision(self, open: OpenConflict) -> dict[str, Any]:
+        """Return a conflict as JSON, with the command that selects each version."""
+
+        def command(copy: str) -> str:
+            return self._spec.command("heal", "--resolve", f"source={copy}", path=open.path)
+
+        return {
+            "path": visible(open.path),
+            "reason": open.conflict.reason,
+            "look": self._spec.command("heal", "--info", path=open.path),
+            "versions": [
+                {
+                    "copy": version.copy,
+                    "kind": version.kind,
+                    "size": version.size,
+                    "time": version.mtime_ns / 1e9,
+                    "command": command(version.copy),
+                }
+                for version in open.conflict.versions
+            ],
+        }
+
+    async def _metrics(self) -> Page:
+        return Page("text/plain; version=0.0.4; charset=utf-8", metrics(await self._health()).encode())
+
+
+async def _file(name: str, kind: str) -> Page:
+    return Page(kind, (FOLDER / name).read_bytes())

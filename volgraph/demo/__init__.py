@@ -1,0 +1,1 @@
+"""The scripted demonstrations of `volgraph demo`."""

@@ -1,0 +1,249 @@
+"""`volgraph demo --gluster`: a real GlusterFS volume, opened by name.
+
+The demo starts a private glusterd on a loopback address and creates a volume over six bricks. It writes files without
+any GlusterFS library, kills a brick, and reads what was written through a real GlusterFS mount. Each `ok` line is a
+real check; the exit status is 1 if any fails.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import random
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from importlib.util import find_spec
+from pathlib import Path
+from xml.etree import ElementTree
+
+from .mirror import NAMES_SHOWN, Verdicts, say, step
+
+PORT = 24007
+"""glusterd's standard port. Bricks cannot find it on any other."""
+LOGS = Path("/var/log/glusterfs/bricks")
+"""Bricks log here regardless of glusterd's configuration."""
+PROGRAMS = ("glusterd", "gluster", "glusterfs")
+PATIENCE = 30.0
+BRICKS = 6
+FILES = 40
+
+ABOUT = """\
+GlusterFS spreads the files of this volume over two sets of three copies. volgraph asks glusterd for the volume by its
+name, and then talks to the bricks itself. Everything happens on a loopback address and in a temporary directory. Each
+line that says `ok` has been checked."""
+
+PANDAS = """\
+import pandas, sys
+table = pandas.DataFrame({"day": range(1000), "steps": range(0, 7000, 7)})
+table.to_csv(sys.argv[1], index=False)
+print("pandas has written", len(table), "lines")
+"""
+
+MANAGEMENT = """\
+volume management
+  type mgmt/glusterd
+  option working-directory {folder}/state
+  option run-directory {folder}/run
+  option glusterd-sockfile {folder}/cli.sock
+  option transport-type socket
+  option transport.address-family inet
+  option transport.socket.bind-address {host}
+  option transport.socket.listen-port {port}
+end-volume
+"""
+
+
+def demo_gluster() -> int:
+    """Run the demo in a temporary directory, which is removed afterwards. Return the exit status.
+
+    Raise ENOENT if GlusterFS is not installed, and EPERM unless run as root.
+    """
+    missing = [name for name in PROGRAMS if shutil.which(name) is None]
+    if missing:
+        raise OSError(
+            errno.ENOENT, "this demo needs a GlusterFS beside volgraph: apt install glusterfs-server", missing[0]
+        )
+    if os.geteuid():
+        raise OSError(errno.EPERM, "GlusterFS runs as root only: sudo volgraph demo --gluster")
+    signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))  # so that the cluster is still shut down
+    folder = Path(tempfile.mkdtemp(prefix="volgraph-demo-"))
+    say(ABOUT)
+    verdicts = Verdicts()
+    try:
+        with running_cluster(folder) as cluster:
+            Scenes(folder, cluster, verdicts).run()
+    finally:
+        shutil.rmtree(folder, ignore_errors=True)
+    if verdicts.broken:
+        say(f"\n{len(verdicts.broken)} checks failed: {'; '.join(verdicts.broken)}")
+        return 1
+    say("\nAll checks passed. Next: docs/gluster.md.")
+    return 0
+
+
+class Cluster:
+    """A glusterd and its CLI socket."""
+
+    def __init__(self, folder: Path, host: str) -> None:
+        self.folder = folder
+        self.host = host
+
+    def gluster(self, *words: str) -> str:
+        """Run the `gluster` CLI and return its output."""
+        command = [
+            "gluster",
+            "--mode=script",
+            f"--glusterd-sock={self.folder}/cli.sock",
+            f"--log-file={self.folder}/log",
+        ]
+        return typed([*command, *words], self.folder)
+
+
+@contextmanager
+def running_cluster(folder: Path) -> Iterator[Cluster]:
+    """Run a single-node cluster, and stop all its processes on exit."""
+    cluster = Cluster(folder, free_address())
+    for name in ("state", "run"):
+        (folder / name).mkdir()
+    (folder / "glusterd.vol").write_text(MANAGEMENT.format(folder=folder, host=cluster.host, port=PORT))
+    files = {"-f": "glusterd.vol", "-l": "log", "-p": "glusterd.pid"}
+    command = ["glusterd", "-N", *(word for option, name in files.items() for word in (option, f"{folder}/{name}"))]
+    quiet = subprocess.DEVNULL
+    daemon = subprocess.Popen(command, stdin=quiet, stdout=quiet, stderr=quiet)
+    try:
+        wait_until(lambda: answers(folder / "cli.sock"), "glusterd answers")
+        yield cluster
+    finally:
+        with suppress(OSError):
+            for name in cluster.gluster("volume", "list").split():
+                cluster.gluster("volume", "stop", name, "force")  # stops the bricks
+        daemon.terminate()
+        daemon.wait(PATIENCE)
+        for log in LOGS.glob(str(folder).strip("/").replace("/", "-") + "*"):
+            log.unlink()
+
+
+class Scenes:
+    def __init__(self, folder: Path, cluster: Cluster, verdicts: Verdicts) -> None:
+        self._folder = folder
+        self._cluster = cluster
+        self._verdicts = verdicts
+        self._url = f"gluster://{cluster.host}/photos"
+
+    def run(self) -> None:
+        self._make()
+        self._fill()
+        self._lose_a_brick()
+        self._read_with_gluster()
+
+    def _make(self) -> None:
+        step("An administrator makes a volume of GlusterFS: two sets of three copies")
+        bricks = [f"{self._cluster.host}:{self._folder}/brick{number}" for number in range(BRICKS)]
+        say(f"   $ gluster volume create photos replica 3 {bricks[0]} ... brick{BRICKS - 1}")
+        self._cluster.gluster("volume", "create", "photos", "replica", "3", *bricks, "force")
+        say("   $ gluster volume start photos")
+        self._cluster.gluster("volume", "start", "photos")
+        wait_until(lambda: len(self._bricks_up()) == BRICKS, "the bricks run")
+
+    def _fill(self) -> None:
+        step("Programs without any library of GlusterFS write to it")
+        source = self._folder / "album"
+        source.mkdir()
+        for number in range(FILES):
+            (source / f"{number}.jpg").write_bytes(os.urandom(20_000))
+        self._volgraph("cp", "-r", "album", f"{self._url}:/")
+        self._volgraph("ls", f"{self._url}:/album")
+        if find_spec("pandas") is None or find_spec("fsspec") is None:
+            say("   left out: a table of pandas (pip install pandas fsspec)")
+            return
+        say(f'   >>> table.to_csv("{self._url}:/steps.csv")')
+        say("   " + typed([sys.executable, "-c", PANDAS, f"{self._url}:/steps.csv"], self._folder).strip())
+
+    def _lose_a_brick(self) -> None:
+        step("A brick dies, and the work goes on")
+        os.kill(self._bricks_up()[f"{self._folder}/brick0"], signal.SIGKILL)
+        wait_until(lambda: len(self._bricks_up()) == BRICKS - 1, "glusterd has noticed")
+        say(f"   killed: the process of {self._folder}/brick0")
+        (self._folder / "late").write_text("written while a brick was dead\n")
+        self._volgraph("cp", "late", f"{self._url}:/album/late")
+        status = self._volgraph("status", self._url)
+        self._verdicts.check("volgraph status says so", [] if status.startswith("degraded") else status.splitlines())
+
+    def _read_with_gluster(self) -> None:
+        step("A real mount of GlusterFS reads all of it")
+        there = self._folder / "mnt"
+        there.mkdir()
+        try:
+            how = [f"--log-file={self._folder}/mount.log", "--volfile-id=photos"]
+            typed(["glusterfs", f"--volfile-server={self._cluster.host}", *how, there], self._folder)
+            wait_until(lambda: os.path.ismount(there), "it is mounted")
+        except OSError as error:
+            say(f"   left out: this machine cannot mount ({error.strerror or error})")
+            return
+        try:
+            (self._folder / "album/late").write_text("written while a brick was dead\n")
+            wrong = [
+                path.name
+                for path in sorted((self._folder / "album").iterdir())
+                if not (there / "album" / path.name).is_file()
+                or (there / "album" / path.name).read_bytes() != path.read_bytes()
+            ]
+            self._verdicts.check("every file is there, byte for byte", wrong)
+        finally:
+            typed(["umount", "-l", there], self._folder)
+
+    def _bricks_up(self) -> dict[str, int]:
+        """Return the pids of the running bricks, by directory."""
+        told = ElementTree.fromstring(self._cluster.gluster("volume", "status", "photos", "--xml"))
+        up = [node for node in told.iter("node") if node.findtext("status") == "1"]
+        found = {node.findtext("path") or "": int(node.findtext("pid") or 0) for node in up}
+        return {path: pid for path, pid in found.items() if path.startswith("/")}
+
+    def _volgraph(self, *words: str) -> str:
+        """Run a volgraph command and show its output."""
+        say(f"   $ volgraph {' '.join(words)}")
+        out = typed([sys.executable, "-m", "volgraph", *words], self._folder)
+        for line in filter(None, out.splitlines()[:NAMES_SHOWN]):
+            say(f"     {line}")
+        return out
+
+
+def typed(command: Sequence[str | Path], folder: Path) -> str:
+    """Run a command and return its output. If it fails, raise OSError with its message."""
+    ran = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=PATIENCE * 2)
+    if ran.returncode:
+        raise OSError(errno.EIO, (ran.stderr or ran.stdout).strip(), str(command[0]))
+    return ran.stdout
+
+
+def answers(path: Path) -> bool:
+    with socket.socket(socket.AF_UNIX) as probe, suppress(OSError):
+        probe.connect(str(path))
+        return True
+    return False
+
+
+def free_address() -> str:
+    """Return a loopback address on which glusterd's port is free. glusterd refuses bricks on 127.0.0.1."""
+    for _ in range(100):
+        host = f"127.{random.randint(64, 127)}.{random.randint(1, 254)}.{random.randint(1, 254)}"
+        with socket.socket() as probe, suppress(OSError):
+            probe.bind((host, PORT))
+            return host
+    raise OSError(errno.EADDRINUSE, f"no loopback address has port {PORT} free")
+
+
+def wait_until(ready: Callable[[], bool], what: str) -> None:
+    """Poll until `ready` returns true, since the other processes send no events."""
+    deadline = time.monotonic() + PATIENCE
+    while not ready():
+        if time.monotonic() > deadline:
+            raise TimeoutError(errno.ETIMEDOUT, f"after {PATIENCE:g} s still not: {what}")
+        time.sleep(0.05)

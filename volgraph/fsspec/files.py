@@ -1,0 +1,271 @@
+"""Open files of the fsspec file system, with the extras that fsspec's users expect."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import io
+import os
+import re
+import shutil
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from functools import cache
+from types import TracebackType
+from typing import TYPE_CHECKING, Any, BinaryIO
+
+from ..copy.trees import require_room
+from ..sync.file import BUFFER_BYTES, Writer, buffered, layers_above
+from ..sync.volume import VolumeSync
+from ..vfs.file import IO_BYTES_MAX, File
+from ..vfs.portal import await_on
+from ..vfs.resolver import SYMLINKS_MAX
+from ..volume import Volume
+from .volumes import SharedVolume
+
+if TYPE_CHECKING:
+    from .filesystem import VolumeFileSystem
+
+WRITTEN_UNSEEN = (
+    "Was written in this transaction already, though no listing shows it before the end: write it once, or use a"
+    " transaction for each step"
+)
+
+
+class Reader(io.BufferedReader):
+    """A file open for reading. Unpickling reopens it at the same position."""
+
+    def __init__(self, fs: VolumeFileSystem, path: str, buffering: int = -1, position: int = 0) -> None:
+        self._file = fs.volume.open(path)
+        buffered(super().__init__, self._file, buffering if buffering > 1 else BUFFER_BYTES)
+        self.fs, self.path, self._buffering = fs, path, buffering
+        if position:
+            self.seek(position)
+
+    @property
+    def size(self) -> int:
+        return self._file.stat().st_size
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return Reader, (self.fs, self.path, self._buffering, self.tell())
+
+    def __reduce_ex__(self, protocol: Any) -> tuple[Any, ...]:
+        return self.__reduce__()
+
+
+def closing_below(top: io.IOBase, file: io.IOBase) -> io.IOBase:
+    """Make a compressing file close the underlying file too.
+
+    Otherwise that one would just be dropped, and its buffer flushed only by the next call on the volume.
+    """
+    with suppress(TypeError):  # a C type such as zstandard's, which does this itself
+        top.__class__ = _closing_below(type(top))
+        top._below = file  # type: ignore[attr-defined]
+    return top
+
+
+@cache
+def _closing_below(kind: type[io.IOBase]) -> type[io.IOBase]:
+    def close(self: Any) -> None:
+        kind.close(self)
+        if not getattr(self, "_finalizing", False):  # set by `io`; a finalizer must not wait for the volume
+            self._below.close()
+
+    return type(kind.__name__, (kind,), {"close": close})
+
+
+HIDDEN = re.compile(r"/\.[^/]+\.[0-9a-f]{12}(?:\.removed)?(?:/|\Z)")
+"""Matches a path component created by `hidden_beside`."""
+
+
+def hidden_beside(path: str, ending: str = "") -> str:
+    folder, name = os.path.split(path)
+    # A character takes up to 4 of the 255 bytes. Keep the suffix, since a unify may choose the disk by it.
+    short = name if len(name) <= 50 else name[:38] + name[-12:]
+    return os.path.join(folder, f".{short}.{os.urandom(6).hex()}{ending}")
+
+
+class Held:
+    """A transaction's pending write to one file.
+
+    The data goes to a hidden file beside the target, which `commit` renames or appends. The transaction records it
+    before the file is created, because Ctrl-C can arrive at any moment.
+    """
+
+    is_whole = False
+    """There is something to commit. It stays false until the file has been handed to the application."""
+    file: Uncommitted | None = None
+    seems_free = False
+    """The transaction has already written this path, but a listing did not show it."""
+    _is_gone = False
+
+    def __init__(self, shared: SharedVolume, volume: VolumeSync, path: str, mode: str) -> None:
+        self.shared, self.volume, self.path, self.mode = shared, volume, path, mode
+        self.leave = shared.in_use_by(self)
+        self.temp = hidden_beside(path)
+
+    async def check(self) -> None:
+        """Raise EEXIST or EISDIR as an immediate write would.
+
+        Also raise EEXIST if the application may wrongly believe that the name is free. Otherwise the second of two dask
+        appends would replace the part that the first one wrote.
+        """
+        volume = self.volume._wrapped
+        if self.seems_free and "a" not in self.mode and not await volume.exists(self.path):
+            raise FileExistsError(errno.EEXIST, WRITTEN_UNSEEN, self.path)
+        if "x" in self.mode and await volume.exists(self.path):
+            raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), self.path)
+        if await volume.isdir(self.path):
+            raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR), self.path)
+
+    def commit(self) -> None:
+        if not self.is_whole:
+            self.discard()
+            return
+        close_whole([self])
+        if "a" in self.mode:
+            with self.volume.open(self.temp) as new, self.volume.open(self.path, "ab") as file:
+                shutil.copyfileobj(new, file, IO_BYTES_MAX)
+        elif "x" in self.mode:
+            self.volume.link(self.temp, self.path)  # EEXIST if another client got there first
+        else:
+            self.volume.rename(self.temp, self._behind_symlinks())
+        self.is_whole = False
+        if "w" in self.mode:
+            self._is_gone = True
+            self.leave()
+        else:
+            self.discard()
+
+    def _behind_symlinks(self) -> str:
+        """Resolve symlinks to the file that a non-transactional write would change. May raise ELOOP."""
+        path = self.path
+        for _ in range(SYMLINKS_MAX):
+            try:
+                path = os.path.join(os.path.dirname(path), self.volume.readlink(path))
+            except OSError as error:
+                if error.errno == errno.ENOTCONN:
+                    raise
+                return path  # not a symlink; the rename reports any other problem
+        raise OSError(errno.ELOOP, os.strerror(errno.ELOOP), self.path)
+
+    def discard(self) -> None:
+        was_made, self.is_whole = self.is_whole, False
+        if self.file is not None:
+            with suppress(OSError, ValueError):  # disk full, or closed by Ctrl-C; the data is not needed
+                self.file.close()
+        try:
+            if not self._is_gone:
+                self.volume.unlink(self.temp)
+        except (FileNotFoundError, NotADirectoryError, ValueError):
+            pass
+        except OSError as error:
+            if was_made or error.errno == errno.ENOTCONN:  # otherwise this error prevented its creation
+                raise
+        self._is_gone = True
+        self.leave()
+
+
+def close_whole(held: Iterable[Held]) -> None:
+    """Close the files that the application left open, starting with their text and compression layers."""
+    files = [each.file for each in held if each.file is not None and not each.file.closed]
+    for layer in reversed([*files, *layers_above(files)]):
+        layer.close()
+
+
+class Uncommitted(Writer):
+    """An open file of a transaction."""
+
+    def __init__(self, held: Held, making: Callable[[], Coroutine[Any, Any, File]]) -> None:
+        async def made() -> File:
+            await held.check()
+            return await made_or_removed(volume._wrapped, making(), held.temp)
+
+        volume, self._held = held.volume, held
+        self.path, self.temp = held.path, held.temp
+        buffered(super().__init__, volume._opened(made), BUFFER_BYTES)
+        held.file, held.is_whole = self, True
+
+    def commit(self) -> None:
+        """Commit, at most once: the transaction may refer to both this file and its `Held`."""
+        if self._held.is_whole:
+            self._held.commit()
+
+    def discard(self) -> None:
+        self._held.discard()
+
+
+async def made_or_removed(volume: Volume, making: Coroutine[Any, Any, File], path: str) -> File:
+    """Create a file. If the caller is interrupted, the creation still completes, and the file is then removed."""
+    tasks = volume.graph.tasks
+    coming = tasks.start(making)
+    try:
+        return await coming
+    except OSError:
+        raise
+    except BaseException:
+        tasks.start(_removed(volume, coming, path))
+        raise
+
+
+async def _removed(volume: Volume, coming: Awaitable[File], path: str) -> None:
+    with suppress(OSError):
+        async with await coming as file:
+            await remove_if_same(volume, file, path)
+
+
+async def remove_if_same(volume: Volume, file: File, path: str) -> None:
+    """Remove a partly written file, unless another file has replaced it."""
+    with suppress(OSError):
+        if (await volume.lstat(path)).st_ino == file._fd.gfid.ino:
+            await volume.unlink(path)
+
+
+class StreamedFile:
+    """An open file for coroutines on any loop: `async with await fs.open_async(path) as file`."""
+
+    def __init__(self, fs: VolumeFileSystem, file: File, loop: asyncio.AbstractEventLoop) -> None:
+        self.fs, self._file, self._loop = fs, file, loop
+
+    async def read(self, length: int = -1) -> bytes:
+        return await await_on(self._loop, self._file.read, length)
+
+    async def write(self, data: bytes) -> int:
+        return await await_on(self._loop, self._file.write, data)
+
+    async def close(self) -> None:
+        await await_on(self._loop, self._file.close)
+
+    async def __aenter__(self) -> StreamedFile:
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        await self.close()
+
+
+@contextmanager
+def copying_to(path: str, size: int) -> Iterator[BinaryIO]:
+    """Open a local copy target, creating it and its parents or truncating it.
+
+    If the copy fails, a newly created file is removed, since a partial file looks complete. If `size` bytes cannot fit,
+    raise ENOSPC and leave an existing file untouched.
+    """
+    os.makedirs(os.path.dirname(os.path.abspath(path)), exist_ok=True)
+    try:
+        file, is_new = open(path, "xb"), True  # noqa: SIM115 (closed below)
+    except FileExistsError:
+        require_room(path, True, size)
+        file, is_new = open(path, "wb"), False  # noqa: SIM115
+    made = os.fstat(file.fileno())
+    try:
+        with file:
+            yield file
+    except BaseException as error:
+        if not is_new:
+            error.add_note(f"{path} is left incomplete")
+        with suppress(OSError):
+            if is_new and os.path.samestat(made, os.lstat(path)):  # not replaced meanwhile
+                os.unlink(path)
+        raise

@@ -1,0 +1,720 @@
+"""The fsspec file system `volgraph://`, through which pandas, pyarrow, zarr, dask and others use volumes.
+
+    pandas.read_csv("volgraph:///srv/mirror.vol:/tables/a.csv")
+
+A URL is `volgraph://` followed by `SPEC:/path`, as on the command line. Alternatively pass `storage_options={"spec":
+...}` with a path, `gluster://HOST/ID` or the text of a spec.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import threading
+from collections.abc import AsyncIterator, Callable, Hashable, Mapping
+from contextlib import asynccontextmanager, nullcontext, suppress
+from datetime import UTC, datetime
+from stat import S_ISDIR, S_ISLNK, S_ISREG
+from typing import Any, TypeAlias, TypeVar
+
+from fsspec import AbstractFileSystem
+from fsspec.asyn import AsyncFileSystem
+from fsspec.callbacks import DEFAULT_CALLBACK
+from fsspec.compression import compr
+from fsspec.config import apply_config
+from fsspec.core import get_compression
+from fsspec.utils import isfilelike, stringify_path
+
+from volgraph.graph.features import WHOLE_MAX, WholeFile
+
+from ..copy import LocalTree, VolumeTree
+from ..copy.copy import ONTO_ITSELF, refuse_brick, refuse_second_way
+from ..sync.volume import VolumeSync
+from ..text import encoded
+from ..vfs.dirs import stat_result
+from ..vfs.entry_ops import NO_OBJECT
+from ..vfs.file import IO_BYTES_MAX, File, octets
+from ..vfs.resolver import SYMLINKS_MAX
+from ..volume import Volume
+from .files import Held, Reader, StreamedFile, Uncommitted, closing_below, copying_to, made_or_removed, remove_if_same
+from .names import CopiesInOrder, FileSystemNames, blocking_twin, on_its_loop, with_blocking_twins
+from .transaction import Moved, Removed, WholeTransaction, started_by_hand, transaction_of
+from .urls import OPTIONS, PROTOCOL, SpecOfUrl, divided, is_same, spec_of_chain, url_of, usable, whole
+from .volumes import SharedVolume
+from .workarounds import first_of_list, makes_parents, of_one_folder_for_pyarrow, read_by_dask_write
+
+R = TypeVar("R")
+
+OPTIONS_OF_FSSPEC = frozenset(("batch_size", "loop", "listings_expiry_time", "max_paths", "use_listings_cache"))
+"""The options that every fsspec file system accepts."""
+IN_TRANSACTION = 'transaction could not take that back: write the whole file with "wb", or do this after it'
+ONE_VOLUME_A_LIST = (
+    "Is of another volume than the first URL of its list, and fsspec opens a list with one filesystem: write"
+    ' [fsspec.open(url, "wb") for url in urls], or'
+    " dask.dataframe.concat([dask.dataframe.read_csv(url) for url in urls])"
+)
+READ_BY_DASK = "Cannot overwrite a table that the same dask graph reads: write to a new directory, then move it"
+Info: TypeAlias = dict[str, Any]
+
+
+class Remembered(type(AsyncFileSystem)):  # type: ignore[misc]  # fsspec has no types
+    """A metaclass that normalises the arguments, by which fsspec caches and pickles file systems.
+
+    The spec's path is made absolute. A relative one would name another volume after `os.chdir`, or in a process with
+    another working directory.
+    """
+
+    def __call__(cls, *args: Any, **options: Any) -> Any:
+        options = dict(**dict(zip(OPTIONS, args, strict=False)), **options)
+        return super().__call__(*args[len(OPTIONS) :], **usable(apply_config(cls, options)))
+
+    @property
+    def thread(cls) -> int:
+        """Part of the cache key, so that each thread gets its own file system on the shared volume.
+
+        Files opened with `autocommit=False` belong to the file system, so another thread could commit them if it were
+        shared.
+        """
+        return threading.get_ident()
+
+
+@with_blocking_twins
+class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
+    """An fsspec file system for one volume.
+
+    Each process opens the volume on first use, and closes it on `close` or at exit. If an edit changes the meaning of
+    the spec file, the next call reopens the volume.
+
+    `spec` is the path or text of a spec, or `gluster://HOST/ID`. `top`, `params` and `wait` are as for `volgraph.open`.
+    With `auto_mkdir`, missing parent directories of a new file are created, as zarr and pyarrow expect.
+
+    The constructor raises ValueError without a spec, and TypeError for an unknown or ill-typed option. Operations raise
+    the errors of `Volume`, and EXDEV for a URL of another volume. A missing spec raises `NoVolume`, an `OSError` with
+    ENOENT that is not a `FileNotFoundError`.
+    """
+
+    protocol = PROTOCOL
+    root_marker = "/"
+    transaction_type = WholeTransaction
+    _extra_tokenize_attributes = ("thread",)
+
+    def __init__(
+        self,
+        spec: str | os.PathLike[str] | None = None,
+        top: str | None = None,
+        params: Mapping[str, str | int] | None = None,
+        wait: float | None = None,
+        auto_mkdir: bool = True,
+        asynchronous: bool = False,
+        **options: Any,
+    ) -> None:
+        if "target_protocol" in options:
+            raise TypeError(
+                "fsspec reads :: as a chain of URLs. Write volgraph://SPEC:/path with one colon. For a name with :: in"
+                " it, use fsspec.filesystem('volgraph', spec=SPEC).open(path)"
+            )
+        for name in options.keys() - OPTIONS_OF_FSSPEC:
+            raise TypeError(f"volgraph has no storage option {name!r}: it has {', '.join(OPTIONS)}")
+        if spec is None:
+            raise ValueError(
+                "which volume? write volgraph://SPEC:/path, with a colon behind the spec and then a slash, or give"
+                " storage_options={'spec': SPEC}; a SPEC is a file. A cluster needs the colon, too:"
+                " gluster://HOST/VOLUME:/path. For fsspec.generic add inst_kwargs={'default_method': 'options'}:"
+                " without it the URL is not looked at"
+            )
+        super().__init__(asynchronous=True, **options)  # True avoids fsspec's loop thread; the volume has its own
+        self.asynchronous = asynchronous
+        self.spec = os.fspath(spec)
+        self.auto_mkdir = auto_mkdir
+        self._how = (top, wait, tuple(sorted((params or {}).items())))
+        self._copies = CopiesInOrder()
+        self._strip_protocol = self._path_here  # type: ignore[method-assign]
+
+    def __repr__(self) -> str:
+        return f"<VolumeFileSystem {'of a text' if chr(10) in self.spec else repr(self.spec)}>"
+
+    # --- the volume ------------------------------------------------------------------------------------------------
+
+    @property
+    def volume(self) -> VolumeSync:
+        """The underlying `VolumeSync`, for what fsspec does not cover: locks, xattrs, `heal`, `status`."""
+        return (self._shared.ready() or self._shared.open()).volume
+
+    @property
+    def loop(self) -> asyncio.AbstractEventLoop:
+        """The volume's event loop, on which fsspec runs this class's coroutines for blocking callers."""
+        volume = self.volume
+        volume._catch_up()
+        return volume._portal.loop
+
+    def close(self) -> None:
+        """Close the volume for the whole process, releasing its bricks. The next use reopens it."""
+        self._shared.close()
+
+    @property
+    def _shared(self) -> SharedVolume:
+        key = os.getpid(), self.spec, self._how
+        top, wait, params = self._how
+        return _volumes.get(key) or _volumes.setdefault(key, SharedVolume(self.spec, top, wait, dict(params)))
+
+    @property
+    def _vol(self) -> Volume:
+        """The async volume, for coroutines on its event loop."""
+        return self.volume._wrapped
+
+    # --- transactions ----------------------------------------------------------------------------------------------
+
+    def _which_volume(self) -> Hashable:
+        """Return a key that is equal for all file systems of one volume."""
+        top, _, params = self._how
+        return os.path.realpath(whole(self.spec)), top, params
+
+    @property
+    def _intrans(self) -> bool:
+        return transaction_of(self) is not None
+
+    @_intrans.setter
+    def _intrans(self, ignored: bool) -> None:
+        """Ignore the assignment. fsspec stores this per file system, but here it depends on the caller."""
+
+    @property
+    def transaction(self) -> WholeTransaction:
+        """The transaction: `with fs.transaction:` commits a block's changes at its end, or rolls back on an error.
+
+        Writes stay hidden until the commit. Removals and moves are visible immediately, and are undone by a rollback.
+        What cannot be undone, such as opening a file with `r+`, raises EOPNOTSUPP. The commit replaces files one at a
+        time, so it is not atomic across files.
+        """
+        own: WholeTransaction = transaction_of(self) or super().transaction
+        return own
+
+    def start_transaction(self) -> WholeTransaction:
+        """Begin a transaction without a `with` block, and return it."""
+        transaction = self.transaction_type(self)
+        transaction.start()
+        return transaction
+
+    def end_transaction(self) -> None:
+        """Commit the transaction begun by `start_transaction`."""
+        (transaction_of(self) or started_by_hand(self) or self.transaction).complete()
+
+    async def _set_aside(self, path: str) -> None:
+        transaction, seen = self.transaction, self._seen(path)
+        # so that an error names one path
+        removed = Removed(self._shared, self.volume, path, await self._is_directory(path))
+        with transaction.making(removed):
+            if seen == path or await self._vol.exists(path):
+                await self._vol.rename(path, removed.temp)
+            transaction.pending.has_removed(removed)
+
+    async def _rename(self, old: str, new: str) -> None:
+        vol, transaction = self._vol, transaction_of(self)
+        if transaction is None:
+            return await vol.rename(old, new)
+        source, target = await vol.lstat(old), await vol.lstat(new) if await self._is_there(new) else None
+        if target is not None and os.path.samestat(source, target):
+            return await vol.rename(old, new)  # changes nothing
+        is_replaced = target is not None and not S_ISDIR(target.st_mode) and not S_ISDIR(source.st_mode)
+        async with self._saving(transaction, new) if is_replaced else nullcontext():
+            with transaction.making(Moved(self._shared, self.volume, old, new, source)):
+                return await vol.rename(old, new)
+
+    @asynccontextmanager
+    async def _saving(self, transaction: WholeTransaction, path: str) -> AsyncIterator[None]:
+        """Save a file that is about to be replaced. A hard link keeps the replacement atomic for readers."""
+        vol, saved = self._vol, Removed(self._shared, self.volume, path, False)
+        with transaction.making(saved):
+            try:
+                await vol.link(path, saved.temp)
+            except OSError as error:
+                if error.errno not in (errno.EOPNOTSUPP, errno.EPERM, errno.EMLINK):
+                    raise
+                await vol.rename(path, saved.temp)
+            try:
+                yield
+            except OSError:  # the caller may catch this and commit, which deletes the saved file
+                if not await self._is_there(path):
+                    await vol.rename(saved.temp, path)
+                raise
+
+    def _seen(self, path: str) -> str:
+        """Return where the caller's view of a path is stored.
+
+        An asynchronous file system shows a transaction its own writes. zarr needs that: to update part of a chunk, it
+        reads back the chunk that it wrote earlier.
+        """
+        transaction = transaction_of(self) if self.asynchronous else None
+        return path if transaction is None else transaction.pending.newest(path)
+
+    def _listed_as(self, transaction: WholeTransaction | None, entry: str) -> str | None:
+        """Return the path under which the caller sees a directory entry, or None if it is hidden."""
+        if transaction is None:
+            return entry
+        if transaction.pending.is_removed(entry):
+            return None
+        if self.asynchronous:
+            return transaction.pending.listed_as(entry)
+        transaction.pending.was_listed(entry)
+        return entry
+
+    # --- URLs ------------------------------------------------------------------------------------------------------
+
+    @classmethod
+    def _strip_protocol(cls, path: Any) -> Any:
+        if isinstance(path, list):
+            return [cls._strip_protocol(each) for each in path]
+        return "/" + divided(stringify_path(path))[1].strip("/")
+
+    def _path_here(self, path: Any) -> Any:
+        """Like the class's `_strip_protocol`, but raise EXDEV for a URL of another volume.
+
+        Otherwise `fs.rm(url)` would remove the file at that path in this volume.
+        """
+        for url in path if isinstance(path, list) else [path]:
+            spec, _ = divided(stringify_path(url))
+            if spec is not None and not is_same(spec, self.spec):
+                raise OSError(errno.EXDEV, "Is a URL of another volume: open it with fsspec.url_to_fs", url)
+        return type(self)._strip_protocol(path)
+
+    @staticmethod
+    def _get_kwargs_from_urls(path: str) -> dict[str, Any]:
+        options = {} if makes_parents() else {"auto_mkdir": False}
+        spec, _ = divided(path)
+        if spec is None:
+            return options
+        first, given = first_of_list()
+        if first is not None:
+            its_spec = spec_of_chain(stringify_path(first)) or apply_config(VolumeFileSystem, given).get("spec")
+            if its_spec is not None and not is_same(spec, its_spec):
+                raise OSError(errno.EXDEV, ONE_VOLUME_A_LIST, path)
+        return {"spec": SpecOfUrl(whole(spec)), **options}
+
+    def unstrip_protocol(self, name: str) -> str:
+        return url_of(self.spec, self._strip_protocol(name))
+
+    # --- attributes and listings -----------------------------------------------------------------------------------
+
+    @on_its_loop
+    async def _info(self, path: str, **kwargs: Any) -> Info:
+        path = self._strip_protocol(path)
+        return await self._told(path, await self._vol.lstat(self._seen(path)))
+
+    async def _told(self, path: str, found: os.stat_result) -> Info:
+        """Return the info for a path. A symlink is described by its target, or as itself if it dangles."""
+        if not S_ISLNK(found.st_mode):
+            return described(path, found)
+        link: Info = {"islink": True}
+        try:
+            link["destination"] = await self._vol.readlink(path)
+            found = await self._vol.stat(path)
+        except OSError as error:
+            if error.errno not in (*NO_OBJECT, errno.EACCES):
+                raise
+        return described(path, found) | link
+
+    @on_its_loop
+    async def _exists(self, path: str, **kwargs: Any) -> bool:
+        return await self._vol.exists(self._seen(self._strip_protocol(path)))
+
+    @on_its_loop
+    async def _isdir(self, path: str) -> bool:
+        return await self._vol.isdir(self._strip_protocol(path))
+
+    @on_its_loop
+    async def _isfile(self, path: str) -> bool:
+        return await self._vol.isfile(self._seen(self._strip_protocol(path)))
+
+    async def _walk(
+        self,
+        path: str,
+        maxdepth: int | None = None,
+        topdown: bool = True,
+        on_error: str | Callable[[OSError], object] = "omit",
+        detail: bool = False,
+        above: frozenset[int] = frozenset(),
+        **kwargs: Any,
+    ) -> AsyncIterator[Any]:
+        """Walk a tree. By default, skip directories that have vanished or are forbidden, but raise other errors.
+
+        An unreachable volume must not look empty, or a client would recreate what it already has, or copy half a tree.
+
+        Symlinks are followed, except to an ancestor (the inodes in `above`), which would loop. Such a link is listed
+        with the files.
+        """
+        if maxdepth is not None and maxdepth < 1:
+            raise ValueError("maxdepth must be at least 1")
+        path = self._strip_protocol(path)
+        try:
+            above |= {(await self._info(path))["ino"]}
+            listing = await self._ls(path, **kwargs)
+        except OSError as error:
+            if on_error == "raise":
+                raise
+            (on_error if callable(on_error) else raise_unless_gone)(error)
+            return
+        dirs, files = dict[str, Info](), dict[str, Info]()
+        for each in listing:
+            is_entered = each["type"] == "directory" and each["ino"] not in above
+            name = "" if each["name"] == path else os.path.basename(each["name"])
+            (dirs if is_entered else files)[name] = each
+        found = (dirs, files) if detail else (list(dirs), list(files))
+        if topdown:
+            yield path, *found
+        for name in found[0] if maxdepth != 1 else ():  # the caller may have pruned this list
+            below = self._walk(
+                os.path.join(path, name), maxdepth and maxdepth - 1, topdown, on_error, detail, above, **kwargs
+            )
+            async for step in below:
+                yield step
+        if not topdown:
+            yield path, *found
+
+    @on_its_loop
+    async def _ls(self, path: str, detail: bool = True, **kwargs: Any) -> list[Any]:
+        path, transaction = self._strip_protocol(path), transaction_of(self)
+        try:
+            listing = self._vol.scandir(self._seen(path))
+            entries = [(self._listed_as(transaction, entry.path), entry) async for entry in listing]
+            found = [await self._told(name, stat_result(entry.iatt)) for name, entry in entries if name is not None]
+        except NotADirectoryError:
+            found = [await self._info(path)]
+        return found if detail else [each["name"] for each in found]
+
+    find = of_one_folder_for_pyarrow(blocking_twin("_find", AbstractFileSystem.find))
+
+    def created(self, path: str) -> datetime:
+        """Return the ctime, the time of the last attribute change. Creation times are not available."""
+        return datetime.fromtimestamp(self.info(path)["created"], UTC)
+
+    def modified(self, path: str) -> datetime:
+        return datetime.fromtimestamp(self.info(path)["mtime"], UTC)
+
+    # --- removals --------------------------------------------------------------------------------------------------
+
+    _blocking_rm = blocking_twin("_rm", AbstractFileSystem.rm)
+
+    def rm(self, path: Any, recursive: bool = False, maxdepth: int | None = None, **kwargs: Any) -> None:
+        """Remove files or, with `recursive`, whole trees.
+
+        Only `*` is a wildcard, and no symlink below the named directory is followed. With `maxdepth`, only entries down
+        to that depth are removed, and the directories that become empty. Raise ENOENT if nothing matches, and EINVAL if
+        dask is about to overwrite a table that it has yet to read.
+        """
+        for fs, sources in read_by_dask_write():
+            is_this_volume = isinstance(fs, VolumeFileSystem) and fs._which_volume() == self._which_volume()
+            if is_this_volume and any(self._overlap(path, source) for source in sources):
+                raise OSError(errno.EINVAL, READ_BY_DASK, path)
+        self._blocking_rm(path, recursive, maxdepth, **kwargs)
+
+    def _overlap(self, one: str, other: str) -> bool:
+        """Return whether one path equals or contains the other, after resolving symlinks."""
+        paths = [self._resolved(self._strip_protocol(path)) for path in (one, other)]
+        return os.path.commonpath(paths) in paths
+
+    def _resolved(self, path: str, links_left: int = SYMLINKS_MAX) -> str:
+        resolved = "/"
+        for name in path.split("/"):
+            resolved = os.path.normpath(os.path.join(resolved, name))
+            if links_left and self.islink(resolved):
+                target = os.path.join(os.path.dirname(resolved), self.volume.readlink(resolved))
+                resolved = self._resolved(target, links_left - 1)
+        return resolved
+
+    # --- contents --------------------------------------------------------------------------------------------------
+
+    @on_its_loop
+    async def _cat_file(self, path: str, start: int | None = None, end: int | None = None, **kwargs: Any) -> bytes:
+        path = self._seen(self._strip_protocol(path))
+        if start is None and end is None:
+            return await self._vol.read_bytes(path)
+        async with self._vol.open(path) as file:
+            first, last, _ = slice(start, end).indices((await file.stat()).st_size)
+            return await file.pread(max(0, last - first), first)
+
+    @on_its_loop
+    async def _pipe_file(self, path: str, value: bytes, mode: str = "overwrite", **kwargs: Any) -> None:
+        data = octets(value)
+        if not await self._made_whole(path, data):
+            async with self._copying_to(path, len(data), mode) as file:
+                await file.write(data)
+
+    async def _made_whole(self, path: str, data: memoryview) -> bool:
+        """Create a small new file in one fop. Return False if it must be written the normal way."""
+        if self._intrans:
+            return False
+        vol = self._vol
+        try:
+            return await vol._made_whole(self._strip_protocol(path), WholeFile(data), 0o666 & ~vol._caller.umask)
+        except FileNotFoundError:  # its parent may have to be created first
+            return False
+
+    @on_its_loop
+    async def _cp_file(self, path1: str, path2: str, **kwargs: Any) -> None:
+        async with self._copies.turn(*self._strip_protocol([path1, path2])):
+            await self._copy_inside(path1, path2)
+
+    async def _copy_inside(self, path1: str, path2: str) -> None:
+        if self._intrans:
+            self.transaction.pending.refuse_to_use(self._strip_protocol(path1))
+        data = await self._small(path1)
+        if data is None:
+            await self._makedirs(path2, exist_ok=True)
+            return
+        if data and await self._made_whole(path2, memoryview(data)):
+            return
+        async with self._vol.open(self._strip_protocol(path1)) as source:
+            found = await source.stat()
+            await self._refuse_itself(self._strip_protocol(path1), found, path2)
+            async with self._copying_to(path2, found.st_size) as target:
+                while data := await source.read(IO_BYTES_MAX):
+                    await target.write(data)
+
+    async def _small(self, path: str) -> bytes | None:
+        """Return the contents of a small file, None for a directory, and `b""` for anything else."""
+        path = self._strip_protocol(path)
+        try:
+            found = await self._vol.stat(path)
+        except OSError as error:
+            if error.errno not in NO_OBJECT:
+                raise
+            return b""  # opening it will raise the error
+        if S_ISDIR(found.st_mode):
+            return None
+        return await self._vol.read_bytes(path) if S_ISREG(found.st_mode) and found.st_size <= WHOLE_MAX else b""
+
+    async def _refuse_itself(self, source: str, found: os.stat_result, path: str) -> None:
+        """Raise EINVAL if `path` is the source under another name. The copy would truncate it before reading."""
+        with suppress(FileNotFoundError):
+            if os.path.samestat(found, await self._vol.stat(self._strip_protocol(path))):
+                raise OSError(errno.EINVAL, ONTO_ITSELF, source, None, path)
+
+    @on_its_loop
+    async def _put_file(
+        self, lpath: str, rpath: str, mode: str = "overwrite", callback: Any = DEFAULT_CALLBACK, **kwargs: Any
+    ) -> None:
+        async with self._copies.turn(self._strip_protocol(rpath)):
+            await self._copy_in(lpath, rpath, mode, callback)
+
+    async def _copy_in(self, lpath: str, rpath: str, mode: str, callback: Any) -> None:
+        if os.path.isdir(lpath):
+            await self._makedirs(rpath, exist_ok=True)
+            return
+        await refuse_brick(LocalTree(), os.fsdecode(lpath), VolumeTree(self._vol))
+        with open(lpath, "rb") as source:
+            size = os.fstat(source.fileno()).st_size
+            callback.set_size(size)
+            if size <= WHOLE_MAX and await self._made_whole(rpath, memoryview(data := source.read(WHOLE_MAX + 1))):
+                callback.relative_update(len(data))
+                return
+            source.seek(0)
+            here, there = os.fsdecode(lpath), self._strip_protocol(rpath)
+            await refuse_second_way(os.fstat(source.fileno()), here, VolumeTree(self._vol), there)
+            async with self._copying_to(rpath, size, mode) as target:
+                while data := source.read(IO_BYTES_MAX):
+                    await target.write(data)
+                    callback.relative_update(len(data))
+
+    @on_its_loop
+    async def _get_file(self, rpath: str, lpath: Any, callback: Any = DEFAULT_CALLBACK, **kwargs: Any) -> None:
+        async with self._copies.turn(("local", id(lpath) if isfilelike(lpath) else os.path.abspath(lpath))):
+            await self._copy_out(self._seen(self._strip_protocol(rpath)), lpath, callback)
+
+    async def _copy_out(self, rpath: str, lpath: Any, callback: Any) -> None:
+        data = await self._small(rpath)
+        if data is None:
+            os.makedirs(lpath, exist_ok=True)
+            return
+        if not isfilelike(lpath):
+            await refuse_brick(LocalTree(), os.fsdecode(lpath), VolumeTree(self._vol))
+        if data:
+            callback.set_size(len(data))
+            with nullcontext(lpath) if isfilelike(lpath) else copying_to(lpath, len(data)) as target:
+                target.write(data)
+            callback.relative_update(len(data))
+            return
+        async with self._vol.open(self._strip_protocol(rpath)) as source:
+            st = await source.stat()
+            size = st.st_size
+            if not isfilelike(lpath):
+                await refuse_second_way(st, rpath, LocalTree(), os.fsdecode(lpath))
+            callback.set_size(size)
+            with nullcontext(lpath) if isfilelike(lpath) else copying_to(lpath, size) as target:
+                while data := await source.read(IO_BYTES_MAX):
+                    target.write(data)
+                    callback.relative_update(len(data))
+
+    @asynccontextmanager
+    async def _copying_to(self, path: str, size: int, mode: str = "overwrite") -> AsyncIterator[File]:
+        """Open a file to be written in full, either now or when the transaction commits."""
+        if mode not in ("create", "overwrite"):
+            raise ValueError(f"invalid mode: {mode!r}; write 'create' or 'overwrite'")
+        if (transaction := transaction_of(self)) is None:
+            async with self._copying_now(path, size, mode) as file:
+                yield file
+            return
+        held = Held(self._shared, self.volume, self._strip_protocol(path), "xb" if mode == "create" else "wb")
+        with transaction.making(held):
+            await held.check()
+            async with self._copying_now(held.temp, size, "create") as file:
+                yield file
+            held.is_whole = True
+
+    @asynccontextmanager
+    async def _copying_now(self, path: str, size: int, mode: str) -> AsyncIterator[File]:
+        """Like `copying_to`, for a file in the volume."""
+        path = self._strip_protocol(path)
+        try:
+            file, is_new = await made_or_removed(self._vol, self._opened_file(path, "xb"), path), True
+        except FileExistsError:
+            if mode == "create":
+                raise
+            await VolumeTree(self._vol).require_room(path, True, size)
+            file, is_new = await self._opened_file(path, "wb"), False
+        try:
+            async with file:
+                yield file
+        except BaseException as error:
+            if is_new:
+                await remove_if_same(self._vol, file, path)
+            else:
+                error.add_note(f"{path} is left incomplete")
+            raise
+
+    def open(
+        self,
+        path: str,
+        mode: str = "rb",
+        block_size: int | None = None,
+        cache_options: object = None,
+        compression: str | None = None,
+        **kwargs: Any,
+    ) -> Any:
+        """Open a file, as `fsspec.AbstractFileSystem.open` does.
+
+        `block_size` is the buffer size; 0 disables buffering. Invalid arguments raise before the file is created or
+        truncated. In a transaction, mode `r+` raises EOPNOTSUPP.
+        """
+        kind = get_compression(path, compression)
+        if "b" not in mode:
+            encoded("", **{name: kwargs[name] for name in ("encoding", "errors", "newline") if name in kwargs})
+        elif kind is not None:
+            file = self.open(path, mode, block_size, cache_options, **kwargs)
+            return closing_below(compr[kind](file, mode=mode[0]), file)
+        return super().open(path, mode, block_size, cache_options, compression, **kwargs)
+
+    def write_text(
+        self,
+        path: str,
+        value: str,
+        encoding: str | None = None,
+        errors: str | None = None,
+        newline: str | None = None,
+        **kwargs: Any,
+    ) -> int:
+        """Write text to a file and return the number of characters. An encoding error leaves the file untouched."""
+        encoded(value, encoding, errors, newline)
+        return int(super().write_text(path, value, encoding, errors, newline, **kwargs))
+
+    def _open(
+        self,
+        path: str,
+        mode: str = "rb",
+        block_size: int | None = None,
+        autocommit: bool = True,
+        cache_options: object = None,
+        **kwargs: Any,
+    ) -> Any:
+        """Open a binary file. `block_size` is the buffer size; 0 disables buffering."""
+        size = -1 if block_size is None else block_size
+        if mode in ("r", "rb") and size:
+            return Reader(self, self._seen(path), size)
+        if "r" in mode:
+            self._refuse_in_place(mode)
+            return self.volume.open(self._seen(path), mode, buffering=size)
+        if autocommit:
+            return self._with_parents(path, lambda: self.volume.open(path, mode, buffering=size))
+        return self._shared.run(lambda volume: self._uncommitted(volume, path, mode))
+
+    def _uncommitted(self, volume: VolumeSync, path: str, mode: str) -> Uncommitted:
+        held, transaction = Held(self._shared, volume, path, mode), transaction_of(self)
+        if transaction is None:  # `autocommit=False`
+            self.transaction.files.append(held)
+            return Uncommitted(held, lambda: self._opened_file(held.temp, "xb"))
+        transaction.refuse_if_stopped(path)
+        transaction.add(held)
+        file = Uncommitted(held, lambda: self._opened_file(held.temp, "xb"))
+        try:
+            transaction.refuse_if_stopped(path)  # another thread may have ended it meanwhile
+        except OSError:
+            held.discard()
+            raise
+        return file
+
+    def _refuse_in_place(self, mode: str) -> None:
+        if self._intrans and set(mode) & set("+wax"):
+            raise OSError(errno.EOPNOTSUPP, f"{mode!r} changes a file at once, and a {IN_TRANSACTION}")
+
+    async def open_async(self, path: str, mode: str = "rb", **kwargs: Any) -> StreamedFile:
+        """Open a file whose `read`, `write` and `close` are coroutines.
+
+        In a transaction, any mode that writes raises EOPNOTSUPP.
+        """
+        return await self._streamed(path, mode)
+
+    @on_its_loop
+    async def _streamed(self, path: str, mode: str) -> StreamedFile:
+        self._refuse_in_place(mode)
+        path = self._seen(self._strip_protocol(path))
+        return StreamedFile(self, await self._opened_file(path, mode), asyncio.get_running_loop())
+
+    async def _opened_file(self, path: str, mode: str) -> File:
+        """Open a file, on the volume's event loop. Parent directories are created only after an ENOENT."""
+        vol, path = self._vol, self._strip_protocol(path)
+        try:
+            return await vol.open(path, mode)
+        except FileNotFoundError:
+            if not self.auto_mkdir or "r" in mode:
+                raise
+        await vol.makedirs(self._parent(path), exist_ok=True)
+        return await vol.open(path, mode)
+
+    def _with_parents(self, path: str, make: Callable[[], R]) -> R:
+        """Call `make`. On ENOENT, create the parent directories if `auto_mkdir` is set, and retry."""
+        try:
+            return make()
+        except FileNotFoundError:
+            if not self.auto_mkdir:
+                raise
+        self.volume.makedirs(self._parent(path), exist_ok=True)
+        return make()
+
+    @on_its_loop
+    async def _touch(self, path: str, truncate: bool = True, **kwargs: Any) -> None:
+        if truncate and self._intrans:
+            return await self._pipe_file(path, b"")
+        async with await self._opened_file(path, "wb" if truncate else "ab"):
+            pass
+        await self._vol.utime(self._strip_protocol(path))
+        return None
+
+
+_volumes: dict[tuple[object, ...], SharedVolume] = {}
+"""Keyed by pid, spec and open options. A forked child finds none and leaves its parent's alone."""
+
+
+def raise_unless_gone(error: OSError) -> None:
+    if not isinstance(error, FileNotFoundError | NotADirectoryError | PermissionError):
+        raise error
+
+
+def described(path: str, found: os.stat_result) -> Info:
+    mode = found.st_mode
+    return {
+        "name": path,
+        "size": found.st_size,
+        "type": "directory" if S_ISDIR(mode) else "file" if S_ISREG(mode) else "other",
+        "created": found.st_ctime,
+        "islink": S_ISLNK(mode),
+        **{name: getattr(found, f"st_{name}") for name in ("mode", "uid", "gid", "mtime", "ino", "nlink")},
+    }

@@ -1,0 +1,404 @@
+"""The namespace operations of the fsspec file system: path expansion, mkdir, copy, move and remove."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import functools
+import os
+import re
+from collections.abc import AsyncIterator, Callable, Coroutine, Hashable, Mapping
+from contextlib import asynccontextmanager
+from contextvars import ContextVar
+from glob import escape, has_magic
+from inspect import getmembers, iscoroutinefunction
+from pathlib import PurePosixPath
+from stat import S_ISDIR, S_ISLNK
+from typing import TYPE_CHECKING, Any, TypeVar
+from weakref import WeakSet
+
+from fsspec import AbstractFileSystem
+from fsspec.asyn import AsyncFileSystem
+from fsspec.implementations.local import LocalFileSystem, make_path_posix
+from fsspec.utils import other_paths, stringify_path
+
+from volgraph.graph.runtime.futures import running_loop
+
+from ..sync.volume import VolumeSync
+from ..vfs.portal import await_on
+from ..volume import Volume, refuse_link_onto_its_file
+from .files import HIDDEN
+from .transaction import around, blocks_here
+from .urls import copied_to, looks_like_a_pattern, only_stars, outermost, refuse_loss, with_named_directory
+
+if TYPE_CHECKING:
+    from .filesystem import VolumeFileSystem
+
+# --- fsspec_calls -----------------------------------------------------------------------------------------------------
+# Dispatching file system calls to the volume's event loop, from other loops and from threads.
+
+M = TypeVar("M", bound=Callable[..., Coroutine[Any, Any, Any]])
+C = TypeVar("C", bound=type[AbstractFileSystem])
+
+_begun: ContextVar[WeakSet[asyncio.Task[Any]]] = ContextVar("begun")
+"""The tasks of one call. fsspec starts one per file, and leaves them running when the call is cancelled."""
+
+
+def on_its_loop(method: M) -> M:
+    """Run a coroutine method on the event loop of the volume, whichever loop awaits it."""
+
+    @functools.wraps(method)
+    async def run(self: VolumeFileSystem, *args: Any, **kwargs: Any) -> Any:
+        shared = self._shared
+        opened = shared.ready()
+        if opened is None:
+            opened = await asyncio.to_thread(shared.open)
+        loop = opened.volume._portal.loop
+        if running_loop() is not loop:
+            with shared.call(opened):
+                return await await_on(loop, method, self, *args, **kwargs)
+        if (tasks := _begun.get(None)) is not None and (task := asyncio.current_task()) is not None:
+            tasks.add(task)
+        return await method(self, *args, **kwargs)
+
+    return run  # type: ignore[return-value]
+
+
+def with_blocking_twins(cls: C) -> C:
+    """Add a blocking method `name` for each coroutine method `_name` that fsspec defines in both forms.
+
+    On Ctrl-C, fsspec's own wrappers only stop waiting: the work continues, and an `rm` removes the remaining files.
+    """
+    for name, _ in getmembers(cls, iscoroutinefunction):
+        public = name.removeprefix("_")
+        usual = getattr(AbstractFileSystem, public, None)
+        if public != name and usual is not None and getattr(cls, public) is usual:
+            setattr(cls, public, blocking_twin(name, usual))
+    return cls
+
+
+def blocking_twin(name: str, usual: Callable[..., Any]) -> Callable[..., Any]:
+    @functools.wraps(usual)
+    def call(self: VolumeFileSystem, *args: Any, timeout: float | None = None, **kwargs: Any) -> Any:
+        blocks = blocks_here()
+
+        async def work() -> Any:
+            around.set(blocks)
+            tasks: WeakSet[asyncio.Task[Any]] = WeakSet()
+            _begun.set(tasks)
+            try:
+                async with asyncio.timeout(timeout or None):
+                    return await getattr(self, name)(*args, **kwargs)
+            finally:
+                for task in tasks - {asyncio.current_task()}:
+                    task.cancel()
+
+        return self._shared.run(lambda volume: volume._wait(work))
+
+    return call
+
+
+# --- fsspec_names (main) ----------------------------------------------------------------------------------------------
+
+ONLY_A_STAR = "No such file or directory (only * makes a removal a pattern; else write fs.rm(fs.glob(pattern)))"
+
+
+class FileSystemNames(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no types
+    auto_mkdir: bool
+
+    @property
+    def _vol(self) -> Volume:
+        raise NotImplementedError
+
+    @property
+    def volume(self) -> VolumeSync:
+        raise NotImplementedError
+
+    async def _set_aside(self, path: str) -> None:
+        """Remove an entry so that the current transaction can undo it."""
+        raise NotImplementedError
+
+    async def _rename(self, old: str, new: str) -> None:
+        """Rename, so that the current transaction can undo it."""
+        raise NotImplementedError
+
+    def _seen(self, path: str) -> str:
+        """Return where the caller's view of a path is stored."""
+        raise NotImplementedError
+
+    @on_its_loop
+    async def _mkdir(self, path: str, create_parents: bool = True, **kwargs: Any) -> None:
+        path = self._strip_protocol(path)
+        await (self._vol.makedirs(path) if create_parents else self._vol.mkdir(path))
+
+    @on_its_loop
+    async def _makedirs(self, path: str, exist_ok: bool = False) -> None:
+        await self._vol.makedirs(self._strip_protocol(path), exist_ok=exist_ok)
+
+    @on_its_loop
+    async def _rmdir(self, path: str) -> None:
+        path = self._strip_protocol(path)
+        if self._intrans and path != "/" and await self._is_directory(path) and not await self._ls(path, detail=False):
+            await self._set_aside(path)
+        else:
+            await self._vol.rmdir(path)
+
+    @on_its_loop
+    async def _rm_file(self, path: str, **kwargs: Any) -> None:
+        path = self._strip_protocol(path)
+        if self._intrans and not await self._is_directory(path):
+            await self._set_aside(path)
+        else:
+            await self._vol.unlink(path)
+
+    async def _is_directory(self, path: str) -> bool:
+        return S_ISDIR((await self._vol.lstat(self._seen(path))).st_mode)
+
+    @on_its_loop
+    async def _rm(self, path: Any, recursive: bool = False, maxdepth: int | None = None, **kwargs: Any) -> None:
+        """Remove files and, with `recursive`, directories and their contents.
+
+        With `maxdepth`, remove only entries down to that depth, and the directories that become empty. Raise ENOENT if
+        nothing matches, and for an empty path, which does not mean the root.
+        """
+        found = await self._to_remove(path, recursive and maxdepth is not None, maxdepth)
+        for each in outermost(found) if maxdepth is None else reversed(found):
+            if not recursive or not await self._is_directory(each):
+                await self._rm_file(each)
+            elif maxdepth is not None:
+                if not await self._ls(each, detail=False):
+                    await self._rmdir(each)
+            elif self._intrans:
+                for top in await self._ls(each, detail=False) if each == "/" else [each]:
+                    await self._set_aside(top)
+            else:
+                await self._vol.rmtree(each)
+
+    async def _to_remove(self, path: Any, recursive: bool, maxdepth: int | None) -> list[str]:
+        """Like `_expand_path`, with three rules that prevent unintended removals.
+
+        - Only `*` makes a pattern. zarr removes names that do not exist, and `run[1]` must not match `run1`.
+        - Neither a pattern nor `recursive` follows a symlink.
+        - An empty path raises ENOENT instead of meaning the root, also in a list.
+        """
+        path = stringify_path(path)
+        paths = [path] if isinstance(path, str) else list(path)
+        if "" in paths:
+            raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), "")
+        found: set[str] = set()
+        for each in self._strip_protocol(paths):
+            is_there = has_magic(each) and await self._is_there(each)
+            is_name = is_there or "*" not in each
+            try:
+                if is_name and has_magic(each) and not is_there:
+                    raise FileNotFoundError(errno.ENOENT, ONLY_A_STAR, each)
+                meant = await self._expand_path(each if is_name else only_stars(each), recursive, maxdepth, is_name)
+            except FileNotFoundError:
+                if isinstance(path, str) or not (has_magic(each) or recursive):
+                    raise
+                continue
+            given = os.path.dirname(each if is_name else each.partition("*")[0])
+            found.update(await self._without_those_behind_links(meant, given))
+        if path and not found:
+            raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), str(path))
+        return sorted(found)
+
+    async def _without_those_behind_links(self, paths: list[str], given: str) -> list[str]:
+        """Drop the paths reached through a symlink below `given`, the directory that the caller named."""
+        passed = {str(above) for path in paths for above in PurePosixPath(path).parents if len(str(above)) > len(given)}
+        links = {each for each in passed if S_ISLNK((await self._vol.lstat(each)).st_mode)}
+        return [path for path in paths if not links or links.isdisjoint(map(str, PurePosixPath(path).parents))]
+
+    @on_its_loop
+    async def _mv(self, path1: Any, path2: Any, **kwargs: Any) -> None:
+        """Rename, into `path2` if that is a directory.
+
+        A pattern or list moves everything it names. A directory moves with its contents, regardless of `recursive` and
+        `maxdepth`. fsspec's own `mv` copies and then removes, which loses whatever it did not copy, or copied onto
+        itself.
+        """
+        sources, targets = await self._moved(path1, path2)
+        refuse_loss(sources, targets)
+        for old, new in zip(sources, targets, strict=True):
+            await refuse_link_onto_its_file(self._vol, old, new)
+        for path in (*sources, *targets) if self._intrans else ():
+            self.transaction.refuse_if_stopped(path)
+            self.transaction.pending.refuse_to_use(path)
+        for old, new in zip(sources, targets, strict=True):
+            await self._vol.lstat(old)  # raise ENOENT before creating a directory for it
+            try:
+                await self._rename(old, new)
+            except FileNotFoundError:
+                if not self.auto_mkdir:
+                    raise
+                await self._vol.makedirs(self._parent(new), exist_ok=True)
+                await self._rename(old, new)
+
+    async def _moved(self, path1: Any, path2: Any) -> tuple[list[str], list[str]]:
+        """Return the source paths of a move, and the destination of each."""
+        path1, path2 = stringify_path(path1), stringify_path(path2)
+        if not isinstance(path2, str):
+            return self._strip_protocol(list(path1)), self._strip_protocol(list(path2))
+        sources, new = outermost(await self._expand_path(path1)), self._strip_protocol(path2)
+        is_one = isinstance(path1, str) and sources == [self._strip_protocol(path1)]  # not a pattern's only match
+        into = not is_one or path2.endswith("/") or await self._vol.isdir(new)
+        return sources, other_paths(sources, new, exists=into and len(sources) == 1, flatten=not isinstance(path1, str))
+
+    @on_its_loop
+    async def _expand_path(
+        self, path: Any, recursive: bool = False, maxdepth: int | None = None, assume_literal: bool = False
+    ) -> list[str]:
+        """Expand paths and patterns, with all descendants if `recursive`. Raise ENOENT if the result is empty.
+
+        An existing name is taken literally: removing `x[1]` must not remove `x1`.
+        """
+        if maxdepth is not None and maxdepth < 1:
+            raise ValueError("maxdepth must be at least 1")
+        path = stringify_path(path)
+        found: set[str] = set()
+        for each in self._strip_protocol([path] if isinstance(path, str) else list(path)):
+            tops, depth = [each], maxdepth
+            if not assume_literal and has_magic(each) and not await self._is_there(each):
+                tops, depth = await self._matching(each, maxdepth), maxdepth and maxdepth - 1
+                found.update(tops)
+            if not recursive:
+                found.update(tops)
+            elif depth != 0:
+                for top in tops:
+                    found.update(await self._find(top, maxdepth=depth, withdirs=True))
+        if not found:
+            raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), str(path))
+        return sorted(found)
+
+    async def _matching(self, pattern: str, maxdepth: int | None) -> list[str]:
+        """Glob, taking existing directory names literally: `/trip [1]/*` does not match in `/trip 1`."""
+        for above, escaped in with_named_directory(pattern):
+            if await self._is_there(above):
+                pattern = escaped
+                break
+        # A transaction that removes `/table/*` also means its own pending files there.
+        glob = super()._glob if self._intrans else self._glob
+        return list(await glob(pattern, maxdepth=maxdepth))
+
+    async def _glob(self, path: str, maxdepth: int | None = None, **kwargs: Any) -> Any:
+        """Glob, omitting the hidden files of transactions unless the pattern asks for dot files.
+
+        Unlike the shell's, fsspec's `*` matches a leading dot.
+        """
+        found = await super()._glob(path, maxdepth=maxdepth, **kwargs)
+        pattern = self._strip_protocol(path)
+        plain = len(os.path.dirname(re.split(r"[*?\[]", pattern)[0]).rstrip("/"))
+        if not has_magic(pattern) or "/." in pattern[plain:]:
+            return found
+        shown = [name for name in found if not HIDDEN.search(name, plain)]
+        return {name: found[name] for name in shown} if isinstance(found, dict) else shown
+
+    async def _is_there(self, path: str) -> bool:
+        """Return whether a path exists, counting dangling symlinks."""
+        try:
+            await self._vol.lstat(self._seen(path))
+        except (FileNotFoundError, NotADirectoryError):
+            return False
+        return True
+
+    # --- as in fsspec's LocalFileSystem ----------------------------------------------------------------------------
+
+    def link(self, src: str, dst: str) -> None:
+        """Create `dst` as a hard link to `src`. The errors are those of `Volume.link`."""
+        self.volume.link(self._strip_protocol(src), self._strip_protocol(dst))
+
+    def symlink(self, src: str, dst: str) -> None:
+        """Create a symlink at `dst` whose target is `src` as an absolute path in the volume.
+
+        Use `fs.volume.symlink` for a relative link, which also resolves to the same file in a mount.
+        """
+        self.volume.symlink(self._strip_protocol(src), self._strip_protocol(dst))
+
+    def islink(self, path: str) -> bool:
+        found = self._lstat(path)
+        return found is not None and S_ISLNK(found.st_mode)
+
+    def lexists(self, path: str, **kwargs: Any) -> bool:
+        """Return whether a path exists, counting dangling symlinks."""
+        return self._lstat(path) is not None
+
+    def _lstat(self, path: str) -> os.stat_result | None:
+        try:
+            return self.volume.lstat(self._strip_protocol(path))
+        except (FileNotFoundError, NotADirectoryError):
+            return None
+
+    def chmod(self, path: str, mode: int) -> None:
+        self.volume.chmod(self._strip_protocol(path), mode)
+
+    # --- copying several files -------------------------------------------------------------------------------------
+
+    # fsspec treats a name such as `Rome [2019]` as a pattern, but takes names literally if given two lists.
+
+    async def _copy(self, path1: Any, path2: Any, recursive: bool = False, **kwargs: Any) -> None:
+        if isinstance(path2, str) and (sources := await self._named(path1, recursive, kwargs)):
+            into = _goes_into(path1, path2, await self._isdir(path2))
+            path1, path2 = sources, copied_to(self._strip_protocol(path1), sources, self._strip_protocol(path2), into)
+        await super()._copy(path1, path2, recursive=recursive, **kwargs)
+
+    async def _put(self, lpath: Any, rpath: Any, recursive: bool = False, **kwargs: Any) -> None:
+        if isinstance(lpath, list) and not isinstance(rpath, list):
+            lpath = [escape(each) if looks_like_a_pattern(each) and os.path.exists(each) else each for each in lpath]
+        elif looks_like_a_pattern(lpath) and (os.path.exists if recursive else os.path.isfile)(lpath):
+            top, into = os.path.abspath(lpath), _goes_into(lpath, rpath, await self._isdir(rpath))
+            lpath = LocalFileSystem().find(top, kwargs.get("maxdepth"), withdirs=True)
+            rpath = copied_to(top, lpath, self._strip_protocol(rpath), into)
+        elif looks_like_a_pattern(lpath):
+            lpath = next((escaped for above, escaped in with_named_directory(lpath) if os.path.isdir(above)), lpath)
+        await super()._put(lpath, rpath, recursive=recursive, **kwargs)
+
+    async def _get(self, rpath: Any, lpath: Any, recursive: bool = False, **kwargs: Any) -> None:
+        if isinstance(lpath, str | os.PathLike) and (sources := await self._named(rpath, recursive, kwargs)):
+            into, target = _goes_into(rpath, os.fspath(lpath), os.path.isdir(lpath)), make_path_posix(os.fspath(lpath))
+            rpath, lpath = sources, copied_to(self._strip_protocol(rpath), sources, target, into)
+        await super()._get(rpath, lpath, recursive=recursive, **kwargs)
+
+    async def _named(self, path: Any, recursive: bool, options: Mapping[str, Any]) -> list[str]:
+        """Return the paths to copy if `path` looks like a pattern but exists literally. Otherwise return `[]`."""
+        if not looks_like_a_pattern(path) or not await (self._exists if recursive else self._isfile)(path):
+            return []
+        return await self._expand_path(path, recursive, options.get("maxdepth"), assume_literal=True)
+
+
+def _goes_into(source: str, target: str, is_directory: bool) -> bool:
+    """Return whether the source goes inside the target. As in fsspec, a trailing slash means its contents."""
+    return (is_directory or target.endswith("/")) and not source.endswith("/")
+
+
+# --- fsspec_order -----------------------------------------------------------------------------------------------------
+# Ordering of copies that share a path.
+#
+# fsspec runs the copies of a list concurrently. Without ordering, `cp(["1", "0"], ["2", "1"])` would truncate `1` while
+# it is being read, and two sources for one target would be interleaved.
+
+
+class CopiesInOrder:
+    """A FIFO queue of copies per path. Use it only on the volume's event loop."""
+
+    def __init__(self) -> None:
+        self._under_way: dict[Hashable, dict[asyncio.Event, None]] = {}
+        """By path, the copies that use it, oldest first. Each event is set when its copy ends."""
+
+    @asynccontextmanager
+    async def turn(self, *paths: Hashable) -> AsyncIterator[None]:
+        """Wait for all earlier copies that use any of these paths."""
+        own, earlier = asyncio.Event(), list[asyncio.Event]()
+        for path in set(paths):
+            copies = self._under_way.setdefault(path, {})
+            earlier += copies
+            copies[own] = None
+        try:
+            for each in reversed(earlier):
+                await each.wait()
+            yield
+        finally:
+            own.set()
+            for path in set(paths):
+                del self._under_way[path][own]
+                if not self._under_way[path]:
+                    del self._under_way[path]

@@ -1,0 +1,227 @@
+"""Arguments that fsspec and dask receive from the application, but do not pass on to the filesystem.
+
+They can only be read from the caller's stack frame.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import signal
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import wraps
+from inspect import CO_COROUTINE
+from types import CodeType, FrameType, ModuleType
+from typing import Any
+
+from fsspec.core import get_fs_token_paths, open_files
+
+from volgraph.graph.runtime.futures import running_loop
+
+from ..errors import TRIES_MAX
+from .urls import flag
+
+# --- fsspec_owners ----------------------------------------------------------------------------------------------------
+# The owner of a transaction: the thread or task that began it.
+
+
+def stack_of(frame: FrameType | None) -> list[FrameType]:
+    """Return a frame and all its callers, innermost first.
+
+    This is not a generator, because Ctrl-C is lost if it arrives while Python closes an unfinished one.
+    """
+    stack = []
+    while frame is not None:
+        stack.append(frame)
+        frame = frame.f_back
+    return stack
+
+
+class Owner:
+    """The thread or task that created this object.
+
+    A task is identified by its outermost coroutine, which works for asyncio and trio and is visible to other threads.
+    """
+
+    def __init__(self) -> None:
+        self._process, self._thread = os.getpid(), threading.get_ident()
+        coroutines = [frame for frame in stack_of(sys._getframe(1)) if frame.f_code.co_flags & CO_COROUTINE]
+        self._coroutine = coroutines[-1] if coroutines else None
+        self._task = None if running_loop() is None else asyncio.current_task()
+
+    @property
+    def is_in_this_process(self) -> bool:
+        return self._process == os.getpid()
+
+    @property
+    def has_ended(self) -> bool:
+        return self._task is not None and self._task.done()
+
+    def runs_in(self, thread: int, frame: FrameType) -> bool:
+        """Return whether a frame of the given thread belongs to this owner."""
+        is_its_thread = self.is_in_this_process and thread == self._thread
+        return is_its_thread and (self._coroutine is None or self._coroutine in stack_of(frame))
+
+    def runs_here(self) -> bool:
+        return self.runs_in(threading.get_ident(), sys._getframe(1))
+
+
+# --- fsspec_callers (main) --------------------------------------------------------------------------------------------
+
+CALLERS = 3
+"""The number of stack frames searched. Calls further up concern another file."""
+
+
+def first_of_list() -> tuple[object, dict[str, Any]]:
+    """Return the first URL of the list being opened, or None if there is no list, and the storage options.
+
+    fsspec opens all URLs of a list with the first one's file system, and asks only the class for their paths. So a path
+    in another volume would be mistaken for one in the first.
+    """
+    arguments = _arguments(get_fs_token_paths)
+    urls = arguments.get("urlpath")
+    return next(iter(urls)) if isinstance(urls, list | tuple | set) else None, arguments.get("storage_options") or {}
+
+
+def makes_parents() -> bool:
+    """Return False if the application passed `auto_mkdir=False` to fsspec's open function.
+
+    fsspec then creates no directories itself, but does not pass the option on to the file system, which would.
+    """
+    told = _arguments(open_files).get("auto_mkdir", True)
+    makes = flag("auto_mkdir", told)
+    if told and not makes:
+        raise TypeError(f"fsspec takes any text for a yes: write 'auto_mkdir': False, not {told!r}")
+    return makes
+
+
+def read_by_dask_write() -> Iterator[tuple[object, list[str]]]:
+    """Yield the file system and paths of each Parquet source of a dask `to_parquet` call in progress.
+
+    With `overwrite=True` dask removes the destination before it reads its sources. Its own check for that compares the
+    source's URL with the destination's path, so it only works for local files.
+    """
+    parquet = sys.modules.get("dask.dataframe.dask_expr.io.parquet")
+    if parquet is None:
+        return
+    for frame in stack_of(sys._getframe(1)):
+        if frame.f_globals is vars(parquet) and frame.f_code.co_name == "to_parquet":
+            # Not `find_operations`: it skips the reads that `optimize` has fused.
+            todo, seen = [frame.f_locals["df"].expr], set[int]()
+            while todo:
+                expr = todo.pop()
+                if isinstance(expr, parquet.Expr) and id(expr) not in seen:
+                    seen.add(id(expr))
+                    todo += [each for op in expr.operands for each in (op if isinstance(op, list) else [op])]
+                    if isinstance(expr, parquet.ReadParquetFSSpec):
+                        options = expr.storage_options
+                        fs, paths, *_ = expr.engine.extract_filesystem(expr.path, expr.filesystem, {}, {}, options)
+                        yield getattr(fs, "fs", fs), paths  # the filesystem behind a cache
+
+
+def _arguments(function: Callable[..., Any]) -> dict[str, Any]:
+    """Return the local variables of a call to `function` just above this module on the stack, if any."""
+    code: CodeType = function.__code__
+    frame = sys._getframe(2)
+    for _ in range(CALLERS):
+        if frame.f_back is None:
+            break
+        frame = frame.f_back
+        if frame.f_code is code:
+            return frame.f_locals
+    return {}
+
+
+# --- fsspec_pyarrow ---------------------------------------------------------------------------------------------------
+# pyarrow support: attributing its worker threads to a caller, and consistent listings.
+#
+# pyarrow writes a dataset from native threads, which have no context variables. The only link to the thread that waits
+# for them is the handler object that pyarrow wraps around the file system.
+
+WRITERS = {("pyarrow.dataset", "write_dataset"), ("pyarrow.fs", "copy_files")}
+"""The functions that write through these threads."""
+
+
+def waiting_for_this_thread() -> dict[int, FrameType]:
+    """Return, by thread, the `WRITERS` calls that this thread may be serving. Only pyarrow's threads have any."""
+    module = sys.modules.get("pyarrow.fs")
+    outermost = stack_of(sys._getframe(1))[-1]
+    if module is None or outermost.f_globals is not vars(module):
+        return {}
+    handler = outermost.f_locals.get("self")
+    return {
+        thread: frame
+        for thread, innermost in sys._current_frames().items()
+        for frame in stack_of(innermost)
+        if (frame.f_globals.get("__name__"), frame.f_code.co_name) in WRITERS
+        and any(_wraps(module, value, handler) for value in list(frame.f_locals.values()))
+    }
+
+
+def _wraps(module: ModuleType, value: object, handler: object) -> bool:
+    if isinstance(value, module.SubTreeFileSystem):
+        return _wraps(module, value.base_fs, handler)
+    return isinstance(value, module.PyFileSystem) and value.handler is handler
+
+
+def of_one_folder_for_pyarrow(find: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap `find` so that pyarrow gets either ENOENT or the full listing of one and the same directory.
+
+    fsspec's `find` treats a missing directory as empty. If another client moved it during the listing, pyarrow would
+    read a table with some or all rows missing.
+    """
+
+    @wraps(find)
+    def found(fs: Any, path: str, *args: Any, **kwargs: Any) -> Any:
+        if sys._getframe(1).f_globals.get("__name__") != "pyarrow.fs":
+            return find(fs, path, *args, **kwargs)
+        for _ in range(TRIES_MAX):
+            before, listing = fs.info(path)["ino"], find(fs, path, *args, **kwargs)
+            if fs.info(path)["ino"] == before:
+                return listing
+        raise OSError(errno.ESTALE, "Is replaced again and again while it is listed: read it later", path)
+
+    return found
+
+
+# --- fsspec_interrupts ------------------------------------------------------------------------------------------------
+# Deferring Ctrl-C and other termination signals while a transaction ends.
+
+ENDING = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+
+
+@contextmanager
+def ctrl_c_put_off(within: FrameType) -> Iterator[None]:
+    """Defer the first Ctrl-C to the end of the block, so that a data set is not left half updated.
+
+    A second one is delivered immediately. The same applies to SIGTERM and SIGHUP if the application handles them.
+
+    A second signal may prevent the handlers from being restored, so they defer nothing once the frame `within` has
+    returned.
+    """
+    usual = {int(number): handler for number in ENDING if callable(handler := signal.getsignal(number))}
+    if threading.current_thread() is not threading.main_thread() or not usual:
+        yield
+        return
+    pressed: list[tuple[int, FrameType | None]] = []
+
+    def later(number: int, frame: FrameType | None) -> None:
+        if pressed or within not in stack_of(frame):
+            pressed[:] = [each for each in pressed if each[0] != number]
+            usual[number](number, frame)
+        else:
+            pressed.append((number, frame))
+
+    try:
+        for number in usual:
+            signal.signal(number, later)
+        yield
+    finally:
+        for number, handler in usual.items():
+            signal.signal(number, handler)
+        for number, frame in pressed:
+            usual[number](number, frame)

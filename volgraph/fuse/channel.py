@@ -1,0 +1,387 @@
+"""The request loop: reads requests from `/dev/fuse` and writes the replies.
+
+Most fops complete without suspending, and a task per fop would cost more than the fop itself. So one task, the
+*leader*, reads a request and runs the first step of its fop inline. Only if the fop suspends does a new task take over
+reading. The old leader then stays with its fop, so that anything that the fop entered in that task, such as a cancel
+scope, also exits in it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import logging
+import os
+import select
+import time
+from collections.abc import Awaitable, Callable, Coroutine
+from sys import getrefcount
+from typing import Any, TypeAlias
+
+from volgraph.graph import Buffer, ReplyFuture
+from volgraph.graph._attrs import define, field
+from volgraph.graph.errors import CopiesDiffer, errno_of
+from volgraph.graph.reply_checks import fault_in_words
+from volgraph.graph.runtime.tasks import rest_of
+from volgraph.volspec.errors import printable
+
+from . import abi
+from .abi import ANSWER, REQUEST, Request
+from .entry_ops import Attributes, Directories, Names
+from .file_ops import Files, Locks
+from .session import Caller, Node, Session, SharedMemory
+
+# --- lingering --------------------------------------------------------------------------------------------------------
+# Busy polling for the next request, which usually arrives within microseconds of a reply.
+#
+# A CPU that sleeps between two requests wakes up slowly and with cold caches, which takes longer than most replies. The
+# mount polls only while polling succeeds, so an application that sends occasional requests costs almost no CPU time.
+
+SECONDS = 100e-6
+"""How long to poll for the next request."""
+MISSES_MAX = 3
+"""After this many consecutive misses, the mount polls only once in `TRY_AGAIN` times."""
+TRY_AGAIN = 16
+
+
+class Lingering:
+    """Polls `file`, the open `/dev/fuse`."""
+
+    def __init__(self, file: int) -> None:
+        self._poll = select.poll()
+        self._poll.register(file, select.POLLIN)
+        self._has_processors = len(os.sched_getaffinity(0)) > 1  # on one CPU, polling would starve the application
+        self._misses = 0
+
+    def until_request(self) -> bool:
+        """Poll briefly, blocking the event loop. Return True if a request has arrived."""
+        if self._has_processors and (self._misses < MISSES_MAX or not self._misses % TRY_AGAIN):
+            end = time.monotonic() + SECONDS
+            while time.monotonic() < end:
+                if self._poll.poll(0):
+                    self._misses = 0
+                    return True
+                os.sched_yield()  # the application may be waiting for this CPU
+        self._misses += 1
+        return False
+
+
+# --- requests ---------------------------------------------------------------------------------------------------------
+# The table that maps FUSE requests to their handlers.
+
+Answering: TypeAlias = Callable[[Caller, Node, Any], Awaitable[Buffer | int]]
+"""A handler. It returns the reply body, or an errno that every new file encounters, because raising is slower."""
+
+
+def answering(session: Session) -> dict[int, Answering]:
+    """Return the handler for each request that needs fops.
+
+    Unsupported requests get ENOSYS, after which the kernel does without them and never sends them again.
+    """
+    attributes, directories, locks, memory = (
+        Attributes(session),
+        Directories(session),
+        Locks(session),
+        SharedMemory(session),
+    )
+    names, files = Names(session, memory), Files(session, locks, memory)
+    return {
+        Request.LOOKUP: names.lookup,
+        Request.GETATTR: attributes.getattr,
+        Request.SETATTR: attributes.setattr,
+        Request.READLINK: names.readlink,
+        Request.SYMLINK: names.symlink,
+        Request.MKNOD: names.mknod,
+        Request.MKDIR: names.mkdir,
+        Request.UNLINK: names.unlink,
+        Request.RMDIR: names.rmdir,
+        Request.RENAME: names.rename,
+        Request.RENAME2: names.rename2,
+        Request.LINK: names.link,
+        Request.CREATE: names.create,
+        Request.OPEN: files.open,
+        Request.READ: files.read,
+        Request.WRITE: files.write,
+        Request.FLUSH: files.flush,
+        Request.RELEASE: files.release,
+        Request.FSYNC: files.fsync,
+        Request.FALLOCATE: files.fallocate,
+        Request.LSEEK: files.lseek,
+        Request.COPY_FILE_RANGE: files.copy_file_range,
+        Request.STATFS: attributes.statfs,
+        Request.GETXATTR: attributes.getxattr,
+        Request.LISTXATTR: attributes.listxattr,
+        Request.SETXATTR: attributes.setxattr,
+        Request.REMOVEXATTR: attributes.removexattr,
+        Request.OPENDIR: directories.opendir,
+        Request.READDIR: directories.readdir,
+        Request.READDIRPLUS: directories.readdirplus,
+        Request.RELEASEDIR: directories.releasedir,
+        Request.FSYNCDIR: directories.fsyncdir,
+        Request.GETLK: locks.getlk,
+        Request.SETLK: locks.setlk,
+        Request.SETLKW: locks.setlkw,
+    }
+
+
+# --- device (main) ----------------------------------------------------------------------------------------------------
+
+log = logging.getLogger("volgraph.mount")
+
+MESSAGE_BYTES_MAX = abi.WRITE_BYTES_MAX + 4096
+COPIED_BYTES_MAX = 64 << 10
+"""A larger write is passed down without copying, and the next request is read into another buffer."""
+BUFFERS_MAX = 8
+"""Maximum number of buffers kept for reuse."""
+CONFLICTS_MAX = 100
+"""Maximum number of conflicts that are logged."""
+NAME_AT = {
+    Request.LOOKUP: 0,
+    Request.UNLINK: 0,
+    Request.RMDIR: 0,
+    Request.SYMLINK: 0,
+    Request.MKNOD: abi.MKNOD.size,
+    Request.MKDIR: abi.MKDIR.size,
+    Request.CREATE: abi.CREATE.size,
+    Request.RENAME: abi.NODE.size,
+    Request.RENAME2: abi.RENAME2.size,
+}
+"""The offset of the name in the body of each request that operates on a directory entry."""
+DESCRIBING = frozenset(
+    (Request.LOOKUP, Request.GETATTR, Request.SETATTR, Request.READDIRPLUS, Request.GETXATTR, Request.LINK)
+) | {Request.CREATE, Request.MKNOD, Request.MKDIR, Request.SYMLINK}
+"""The requests whose replies contain cacheable directory entries or attributes."""
+REQUESTS_AT_ONCE = 64
+SECONDS_AT_ONCE = 0.0005
+"""Limits on the number of requests handled, and on the time spent, before yielding to other tasks."""
+ENDED = object()
+"""Sentinel for a fop that completes in its first step."""
+WRITE, SETLKW, BODY_AT = Request.WRITE, Request.SETLKW, REQUEST.size
+"""Bound once, because every request uses them and enum member lookup is slow."""
+
+
+class Buffers:
+    """A pool of buffers that no fop references. A slow replica may still read from one long after the reply."""
+
+    def __init__(self, size: int) -> None:
+        self._size = size
+        self._kept = [bytearray(size)]
+        for buffer in self._kept:  # the same loop as in `free`, so that the reference counts match
+            self._unheld = getrefcount(buffer)
+
+    def free(self) -> bytearray:
+        for buffer in self._kept:
+            if getrefcount(buffer) <= self._unheld:
+                return buffer
+        fresh = bytearray(self._size)
+        if len(self._kept) < BUFFERS_MAX:
+            self._kept.append(fresh)
+        return fresh
+
+
+@define(eq=False)
+class Device:
+    """Serves the requests of one mount. `file` is the open, non-blocking `/dev/fuse`."""
+
+    session: Session
+    file: int
+    ready: ReplyFuture[None] = field(init=False, factory=ReplyFuture)
+    """Settled once the kernel's INIT has been answered and the mount is usable."""
+    ended: ReplyFuture[None] = field(init=False, factory=ReplyFuture)
+    """Settled when the file system is unmounted."""
+    _answering: dict[int, Answering] = field(init=False)
+    _buffers: Buffers = field(init=False)
+    _room: list[memoryview] = field(init=False, factory=list)
+    """The buffer for the next request. The list is empty if a write has taken over the previous buffer."""
+    _lingering: Lingering = field(init=False)
+    _loop: asyncio.AbstractEventLoop = field(init=False)
+    _tasks: set[asyncio.Task[None]] = field(init=False, factory=set)
+    _waiting: dict[int, asyncio.Task[None]] = field(init=False, factory=dict)
+    """The task of each blocked lock request, keyed by request ID."""
+    _conflicts: set[str] = field(init=False, factory=set)
+    """The conflicts that have already been logged."""
+    _news: asyncio.Future[None] | None = field(init=False, default=None)
+    """The future on which an idle leader waits for `file` to become readable."""
+
+    def __attrs_post_init__(self) -> None:
+        self._answering = answering(self.session)
+        self._buffers = Buffers(MESSAGE_BYTES_MAX)
+        self._lingering = Lingering(self.file)
+        self._loop = asyncio.get_running_loop()
+
+    def start(self) -> None:
+        self._loop.add_reader(self.file, self._wake_leader)
+        self._start_leader()
+
+    async def stop(self) -> None:
+        """Cancel the requests in flight. The graph completes any changes that were only partly made.
+
+        After this returns no task writes to `file`, whose descriptor number may soon be reused.
+        """
+        self._loop.remove_reader(self.file)
+        for task in self._tasks:
+            task.cancel()
+        if self._tasks:
+            await asyncio.wait(self._tasks)
+
+    # --- leader and followers ----------------------------------------------------------------------------------------
+
+    def _start_leader(self) -> None:
+        task = self._loop.create_task(self._lead())
+        self._tasks.add(task)
+        task.add_done_callback(self._task_ended)
+
+    def _task_ended(self, task: asyncio.Task[None]) -> None:
+        self._tasks.discard(task)
+        if not task.cancelled() and (error := task.exception()) is not None:
+            self.ended.reject(error)
+
+    def _wake_leader(self) -> None:
+        if self._news is not None and not self._news.done():
+            self._news.set_result(None)
+
+    async def _lead(self) -> None:
+        now = self._loop.time
+        turn_ends, left = now() + SECONDS_AT_ONCE, REQUESTS_AT_ONCE
+        while True:
+            work = self._next()
+            if work is None:
+                if self.ended.settled:
+                    return
+                if len(self._tasks) == 1 and self._lingering.until_request():
+                    continue
+                self._news = self._loop.create_future()
+                await self._news
+            elif (awaited := next(work.__await__(), ENDED)) is ENDED:
+                left -= 1
+                if left and now() < turn_ends:
+                    continue
+                await asyncio.sleep(0)
+            else:
+                self._start_leader()
+                await rest_of(work, awaited)
+                return
+            turn_ends, left = now() + SECONDS_AT_ONCE, REQUESTS_AT_ONCE
+
+    def _next(self) -> Coroutine[Any, Any, None] | None:
+        """Return the coroutine for the next request that needs fops, or None if no request is pending."""
+        room = self._room
+        while True:
+            if not room:
+                room.append(memoryview(self._buffers.free()))
+            try:
+                length = os.readv(self.file, room)
+            except BlockingIOError:
+                return None
+            except OSError as error:
+                if error.errno == errno.ENOENT:
+                    continue  # the request was interrupted
+                if error.errno != errno.ENODEV:
+                    raise
+                length = 0
+            if not length:
+                self.ended.resolve(None)
+                return None
+            _, kind, unique, number, uid, gid, pid, _, _ = REQUEST.unpack_from(room[0])
+            body: Buffer
+            if length > COPIED_BYTES_MAX and kind == WRITE:
+                body = room.pop()[BODY_AT:length]
+            else:
+                body = room[0][BODY_AT:length].tobytes()
+            if kind in self._answering:
+                return self._answer(kind, unique, number, (uid, gid, pid), body)
+            self._answer_at_once(kind, unique, number, body)
+
+    # --- replies ------------------------------------------------------------------------------------------------------
+
+    async def _answer(self, kind: int, unique: int, number: int, who: tuple[int, int, int], body: Buffer) -> None:
+        session = self.session
+        if kind in DESCRIBING:
+            session.describing.add(unique)
+        elif kind == SETLKW:
+            task = asyncio.current_task()
+            assert task is not None
+            self._waiting[unique] = task
+        try:
+            answer = await self._answering[kind](session.callers.of(who), session.nodes[number], body)
+        except OSError as error:
+            if isinstance(error, CopiesDiffer):
+                self._log_conflict(error, kind, number, body)
+            self._send(unique, _known_to_kernel(error))
+        except asyncio.CancelledError:
+            self._send(unique, errno.EINTR)
+        except Exception as error:
+            self._send_fault(kind, unique, error)
+        else:
+            try:
+                if isinstance(answer, int):
+                    self._send(unique, answer)
+                else:
+                    self._send(unique, 0, answer)
+            except Exception as error:  # not bytes, or rejected by the kernel; the mount must keep running
+                self._send_fault(kind, unique, error)
+        finally:
+            if kind in DESCRIBING:
+                session.describing.discard(unique)
+                session.overtaken.discard(unique)
+            elif kind == SETLKW:
+                del self._waiting[unique]
+
+    def _send_fault(self, kind: int, unique: int, bug: Exception) -> None:
+        log.error("%s: %s", Request(kind).name, fault_in_words(bug), exc_info=bug)
+        self._send(unique, errno.EIO)
+
+    def _log_conflict(self, error: CopiesDiffer, kind: int, number: int, body: Buffer) -> None:
+        """Log a conflict once per file, because the application only sees an I/O error."""
+        subject = self._path(kind, number, body) or str(error.filename)
+        if subject not in self._conflicts and len(self._conflicts) < CONFLICTS_MAX:
+            self._conflicts.add(subject)
+            log.warning("%s: %s: %s", subject, error.why, self.session.spec.command("heal", "--info"))
+
+    def _path(self, kind: int, number: int, body: Buffer) -> str:
+        """Return the path within the mount that a request refers to, or "" if the kernel has forgotten it."""
+        nodes = self.session.nodes
+        if kind in NAME_AT:
+            path = nodes.path(nodes[number], abi.name_of(bytes(body), NAME_AT[Request(kind)]))
+        else:
+            place = nodes.place(nodes[number])
+            path = None if place is None else nodes.path(*place)
+        return "" if path is None else printable("/" + os.fsdecode(path))
+
+    def _answer_at_once(self, kind: int, unique: int, number: int, body: Buffer) -> None:
+        """Handle a request that needs no fop. FORGET, BATCH_FORGET and INTERRUPT get no reply."""
+        if kind == Request.FORGET:
+            self.session.nodes.forgotten(number, *abi.FORGET.unpack_from(body))
+        elif kind == Request.BATCH_FORGET:
+            for each in abi.FORGET_ONE.iter_unpack(body[abi.BATCH_FORGET.size :]):
+                self.session.nodes.forgotten(*each)
+        elif kind == Request.INTERRUPT:
+            task = self._waiting.get(*abi.INTERRUPT.unpack_from(body))
+            if task is not None:
+                task.cancel()
+        elif kind == Request.INIT:
+            _, minor, read_ahead, offered = abi.INIT.unpack_from(body)
+            self._send(unique, 0, abi.init_answer(minor, read_ahead, offered))
+            self.ready.resolve(None)
+        else:
+            self._send(unique, 0 if kind == Request.DESTROY else errno.ENOSYS)
+
+    def _send(self, unique: int, code: int, body: Buffer = b"") -> None:
+        """Write a reply. `code` is an errno, or 0 for success."""
+        header = ANSWER.pack(ANSWER.size + len(body), -code, unique)
+        try:
+            os.writev(self.file, (header, body))
+        except OSError as error:
+            if error.errno == errno.ENODEV:
+                self.ended.resolve(None)
+            elif error.errno != errno.ENOENT:  # ENOENT: the request was interrupted
+                raise
+
+
+def _known_to_kernel(error: OSError) -> int:
+    """Return an errno that is safe to send to the kernel.
+
+    The kernel takes ENOSYS to mean "never send this request again", and rejects a reply whose errno is out of range.
+    """
+    code = errno_of(error)
+    return errno.EOPNOTSUPP if code == errno.ENOSYS else code if 0 < code < 512 else errno.EIO

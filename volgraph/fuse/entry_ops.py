@@ -1,0 +1,539 @@
+"""Handlers for directory entry requests: lookup, create, remove and rename."""
+
+from __future__ import annotations
+
+import errno
+import os
+from contextlib import nullcontext, suppress
+
+from volgraph.graph import (
+    NOW_NS,
+    ROOT_LOC,
+    Call,
+    Changed,
+    Entry,
+    Fd,
+    Gfid,
+    Iatt,
+    Loc,
+    NewAttributes,
+    fail,
+    is_outcome_unknown,
+)
+from volgraph.graph._attrs import define, field
+from volgraph.graph.replies import DIRECTORY
+from volgraph.graph.translator import NO_OBJECT
+from volgraph.translators.storage.permissions import ACCESS, DEFAULT, without_set_id
+
+from ..vfs.attr_ops import BRICKS_KEYS, HIDDEN_KEYS
+from . import abi, status
+from .session import Caller, Node, OpenFile, Session, SharedMemory
+
+TARGET_BYTES_MAX = 4096
+CANNOT_LINK = (errno.EPERM, errno.EMLINK, errno.EOPNOTSUPP)
+"""Link errors for which RENAME_NOREPLACE fails with EINVAL. Tools such as mv then check and use a plain rename."""
+
+
+@define(eq=False)
+class Names:
+    session: Session
+    memory: SharedMemory
+
+    async def lookup(self, caller: Caller, node: Node, body: bytes) -> bytes | int:
+        name = abi.name_of(body)
+        iatt = self.session.glance(caller, node, name)
+        if iatt is None:
+            try:
+                iatt = await self._looked_up(caller, Loc(parent=node.gfid, name=name))
+            except FileNotFoundError:
+                iatt = NO_OBJECT
+        if iatt is NO_OBJECT:
+            self.session.nodes.gone(node, name)
+            return errno.ENOENT
+        if iatt.is_dir:
+            await self._leave_old_place(iatt.gfid, node)
+        return self.session.found(iatt, node, name)
+
+    async def _leave_old_place(self, gfid: Gfid, parent: Node) -> None:
+        """Drop the kernel's entries for a directory that another client has moved here from another parent.
+
+        During a rename, the kernel cannot move a cached directory between parents and fails with ESTALE.
+        """
+        known, outdated = self.session.nodes.known(gfid), self.session.outdated
+        if known is not None and outdated is not None:
+            for place in known.places:
+                if place[0] != parent.number:
+                    self.session.nodes.leave(place)
+                    await outdated.drop_name(place)
+
+    async def _looked_up(self, caller: Caller, loc: Loc) -> Iatt:
+        return (await self.session.top.lookup(self._making(caller), loc)).iatt
+
+    def _making(self, caller: Caller) -> Call:
+        """Return a call that supplies a gfid, for a new object or for one that was added to a brick out of band."""
+        return caller.brief.with_xdata({"gfid-req": self.session.graph.seams.new_gfid()})
+
+    # --- creating -----------------------------------------------------------------------------------------------------
+
+    async def mknod(self, caller: Caller, node: Node, body: bytes) -> bytes:
+        mode, device, umask, _ = abi.MKNOD.unpack_from(body)
+        name = abi.name_of(body, abi.MKNOD.size)
+        loc = Loc(parent=node.gfid, name=name)
+        made = await self.session.top.mknod(self._making(caller), loc, mode, device, umask)
+        await self.session.sync_entries(node)
+        return self.session.found(made.iatt, node, name)
+
+    async def mkdir(self, caller: Caller, node: Node, body: bytes) -> bytes:
+        mode, umask = abi.MKDIR.unpack_from(body)
+        name = abi.name_of(body, abi.MKDIR.size)
+        made = await self.session.top.mkdir(self._making(caller), Loc(parent=node.gfid, name=name), mode, umask)
+        await self.session.sync_entries(node)
+        return self.session.found(made.iatt, node, name)
+
+    async def symlink(self, caller: Caller, node: Node, body: bytes) -> bytes:
+        name, target = abi.two_names(body)
+        made = await self.session.top.symlink(self._making(caller), target, Loc(parent=node.gfid, name=name), 0)
+        await self.session.sync_entries(node)
+        return self.session.found(made.iatt, node, name)
+
+    async def link(self, caller: Caller, node: Node, body: bytes) -> bytes:
+        (old,) = abi.NODE.unpack_from(body)
+        name = abi.name_of(body, abi.NODE.size)
+        made = await self.session.top.link(caller.full, self.session.nodes[old].loc, Loc(parent=node.gfid, name=name))
+        await self.session.sync_entries(node)
+        return self.session.found(made.iatt, node, name)
+
+    async def create(self, caller: Caller, node: Node, body: bytes) -> bytes:
+        """Create and open a file.
+
+        The kernel assumes that every reply describes a new, empty file. If another client has created the file in the
+        meantime, O_TRUNC must therefore be applied here.
+        """
+        flags, mode, umask, _ = abi.CREATE.unpack_from(body)
+        name = abi.name_of(body, abi.CREATE.size)
+        top, kept = self.session.top, flags & abi.FLAGS_OF_FILES
+        fd, loc = Fd(flags=kept), Loc(parent=node.gfid, name=name)
+        how = kept | os.O_CREAT | flags & os.O_EXCL
+        call = self._making(caller)
+        made = await top.create(call, loc, how, mode & 0o7777, umask, fd)
+        fd.gfid = made.iatt.gfid
+        iatt = made.iatt
+        try:
+            if flags & os.O_TRUNC and iatt.size:
+                await top.ftruncate(caller.full, fd, 0)
+                iatt = (await top.fstat(caller.full, fd)).iatt
+            await self.session.sync_entries(node)
+        except BaseException:
+            top.release(fd)
+            raise
+        made_node = self.session.nodes.found(iatt, node, name)
+        if iatt.gfid == call.asked("gfid-req"):  # new file: the kernel queries capabilities before the first write
+            made_node.no_capability_until = self.session.cached_until
+        try:
+            opened = await self.memory.opened(caller, made_node, fd)
+        except BaseException:
+            self.session.nodes.forgotten(made_node.number, 1)  # the kernel gets no entry, so it sends no FORGET
+            raise
+        return self.session.entry(iatt, made_node) + opened
+
+    async def readlink(self, caller: Caller, node: Node, body: bytes) -> bytes:
+        return (await self.session.top.readlink(caller.brief, node.loc, TARGET_BYTES_MAX)).target
+
+    # --- removing and renaming ----------------------------------------------------------------------------------------
+
+    async def unlink(self, caller: Caller, node: Node, body: bytes) -> bytes:
+        name = abi.name_of(body)
+        await self.session.top.unlink(caller.brief, self.session.nodes.loc(node, name))
+        self.session.nodes.gone(node, name)
+        await self.session.sync_entries(node)
+        return b""
+
+    async def rmdir(self, caller: Caller, node: Node, body: bytes) -> bytes:
+        name = abi.name_of(body)
+        await self.session.top.rmdir(caller.brief, self.session.nodes.loc(node, name))
+        self.session.nodes.gone(node, name)
+        await self.session.sync_entries(node)
+        return b""
+
+    async def rename(self, caller: Caller, node: Node, body: bytes) -> bytes:
+        (to,) = abi.NODE.unpack_from(body)
+        old, new = abi.two_names(body, abi.NODE.size)
+        return await self._rename(caller, node, old, self.session.nodes[to], new)
+
+    async def _rename(self, caller: Caller, parent: Node, old: bytes, to: Node, new: bytes) -> bytes:
+        nodes = self.session.nodes
+        await self.session.top.rename(caller.brief, nodes.loc(parent, old), nodes.loc(to, new))
+        nodes.moved(parent, old, to, new)
+        await self.session.sync_entries(to, parent)
+        return b""
+
+    async def rename2(self, caller: Caller, node: Node, body: bytes) -> bytes:
+        """Rename, with support for RENAME_NOREPLACE.
+
+        No fop renames only if the target is free. A link does fail if it is taken, so a file is linked to its new name
+        and then unlinked from the old one. A directory is checked and renamed, which at worst replaces an empty
+        directory.
+        """
+        to, flags, _ = abi.RENAME2.unpack_from(body)
+        old, new = abi.two_names(body, abi.RENAME2.size)
+        nodes, target = self.session.nodes, self.session.nodes[to]
+        if flags & ~abi.RENAME_NOREPLACE:
+            raise fail(errno.EINVAL, f"rename with flags {flags}")
+        if not flags:
+            return await self._rename(caller, node, old, target, new)
+        moved = await self._looked_up(caller, Loc(parent=node.gfid, name=old))
+        if moved.is_dir:
+            await self._refuse_existing(caller, Loc(parent=target.gfid, name=new))
+            return await self._rename(caller, node, old, target, new)
+        try:
+            await self.session.top.stat(caller.brief, Loc(moved.gfid))
+        except OSError as error:  # its replicas conflict: the link would succeed, but the unlink would fail
+            raise fail(errno.EINVAL, "rename without replacing") from error
+        try:
+            await self.session.top.link(caller.brief, Loc(moved.gfid), Loc(parent=target.gfid, name=new))
+        except OSError as error:
+            if error.errno in CANNOT_LINK:
+                raise fail(errno.EINVAL, "rename without replacing") from error
+            if error.errno not in (errno.ENOTCONN, errno.EIO, errno.ESTALE):
+                raise
+            # A unify can rename but not link a file whose brick is offline or lost. The same holds for a mirror whose
+            # good replicas of the target directory lack the file.
+            await self._refuse_existing(caller, Loc(parent=target.gfid, name=new))
+            return await self._rename(caller, node, old, target, new)
+        try:
+            await self.session.top.unlink(caller.brief, Loc(moved.gfid, node.gfid, old))
+        except OSError as error:
+            if error.errno in (errno.ENOENT, errno.ESTALE) and not is_outcome_unknown(error):
+                await self._take_back_link(caller, Loc(moved.gfid, target.gfid, new))
+            raise
+        nodes.moved(node, old, target, new)
+        await self.session.sync_entries(target, node)
+        return b""
+
+    async def _take_back_link(self, caller: Caller, new: Loc) -> None:
+        """Undo the link after another client has moved the file first, so that only one of the renames succeeds.
+
+        The link is kept if it is the file's last one.
+        """
+        if (await self._looked_up(caller, new)).nlink > 1:
+            await self.session.top.unlink(caller.brief, new)
+
+    async def _refuse_existing(self, caller: Caller, loc: Loc) -> None:
+        try:
+            await self._looked_up(caller, loc)
+        except FileNotFoundError:
+            return
+        raise fail(errno.EEXIST, loc.name)
+
+
+# --- directories ------------------------------------------------------------------------------------------------------
+# Handlers for requests on open directories.
+
+EMPTY_OFFSET = 1
+"""The offset after `.` and `..` in an empty directory."""
+UNKNOWN = 0xFFFFFFFF
+"""The inode number of an entry whose object is not known yet. Applications skip entries with inode 0."""
+
+
+@define(eq=False)
+class Directories:
+    session: Session
+
+    async def opendir(self, caller: Caller, node: Node, body: bytes) -> bytes:
+        fd = Fd(node.gfid, os.O_RDONLY | os.O_DIRECTORY, is_dir=True)
+        await self.session.top.opendir(caller.brief, node.loc, fd)
+        return abi.OPENED.pack(self.session.nodes.opened(node, fd).number, 0, 0)
+
+    async def readdir(self, caller: Caller, node: Node, body: bytes) -> bytes:
+        number, offset, size, *_ = abi.IO.unpack_from(body)
+        file = self.session.nodes.file(number)
+        listing = await self.session.top.readdir(caller.brief, file.fd, size, offset)
+        shown = Shown(size)
+        for entry in listing.entries:
+            if not shown.add(self._bare(node, entry)):
+                return shown.text
+        if listing.end:
+            self._add_dots(shown, file, offset, listing.entries, b"")
+        return shown.text
+
+    async def readdirplus(self, caller: Caller, node: Node, body: bytes) -> bytes:
+        """List entries with their attributes. The kernel counts each such entry as a lookup."""
+        number, offset, size, *_ = abi.IO.unpack_from(body)
+        file = self.session.nodes.file(number)
+        listing = await self.session.top.readdirp(caller.full.with_xdata({ACCESS: 0}), file.fd, size, offset)
+        shown = Shown(size)
+        for entry in listing.entries:
+            bare, iatt = self._bare(node, entry), entry.iatt
+            if not shown.has_room(len(abi.NO_ENTRY) + len(bare)):
+                return shown.text
+            if iatt is None or self._may_be_of_another_copy(iatt):
+                shown.add(abi.NO_ENTRY + bare)
+            else:
+                shown.add(self.session.found(iatt, node, entry.name) + bare)
+                if ACCESS not in (entry.xdata or ()):
+                    self.session.has_no_acl(iatt.gfid)
+        if listing.end:
+            self._add_dots(shown, file, offset, listing.entries, abi.NO_ENTRY)
+        return shown.text
+
+    def _may_be_of_another_copy(self, iatt: Iatt) -> bool:
+        """Return whether a listed entry's attributes may differ from what a stat of the object would return.
+
+        A whole listing comes from one replica, which is not always the one that serves the object itself. The mtimes of
+        replicas differ slightly, and those of directories almost always do. The kernel must then look up the object
+        itself, or applications would see its mtime alternate.
+        """
+        node = self.session.nodes.known(iatt.gfid)
+        return iatt.is_dir or (node is not None and node.differs_in_time(iatt))
+
+    def _bare(self, parent: Node, entry: Entry) -> bytes:
+        gfid = entry.gfid or self.session.nodes.loc(parent, entry.name).gfid
+        return abi.dirent(gfid.ino or UNKNOWN, entry.offset, entry.kind, entry.name)
+
+    def _add_dots(self, shown: Shown, file: OpenFile, offset: int, entries: list[Entry], before: bytes) -> None:
+        """Append `.` and `..` after the last entry, because only the fops can supply offsets.
+
+        If they do not fit, they make up the next page of the listing.
+        """
+        if entries or not offset:
+            file.dots_due = True
+        behind = entries[-1].offset if entries else offset or EMPTY_OFFSET
+        dots = [before + abi.dirent(file.node.number, behind, DIRECTORY, name) for name in (b".", b"..")]
+        if file.dots_due and shown.has_room(sum(map(len, dots))):
+            file.dots_due = False
+            for each in dots:
+                shown.add(each)
+
+    async def releasedir(self, caller: Caller, node: Node, body: bytes) -> bytes:
+        file = self.session.nodes.file(abi.RELEASE.unpack_from(body)[0])
+        if self.session.nodes.closed(file):
+            self.session.top.release(file.fd)
+        return b""
+
+    async def fsyncdir(self, caller: Caller, node: Node, body: bytes) -> bytes:
+        number, flags, _ = abi.FSYNC.unpack_from(body)
+        await self.session.top.fsyncdir(caller.brief, self.session.nodes.file(number).fd, flags & abi.FSYNC_DATA)
+        return b""
+
+
+class Shown:
+    """A size-limited buffer for a readdir reply."""
+
+    def __init__(self, size: int) -> None:
+        self._room = size
+        self._parts: list[bytes] = []
+
+    def has_room(self, size: int) -> bool:
+        return size <= self._room
+
+    def add(self, part: bytes) -> bool:
+        """Append `part`, or return False if it does not fit."""
+        if not self.has_room(len(part)):
+            return False
+        self._parts.append(part)
+        self._room -= len(part)
+        return True
+
+    @property
+    def text(self) -> bytes:
+        return b"".join(self._parts)
+
+
+# --- attributes -------------------------------------------------------------------------------------------------------
+# Handlers for attribute, xattr and statfs requests.
+#
+# An unlinked file is reachable only through an fd, so the handlers use an object's fd while it is open.
+
+KERNELS_KEYS = ("security.", "system.")
+"""The xattr namespaces that the kernel interprets. Of these, only `KEPT_KEYS` are supported."""
+CAPABILITY = "security.capability"
+KEPT_KEYS = frozenset((ACCESS, DEFAULT, CAPABILITY))
+"""POSIX ACLs and file capabilities."""
+RAW_ACCESS, RAW_CAPABILITY = ACCESS.encode(), CAPABILITY.encode()
+
+
+@define(eq=False)
+class Attributes:
+    session: Session
+    _root: Iatt | None = field(init=False, default=None)
+    """The root's last known attributes."""
+
+    async def getattr(self, caller: Caller, node: Node, body: bytes) -> bytes:
+        flags, _, number = abi.GETATTR.unpack_from(body)
+        if flags & abi.GETATTR_BY_FILE:
+            iatt = (await self.session.top.fstat(caller.full, self.session.nodes.file(number).fd)).iatt
+        elif node is self.session.nodes.root:
+            iatt = await self._found_root(caller)
+        else:
+            iatt = await self._found(caller, node)
+        return self.session.attributes(node, iatt)
+
+    async def _found_root(self, caller: Caller) -> Iatt:
+        """Return the root's attributes, or the last known ones if the volume fails.
+
+        The mount point must stay accessible when no replica is reachable, because `volgraph status` queries it.
+        """
+        try:
+            self._root = await self._found(caller, self.session.nodes.root)
+        except OSError:
+            if self._root is None:
+                raise
+        return self._root
+
+    async def _found(self, caller: Caller, node: Node) -> Iatt:
+        top = self.session.top
+        if node.opened:
+            return (await top.fstat(caller.full, node.opened[-1].fd)).iatt
+        return self.session.glance_at(caller, node) or (await top.stat(caller.full, node.loc)).iatt
+
+    async def setattr(self, caller: Caller, node: Node, body: bytes) -> bytes:
+        valid, _, number, size, _, atime, mtime, _, atime_ns, mtime_ns, _, mode, _, uid, gid, _ = (
+            abi.SETATTR.unpack_from(body)
+        )
+        changed = None
+        if valid & abi.SET_SIZE:
+            changed = await self._resized(caller, node, size, number if valid & abi.SET_BY_FILE else 0)
+        new = NewAttributes(
+            mode=mode & 0o7777 if valid & abi.SET_MODE else None,
+            uid=uid if valid & abi.SET_UID else None,
+            gid=gid if valid & abi.SET_GID else None,
+            atime_ns=_time(valid & abi.SET_ATIME, valid & abi.SET_ATIME_NOW, atime, atime_ns),
+            mtime_ns=_time(valid & abi.SET_MTIME, valid & abi.SET_MTIME_NOW, mtime, mtime_ns),
+        )
+        if not new.empty:
+            changed = await self._set(caller, node, new)
+        node.touched()
+        iatt = (changed.post if changed is not None else None) or await self._found(caller, node)
+        if not valid or (valid & abi.SET_KILL_SUIDGID and new.mode is None):
+            iatt = await self._clear_set_id(caller, node, iatt)
+        await self.session.sync_inode(node)
+        return self.session.attributes(node, iatt)
+
+    async def _set(self, caller: Caller, node: Node, new: NewAttributes) -> Changed:
+        if node.opened:
+            return await self.session.top.fsetattr(caller.full, node.opened[-1].fd, new)
+        return await self.session.top.setattr(caller.full, node.loc, new)
+
+    async def _clear_set_id(self, caller: Caller, node: Node, iatt: Iatt) -> Iatt:
+        """Clear the set-id bits that the bricks would keep. Return the new attributes.
+
+        The bricks clear them when an ordinary user writes, but see neither chown(-1, -1) nor that root lacks
+        CAP_FSETID. The kernel signals both with an empty SETATTR, or with SET_KILL_SUIDGID. Any user can cause an empty
+        one, so it counts only for those who may chmod the file. One also precedes any write to a file with
+        capabilities, which therefore loses its set-id bits even to a privileged writer.
+        """
+        if not abi.has_set_id(iatt) or caller.full.uid not in (0, iatt.st.st_uid):
+            return iatt
+        mode = without_set_id(caller.full, iatt.st)
+        if mode == iatt.st.st_mode:
+            return iatt
+        changed = await self._set(caller, node, NewAttributes(mode=mode & 0o7777))
+        return changed.post or await self._found(caller, node)
+
+    async def _resized(self, caller: Caller, node: Node, size: int, number: int) -> Changed:
+        """Truncate through the file handle `number` if there is one, else by gfid with the caller's permissions.
+
+        An unlinked file is truncated through any fd that is open for writing.
+        """
+        top = self.session.top
+        node.written = True
+        if number:
+            return await top.ftruncate(caller.full, self.session.nodes.file(number).fd, size)
+        try:
+            return await top.truncate(caller.full, node.loc, size)
+        except OSError as error:
+            writable = [file for file in node.opened if file.writable]
+            if error.errno != errno.ESTALE or not writable:
+                raise
+        return await top.ftruncate(caller.full, writable[-1].fd, size)
+
+    async def statfs(self, caller: Caller, node: Node, body: bytes) -> bytes:
+        return abi.space(await self.session.top.statfs(caller.brief, ROOT_LOC))
+
+    # --- extended attributes -----------------------------------------------------------------------------------------
+
+    async def getxattr(self, caller: Caller, node: Node, body: bytes) -> bytes | int:
+        raw = body[abi.GETXATTR.size : -1]
+        lacking_until = node.no_capability_until if raw == RAW_CAPABILITY else raw == RAW_ACCESS and node.no_acl_until
+        if lacking_until and self.session.now() < lacking_until:
+            return errno.ENODATA
+        size, _ = abi.GETXATTR.unpack_from(body)
+        name = os.fsdecode(abi.name_of(body, abi.GETXATTR.size))
+        if name == status.KEY and node is self.session.nodes.root:
+            return await status.told(self.session.graph, self.session.spec, size)
+        if not _is_shown(name):
+            # After EOPNOTSUPP, `ls -l` stops asking other files for `security.selinux`.
+            raise fail(errno.EOPNOTSUPP if name.startswith(KERNELS_KEYS) else errno.ENODATA, name)
+        values = await self._xattrs(caller, node, name)
+        if name not in values:
+            raise fail(errno.ENODATA, name)
+        return _sized(values[name], size)
+
+    async def listxattr(self, caller: Caller, node: Node, body: bytes) -> bytes:
+        size, _ = abi.GETXATTR.unpack_from(body)
+        values = await self._xattrs(caller, node, None)
+        return _sized(b"".join(os.fsencode(name) + b"\0" for name in values if _is_shown(name)), size)
+
+    async def _xattrs(self, caller: Caller, node: Node, name: str | None) -> dict[str, bytes]:
+        top = self.session.top
+        if node.opened:
+            return (await top.fgetxattr(caller.brief, node.opened[-1].fd, name)).values
+        return (await top.getxattr(caller.brief, node.loc, name)).values
+
+    async def setxattr(self, caller: Caller, node: Node, body: bytes) -> bytes:
+        size, flags = abi.SETXATTR.unpack_from(body)
+        raw = abi.name_of(body, abi.SETXATTR.size)
+        start = abi.SETXATTR.size + len(raw) + 1
+        values = {_settable(raw): body[start : start + size]}
+        if node.opened:
+            await self.session.top.fsetxattr(caller.brief, node.opened[-1].fd, values, flags)
+        else:
+            await self.session.top.setxattr(caller.brief, node.loc, values, flags)
+        node.touched()
+        await self.session.sync_inode(node)
+        return b""
+
+    async def removexattr(self, caller: Caller, node: Node, body: bytes) -> bytes:
+        """Remove an xattr.
+
+        Before a write, the kernel removes the file's capabilities in the writer's name. Bricks allow only root to do
+        that, so the mount calls as root; the kernel has already checked permissions. If the brick still refuses, the
+        write itself removes them there.
+        """
+        name = _settable(abi.name_of(body))
+        call = self.session.callers.of((0, 0, caller.brief.pid)).brief if name == CAPABILITY else caller.brief
+        with suppress(PermissionError) if name == CAPABILITY and caller.brief.uid else nullcontext():
+            if node.opened:
+                await self.session.top.fremovexattr(call, node.opened[-1].fd, name)
+            else:
+                await self.session.top.removexattr(call, node.loc, name)
+        node.touched()
+        await self.session.sync_inode(node)
+        return b""
+
+
+def _time(given: int, now: int, seconds: int, ns: int) -> int | None:
+    return NOW_NS if now else seconds * abi.SECOND + ns if given else None
+
+
+def _is_shown(name: str) -> bool:
+    return name in KEPT_KEYS or not name.startswith((HIDDEN_KEYS, *KERNELS_KEYS))
+
+
+def _settable(raw: bytes) -> str:
+    """Decode the name of an xattr to modify. Raise EOPNOTSUPP if it is unsupported and EPERM if it is internal."""
+    name = os.fsdecode(raw)
+    if name.startswith(KERNELS_KEYS) and name not in KEPT_KEYS:
+        raise fail(errno.EOPNOTSUPP, name)
+    if name.startswith((HIDDEN_KEYS, *BRICKS_KEYS)):
+        raise fail(errno.EPERM, name)
+    return name
+
+
+def _sized(value: bytes, size: int) -> bytes:
+    """Return the value, or only its length if `size` is 0. Raise ERANGE if the value is larger than `size`."""
+    if not size:
+        return abi.GETXATTR.pack(len(value), 0)
+    if len(value) > size:
+        raise fail(errno.ERANGE)
+    return value

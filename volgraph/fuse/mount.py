@@ -1,0 +1,297 @@
+"""Mounting a volume: `async with mounted(graph, "/mnt")`. This requires an asyncio event loop.
+
+The mounting process must not access the directory from its event loop's thread, or it would deadlock.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import logging
+import logging.handlers
+import os
+import socket
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Sequence
+from contextlib import asynccontextmanager, suppress
+from functools import partial
+from queue import SimpleQueue
+
+import anyio
+import anyio.to_thread
+
+from volgraph.graph import NULL_GFID, Gfid, Graph, ObjectsChanged
+from volgraph.graph._attrs import frozen
+from volgraph.graph.helpers import hear_changes, hear_no_more
+from volgraph.graph.net.sockopts import about_to_close, keep_from_children
+
+from ..text import SpecWords
+from . import CACHE_SECONDS, abi
+from .channel import Device
+from .mountpoint import TYPE, MountPoint, mount, mounted_at, unmount, usable
+from .session import Place, Session
+from .status import sign_of_life
+
+# --- outdated ---------------------------------------------------------------------------------------------------------
+# Invalidation of the kernel's cached attributes, data and directory entries after changes by other clients.
+
+log = logging.getLogger("volgraph.mount")
+
+ANYTHING = (NULL_GFID, b"/")
+"""Sentinel for "all objects". No real entry can have this name."""
+PAUSE_SECONDS = 0.01
+"""Pause after a scan of all entries, to let the event loop run."""
+AGAIN_SECONDS = 0.05
+"""Delay before resending a notification that arrived too early.
+
+The kernel knows an object only once the process that looked it up has been scheduled again.
+"""
+DROP_SECONDS = 0.2
+"""How long a request waits for an entry to be dropped.
+
+The wait is bounded because the calling process may itself hold that directory's lock.
+"""
+TOLD_SECONDS = 5.0
+"""How long a lock grant waits for pending invalidations, which a process that hangs in a directory can block."""
+
+
+class Outdated:
+    """Sends invalidations to the kernel from a separate thread.
+
+    An invalidation can block on a process that holds the directory's lock, while that process waits for a reply from
+    the event loop.
+    """
+
+    def __init__(self, device: Device) -> None:
+        self._device = device
+        self._session = device.session
+        self._loop = asyncio.get_running_loop()
+        self._queue: SimpleQueue[Callable[[], object] | None] = SimpleQueue()
+        self._queued: set[tuple[Gfid, bytes]] = set()
+        self._given = self._done = 0
+        """The number of jobs submitted to the thread, and the number completed."""
+        self._thread = threading.Thread(target=self._work, name="volgraph mount", daemon=True)
+        self._thread.start()
+        self._session.outdated = self
+        hear_changes(self._session.top, self._heard, self._session.callers.client)
+
+    async def stop(self) -> None:
+        """Stop the thread. Call this while the event loop still serves requests, or the thread may block forever."""
+        hear_no_more(self._session.top, self._heard)
+        self._session.outdated = None
+        self._queue.put(None)
+        await anyio.to_thread.run_sync(self._thread.join)
+
+    async def all_told(self, seconds: float = TOLD_SECONDS) -> None:
+        """Wait at most `seconds` until the kernel has received the invalidations queued so far."""
+        if self._done < self._given:
+            reached = asyncio.Event()
+            self._give(partial(self._loop.call_soon_threadsafe, reached.set))
+            with anyio.move_on_after(seconds):
+                await reached.wait()
+
+    async def drop_name(self, place: Place) -> None:
+        """Make the kernel drop an entry that no longer exists, with everything cached below it."""
+        self._give(partial(self._send, abi.outdated_name(*place, flags=0)))
+        await self.all_told(DROP_SECONDS)
+
+    def _heard(self, event: ObjectsChanged) -> None:
+        if not self._device.ready.settled:
+            return  # nothing is cached yet, and Linux rejects notifications before the INIT reply
+        self._session.overtaken |= self._session.describing
+        for each in event.objects or (ANYTHING,):
+            if (node := self._session.nodes.known(each[0])) is not None:
+                node.ask_again()
+            self._tell_soon(each)
+
+    def _tell_soon(self, changed: tuple[Gfid, bytes], is_last_try: bool = False) -> None:
+        if changed not in self._queued:
+            self._queued.add(changed)
+            self._give(partial(self._tell, changed, is_last_try))
+
+    def _give(self, job: Callable[[], object]) -> None:
+        self._given += 1
+        self._queue.put(job)
+
+    # --- in the thread -----------------------------------------------------------------------------------------------
+
+    def _work(self) -> None:
+        while (job := self._queue.get()) is not None:
+            job()
+            self._done += 1
+
+    def _tell(self, changed: tuple[Gfid, bytes], is_last_try: bool) -> None:
+        self._queued.discard(changed)  # before sending, so that any later change is queued again
+        known = [self._send(message) for message in self._messages(*changed)]
+        if changed != ANYTHING and known[:1] == [False] and not is_last_try:
+            self._loop.call_soon_threadsafe(self._loop.call_later, AGAIN_SECONDS, self._tell_soon, changed, True)
+
+    def _send(self, message: bytes) -> bool:
+        """Send a notification. Return False if the kernel does not currently know the object or entry."""
+        try:
+            os.write(self._device.file, message)
+        except OSError as error:
+            if error.errno not in (errno.ENOENT, errno.ENODEV, errno.ENOTCONN):  # the last two mean unmounted
+                seconds = f"{self._session.cache:g} s, as --cache says"
+                log.warning("programs may see old names or contents for %s: %s", seconds, error)
+            return error.errno != errno.ENOENT
+        return True
+
+    def _messages(self, gfid: Gfid, name: bytes) -> Iterator[bytes]:
+        nodes = self._session.nodes
+        if (gfid, name) == ANYTHING:
+            for number in nodes.numbers:
+                yield abi.outdated(number)
+            for number, each in nodes.names:
+                yield abi.outdated_name(number, each)
+            time.sleep(PAUSE_SECONDS)
+        elif (node := nodes.known(gfid)) is not None:
+            yield abi.outdated(node.number)
+            if name:
+                yield abi.outdated_name(node.number, name)
+                return
+            for place in node.places:  # GlusterFS reports a rename only as a change to the object
+                yield abi.outdated_name(*place)
+            if node.is_directory:
+                for number, each in nodes.names:
+                    if number == node.number:
+                        yield abi.outdated_name(number, each)
+                time.sleep(PAUSE_SECONDS)
+
+
+# --- mount (main) -----------------------------------------------------------------------------------------------------
+
+FOR_EVER = 1e9
+"""Upper bound on the cache timeout, in seconds. The kernel takes it as a 64-bit number."""
+
+CLOSING_SECONDS = 5.0
+"""How long applications may keep using their open files after the mount point is detached."""
+
+
+@frozen
+class Mount:
+    point: MountPoint
+    unmounted: Awaitable[None]
+    """Completes when the directory is unmounted externally."""
+    sign: socket.socket
+    """The liveness socket. `volgraph unmount` waits until it and all its duplicates are closed."""
+
+
+@asynccontextmanager
+async def mounted(
+    graph: Graph,
+    directory: str,
+    *,
+    source: str = "volgraph",
+    options: Sequence[str] = (),
+    cache: float = CACHE_SECONDS,
+    read_only: bool = False,
+    allow_other: bool = False,
+    flags: Collection[str] = (),
+) -> AsyncIterator[Mount]:
+    """Mount an open graph. The directory is usable once the context is entered.
+
+    `source` is the spec's name, as `df` shows it, and `options` are the command-line options for reading that spec,
+    such as `--set`. `cache` is the number of seconds for which the kernel may cache directory entries and attributes.
+    `allow_other` admits all users, each with their own permissions. `flags` are keys of `mount_calls.FLAGS`, such as
+    `noexec`.
+    """
+    if not cache >= 0:  # also rejects NaN
+        raise OSError(errno.EINVAL, f"cache={cache} is no number of seconds: write 0 or more")
+    place = usable(graph, directory)
+    all_flags = frozenset((*flags, "ro") if read_only else flags)
+    session = Session(graph, min(cache, FOR_EVER), SpecWords(source, options), all_flags)
+    file = mount(place, source, all_flags, allow_other=allow_other)
+    keep_from_children(file)  # if a child inherited it, the kernel would wait for replies after this process exits
+    _start_programs_by_fork()
+    try:
+        point = mounted_at(place) or MountPoint("", place, TYPE, source)
+        device = Device(session, file)
+        device.start()
+        with sign_of_life(point) as sign:
+            outdated = Outdated(device)
+            try:
+                await device.ready
+                yield Mount(point, device.ended, sign)
+            finally:
+                with anyio.CancelScope(shield=True):
+                    await _taken_away(device, point)
+                    await outdated.stop()
+                    await device.stop()
+    finally:
+        about_to_close(file)
+        os.close(file)
+        session.end()
+
+
+def _start_programs_by_fork() -> None:
+    """Make `subprocess` use fork.
+
+    A child that starts in the mounted directory needs a reply from this process. With vfork or posix_spawn, this
+    process would wait for that child without letting any of its threads run, and deadlock.
+    """
+    subprocess._USE_VFORK = False  # type: ignore[misc]
+    subprocess._USE_POSIX_SPAWN = False  # type: ignore[misc]
+
+
+async def _taken_away(device: Device, point: MountPoint) -> None:
+    """Unmount, unless that has already been done externally.
+
+    The call runs in a thread, because the kernel may still send requests that the event loop must answer.
+    """
+    if mounted_at(point.directory) != point:
+        return
+    with suppress(OSError):
+        await anyio.to_thread.run_sync(lambda: unmount(point.directory, detach=True))
+    with anyio.move_on_after(CLOSING_SECONDS) as limit, suppress(Exception):
+        await device.ended
+    if limit.cancelled_caught:
+        log.warning("%s: programs had files open: they were cut off", point.directory)
+
+
+# --- background -------------------------------------------------------------------------------------------------------
+# Daemonizing: like mount(8), the command returns once the mount is ready.
+
+SYSLOG = "/dev/log"
+
+
+def in_background(work: Callable[[Callable[[], None]], int]) -> int:
+    """Run `work` in a child process. Return 0 once it calls `ready`, or its exit status if it exits first.
+
+    The child prints its errors until it is ready, and logs to syslog afterwards. Call this before starting an event
+    loop.
+    """
+    receiving, sending = os.pipe()
+    child = os.fork()
+    if child:
+        os.close(sending)
+        with open(receiving, "rb") as news:
+            if news.read():
+                return 0
+        return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+    os.close(receiving)
+    os.setsid()
+
+    def ready() -> None:
+        _leave_terminal()
+        os.write(sending, b"ready")
+        os.close(sending)
+
+    return work(ready)
+
+
+def _leave_terminal() -> None:
+    """Detach the standard streams, or a process that reads the command's output would block until the mount ends."""
+    sys.stdout.flush()
+    sys.stderr.flush()
+    nothing = os.open(os.devnull, os.O_RDWR)
+    for stream in (0, 1, 2):
+        os.dup2(nothing, stream)
+    os.close(nothing)
+    if os.path.exists(SYSLOG):
+        handler = logging.handlers.SysLogHandler(SYSLOG)
+        handler.setFormatter(logging.Formatter("volgraph mount[%(process)d]: %(message)s"))
+        logging.basicConfig(handlers=[handler], force=True)

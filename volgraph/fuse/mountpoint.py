@@ -1,0 +1,234 @@
+"""Mounting and unmounting, by system call for root and through fusermount3 for ordinary users."""
+
+from __future__ import annotations
+
+import ctypes
+import errno
+import logging
+import os
+import shutil
+import socket
+import subprocess
+from collections.abc import Iterator, Set
+from contextlib import suppress
+
+from volgraph.graph import Graph
+from volgraph.graph._attrs import frozen
+from volgraph.translators.storage.posix.disk.paths import unescaped
+
+from ..vfs.bricks import bricks_of
+
+# --- mount_points -----------------------------------------------------------------------------------------------------
+# Queries of the mount table. They never access a mount point, whose server may be dead or be this process.
+
+TYPE = "fuse.volgraph"
+
+
+@frozen
+class MountPoint:
+    device: str
+    """The device number, such as `0:41`."""
+    directory: str
+    type: str
+    source: str
+
+
+def mount_points() -> Iterator[MountPoint]:
+    """Yield the mounts that are visible to this process, in the order in which they were mounted."""
+    with open("/proc/self/mountinfo", "rb") as table:
+        for line in table:
+            left, _, right = line.partition(b" - ")
+            kind, source, *_ = right.split(b" ")
+            _, _, device, _, directory, *_ = left.split(b" ")
+            yield MountPoint(*(os.fsdecode(unescaped(field)) for field in (device, directory, kind, source)))
+
+
+def mounted_at(directory: str) -> MountPoint | None:
+    """Return the topmost mount at exactly this directory, or None."""
+    found = None
+    for point in mount_points():
+        if point.directory == directory:
+            found = point
+    return found
+
+
+def is_mount(directory: str) -> bool:
+    """Return whether a volgraph volume is mounted at this directory."""
+    point = mounted_at(real_path(directory))
+    return point is not None and point.type == TYPE
+
+
+def real_path(directory: str) -> str:
+    """Resolve the symlinks in a path, without accessing the directory itself if it is a mount point."""
+    path = os.path.abspath(directory)
+    parent, name = os.path.split(path)
+    path = os.path.join(os.path.realpath(parent), name)
+    return path if mounted_at(path) else os.path.realpath(path)
+
+
+# --- mount_calls (main) -----------------------------------------------------------------------------------------------
+
+log = logging.getLogger("volgraph.mount")
+
+DEVICE = "/dev/fuse"
+FLAGS = {"ro": 1, "nosuid": 2, "nodev": 4, "noexec": 8, "sync": 16, "dirsync": 128, "nosymfollow": 256}
+"""mount(2) flags, under the names that mount(8) and fusermount3 use."""
+FORCE, DETACH, NO_FOLLOW = 1, 2, 8
+"""Flags of umount2(2)."""
+
+
+def mount(directory: str, source: str, flags: Set[str], *, allow_other: bool) -> int:
+    """Mount, and return the open `/dev/fuse` from which to read requests. `source` is the name that `df` shows.
+
+    The mount is always `nosuid` and `nodev`, so that it cannot be used to gain privileges.
+    """
+    flags = {*flags, "nosuid", "nodev"}
+    if os.geteuid() == 0:
+        file = _mounted_by_root(directory, source, flags, allow_other)
+    else:
+        file = _mounted_by_fusermount(directory, source, flags, allow_other)
+    os.set_blocking(file, False)
+    return file
+
+
+def _mounted_by_root(directory: str, source: str, flags: Set[str], allow_other: bool) -> int:
+    try:
+        file = os.open(DEVICE, os.O_RDWR | os.O_CLOEXEC)
+    except OSError as error:
+        raise _no_device(error) from None
+    options = f"fd={file},rootmode=40000,user_id=0,group_id=0,default_permissions{',allow_other' * allow_other}"
+    bits = sum(FLAGS[flag] for flag in flags)
+    try:
+        _call("mount", os.fsencode(source), os.fsencode(directory), TYPE.encode(), bits, options.encode())
+    except OSError as error:
+        os.close(file)
+        if error.errno == errno.EPERM:
+            error.strerror = "this container may not mount: start it with --device /dev/fuse --cap-add SYS_ADMIN"
+        error.filename = directory
+        raise
+    return file
+
+
+def _mounted_by_fusermount(directory: str, source: str, flags: Set[str], allow_other: bool) -> int:
+    """Mount as an ordinary user. fusermount3 passes the open device back through a socket."""
+    if not os.path.exists(DEVICE):
+        raise _no_device(FileNotFoundError())
+    name = source.replace("\\", "\\\\").replace(",", "\\,")
+    options = [
+        *sorted(flags),
+        "default_permissions",
+        f"subtype={TYPE.partition('.')[2]}",
+        f"fsname={name}",
+    ]
+    options += ["allow_other"] * allow_other
+    ours, theirs = socket.socketpair()
+    with ours, theirs:
+        environment = {**os.environ, "_FUSE_COMMFD": str(theirs.fileno())}
+        try:
+            _fusermount("-o", ",".join(options), "--", directory, env=environment, pass_fds=[theirs.fileno()])
+        except OSError:
+            if "nosymfollow" not in flags:
+                raise
+            # Only recent versions know this flag. Any other cause of the failure recurs without it.
+            file = _mounted_by_fusermount(directory, source, flags - {"nosymfollow"}, allow_other)
+            log.warning("%s: option nosymfollow has no effect: fusermount3 refused it", directory)
+            return file
+        theirs.close()
+        _, files, _, _ = socket.recv_fds(ours, 1, 1)
+    if not files:
+        raise OSError(errno.EIO, "fusermount3 has sent no device", directory)
+    os.set_inheritable(files[0], False)
+    return files[0]
+
+
+def _no_device(error: OSError) -> OSError:
+    how = "load it with `modprobe fuse`; a container needs --device /dev/fuse --cap-add SYS_ADMIN"
+    return OSError(error.errno or errno.ENODEV, f"this machine offers no {DEVICE}: {how}")
+
+
+def unmount(directory: str, *, detach: bool = False, abort: bool = False) -> None:
+    """Unmount a directory. Raise EBUSY if it is in use, or EINVAL if nothing is mounted there.
+
+    `detach` unmounts even if files are in use. `abort` also fails the calls that are waiting for an unresponsive mount
+    process, and works only for root.
+    """
+    if os.geteuid() == 0:
+        _call("umount2", os.fsencode(directory), DETACH * detach | FORCE * abort | NO_FOLLOW)
+    else:
+        _fusermount("-u", *["-z"] * detach, "--", directory)
+
+
+def _fusermount(*words: str, **how: object) -> None:
+    program = shutil.which("fusermount3") or shutil.which("fusermount")
+    if program is None:
+        raise OSError(errno.ENOENT, "ordinary users mount with the program fusermount3: apt install fuse3")
+    done = subprocess.run([program, *words], stderr=subprocess.PIPE, text=True, check=False, **how)  # type: ignore[call-overload]
+    if done.returncode:
+        message = done.stderr.strip().rpartition("\n")[2] or f"fusermount3 ended with status {done.returncode}"
+        if message.endswith(f"{DEVICE}: {os.strerror(errno.EACCES)}"):
+            message += f" (mount as root, or have root open it to all users, as most systems do: chmod 666 {DEVICE})"
+        busy = "busy" in message
+        raise OSError(errno.EBUSY if busy else errno.EPERM, message)
+
+
+def _call(name: str, *args: object) -> None:
+    """Call a C library function that returns 0 on success and sets errno on failure."""
+    if getattr(ctypes.CDLL(None, use_errno=True), name)(*args):
+        code = ctypes.get_errno()
+        raise OSError(code, os.strerror(code))
+
+
+# --- usable_directory -------------------------------------------------------------------------------------------------
+# Validation of mount points.
+
+
+def usable(graph: Graph, directory: str) -> str:
+    """Check that a volume can be mounted at `directory`, and return its real path. The graph need not be open.
+
+    Raise ENOENT, ENOTDIR, ENOTEMPTY, EBUSY or EINVAL if it cannot.
+    """
+    place = real_path(directory)
+    there = mounted_at(place)
+    if there is not None and there.type == TYPE:
+        hint = f"{there.source} is mounted here: first type `volgraph unmount {directory}`"
+        raise OSError(errno.EBUSY, hint, directory)
+    for name, brick in bricks_of(graph).items():
+        _refuse_overlap(place, directory, name, os.path.realpath(brick))
+    if not os.path.lexists(place):
+        raise OSError(errno.ENOENT, f"no such directory: first type `mkdir {directory}`", directory)
+    if not os.path.isdir(place):
+        raise OSError(errno.ENOTDIR, "this is no directory: name an empty one", directory)
+    if os.listdir(place):
+        raise OSError(errno.ENOTEMPTY, "the mount would hide the files in it: name an empty directory", directory)
+    return place
+
+
+def _refuse_overlap(place: str, directory: str, name: str, brick: str) -> None:
+    """Raise EINVAL if the brick is inside the mount point or vice versa, because the mount would deadlock."""
+    shared = os.path.commonpath([place, brick])
+    if shared == brick:
+        raise OSError(errno.EINVAL, f"it lies in the brick '{name}': mount at a directory outside", directory)
+    if shared == place:
+        raise OSError(errno.EINVAL, f"the mount would hide the brick '{name}': name another directory", directory)
+
+
+# --- users ------------------------------------------------------------------------------------------------------------
+# Discovery of the processes that use a directory.
+
+
+def users_of(directory: str) -> Iterator[str]:
+    """Yield the processes with an open file or working directory in `directory`, as far as this user can see."""
+    inside = directory.rstrip("/") + "/"
+    for process in sorted({*filter(str.isdecimal, os.listdir("/proc"))} - {str(os.getpid())}, key=int):
+        with suppress(OSError):
+            links = [f"/proc/{process}/cwd", *(f"/proc/{process}/fd/{fd}" for fd in os.listdir(f"/proc/{process}/fd"))]
+            if any(f"{_link(each)}/".startswith(inside) for each in links):
+                with open(f"/proc/{process}/comm") as name:
+                    yield f"{name.read().strip()} (pid {process})"
+
+
+def _link(path: str) -> str:
+    try:
+        return os.readlink(path)
+    except OSError:
+        return ""

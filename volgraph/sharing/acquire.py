@@ -1,0 +1,346 @@
+"""Acquiring a volume's bricks at startup, or attaching to the process that owns them."""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import logging
+import os
+import subprocess
+import sys
+import threading
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from weakref import WeakSet
+
+import anyio
+
+from volgraph.graph import Graph
+from volgraph.graph._attrs import frozen
+from volgraph.graph.graph import exported_volume
+from volgraph.translators.storage.posix.disk.lockfile import FOLDER, Taken
+from volgraph.volspec import Spec
+
+from ..text import spec_words
+from ..vfs.bricks import bricks_of, is_stopped, overlaps, why_silent
+from .fingerprint import settings_of, warn_of_uncompared
+from .rpc import waits_for_server
+
+log = logging.getLogger("volgraph")
+
+FIRST_PAUSE_SECONDS = 0.005
+PAUSE_SECONDS_MAX = 0.1
+TELL_SECONDS = 0.5
+_owning: WeakSet[Graph] = WeakSet()
+"""The graphs in this process that own bricks."""
+BRIEF_SECONDS = 1.0
+"""How long a command delays opening its control sockets. Most commands have exited by then."""
+
+
+async def entered_or_attached(stack: AsyncExitStack, graph: Graph, wait: float, brief: bool) -> Graph:
+    """Enter a graph that has local bricks, or a graph attached to their owner. Return the one entered."""
+    prepare_door(graph)
+    used = await taken(graph, wait)
+    try:
+        await stack.enter_async_context(used)
+    except Taken as busy:  # a new brick, or one that may hang, is locked only when it is opened
+        used = await _attached_late(graph, busy, wait)
+        await stack.enter_async_context(used)
+    if used is graph:
+        _owning.add(graph)
+        stack.callback(_owning.discard, graph)
+        _open_door(graph, BRIEF_SECONDS if brief else 0)
+    return used
+
+
+async def _attached_late(graph: Graph, busy: Taken, wait: float) -> Graph:
+    """Return a graph attached to the owner. Retry for `wait` seconds, as the owner may not be listening yet."""
+    clock = graph.seams.clock
+    until = clock.monotonic() + wait
+    while True:
+        attached = await attach(graph, busy, until - clock.monotonic())
+        if attached is not None:
+            return attached
+        if busy.record.get("door") != "1" or clock.monotonic() >= until:
+            raise busy
+        await clock.sleep(PAUSE_SECONDS_MAX)
+
+
+@asynccontextmanager
+async def owned(graph: Graph, wait: float) -> AsyncIterator[None]:
+    """Enter a graph as the owner of its bricks, for a long-running process such as `volgraph keep`.
+
+    A command may hold the bricks briefly, so this waits, and logs the holder after `TELL_SECONDS`. Raise EBUSY if they
+    are still in use after `wait` seconds, or if the holder is suspended.
+    """
+    prepare_door(graph)
+    clock = graph.seams.clock
+    began, told = clock.monotonic(), False
+    until = began + wait
+    while True:
+        try:
+            graph.claim()
+            break
+        except Taken as busy:
+            refuse_own(graph, busy)
+            if clock.monotonic() >= until or is_stopped(_pid(busy)):
+                raise refused_for_good(busy) from None
+            if not told and clock.monotonic() >= began + TELL_SECONDS:
+                told = True
+                log.warning("%s; this program waits %g s for its end", busy.filename, wait)
+        await clock.sleep(PAUSE_SECONDS_MAX)
+    async with graph:
+        _open_door(graph)
+        yield
+
+
+def refused_for_good(busy: Taken) -> OSError:
+    """Return the EBUSY error for a process that must own the bricks itself."""
+    pid = _pid(busy)
+    return _refusal(busy, why_silent(pid) if is_stopped(pid) else "let that program end first")
+
+
+def _pid(busy: Taken) -> int:
+    """Return the owner's pid, or 0 if it is unknown or on another machine."""
+    pid, here = busy.record.get("pid", ""), busy.record.get("host", "") == os.uname().nodename
+    return int(pid) if here and pid.isascii() and pid.isdecimal() else 0
+
+
+def prepare_door(graph: Graph) -> None:
+    """Prepare a graph for sharing. Call it before the start: it records the settings that clients compare with."""
+    graph.has_door = True
+    for node in graph.nodes:
+        settings_of(node)
+
+
+def _open_door(graph: Graph, after: float = 0) -> None:
+    from .rpc import Door
+
+    graph.tasks.start_daemon(Door(graph).stand_open(after))
+
+
+async def taken(graph: Graph, wait: float) -> Graph:
+    """Lock the bricks and return `graph`, or return a graph attached to their owner.
+
+    This waits for an owner that has just started, and for a command that exits within a second. Raise EBUSY, naming the
+    holder and a remedy, if the bricks stay unavailable.
+    """
+    clock = graph.seams.clock
+    until, pause = clock.monotonic() + wait, FIRST_PAUSE_SECONDS
+    while True:
+        try:
+            graph.claim()
+            return graph
+        except Taken as busy:
+            left = until - clock.monotonic()
+            attached = await attach(graph, busy, left)
+            if attached is not None:
+                return attached
+            if left <= 0:
+                raise _refusal(busy, "it lets no other program in: wait until it has ended") from None
+        await clock.sleep(min(pause, left))
+        pause = min(2 * pause, PAUSE_SECONDS_MAX)
+
+
+async def attach(graph: Graph, busy: Taken, seconds: float) -> Graph | None:
+    """Return a graph attached to the owner, or None if it is not listening yet. Raise EBUSY if it is unusable."""
+    refuse_own(graph, busy)
+    if "door" not in busy.record and busy.record.get("clean") == "0":  # else the new owner has yet to write its record
+        raise _refusal(busy, "it runs an earlier version of volgraph, which shares its disks by `volgraph serve` only")
+    if busy.record.get("door") != "1":
+        return None
+    from .client import Outliving
+    from .fingerprint import described, difference
+    from .rpc import NO_DOOR, ask
+
+    try:
+        with anyio.fail_after(max(seconds, 1.0)):
+            there = await ask(graph.seams, list(bricks_of(graph).values()), "volume")
+    except TimeoutError:
+        raise _refusal(busy, f"it does not answer: {why_silent(_pid(busy))}") from None
+    except PermissionError:
+        raise _refusal(busy, "another user runs it, who lets others in by `volgraph mount --allow-other`") from None
+    except OSError as error:
+        if error.errno in (*NO_DOOR, errno.ENOTCONN):
+            return None
+        raise
+    if what := difference(described(exported_volume(graph.top)), there):
+        raise _refusal(busy, f"its spec is another one: {what}. Open it with the same spec, or let that program end")
+    warn_of_uncompared(graph.nodes)
+    return Outliving.instead_of(graph, busy.record.get("pid", "0"))
+
+
+def _refusal(busy: Taken, why: str) -> OSError:
+    return OSError(errno.EBUSY, f"{busy.filename}; {why}")
+
+
+def refuse_own(graph: Graph, busy: Taken) -> None:
+    """Raise an error if this process itself holds the lock, since waiting would never end.
+
+    The error is EINVAL if two bricks of the graph overlap, which is a mistake in the spec, and EBUSY otherwise.
+    """
+    if busy.record and not busy.ours:
+        return
+    bricks = bricks_of(graph)
+    for brick, how, other in overlaps(bricks):
+        mistake = f"the directory {bricks[brick]} of brick '{brick}' {how} that of brick '{other}'"
+        raise OSError(errno.EINVAL, f"{mistake}: give each brick a directory of its own, beside the others")
+    if busy.ours:
+        raise _refusal(busy, f"that is this process{_what_helps(graph)}")
+
+
+def _what_helps(graph: Graph) -> str:
+    """Explain why two volumes in this process cannot share their bricks.
+
+    Sharing needs the same spec, and both volumes must have been opened by `connect_sync` or fsspec.
+    """
+    from .fingerprint import described, difference
+
+    bricks = set(map(os.path.realpath, bricks_of(graph).values()))
+    for other in list(_owning):
+        if bricks & set(map(os.path.realpath, bricks_of(other).values())):
+            here, there = exported_volume(graph.top), exported_volume(other.top)
+            what = difference(described(here), described(there))
+            if not what and here.name != there.name:
+                what = f"there {here.name} is a part of {there.name}"
+            if what:
+                return f", with another spec: {what}. Close the other volume first"
+    keep = spec_words(graph).command("keep")
+    return f", on another event loop: open both with `volgraph.connect_sync`, or let `{keep}` run beside this program"
+
+
+# --- next_owner -------------------------------------------------------------------------------------------------------
+# The successor: a `volgraph keep` process that acquires the bricks after their owner exits.
+#
+# An existing client never takes over, because it might compute for a minute or exit immediately. Instead one client,
+# chosen by a lock beside the first brick, starts the successor. The successor inherits the lock and holds it until it
+# exits.
+
+LOCK_NAME = "volgraph.next"
+IDLE_SECONDS = 10
+"""How long a successor runs without clients."""
+
+
+@frozen
+class Successor:
+    spec: Spec
+    top: str
+    directories: Sequence[str]
+    """The directories of the bricks that cannot hang."""
+
+    @classmethod
+    def of(cls, graph: Graph) -> Successor | None:
+        """Return the successor for a graph, or None if it has no spec from which another process could open it."""
+        if graph.spec is None:
+            return None
+        safe = [directory for directory in bricks_of(graph).values() if not waits_for_server(directory)]
+        return cls(graph.spec, exported_volume(graph.top).name, safe)
+
+    def start(self) -> bool:
+        """Start the successor unless one exists. It exits by itself if the bricks are taken by then.
+
+        Return True if one already existed. It may still be loading, or syncing the disks.
+        """
+        folder, lock = self._open_lock()
+        if lock < 0:
+            return False
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            self._start(lock, os.stat(folder))
+        except BlockingIOError:
+            return True
+        except OSError as error:
+            log.warning("no program takes the disks of %s: `volgraph keep` cannot be started: %s", self.top, error)
+        finally:
+            os.close(lock)
+        return False
+
+    def finds_a_disk(self) -> bool:
+        return any(os.path.isdir(os.path.join(directory, FOLDER)) for directory in self.directories)
+
+    def take_place(self) -> bool:
+        """Reserve the successor's role for this process until it exits. Return False if that is not possible."""
+        lock = self._open_lock()[1]
+        if lock < 0:
+            return False
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except OSError:
+            os.close(lock)
+            return False
+        return True
+
+    def _open_lock(self) -> tuple[str, int]:
+        """Open the lock file on the first available brick. Return its directory and descriptor, or -1 for none."""
+        for directory in self.directories:
+            folder = os.path.join(directory, FOLDER)
+            with suppress(OSError):
+                return folder, os.open(os.path.join(folder, LOCK_NAME), os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
+        return "", -1
+
+    def _start(self, lock: int, folder: os.stat_result) -> None:
+        """Spawn the successor.
+
+        The spec goes through a pipe, because it may contain passwords and every user can see process arguments. Root
+        starts the process as the brick's user, who otherwise could not open new files.
+        """
+        words = [sys.executable, "-P", "-m", "volgraph", "keep", "--until-idle", str(IDLE_SECONDS), "--top", self.top]
+        user = {"user": folder.st_uid, "group": folder.st_gid, "extra_groups": []} if os.geteuid() == 0 else {}
+        process = subprocess.Popen(  # type: ignore[call-overload]
+            [*words, "-"],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+            cwd=self.spec.folder,
+            start_new_session=True,
+            pass_fds=(lock,),
+            **user,
+        )
+        text = self.spec.to_vol().encode(errors="surrogateescape")
+        threading.Thread(target=process.communicate, args=(text,), name="volgraph keep", daemon=True).start()
+
+
+# --- turn -------------------------------------------------------------------------------------------------------------
+# Waiting for ownership of the bricks, in a long-running process such as `volgraph keep`.
+#
+# The current owner heals the replicas in the meantime. The waiting process takes the successor's lock, so no client
+# starts another successor when the owner exits. A successor that is already running is asked to exit.
+
+ASK_SECONDS = 3.0
+"""The interval between requests that a running successor exit."""
+
+
+async def turn(graph: Graph, wait: float, waits_for: Callable[[Taken], object]) -> None:
+    """Wait until the bricks are free, and lock them for `graph`. The caller then enters the graph.
+
+    `waits_for` is called for each other owner that has the same volume. Raise EBUSY, with the reason, if the owner will
+    never accept this process or has not responded within `wait` seconds.
+    """
+    prepare_door(graph)
+    clock = graph.seams.clock
+    until, asked_at = clock.monotonic() + wait, -ASK_SECONDS
+    successor, told, has_place = Successor.of(graph), "", False
+    while True:
+        try:
+            graph.claim()
+            return
+        except Taken as busy:
+            refuse_own(graph, busy)
+            now, pid = clock.monotonic(), busy.record.get("pid", "")
+            if pid != told and await attach(graph, busy, until - now) is not None:
+                waits_for(busy)
+                told = pid
+            elif not told and now >= until:
+                raise refused_for_good(busy) from None
+            has_place = has_place or (successor is not None and successor.take_place())
+            if told and now - asked_at >= ASK_SECONDS:
+                asked_at = now
+                await _ask_to_make_way(graph)
+        await clock.sleep(PAUSE_SECONDS_MAX)
+
+
+async def _ask_to_make_way(graph: Graph) -> None:
+    from .rpc import ask
+
+    with suppress(OSError):  # the owner has just exited, or is an older version
+        await ask(graph.seams, list(bricks_of(graph).values()), "make_way")

@@ -1,0 +1,364 @@
+"""A client node that stands for the whole graph of another process on this machine."""
+
+from __future__ import annotations
+
+import errno
+import json
+import logging
+import os
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+from typing import Any, ClassVar, Concatenate, ParamSpec, TypeVar
+
+import anyio
+import attrs
+
+from volgraph.graph import (
+    Acknowledged,
+    ChildDown,
+    ChildUp,
+    Event,
+    Gfid,
+    Graph,
+    Loc,
+    Made,
+    ParentDown,
+    ParentUp,
+    Removed,
+    Renamed,
+    ReplyFuture,
+    State,
+    Translator,
+    fail,
+)
+from volgraph.graph.errors import CopiesDiffer
+from volgraph.graph.graph import exported_volume
+from volgraph.graph.runtime.syscalls import Disk
+from volgraph.translators.protocol.client.client import Client
+from volgraph.translators.protocol.client.connection import Calls
+from volgraph.translators.protocol.wire.xdr import Reader
+
+from ..text import spec_words
+from ..vfs.bricks import bricks_of, why_silent
+from .acquire import Successor
+from .fingerprint import Description, described, difference
+from .remote_admin import ATTACHED, OwnersVolume
+from .rpc import STALE, Progress, ask, connect_to_door, waits_for_server
+
+log = logging.getLogger("volgraph")
+
+LOOK_AGAIN_SECONDS = 0.2
+SILENT_SECONDS = 3.0
+"""A client that has waited this long for a reply logs the likely cause."""
+ANSWER_SECONDS_MAX = 1800.0
+"""The timeout of a call. It is long because a slow disk may need many minutes for one fsync."""
+
+
+@attrs.define(eq=False, repr=False)
+class Attached(Client):
+    """A `protocol/client` connected to the owner's control socket.
+
+    There is no ping timeout. The owner is alive as long as the connection is, and no other process can acquire its
+    bricks, however long it is silent.
+    """
+
+    bricks: dict[str, str] = attrs.field(init=False, factory=dict)
+    """Brick directories by name. The control sockets are found through them."""
+    description: Description = attrs.field(init=False, default=())
+    whole: str = attrs.field(init=False, default="")
+    """The name of the owner's top volume. This process may have opened only a subvolume, such as one replica."""
+    copies: Mapping[str, Any] = attrs.field(init=False, factory=dict)
+    """The replica states, as the owner last reported them."""
+    _stale: Any = attrs.field(init=False, default=None)
+    """The stale replicas, as the last owner reported them. The next owner gets them before any fop."""
+
+    @classmethod
+    def of(cls, graph: Graph, pid: str) -> Attached:
+        """Create a client for the volume owned by process `pid`, to be used instead of `graph`."""
+        top = exported_volume(graph.top)
+        node = cls(
+            "owner",
+            remote_host=f"pid-{pid}",
+            remote_subvolume=top.name,
+            ping_timeout=0,
+            frame_timeout=ANSWER_SECONDS_MAX,
+            reconnect_interval=LOOK_AGAIN_SECONDS,
+        )
+        node.bricks, node.description = bricks_of(graph), described(top)
+        return node
+
+    @property
+    def connection(self) -> Calls | None:
+        """The connection that carries fops, or None."""
+        return self._ready
+
+    @property
+    def has_owner(self) -> bool:
+        """Whether this client is attached to an owner. The owner's volume may still be down."""
+        return self._attached is not None
+
+    @property
+    def is_down_at_owner(self) -> bool:
+        return self.has_owner and self._remote_state is State.DOWN
+
+    async def ask(
+        self, question: str, arguments: Mapping[str, Any] | None = None, progress: Progress | None = None
+    ) -> Any:
+        return await ask(self.seams, list(self.bricks.values()), question, arguments, progress)
+
+    @property
+    def pid(self) -> int:
+        """The owner's pid, or 0 if there is no owner or it is in another container."""
+        process = None if self._ready is None or self._ready.connection is None else self._ready.connection.process
+        return 0 if process is None else process.pid
+
+    @property
+    def way_back(self) -> str:
+        pid = self.remote_host.removeprefix("pid-")
+        if self.has_owner:  # the owner responds, but its volume is down
+            from volgraph.translators.storage.posix.disk.diagnose import way_back_of
+
+            away = [each for each in self.bricks.values() if not waits_for_server(each) and not os.path.isdir(each)]
+            assert isinstance(self.graph, Graph)
+            status = spec_words(self.graph).command("status")
+            back = f"pid {pid} opens its disks again: try again in a few seconds, or see what this says: {status}"
+            return "; ".join(dict.fromkeys(way_back_of(Disk(), each) for each in away)) or back
+        return f"pid {pid} has the disks: {why_silent(int(pid) if pid.isdecimal() else 0)}"
+
+    def notify(self, event: Event) -> None:
+        if isinstance(event, ParentUp) and not self._attempts:
+            self.tasks.start_daemon(self._say_why_silent())
+        super().notify(event)
+
+    def called_back(self, procedure: int, reader: Reader) -> None:
+        if procedure != STALE:
+            super().called_back(procedure, reader)
+            return
+        with suppress(ValueError, RecursionError):
+            self._stale = json.loads(bytes(reader.rest()))
+
+    async def _say_why_silent(self) -> None:
+        """Log why the owner does not respond, once per owner and reason.
+
+        A user who suspended the owner, with Ctrl-Z for example, may not know that other processes are waiting for it.
+        """
+        told = set[tuple[int, str]]()
+        while True:
+            await self.seams.clock.sleep(SILENT_SECONDS)
+            if self._ready is None or self._ready.silent_seconds < SILENT_SECONDS:
+                continue
+            pid, why = self.pid, why_silent(self.pid)
+            if (pid, why) not in told:
+                told.add((pid, why))
+                log.warning("%s waits for pid %d, which has the disks: %s", self.remote_subvolume, pid, why)
+
+    async def _reach_server(self) -> Calls:
+        """Connect to the current owner. Raise EBUSY if its volume differs, since each owner reads its own spec."""
+        there = await self.ask("volume")
+        if what := difference(self.description, there):
+            raise fail(errno.EBUSY, f"the disks are in use with another spec: {what}")
+        self.whole = there[-1]["name"]
+        if self._stale:
+            await self.ask("inherit_stale", self._stale)
+        calls = self._new_calls()
+        try:
+            await connect_to_door(self.seams, list(self.bricks.values()), calls)
+        except BaseException:
+            calls.end("not attached")
+            raise
+        return calls
+
+
+# --- outliving --------------------------------------------------------------------------------------------------------
+# Failover between owners: calls wait for the next owner and are retried where that is safe.
+#
+# An interrupted call may already have been executed, so it is retried only if it is idempotent. A retried namespace
+# operation recognises its own first attempt, for example because the existing entry has the gfid that the call asked
+# for.
+
+R = TypeVar("R")
+P = ParamSpec("P")
+
+OWNER_SECONDS = 10.0
+"""How long calls wait for the next owner, counted from the last sign that one is starting."""
+OWNER_SECONDS_MAX = 300.0
+"""The limit on the total wait. A slow disk needs minutes to flush what a killed owner left in the page cache."""
+STARTS_MAX = 5
+"""How many times a client starts a successor that exits before it acquires the bricks, as with an unreadable spec."""
+LOOK_SECONDS = 0.3
+DISK_SECONDS = 1.0
+"""How often a client without an owner checks whether a disk is back."""
+REASON_SECONDS = 2.0
+"""How long a failed call waits for the owner to report the cause."""
+
+COUNTERS = frozenset(("xattrop", "fxattrop"))
+NEW_NAMES = frozenset(("mknod", "mkdir", "symlink", "link", "create"))
+
+
+@attrs.define(eq=False, repr=False)
+class Outliving(Translator):
+    """The parent of `Attached`. It stays up while ownership passes from one process to the next."""
+
+    children_allowed: ClassVar[tuple[int, int | None]] = (1, 1)
+
+    _back: ReplyFuture[None] = attrs.field(init=False, factory=ReplyFuture)
+    """Resolved when there is an owner, or when the wait for one has timed out."""
+    _successor: Successor | None = attrs.field(init=False, default=None)
+    _closing: bool = attrs.field(init=False, default=False)
+    """This process is closing the volume, so a lost connection does not mean that the owner has exited."""
+
+    @classmethod
+    def instead_of(cls, graph: Graph, pid: str) -> Graph:
+        """Return a graph that uses the volume of process `pid` instead of `graph`, which has not been started."""
+        client = Attached.of(graph, pid)
+        node = cls(client.remote_subvolume, [client])
+        node.type_name, node._successor = ATTACHED, Successor.of(graph)
+        attached = Graph(node, graph.seams)
+        attached.spec = graph.spec
+        return attached
+
+    @property
+    def client(self) -> Attached:
+        client = self.child
+        assert isinstance(client, Attached)
+        return client
+
+    # --- failover ----------------------------------------------------------------------------------------------------
+
+    def notify(self, event: Event) -> None:
+        self._closing = self._closing or isinstance(event, ParentDown)
+        if isinstance(event, ChildUp):
+            if self.state is not State.UNKNOWN:  # at the first start, `volgraph.open` warns
+                self.tasks.start_daemon(self._warn_of_missing_replicas())
+            self._back.resolve(None)
+            if self.state is not State.UP:
+                self.rise(event)
+        elif isinstance(event, ChildDown) and self._waits_for_owner:
+            if self._back.settled:
+                self._back = ReplyFuture()
+            self.tasks.start_daemon(self._wait_for_owner(self._back))
+        else:
+            if isinstance(event, ChildDown):
+                self._back.resolve(None)
+                if self.client.has_owner:
+                    self.tasks.start_daemon(self._wait_for_disks())
+            super().notify(event)
+        if isinstance(event, ParentDown) and not self._back.settled:  # stop waiting for an owner
+            self.rise(ChildDown(self, "the volume was closed while it waited for the next program to take the disks"))
+            self._back.resolve(None)
+
+    async def _warn_of_missing_replicas(self) -> None:
+        """The next owner may have other replicas than the last one, and the log of `volgraph keep` is discarded."""
+        if missing := await OwnersVolume(self.client).missing():
+            log.warning("%s", "; ".join(missing))
+
+    @property
+    def _waits_for_owner(self) -> bool:
+        return not self._closing and not self.client.has_owner and self.state is not State.DOWN
+
+    async def _wait_for_owner(self, back: ReplyFuture[None]) -> None:
+        """Start a successor if needed, and wait for an owner. Go down if none appears in time.
+
+        Starting is retried, because the previous successor may still hold the lock while it exits.
+        """
+        clock = self.seams.clock
+        had_no_disk = self._successor is not None and not self._successor.finds_a_disk()
+        await clock.within(LOOK_SECONDS, back)  # the owner may only have closed one of its sockets
+        last = clock.monotonic() + OWNER_SECONDS_MAX
+        until, starts = clock.monotonic() + OWNER_SECONDS, 0
+        while not back.settled and clock.monotonic() < min(until, last):
+            if self._successor is not None and starts < STARTS_MAX:
+                if self._successor.start():
+                    until = clock.monotonic() + OWNER_SECONDS
+                else:
+                    starts += 1
+            await clock.within(LOOK_SECONDS, back)
+            if self.client.is_down_at_owner and not back.settled:  # the client was down already, and reports no event
+                self.notify(ChildDown(self.client, self.client.down_reason))
+        if back.settled:
+            return
+        why = self.client.down_reason
+        reason = f"the program that had the disks has ended, and no other one lets this one in ({why})"
+        self.rise(ChildDown(self, f"{reason}: open the volume again"))
+        back.resolve(None)
+        if self._successor is not None and (had_no_disk or not self._successor.finds_a_disk()):
+            await self._wait_for_disks()
+
+    async def _wait_for_disks(self) -> None:
+        """While the volume is down and has no owner, start a successor as soon as a disk is available."""
+        starts = 0
+        while self._successor is not None and starts < STARTS_MAX:
+            await self.seams.clock.sleep(DISK_SECONDS)
+            if self.state is State.UP:
+                return
+            if not self.client.has_owner and self._successor.finds_a_disk() and not self._successor.start():
+                starts += 1
+
+    # --- calls -------------------------------------------------------------------------------------------------------
+
+    async def relay(self, fop: Callable[Concatenate[Any, P], Awaitable[R]], *args: P.args, **kwargs: P.kwargs) -> R:
+        cut_off = False
+        while True:
+            connection = self.client.connection
+            if connection is None:
+                await self._back
+                if self.state is not State.UP:
+                    raise OSError(errno.ENOTCONN, await self._why_unreachable() or self.down_reason)
+                continue
+            try:
+                return await getattr(self.client, fop.__name__)(*args, **kwargs)  # type: ignore[no-any-return]
+            except OSError as error:
+                # An owner that is shutting down also replies ENOTCONN, and closes the connection soon after.
+                if error.errno != errno.ENOTCONN or not await self.seams.clock.within(LOOK_SECONDS, connection.ended):
+                    if cut_off and (done := await self._done_before(fop.__name__, error, args)) is not None:
+                        return done  # type: ignore[return-value]
+                    if error.errno == errno.EIO:  # the wire carries only the errno, not the reason
+                        raise CopiesDiffer(self.name, "if the copies differ") from None
+                    if error.errno == errno.ENOTCONN and (why := await self._why_unreachable()):
+                        raise OSError(errno.ENOTCONN, why) from None
+                    raise
+            if not _may_be_repeated(fop.__name__, args):
+                raise OSError(errno.EIO, "the program that had the disks has ended: this may have been written, or not")
+            cut_off = True
+
+    async def _why_unreachable(self) -> str:
+        """Return the owner's own message for ENOTCONN, or "" if it gives none. Older versions give none."""
+        with anyio.move_on_after(REASON_SECONDS), suppress(OSError):
+            if self.client.has_owner and (reasons := await self.client.ask("down")):
+                return f"{os.strerror(errno.ENOTCONN)} ({reasons})"
+        return ""
+
+    async def _done_before(self, fop: str, error: OSError, args: tuple[Any, ...]) -> object | None:
+        """Return the reply for a retried fop if `error` shows that the first attempt succeeded, otherwise None."""
+        call = args[0]
+        if fop in ("unlink", "rmdir") and error.errno == errno.ENOENT:
+            return Removed()
+        if fop in ("removexattr", "fremovexattr") and error.errno == errno.ENODATA:
+            return Acknowledged()
+        if fop == "rename" and error.errno == errno.ENOENT:
+            moved = await self._at(call, args[2], args[1].gfid)
+            return None if moved is None else Renamed(moved.iatt)
+        if fop in NEW_NAMES and error.errno == errno.EEXIST:
+            loc = args[2] if fop in ("symlink", "link") else args[1]
+            wanted = args[1].gfid if fop == "link" else call.asked("gfid-req")
+            made = await self._at(call, loc, wanted)
+            if made is not None and fop == "create":
+                await self.client.open(call, Loc(made.iatt.gfid), args[2] & ~(os.O_CREAT | os.O_EXCL), args[5])
+            return made
+        return None
+
+    async def _at(self, call: Any, loc: Loc, wanted: Gfid | None) -> Made | None:
+        """Look up an entry, and return it as a reply if it has the gfid `wanted`."""
+        found = await self.client.lookup(call.with_xdata(None), Loc(parent=loc.parent, name=loc.name))
+        return Made(found.iatt, None, found.postparent) if found.iatt.gfid == wanted else None
+
+
+def _may_be_repeated(fop: str, args: tuple[Any, ...]) -> bool:
+    """Return whether a fop is safe to retry."""
+    if fop == "writev":
+        return not args[1].flags & os.O_APPEND
+    if fop == "copy_file_range":
+        return bool(args[1].gfid != args[3].gfid)
+    if fop in ("setxattr", "fsetxattr"):
+        return not (args[3:] and args[3])  # with flags, the first attempt makes the second fail
+    return fop not in COUNTERS

@@ -1,0 +1,155 @@
+"""The control requests that an attached process sends to the owner of the bricks."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+from volgraph.graph import Graph
+
+if TYPE_CHECKING:
+    from volgraph.graph.status import NodeStatus
+    from volgraph.translators.cluster.afr import HealReport
+    from volgraph.translators.cluster.unify.maintenance.fsck import Finding
+    from volgraph.translators.cluster.unify.maintenance.migrate import Moved
+
+    from ..admin.membership import Remaining
+    from ..errors import StrPath
+    from .client import Attached
+    from .rpc import Progress
+
+ATTACHED = "attached"
+"""The type name of the node that stands for another process's whole graph."""
+
+
+def owner_of(graph: Graph) -> OwnersVolume | None:
+    """Return a proxy for the owner's volume, or None if the graph is not attached to another process."""
+    if graph.top.type_name != ATTACHED:
+        return None
+    from .client import Outliving
+
+    assert isinstance(graph.top, Outliving)
+    return OwnersVolume(graph.top.client)
+
+
+async def state_of(graph: Graph) -> NodeStatus:
+    """Return the status of every node, from the owner if the graph is attached."""
+    from ..admin.probe import asked
+
+    if (owner := owner_of(graph)) is not None:
+        return await owner.status()
+    return await asked(graph.top)
+
+
+class OwnersVolume:
+    """A proxy for the owner's volume.
+
+    Its methods mirror those of `Volume` and the functions of `healing`, which delegate here when the volume is
+    attached.
+    """
+
+    def __init__(self, node: Attached) -> None:
+        self._node, self._ask = node, node.ask
+
+    async def status(self) -> NodeStatus:
+        from volgraph.graph.status import node_from_json
+
+        return node_from_json(await self._ask("status", {"volume": self._node.remote_subvolume}))
+
+    async def missing(self) -> list[str]:
+        """Describe the inactive replicas. Errors are ignored, since the volume is usable without this report."""
+        with suppress(OSError):
+            return [str(each) for each in await self._ask("missing")]
+        return []
+
+    async def pending(self, path: StrPath) -> HealReport:
+        return await self._report("pending", {"path": os.fsdecode(path)})
+
+    async def heal(self, path: StrPath, progress: Callable[[HealReport], object] | None, **how: Any) -> HealReport:
+        from .rpc import report_from_json
+
+        def step(told: Any) -> None:
+            if progress is not None:
+                progress(report_from_json(told))
+
+        return await self._report("heal", {"path": os.fsdecode(path), **how}, step)
+
+    async def accept(self, name: str, join: bool, anyway: bool = True) -> HealReport:
+        return await self._report("accept", {"name": name, "join": join, "anyway": anyway})
+
+    async def _report(self, question: str, how: Mapping[str, Any], step: Progress | None = None) -> HealReport:
+        from .rpc import report_from_json
+
+        report = report_from_json(await self._ask(question, how, step))
+        self._node.copies = await self._ask("copies")
+        return report
+
+    async def forget(self, name: str, anyway: bool) -> Remaining:
+        from ..admin.membership import Remaining
+
+        told = await self._ask("forget", {"name": name, "anyway": anyway})
+        self._node.copies = await self._ask("copies")
+        incomplete = {str(copy): [os.fsencode(path) for path in paths] for copy, paths in told["incomplete"].items()}
+        return Remaining(tuple(map(str, told["empty"])), incomplete)
+
+    async def eject(self, name: str, undo: bool) -> list[str]:
+        return [str(point) for point in await self._ask("eject", {"name": name, "undo": undo})]
+
+    async def look_over(self, path: StrPath, adopt: bool, keep: str, change: bool, discard: bool) -> list[Finding]:
+        from volgraph.translators.cluster.unify.maintenance.fsck import Finding
+
+        how: dict[str, Any] = {"path": os.fsdecode(path), "adopt": adopt, "keep": keep, "change": change}
+        how |= {"discard": True} if discard else {}  # older owners reject this key
+        told = await self._ask("look_over", how)
+        return [Finding(kind, os.fsencode(at), tuple(names), note) for kind, at, names, note in told]
+
+    async def drain(self, name: str, progress: Callable[[Moved], object]) -> Moved:
+        return await self._moved("drain", {"name": name}, progress)
+
+    async def undo_drain(self, name: str) -> None:
+        await self._ask("undo_drain", {"name": name})
+
+    async def balance(self, progress: Callable[[Moved], object], fewer_copies: bool) -> Moved:
+        return await self._moved("balance", {"fewer_copies": fewer_copies}, progress)
+
+    async def _moved(self, question: str, how: Mapping[str, Any], progress: Callable[[Moved], object]) -> Moved:
+        from .rpc import moved_from_json
+
+        return moved_from_json(await self._ask(question, how, lambda told: progress(moved_from_json(told))))
+
+    async def advice(self) -> dict[str, str]:
+        return {str(name): str(what) for name, what in (await self._ask("advice")).items()}
+
+    @property
+    def why_read_only(self) -> str:
+        """The reason why this client is read-only, or "".
+
+        The owner serves subvolumes read-only, because writing to one replica would make the replicas diverge.
+        """
+        part, whole, pid = self._node.remote_subvolume, self._node.whole, self._node.pid
+        if part == whole:
+            return ""
+        who = f"pid {pid}" if pid else "another program"
+        return f"{part} is a part of {whole}, which {who} has open: write to {whole}, with its own spec"
+
+    @property
+    def bricks(self) -> dict[str, str]:
+        """Brick directories, by their names in this process's spec."""
+        return self._node.bricks
+
+    @property
+    def kept_out(self) -> dict[str, str]:
+        """The quarantined children and the reasons, as the owner last reported them."""
+        return dict(self._node.copies.get("kept_out", {}))
+
+    @property
+    def away(self) -> list[str]:
+        """The members of `names` that are offline."""
+        return list(self._node.copies.get("away", []))
+
+    @property
+    def names(self) -> list[str]:
+        """The replicas of the owner's mirrors, as it last reported them."""
+        return list(self._node.copies.get("names", []))

@@ -1,0 +1,1 @@
+"""Blocking wrappers of `Volume` and `File`."""

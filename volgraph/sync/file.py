@@ -1,0 +1,347 @@
+"""`FileSync`: an open file of a volume, compatible with Python's own file objects."""
+
+from __future__ import annotations
+
+import codecs
+import gc
+import io
+import os
+import warnings
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from functools import partial
+from operator import attrgetter, index
+from typing import TYPE_CHECKING, Any, NoReturn, ParamSpec, Protocol, TypeAlias, TypeVar, cast
+
+from volgraph.graph._attrs import frozen
+
+from ..errors import OfOneProcess, StrPath
+from ..vfs.file import IO_BYTES_MAX, File, octets
+from ..vfs.portal import Blocking, blocking
+
+if TYPE_CHECKING:
+    from _typeshed import ReadableBuffer, WriteableBuffer
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+BUFFER_BYTES = 128 << 10
+"""The default buffer size."""
+LINE_BYTES = 4096
+"""How much an unbuffered file reads at a time to find the end of a line."""
+
+BufferedFile: TypeAlias = io.BufferedReader | io.BufferedWriter | io.BufferedRandom
+
+
+class Owner(Protocol):
+    """What a file needs from its volume."""
+
+    def _wait(self, function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> R: ...
+
+    def _later(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        """Queue work to run before the next call on the volume, or when it is closed."""
+
+    @property
+    def _is_inherited(self) -> bool:
+        """Whether this process was forked from the one that opened the volume."""
+
+
+class Ended:
+    """Stands in for a file that the application has closed."""
+
+    closed = True
+
+
+class FileSync(OfOneProcess, Blocking, io.RawIOBase):
+    """A blocking, unbuffered binary file, as returned by `VolumeSync.open`. Close it, or use it in `with`.
+
+    Each call reads from one replica or writes to all. For small reads and writes, and for lines, open the file with
+    `buffering=-1`. The errors are those of `File`.
+    """
+
+    _wrapped: File
+    _left_behind: list[tuple[int, bytes]] | None = None
+    """The (offset, data) pairs that a buffer flushed while it was being garbage-collected."""
+
+    def __init__(self, file: File, volume: Owner) -> None:
+        self._wrapped = file
+        self._seen: File | type[Ended] = file
+        self._owner = volume
+
+    def __repr__(self) -> str:
+        return f"<{'closed' if self.closed else 'open'} FileSync {self.name!r}>"
+
+    def _wait(self, function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        return self._owner._wait(function, *args, **kwargs)
+
+    @property
+    def name(self) -> StrPath:
+        return self._wrapped.name
+
+    @property
+    def mode(self) -> str:
+        return str(self._wrapped._mode)
+
+    closed = property(attrgetter("_seen.closed"))
+    """Deliberately not Python code, which Ctrl-C could interrupt.
+
+    The buffers of `io` treat any error from `closed` as true, so the application would get a ValueError ("write to
+    closed file") instead of the interrupt.
+    """
+
+    def readable(self) -> bool:
+        self._wrapped._tell()  # raises ValueError if closed
+        return self._wrapped._mode.readable
+
+    def writable(self) -> bool:
+        self._wrapped._tell()
+        return self._wrapped._mode.writable
+
+    def seekable(self) -> bool:
+        self._wrapped._tell()
+        return True
+
+    # --- reading ---------------------------------------------------------------------------------------------------
+
+    def read(self, size: int | None = -1) -> bytes:
+        """Read up to `size` bytes from the current position. If `size` is negative or None, read to the end."""
+        return self._wait(self._wrapped.read, size)
+
+    def readall(self) -> bytes:
+        return self.read()
+
+    def readinto(self, buffer: WriteableBuffer) -> int:
+        """Read into `buffer` from the current position. Return the number of bytes read."""
+        view = memoryview(buffer).cast("B")
+        start = self.tell()
+        data = self._wait(self._wrapped.pread_buffer, len(view), start)
+        view[: len(data)] = data  # copy in this thread: after an interrupt the buffer may be gone
+        self.seek(start + len(data))
+        return len(data)
+
+    def readline(self, size: int | None = -1) -> bytes:
+        """Read to the end of the line, but at most `size` bytes. Each line costs at least one call to the volume."""
+        start, line = self.tell(), bytearray()
+        most = -1 if size is None or size < 0 else size
+        while most < 0 or len(line) < most:
+            piece = self.pread(LINE_BYTES, start + len(line))
+            end = piece.find(b"\n") + 1
+            line += piece[:end] if end else piece
+            if end or len(piece) < LINE_BYTES:
+                break
+        if most >= 0:
+            del line[most:]
+        self.seek(start + len(line))
+        return bytes(line)
+
+    # --- writing ---------------------------------------------------------------------------------------------------
+
+    def write(self, data: ReadableBuffer) -> int:
+        """Write all of `data` at the current position, or at the end in append mode. Return its length in bytes."""
+        if self._left_behind is not None:
+            kept = bytes(data)
+            self._left_behind.append((self.tell(), kept))
+            self.seek(len(kept), os.SEEK_CUR)
+            return len(kept)
+        return sum(self._wait(self._wrapped.write, piece) for piece in unchanging(data))
+
+    def pwrite(self, data: ReadableBuffer, offset: int) -> int:
+        """Write all of `data` at `offset`, or at the end in append mode. Return its length in bytes."""
+        done = 0
+        for piece in unchanging(data):
+            done += self._wait(self._wrapped.pwrite, piece, offset + done)
+        return done
+
+    def truncate(self, size: int | None = None) -> int:
+        """Resize the file to `size`, by default the current position, and return the size. The position stays."""
+        return self._wait(self._wrapped.truncate, size)
+
+    # --- position and locks ----------------------------------------------------------------------------------------
+
+    def tell(self) -> int:
+        return self._wrapped._tell()
+
+    def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
+        """Set the position and return it. See `File.seek`."""
+        if whence in (os.SEEK_SET, os.SEEK_CUR):
+            start = self._wrapped._tell()
+            return self._wrapped._move_to(index(offset) + (start if whence == os.SEEK_CUR else 0))
+        return self._wait(self._wrapped.seek, offset, whence)
+
+    @contextmanager
+    def lock(self, start: int = 0, length: int = 0, shared: bool = False, wait: bool = True) -> Iterator[None]:
+        """Hold an fcntl lock on a byte range for the duration of a `with` block. See `File.lock`."""
+        lock = self._wrapped.lock(start, length, shared, wait)
+        self._wait(lock.__aenter__)
+        try:
+            yield
+        except BaseException:
+            with suppress(OSError):  # the error from the `with` body takes precedence
+                self._wait(lock.__aexit__, None, None, None)
+            raise
+        self._wait(lock.__aexit__, None, None, None)
+
+    pread = blocking(File.pread)
+    allocate = blocking(File.allocate)
+    stat = blocking(File.stat)
+    fsync = blocking(File.fsync)
+
+    # --- closing ---------------------------------------------------------------------------------------------------
+
+    def flush(self) -> None:
+        """Raise any deferred write error. See `File.flush`; this object buffers nothing itself."""
+        if self._left_behind is None:
+            self._wait(self._wrapped.flush)
+
+    def close(self) -> None:
+        """Close the file. This does nothing if the file or its volume is already closed."""
+        if self.closed:
+            return
+        self._seen = Ended  # set first, or after a failure a buffer would close it again and fail too
+        if self._owner._is_inherited:
+            self._wrapped._mark_closed()  # the parent still has it open
+        elif self._left_behind is not None:
+            self._owner._later(partial(_write_and_close, self._wrapped, self._left_behind))
+        else:
+            try:
+                self._wait(self._wrapped.close)
+            except Exception:
+                raise
+            except BaseException:  # an interrupt, perhaps before anything was done
+                self._owner._later(self._wrapped.close)
+                raise
+
+    __del__ = object.__init__
+    """A no-op, since the default finalizer would close the file and so wait for the event loop.
+
+    `File` warns and releases the fd instead. This is not Python code, in which Ctrl-C would be lost.
+    """
+
+    def _dealloc_warn(self, source: object) -> None:
+        """Prepare for the final flush of a buffer that is being garbage-collected. `io` calls this first.
+
+        A finalizer must not block: it may run on the event loop's thread, or hold something the loop waits for, or the
+        loop may have ended. So the data is kept until the next call on the volume.
+        """
+        if not self.closed:
+            self._left_behind = []
+            warnings.warn(f"unclosed {self!r}", ResourceWarning, stacklevel=1, source=source)
+
+
+async def _write_and_close(file: File, pieces: list[tuple[int, bytes]]) -> None:
+    if file.closed and not pieces:
+        return  # both were collected together, and nothing is lost
+    async with file:
+        for offset, data in pieces:
+            await file.pwrite(data, offset)
+
+
+def layers_above(files: Sequence[object]) -> list[io.IOBase]:
+    """Return the I/O objects stacked on these files, lowest first: `FileSync`, buffers, compression and text.
+
+    fsspec and applications add such wrappers without notifying the file. They buffer data that would be lost on exit
+    without `close`, so they are found through the garbage collector.
+    """
+    found: list[io.IOBase] = []
+    level: Sequence[Any] = files
+    while level:
+        holders = gc.get_referrers(*level)
+        holders += gc.get_referrers(*(each for each in holders if type(each) is dict))  # via an object's __dict__
+        level = [each for each in holders if issubclass(type(each), io.IOBase) and each not in found]
+        found += level
+    return found
+
+
+def unchanging(data: ReadableBuffer) -> Iterator[bytes]:
+    """Yield the data as immutable `bytes`, in chunks of one fop each. Raise TypeError for a non-buffer.
+
+    A slow replica may receive the data after the call has returned and the caller has reused or freed its buffer.
+    """
+    if isinstance(data, str):
+        raise TypeError('this file takes bytes, not text: open it with "wt"')
+    if isinstance(data, bytes):
+        yield data
+        return
+    view = octets(data)
+    for start in range(0, max(1, len(view)), IO_BYTES_MAX):
+        yield bytes(view[start : start + IO_BYTES_MAX])
+
+
+class Writer(io.BufferedWriter):
+    """A buffered writer without a `name`.
+
+    pandas 2 reopens a buffer by its name on the local disk, which would leave this file empty and overwrite another.
+    """
+
+    @property
+    def name(self) -> NoReturn:
+        raise AttributeError("programs would take the name of this file for a local one: it is in file.raw.name")
+
+
+def buffered(make: Callable[[FileSync, int], R], raw: FileSync, size: int) -> R:
+    """Wrap a file in a buffer.
+
+    `io` calls `tell` and treats any error, even Ctrl-C, as an unseekable file. So `tell` is temporarily replaced by a
+    callable that runs no Python code.
+    """
+    raw.tell = partial(int, raw.tell())  # type: ignore[method-assign]
+    try:
+        return make(raw, size)
+    finally:
+        del raw.tell
+
+
+@frozen
+class Layers:
+    """What `VolumeSync.open` stacks on a file: nothing, a buffer, or a buffer and a text layer."""
+
+    mode: str
+    """Without the `t`."""
+    buffer: int
+    """The buffer size, or 0 for no buffer."""
+    encoding: str | None
+    """None for a binary file."""
+    errors: str | None
+    newline: str | None
+    by_line: bool
+
+    @classmethod
+    def of(
+        cls, mode: str, buffering: int | None, encoding: str | None, errors: str | None, newline: str | None
+    ) -> Layers:
+        """Validate the arguments of `open`, which have the same meaning as for the builtin.
+
+        Raise ValueError, TypeError or LookupError before the file is created or truncated.
+        """
+        text = "t" in mode or encoding is not None
+        if text and "b" in mode:
+            raise ValueError(f"mode {mode!r} is binary, and so has no text: leave out the b")
+        if not text and (errors is not None or newline is not None):
+            raise ValueError("errors and newline belong to text: add a t to the mode, or an encoding")
+        if text and buffering == 0:
+            raise ValueError("text needs a buffer: leave out buffering=0")
+        if buffering is not None and buffering < -1:
+            raise ValueError(f"invalid buffering: {buffering}; -1 is the usual size, 0 none")
+        size = (-1 if text else 0) if buffering is None else buffering
+        if text:
+            codecs.lookup_error(errors or "strict")
+        layers = cls(
+            mode.replace("t", "", 1),
+            BUFFER_BYTES if size in (-1, 1) else size,
+            encoding or "utf-8" if text else None,
+            errors,
+            newline,
+            text and size == 1,
+        )
+        layers.over(cast(FileSync, io.BytesIO()))  # let `io` reject invalid arguments now
+        return layers
+
+    def over(self, raw: FileSync) -> FileSync | BufferedFile | io.TextIOWrapper:
+        if not self.buffer:
+            return raw
+        writer = Writer if self.encoding is None else io.BufferedWriter
+        kind = io.BufferedRandom if "+" in self.mode else io.BufferedReader if raw.readable() else writer
+        buffer = cast(BufferedFile, buffered(kind, raw, self.buffer))
+        if self.encoding is None:
+            return buffer
+        return io.TextIOWrapper(buffer, self.encoding, self.errors, self.newline, self.by_line)

@@ -1,0 +1,251 @@
+"""`VolumeSync`: a blocking `Volume`, for code without an event loop.
+
+Each method runs the async method of the same name on another thread's event loop and waits for it, so parameters,
+results and errors are the same.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import logging
+import os
+from collections import deque
+from collections.abc import Awaitable, Callable, Coroutine, Generator
+from contextlib import ExitStack, suppress
+from typing import TYPE_CHECKING, Any, AnyStr, Literal, ParamSpec, TypeAlias, TypeVar, overload
+
+from volgraph.graph import Graph, State
+from volgraph.graph.runtime.futures import running_loop
+from volgraph.graph.status import NodeStatus
+
+from ..errors import OfOneProcess, StrPath
+from ..sharing import owner_of
+from ..vfs.file import File
+from ..vfs.portal import Blocking, OtherLoop, Steps, blocking, calling_back, entering, iterating
+from ..volume import Volume
+from .file import BufferedFile, FileSync, Layers, layers_above
+
+if TYPE_CHECKING:
+    from anyio.from_thread import BlockingPortal
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+log = logging.getLogger("volgraph")
+
+TextMode: TypeAlias = Literal[
+    "rt", "wt", "at", "xt", "r+t", "w+t", "a+t", "x+t", "rt+", "wt+", "at+", "xt+", "tr", "tw", "ta", "tx"
+]
+
+
+class VolumeSync(OfOneProcess, Blocking):
+    """A `Volume` with blocking methods: `with volgraph.open_sync("mirror.vol") as vol`.
+
+    Any thread may use it. Parameters, results and errors are those of `Volume`. Callbacks such as `progress` run on the
+    volume's thread, where calling the same volume raises EDEADLK.
+    """
+
+    _wrapped: Volume
+
+    def __init__(
+        self, volume: Volume, portal: OtherLoop | BlockingPortal, when_closed: Callable[[], None] | None = None
+    ) -> None:
+        self._wrapped = volume
+        self._portal = portal if isinstance(portal, OtherLoop) else OtherLoop(portal.call(asyncio.get_running_loop))
+        self._when_closed = when_closed
+        self._closed = False
+        self._todo: deque[Callable[[], Coroutine[Any, Any, None]]] = deque()
+
+    def __repr__(self) -> str:
+        return f"<{'closed' if self.closed else 'open'} VolumeSync {self._wrapped._caller.volume_name!r}>"
+
+    @property
+    def graph(self) -> Graph:
+        return self._wrapped.graph
+
+    @property
+    def closed(self) -> bool:
+        return self._closed
+
+    def walk(
+        self,
+        path: AnyStr | os.PathLike[AnyStr],
+        topdown: bool = True,
+        onerror: Callable[[OSError], object] | None = None,
+    ) -> Steps[tuple[AnyStr, list[AnyStr], list[AnyStr]]]:
+        """Like `Volume.walk`. `onerror` runs in the iterating thread, so it may use the volume."""
+
+        def each() -> Generator[tuple[AnyStr, list[AnyStr], list[AnyStr]], None, None]:
+            for step in self._walk(path, topdown, onerror is not None):
+                if not isinstance(step, OSError):
+                    yield step
+                elif onerror is not None:
+                    onerror(step)
+
+        return Steps(each())
+
+    @overload
+    def open(  # type: ignore[overload-overlap]
+        self,
+        path: StrPath,
+        mode: TextMode,
+        permissions: int = 0o666,
+        *,
+        buffering: int | None = None,
+        encoding: str | None = None,
+        errors: str | None = None,
+        newline: str | None = None,
+    ) -> io.TextIOWrapper: ...
+
+    @overload
+    def open(
+        self,
+        path: StrPath,
+        mode: str = "r",
+        permissions: int = 0o666,
+        *,
+        buffering: int | None = None,
+        encoding: str,
+        errors: str | None = None,
+        newline: str | None = None,
+    ) -> io.TextIOWrapper: ...
+
+    @overload
+    def open(  # type: ignore[overload-overlap]
+        self, path: StrPath, mode: str = "r", permissions: int = 0o666, *, buffering: Literal[0] | None = None
+    ) -> FileSync: ...
+
+    @overload
+    def open(self, path: StrPath, mode: str = "r", permissions: int = 0o666, *, buffering: int) -> BufferedFile: ...
+
+    def open(
+        self,
+        path: StrPath,
+        mode: str = "r",
+        permissions: int = 0o666,
+        *,
+        buffering: int | None = None,
+        encoding: str | None = None,
+        errors: str | None = None,
+        newline: str | None = None,
+    ) -> FileSync | BufferedFile | io.TextIOWrapper:
+        """Open a file: `with vol.open(path, "r+") as file`. A new file gets `permissions`, masked by the umask.
+
+        The modes are those of the builtin `open`, but the default is a binary, unbuffered `FileSync`. A `t` in the mode
+        or an `encoding` gives a buffered text file, UTF-8 by default. `buffering=-1` adds a buffer of the default size.
+
+        The errors are those of `Volume.open`. Invalid arguments raise ValueError, TypeError or LookupError before the
+        file is created or truncated.
+        """
+        layers = Layers.of(mode, buffering, encoding, errors, newline)
+        opening = self._wrapped.open(path, layers.mode, permissions)
+        return layers.over(self._opened(lambda: opening))
+
+    def _opened(self, opening: Callable[[], Awaitable[File]]) -> FileSync:
+        return FileSync(self._wait(opening), self)
+
+    def __enter__(self) -> VolumeSync:
+        return self
+
+    def __exit__(self, *ignored: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Close the volume, with its files and locks.
+
+        Buffered data is written first, including that in any text or compression layer that the application has put on
+        a file. Closing twice is allowed. In a forked child this does nothing.
+        """
+        if self._closed or self._is_inherited:
+            return
+        self._closed = True
+        with ExitStack() as steps:  # run in reverse order, each even if others fail
+            if self._when_closed is not None:
+                steps.callback(self._when_closed)
+            steps.callback(self._wait, self._wrapped.aclose)
+            for layer in layers_above([file for file in self._wrapped._files if file._mode.writable]):
+                if not isinstance(layer, FileSync):  # it buffers nothing
+                    steps.callback(layer.close)
+
+    @property
+    def _is_inherited(self) -> bool:
+        return os.getpid() != self._portal.process
+
+    def _wait(self, function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        if self._todo:
+            self._catch_up()
+        return self._portal.wait(function, *args, **kwargs)
+
+    def _catch_up(self) -> None:
+        """Write the buffered data of garbage-collected files.
+
+        In a callback on the volume's loop, which cannot wait, this is left to the next call.
+        """
+        while self._todo and running_loop() is not self._portal.loop:
+            try:
+                work = self._todo.popleft()
+            except IndexError:  # another thread got there first
+                return
+            try:
+                self._portal.wait(work)
+            except (OSError, ValueError) as error:
+                log.warning("what the buffer of an unclosed file held is lost: %s", error)
+
+    def _later(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        self._todo.append(work)
+
+    def status(self) -> NodeStatus:
+        """Like `Volume.status`, but if another process owns the bricks, query it now as `probe` does."""
+
+        async def told() -> NodeStatus:
+            if owner_of(self.graph) is not None and self.graph.top.state is State.UP:
+                with suppress(OSError):  # the owner has just exited
+                    return await self._wrapped.probe()
+            return self._wrapped.status()
+
+        return self._wait(told)
+
+    write_bytes = blocking(Volume.write_bytes)
+    read_bytes = blocking(Volume.read_bytes)
+    write_text = blocking(Volume.write_text)
+    read_text = blocking(Volume.read_text)
+    fsync = blocking(Volume.fsync)
+    exists = blocking(Volume.exists)
+    isdir = blocking(Volume.isdir)
+    isfile = blocking(Volume.isfile)
+    access = blocking(Volume.access)
+    listdir = blocking(Volume.listdir)
+    scandir = iterating(Volume.scandir)
+    _walk = iterating(Volume._walk)
+    mkdir = blocking(Volume.mkdir)
+    makedirs = blocking(Volume.makedirs)
+    stat = blocking(Volume.stat)
+    lstat = blocking(Volume.lstat)
+    chmod = blocking(Volume.chmod)
+    chown = blocking(Volume.chown)
+    utime = blocking(Volume.utime)
+    truncate = blocking(Volume.truncate)
+    mknod = blocking(Volume.mknod)
+    rename = blocking(Volume.rename)
+    replace = blocking(Volume.replace)
+    link = blocking(Volume.link)
+    symlink = blocking(Volume.symlink)
+    readlink = blocking(Volume.readlink)
+    remove = blocking(Volume.remove)
+    unlink = blocking(Volume.unlink)
+    rmdir = blocking(Volume.rmdir)
+    removedirs = blocking(Volume.removedirs)
+    rmtree = blocking(Volume.rmtree)
+    getxattr = blocking(Volume.getxattr)
+    setxattr = blocking(Volume.setxattr)
+    listxattr = blocking(Volume.listxattr)
+    removexattr = blocking(Volume.removexattr)
+    statvfs = blocking(Volume.statvfs)
+    copy_in = calling_back(Volume.copy_in)
+    copy_out = calling_back(Volume.copy_out)
+    mounted = entering(Volume.mounted)
+    heal = calling_back(Volume.heal)
+    pending = blocking(Volume.pending)
+    probe = blocking(Volume.probe)
+    health = blocking(Volume.health)

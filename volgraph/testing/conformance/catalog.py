@@ -1,0 +1,34 @@
+"""The contracts that every translator must satisfy.
+
+Each is a small function that calls fops directly, and whose name states the rule. `contracts()` lists them for use in
+your own parametrized test:
+
+    @pytest.mark.anyio
+    @pytest.mark.parametrize("contract", contracts(), ids=str)
+    async def test_meter_keeps(contract):
+        await contract.prove(Meter("meter", [Memory("brick")]))
+
+`volgraph.testing.check` runs them all in one call. A translator may reject a fop with EOPNOTSUPP if it declares that it
+lacks the capability, by listing it in `loses` or omitting it from `leaf_capabilities`. The fops that preallocate, punch
+or zero ranges, seek, checksum and copy need no declaration. Any other rejection violates the contract.
+
+The contracts write every byte value except `a` to `z` into files. Names and xattrs may contain any bytes.
+"""
+
+from __future__ import annotations
+
+from .attributes import attributes
+from .concurrency import together
+from .contents import contents, drift, failures, sizes
+from .entries import directories, names
+from .harness import Contract
+from .locks import locks
+from .permissions import permissions
+from .xattrs import xattrs
+
+CHAPTERS = (names, directories, contents, sizes, attributes, drift, xattrs, permissions, locks, together, failures)
+
+
+def contracts(*, brick: bool = True) -> list[Contract]:
+    """Return all contracts or, with `brick=False`, only those that also apply to clusters."""
+    return [each for chapter in CHAPTERS for each in chapter.contracts if brick or not each.brick]

@@ -1,0 +1,89 @@
+"""Contracts for concurrent callers. `check` runs each under several interleavings."""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import Awaitable, Iterable
+from typing import Any
+
+from volgraph.graph import ROOT_GFID, Capability
+
+from .harness import Chapter, FopBench, at, holds, same
+
+together = Chapter(orders=12)
+
+OLD, NEW = b"0123456789" * 3, b"N" * 30
+
+
+async def at_once(bench: FopBench, calls: Iterable[Awaitable[Any]]) -> list[Any]:
+    """Run the calls concurrently and return their replies. An `OSError` is returned in place of its reply."""
+    answers: list[Any] = []
+    for coming in [bench.start(call) for call in calls]:
+        try:
+            answers.append(await coming)
+        except OSError as error:
+            answers.append(error)
+    return answers
+
+
+async def all_done(bench: FopBench, calls: Iterable[Awaitable[Any]]) -> list[Any]:
+    """Like `at_once`, but raise the first `OSError` among the results."""
+    answers = await at_once(bench, calls)
+    for answer in answers:
+        if isinstance(answer, OSError):
+            raise answer
+    return answers
+
+
+@together(needs=Capability.PARTIAL_WRITES)
+async def writes_side_by_side_at_once_are_all_kept(bench: FopBench) -> None:
+    fd = await bench.created()
+    await bench.top.writev(bench.call(), fd, OLD, 0)
+    pieces = {0: b"AA", 2: b"B" * 15, 17: b"C" * 10}
+    await all_done(bench, (bench.top.writev(bench.call(data), fd, data, at) for at, data in pieces.items()))
+    same(await bench.contents(fd.gfid), b"".join(pieces.values()) + OLD[27:], "contents after three writes at once")
+
+
+@together(needs=Capability.PARTIAL_WRITES)
+async def appends_at_once_are_all_kept(bench: FopBench) -> None:
+    gfid = await bench.file()
+    flags = os.O_WRONLY | os.O_APPEND
+    lines = (b"AAA", b"BBB", b"CCC")
+    fds = [await bench.opened(gfid, flags) for _ in lines]
+    writes = (bench.top.writev(bench.call(line), fd, line, 0, flags) for fd, line in zip(fds, lines, strict=True))
+    await all_done(bench, writes)
+    found = await bench.contents(gfid)
+    same(sorted(found[start : start + 3] for start in range(0, len(found), 3)), [*lines], "lines appended at once")
+
+
+@together()
+async def of_several_who_make_the_same_name_one_succeeds(bench: FopBench) -> None:
+    flags = os.O_RDWR | os.O_CREAT | os.O_EXCL
+
+    async def make() -> object:
+        return await bench.top.create(bench.making(), at(ROOT_GFID, b"file"), flags, 0o644, 0, bench.new_fd())
+
+    made = await at_once(bench, [make() for _ in range(3)])
+    refused = [answer.errno for answer in made if isinstance(answer, OSError)]
+    same(refused, [errno.EEXIST] * 2, "errnos of three who create one file with O_EXCL at once")
+
+
+@together()
+async def a_write_is_read_whole_or_not_at_all(bench: FopBench) -> None:
+    fd = await bench.created()
+    await bench.top.writev(bench.call(), fd, OLD, 0)
+    reads = [bench.top.readv(bench.call(), fd, 1000, 0) for _ in range(3)]
+    _, *replies = await all_done(bench, [bench.top.writev(bench.call(), fd, NEW, 0), *reads])
+    for reply in replies:
+        holds(bytes(reply.data) in (OLD, NEW), f"a read during a write found a part of it: {bytes(reply.data)!r}")
+
+
+@together()
+async def who_reads_after_a_write_sees_it_whatever_was_read_meanwhile(bench: FopBench) -> None:
+    fd = await bench.created()
+    await bench.top.writev(bench.call(), fd, OLD, 0)
+    reads = [bench.top.readv(bench.call(), fd, 1000, 0) for _ in range(3)]
+    await all_done(bench, [*reads, bench.top.writev(bench.call(), fd, NEW, 0)])
+    found = bytes((await bench.top.readv(bench.call(), fd, 1000, 0)).data)
+    same(found, NEW, "contents after a write during which others read")

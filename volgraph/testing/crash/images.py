@@ -1,0 +1,163 @@
+"""The contents of a real directory, or of a disk image after a power loss."""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+import stat
+import stat as mode_bits
+from collections.abc import Iterator
+from typing import NamedTuple, TypeAlias
+
+from .model import ROOT, Image, Snapshot
+
+
+class Found(NamedTuple):
+    mode: int
+    """Includes the file type bits."""
+    data: bytes
+    """The contents of a file, or the target of a symlink."""
+    first: str
+    """The object's first path, which is the same for all hard links to it."""
+    xattrs: frozenset[tuple[str, bytes]] = frozenset()
+    """Only filled in for an image."""
+
+    def __str__(self) -> str:
+        if stat.S_ISDIR(self.mode):
+            return "a folder"
+        if stat.S_ISLNK(self.mode):
+            return f"a symlink to {os.fsdecode(self.data)}"
+        return repr(self.data) if len(self.data) <= 60 else f"{self.data[:40]!r}... ({len(self.data)} bytes)"
+
+
+Contents: TypeAlias = dict[str, Found]
+"""Maps each relative path to what is there."""
+
+
+def contents_of_image(image: Image) -> Contents:
+    paths = {ROOT: ""}
+    found: Contents = {}
+    for above, name, thing in image.tree():
+        path = os.path.join(paths[above], os.fsdecode(name))
+        first = paths.setdefault(thing, path)
+        born = image.objects[thing]
+        data = born.target if stat.S_ISLNK(born.mode) else image.data.get(thing, b"")
+        xattrs = frozenset((name, value) for (_, name), value in image.xattrs(thing).items())
+        found[path] = Found(image.attributes.get((thing, "mode"), born.mode), data, first, xattrs)
+    return found
+
+
+def contents_of_folder(folder: str) -> Contents:
+    """Read a real directory tree. Sockets are skipped, because they hold no data."""
+    firsts: dict[int, str] = {}
+    found: Contents = {}
+    for path in _below(folder):
+        st = os.lstat(path)
+        if not stat.S_ISSOCK(st.st_mode):
+            relative = os.path.relpath(path, folder)
+            found[relative] = Found(st.st_mode, _data(path, st.st_mode), firsts.setdefault(st.st_ino, relative))
+    return found
+
+
+def _below(folder: str) -> Iterator[str]:
+    for entry in sorted(os.scandir(folder), key=lambda entry: entry.name):
+        yield entry.path
+        if entry.is_dir(follow_symlinks=False):
+            yield from _below(entry.path)
+
+
+def _data(path: str, mode: int) -> bytes:
+    if stat.S_ISLNK(mode):
+        return os.fsencode(os.readlink(path))
+    if not stat.S_ISREG(mode):
+        return b""
+    with open(path, "rb") as file:
+        return file.read()
+
+
+def differences(one: Contents, other: Contents) -> list[str]:
+    """Return the paths whose mode or data differ. `first` and `xattrs` are not compared."""
+    return sorted(path for path in one.keys() | other.keys() if _plain(one.get(path)) != _plain(other.get(path)))
+
+
+def _plain(found: Found | None) -> tuple[int, bytes] | None:
+    return found and (found.mode, found.data)
+
+
+# --- rebuild ----------------------------------------------------------------------------------------------------------
+# Materialize a disk image, including its sidecar database, in an empty directory.
+
+DATABASE = b".glusterfs/volgraph.sidecar"
+
+
+def rebuild(image: Image, directory: str) -> dict[int, int]:
+    """Write `image` into the empty `directory`, and return a map from inode number to object.
+
+    `image.database` is replaced by a database whose rows refer to the new inodes.
+    """
+    paths = {ROOT: os.fsencode(directory)}
+    for above, name, thing in image.tree():
+        path = paths[above] + b"/" + name
+        if thing in paths:
+            os.link(paths[thing], path, follow_symlinks=False)
+        else:
+            paths[thing] = path
+            _make(image, thing, path)
+    for thing, path in paths.items():
+        _dress(image, thing, path)
+    found = {os.lstat(path).st_ino: thing for thing, path in paths.items()}
+    if (ROOT, b".glusterfs") not in image.entries:
+        image.database = None
+    if image.database is not None:
+        image.database = _moved(image.database, found)
+        with open(paths[ROOT] + b"/" + DATABASE, "wb") as file:
+            file.write(image.database.data)
+    return found
+
+
+def _make(image: Image, thing: int, path: bytes) -> None:
+    born = image.objects[thing]
+    if born.is_dir:
+        os.mkdir(path)
+    elif mode_bits.S_ISLNK(born.mode):
+        os.symlink(born.target, path)
+    elif mode_bits.S_ISREG(born.mode):
+        fd = os.open(path, os.O_CREAT | os.O_EXCL | os.O_WRONLY)
+        os.write(fd, image.data.get(thing, b""))
+        os.close(fd)
+    else:
+        os.mknod(path, born.mode, born.device)
+
+
+def _dress(image: Image, thing: int, path: bytes) -> None:
+    born = image.objects[thing]
+    owner = image.attributes.get((thing, "owner"), born.owner)
+    if owner != (os.geteuid(), os.getegid()):
+        os.chown(path, *owner, follow_symlinks=False)
+    if not mode_bits.S_ISLNK(born.mode):
+        os.chmod(path, mode_bits.S_IMODE(image.attributes.get((thing, "mode"), born.mode)))
+    for (_, key), value in image.xattrs(thing).items():
+        os.setxattr(path, key, value, follow_symlinks=False)
+
+
+def _moved(snapshot: Snapshot, now: dict[int, int]) -> Snapshot:
+    """Return the database with its rows updated to the new inode numbers.
+
+    The row of an object that no longer exists gets an unused inode number.
+    """
+    inode_of = {thing: inode for inode, thing in now.items()}
+    plain = bytearray(snapshot.data)
+    plain[18] = plain[19] = 1  # turn off WAL mode, which an in-memory database does not support
+    database = sqlite3.connect(":memory:", isolation_level=None)
+    try:
+        database.deserialize(bytes(plain))
+        rows = database.execute("SELECT * FROM objects").fetchall()
+        database.execute("BEGIN")
+        database.execute("DELETE FROM objects")
+        for number, (gfid, kind, inode, *places) in enumerate(rows):
+            new = inode_of.get(snapshot.inodes.get(inode, -1), (1 << 62) + number)
+            database.execute("INSERT INTO objects VALUES (?, ?, ?, ?, ?, ?, ?)", (gfid, kind, new, *places))
+        database.execute("COMMIT")
+        return Snapshot(database.serialize(), now)
+    finally:
+        database.close()

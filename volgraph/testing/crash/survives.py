@@ -1,0 +1,445 @@
+"""`survives`, which tests a program that writes files against power loss, I/O errors and a full disk."""
+
+from __future__ import annotations
+
+import errno
+import io
+import logging
+import math
+import os
+import pickle
+import random
+import re
+import shutil
+import sys
+import tempfile
+import threading
+import time
+import warnings
+from collections.abc import Callable, Iterator
+from contextlib import chdir, contextmanager, nullcontext
+from copy import deepcopy
+from inspect import isasyncgen, isawaitable
+from itertools import islice
+from pathlib import Path
+from types import CoroutineType, FunctionType, GeneratorType
+from typing import Any, Literal, TypeAlias
+
+import attrs
+
+from .. import _common
+from .._common import Broken
+from .calls import GoesOnForever, Refusal
+from .images import contents_of_folder, contents_of_image, differences, rebuild
+from .interception import UnseenSyncs, Watch, standing_in
+from .model import ROOT, Born, Ext4Log, Image, Log, Loss, PosixLog, is_legal, losses, read
+from .report import Overdue, Run, deadline, replay_of, told, told_overdue
+
+# --- promise ----------------------------------------------------------------------------------------------------------
+# Snapshot a promise at the time the program makes it.
+
+
+class Promise:
+    """A deep copy of a yielded value, since the program may later mutate a list or dict that it has yielded.
+
+    An object without `__eq__` is unequal to all its copies, so a check guarded by `if SAVED in promised` would never
+    test anything. The check therefore gets the original of such an object, unless the program has since mutated it.
+    """
+
+    def __init__(self, value: Any) -> None:
+        __tracebackhide__ = True
+        copies: dict[int, Any] = {}
+        try:
+            self._copy = deepcopy(value, copies)
+        except Exception as error:
+            raise TypeError(
+                f"survives() copies each promise, as work() may change it later, and cannot copy this"
+                f" {type(value).__name__} ({error}): promise plain data, such as a key and its bytes"
+            ) from error
+        originals = copies.get(id(copies), [])  # deepcopy keeps a list of all the originals under this key
+        self._unique = [
+            (original, copies[id(original)], _state(original))
+            for original in originals
+            if type(original).__eq__ is object.__eq__  # type: ignore[comparison-overlap]  # mypy binds the first
+        ]
+
+    def value(self) -> Any:
+        """Return the value to pass to the check. Call this after the program has finished."""
+        unchanged = {}
+        for original, copy, state in self._unique:
+            if _state(original) == state:
+                unchanged[id(copy)] = original
+            else:
+                warnings.warn(
+                    f"work() changes a {type(original).__name__} after it has promised it, so check() gets a copy,"
+                    " which `in` and `==` do not take for the original: give the class an __eq__, or yield plain data",
+                    stacklevel=1,
+                )
+        return deepcopy(self._copy, unchanged) if unchanged else self._copy
+
+
+class _Pickler(pickle.Pickler):
+    """A pickler that also accepts classes and functions defined locally in a test."""
+
+    def persistent_id(self, obj: Any) -> int | None:
+        return id(obj) if isinstance(obj, type | FunctionType) else None
+
+
+def _state(thing: Any) -> bytes | None:
+    """Return a fingerprint that changes when the object is mutated, or None if the object cannot be pickled."""
+    state = io.BytesIO()
+    try:
+        _Pickler(state).dump(thing)
+    except Exception:
+        return None
+    return state.getvalue()
+
+
+# --- survives (main) --------------------------------------------------------------------------------------------------
+
+Work: TypeAlias = Callable[[Path], Any]
+Check: TypeAlias = Callable[[Path, list[Any]], Any]
+
+LOGS = {"posix": PosixLog, "ext4": Ext4Log}
+REFUSALS = {"fail": errno.EIO, "full": errno.ENOSPC}
+STILL_WRITING = "a thread of work() is still writing: end it before work() ends, as by join()"
+
+_only_one = threading.Lock()
+
+
+@attrs.frozen
+class Survived:
+    """Statistics of a `survives` run that found no violation."""
+
+    calls: int
+    promises: int
+    losses: int
+    """The number of distinct states after a power loss that were checked."""
+    failures: int
+    """The number of runs in which a call failed or the disk was full."""
+    cut_short: bool = False
+    """Whether there were more cases than `most` allows."""
+
+    def __str__(self) -> str:
+        return (
+            f"{self.calls} calls, {self.promises} promises: kept in {self.losses} states after a loss of power,"
+            f" and in {self.failures} runs in which a call failed or the disk was full"
+            + "; there is more to try, with a greater `most`"
+            * self.cut_short
+        )
+
+
+def survives(
+    work: Work,
+    check: Check,
+    *,
+    disk: Literal["posix", "ext4"] = "posix",
+    replay: str = "",
+    seed: int = 0,
+    most: int = 2000,
+    timeout: float = 10.0,
+) -> Survived:
+    """Run `work(folder)`, then call `check(folder, promised)` on each state in which a fault may leave its files.
+
+    `work` is the unmodified program, which writes files below an empty directory. Each value that it yields is promised
+    from that point on; if it does not yield, its return value is promised. `check` restarts the program and raises an
+    exception if a promise is broken.
+
+    The states tried are those after a power loss at any point, after a failure of each call, and after the disk fills
+    up; the latter two are combined with a power loss. `disk="ext4"` assumes the guarantees of ext4, which are stronger
+    than those of POSIX.
+
+    `replay` reruns the one case that a failure printed. `most` limits the number of cases; if there are more, `seed`
+    selects among them.
+
+    A fault must not make the program hang: `work` and `check` fail if they take `timeout` seconds longer than usual.
+    """
+    __tracebackhide__ = True
+    if disk not in LOGS:
+        raise ValueError(f"disk={disk!r}: choose one of {', '.join(map(repr, LOGS))}")
+    if not _common.begin_search():
+        return Survived(0, 0, 0, 0)
+    replay = _common.replay or replay
+    seed = seed if _common.seed is None else _common.seed
+    is_cut = _common.scenes is not None and _common.scenes < most
+    most = most if _common.scenes is None else _common.scenes
+    if most < 1:
+        raise ValueError(f"most={most} would try nothing: choose 1 or more")
+    if not timeout > 0:
+        raise ValueError(f"timeout={timeout}: choose more than 0 seconds, or math.inf for no limit")
+    if not _only_one.acquire(blocking=False):
+        raise RuntimeError("survives() is running already: it watches the whole process, so run one after the other")
+    watch, syncs = Watch(), UnseenSyncs()
+    try:
+        with (
+            tempfile.TemporaryDirectory(prefix="survives-", dir=_quick(), ignore_cleanup_errors=True) as above,
+            standing_in(watch.stand_ins() | syncs.stand_ins()),
+        ):
+            folder = os.path.join(os.path.realpath(above), "folder")
+            trial = _Trial(work, check, watch, syncs, folder, LOGS[disk], most, timeout)
+            if replay:
+                return trial.again(replay)
+            survived = trial.all(random.Random(seed))
+            if is_cut and survived.cut_short:
+                warnings.warn(f"--volgraph-scenes={most} has cut survives() short: there is more to try", stacklevel=2)
+            return survived
+    finally:
+        _only_one.release()
+
+
+def _quick() -> str | None:
+    """Return the fastest place for thousands of small temporary directories, or None for the default.
+
+    This is /dev/shm, unless TMPDIR is set or /dev/shm is unwritable or short of space.
+    """
+    memory = "/dev/shm"
+    if "TMPDIR" in os.environ or not os.access(memory, os.W_OK) or shutil.disk_usage(memory).free < 1 << 30:
+        return None
+    return memory
+
+
+@attrs.define(eq=False)
+class _Trial:
+    work: Work
+    check: Check
+    watch: Watch
+    syncs: UnseenSyncs
+    folder: str
+    kind: type[Log]
+    most: int
+    seconds: float
+    """The time limit for `work` or `check` after a fault."""
+    _met: set[Any] = attrs.field(factory=set)
+    _threads: list[threading.Thread] = attrs.field(factory=threading.enumerate)
+    """The threads that existed before the program started."""
+
+    def all(self, rng: random.Random) -> Survived:
+        __tracebackhide__ = True
+        began = time.monotonic()
+        whole = self.run()
+        if not whole.log.effects:
+            raise ValueError(
+                "work() has written nothing below the folder that it gets, so there is nothing to lose: hand the folder"
+                " on to the program"
+            )
+        every = range(1, whole.log.calls + 1)
+        end = Loss(whole.log.calls)
+        if error := self._fault(whole, end, is_first=True):
+            error.add_note("survives: nothing was lost yet, and no call failed: `work` and `check` do not agree")
+            raise error
+        self.seconds += 4 * (time.monotonic() - began)  # do not mistake a slow program for a hung one
+        self._met.add(self._key(whole, end))
+        power = self._try(whole, losses(whole.log, every, rng), self.most // 2)
+        refusals = [(kind, number) for number in every for kind in REFUSALS]
+        cut_short = power == self.most // 2 or len(refusals) > self.most // 8
+        if len(refusals) > self.most // 8:
+            refusals = sorted(rng.sample(refusals, self.most // 8))
+        for refusal in refusals:
+            run = self.run(*refusal)
+            self._try(run, losses(run.log, [run.log.calls], rng), 4)
+        return Survived(whole.log.calls, len(whole.promises), power, len(refusals), cut_short)
+
+    def again(self, text: str) -> Survived:
+        __tracebackhide__ = True
+        refused = re.match(r"(fail|full) (\d+) ", text)
+        run = self.run(refused[1], int(refused[2])) if refused else self.run()
+        loss = read(text[refused.end() if refused else 0 :], run.log, [call.text for call in run.calls])
+        durable = run.log.pinned(loss.calls)
+        page = None if loss.page and loss.page.write in durable else loss.page
+        self._judge(run, attrs.evolve(loss, lost=loss.lost - durable, page=page))
+        return Survived(run.log.calls, len(run.promises), not refused, bool(refused))
+
+    # --- running ------------------------------------------------------------------------------------------------------
+
+    def run(self, refused: str = "", number: int = 0) -> Run:
+        """Run the program in an empty directory. If `refused` is given, inject that fault at call `number`."""
+        __tracebackhide__ = True
+        self._empty()
+        st = os.stat(self.folder)
+        log = self.kind(Image({ROOT: Born(st.st_mode, (st.st_uid, st.st_gid))}))
+        refusal = Refusal(number, REFUSALS[refused]) if refused else None
+        run = Run(log, (refused, number) if refused else ())
+        most = 10 * number + 1000 if refused else sys.maxsize
+        with (
+            self.watch.following(self.folder, log, {st.st_ino: ROOT}, refusal, most),
+            self.syncs.noted_in(run.unseen_syncs),
+            _errors_expected() if refused else nullcontext(),
+            chdir(os.getcwd()),  # restores the working directory on exit
+        ):
+            run.calls = self.watch.calls
+            promises = self._work(run)
+        self._compare(run)
+        run.promises = [(calls, promise.value()) for calls, promise in promises]
+        return run
+
+    def _work(self, run: Run) -> list[tuple[int, Promise]]:
+        """Run `work` and return its promises, each with the number of calls that preceded it."""
+        __tracebackhide__ = True
+        promises = []
+        try:
+            with deadline(self.seconds if run.refusal else math.inf):
+                for promise in _promises(self.work(Path(self.folder))):
+                    promises.append((run.log.calls, Promise(promise)))
+        except Overdue as error:
+            end = Loss(len(run.calls))
+            raise self._broken(told_overdue(run, end, error), run, end) from None
+        except GoesOnForever:
+            run.end = "tries again for ever"
+        except (Exception, SystemExit) as error:
+            if not run.refusal:
+                raise
+            run.end = f"ends with {type(error).__name__}: {error}"
+        return promises
+
+    def _compare(self, run: Run) -> None:
+        """Raise `ValueError` if the directory does not match the log."""
+        __tracebackhide__ = True
+        with self._undisturbed():
+            there = contents_of_folder(self.folder)
+            for path in there:
+                self.watch.look_at(path, os.lstat(os.path.join(self.folder, path)))
+        expected = contents_of_image(run.log.image(range(len(run.log.effects))))
+        strange = differences(expected, there) or sorted(self.watch.unseen)
+        if strange:
+            names = ", ".join(strange[:5]) + " and others" * (len(strange) > 5)
+            error = ValueError(
+                f"{names}: changed past Python's file functions, by sqlite3, mmap, a child process, io.FileIO or a"
+                " library in C. survives() cannot know what a loss of power does to such a file. Give the library an"
+                ' open file: `with open(folder / "t.parquet", "wb") as file: table.to_parquet(file)`. If it writes past'
+                " an open file too, as numpy.save does, give it an io.BytesIO, and write the bytes of that to the file"
+                " yourself. If it takes neither, keep its files out of the folder, and test the rest"
+            )
+            if self._goes_on():
+                error.add_note("survives: or a thread that work() has left behind is still writing")
+            raise error
+
+    def _empty(self) -> None:
+        if os.path.lexists(self.folder):
+            with self._undisturbed():
+                shutil.rmtree(self.folder)
+        os.mkdir(self.folder)
+
+    @contextmanager
+    def _undisturbed(self) -> Iterator[None]:
+        try:
+            yield
+        except OSError as error:
+            if self._goes_on():
+                raise RuntimeError(STILL_WRITING) from error
+            raise
+
+    def _goes_on(self) -> bool:
+        """Return whether the program has left a thread running."""
+        return any(thread not in self._threads for thread in threading.enumerate())
+
+    # --- checking -----------------------------------------------------------------------------------------------------
+
+    def _try(self, run: Run, every: Iterator[Loss], most: int) -> int:
+        """Check up to `most` cases that have not been seen before, and return how many were checked."""
+        __tracebackhide__ = True
+        tried = 0
+        for loss in islice(every, 20 * most):
+            key = self._key(run, loss)
+            if key not in self._met:
+                self._met.add(key)
+                self._judge(run, loss)
+                tried += 1
+                if tried == most:
+                    break
+        return tried
+
+    def _key(self, run: Run, loss: Loss) -> Any:
+        """Return a key that is equal for two cases if `check` cannot distinguish them."""
+        return frozenset(contents_of_image(loss.image(run.log)).items()), repr(run.promised(loss.calls))
+
+    def _judge(self, run: Run, loss: Loss) -> None:
+        __tracebackhide__ = True
+        error = self._fault(run, loss)
+        if error is None:
+            return
+        loss, error = self._smaller(run, loss, error)
+        raise self._broken(told(run, loss, error, self._does_ext4_keep_it(run, loss)), run, loss) from error
+
+    def _broken(self, story: str, run: Run, loss: Loss) -> Broken:
+        replay = replay_of(run, loss)
+        return Broken(story.replace(f"{self.folder}/", ""), replay, f"survives(..., replay={replay!r})")
+
+    def _does_ext4_keep_it(self, run: Run, loss: Loss) -> bool:
+        """Return whether ext4 rules out this loss. Finding out requires running the program again."""
+        if self.kind is Ext4Log or not loss.harmed:
+            return False
+        self.kind = Ext4Log
+        log = self.run(*run.refusal).log
+        return not is_legal(log, loss)
+
+    def _fault(self, run: Run, loss: Loss, is_first: bool = False) -> BaseException | None:
+        """Run `check` on the state after `loss`, and return the exception that it raised, or None.
+
+        The first check has no deadline, because it measures how long a check normally takes.
+        """
+        __tracebackhide__ = True
+        image = loss.image(run.log)
+        self._empty()
+        with self._undisturbed():
+            objects = rebuild(image, self.folder)
+        log = Log(attrs.evolve(image, objects=dict(image.objects)))
+        with self.watch.following(self.folder, log, objects), chdir(os.getcwd()):
+            try:
+                with deadline(math.inf if is_first else self.seconds):
+                    answer = self.check(Path(self.folder), run.promised(loss.calls))
+            except BaseException as error:
+                # `Failed` is raised by pytest.fail and pytest.raises.
+                if isinstance(error, (Exception, SystemExit)) or type(error).__name__ == "Failed":
+                    return error
+                raise
+        if isawaitable(answer) or isasyncgen(answer):
+            if isinstance(answer, CoroutineType):
+                answer.close()
+            raise TypeError("check() is async: call asyncio.run() in it")
+        if answer is not None:
+            raise TypeError(f"check() must raise an error, such as by `assert`; it returned {answer!r}")
+        return None
+
+    def _smaller(self, run: Run, loss: Loss, error: BaseException) -> tuple[Loss, BaseException]:
+        """Shrink the loss to the effects that must be lost for the check to fail."""
+        for number in sorted(loss.lost):  # in ascending order, so that dependencies are restored first
+            less = attrs.evolve(loss, lost=loss.lost - {number})
+            if is_legal(run.log, less) and (fault := self._fault(run, less)):
+                loss, error = less, fault
+        return loss, error
+
+
+@contextmanager
+def _errors_expected() -> Iterator[None]:
+    """Silence the side effects of injected errors.
+
+    These are exceptions in threads, log handlers and finalizers that close files, and warnings about unclosed files.
+    """
+
+    def nothing(_: Any) -> None: ...
+
+    before = sys.unraisablehook, threading.excepthook, logging.raiseExceptions
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore", ResourceWarning)
+        try:
+            sys.unraisablehook, threading.excepthook, logging.raiseExceptions = nothing, nothing, False
+            yield
+        finally:
+            sys.unraisablehook, threading.excepthook, logging.raiseExceptions = before
+
+
+def _promises(answer: Any) -> Iterator[Any]:
+    __tracebackhide__ = True
+    if isinstance(answer, GeneratorType):
+        yield from answer
+    elif isasyncgen(answer):
+        raise TypeError(
+            "work() is async: make it a plain `def` that runs each step by asyncio.run(), or by the run() of one"
+            " asyncio.Runner, and yields between the steps"
+        )
+    elif isawaitable(answer):
+        if isinstance(answer, CoroutineType):
+            answer.close()
+        raise TypeError("work() is async: call asyncio.run() in it")
+    else:
+        yield answer

@@ -1,0 +1,464 @@
+"""Check with random steps that a stack behaves like a plain directory.
+
+    testing.like_a_directory(lambda child: Meter("meter", [child]))
+
+Each step runs on a volume over the stack and, as the same user, on a real directory. Results, errnos, contents,
+attributes, listings and extended attributes must match after each step; `rules` declares every exception. A failure
+shows the shortest sequence of steps found that causes the difference, as Python code that replays it.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import shutil
+import tempfile
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from typing import Any
+
+import anyio
+import attrs
+from hypothesis import HealthCheck, Phase, given, settings
+from hypothesis import seed as seeded
+
+from volgraph.graph import Translator
+from volgraph.opening import open as open_volume
+from volgraph.translators.storage.base import RESERVED_IN_ROOT
+from volgraph.translators.storage.memory import Memory
+from volgraph.vfs.resolver import components
+from volgraph.volume import Volume
+
+from .._common import made_by
+from .reference import SEEKS, PlainDirectory
+from .rules import OPTIONAL, REFUSALS, Differs, Entries, LeftOut, Outcome, judge, judge_listings, judge_sought, shown
+from .steps import (
+    MODES,
+    NEEDS_A_FILE,
+    OPEN_TO_THE_OWNER,
+    OPERATIONS,
+    SLOTS,
+    STEPS_OF_A_PLAN,
+    WHERE_OWNERS_COUNT,
+    Plan,
+    Scene,
+    Step,
+    plans,
+)
+from .subject import StackedDirectory
+
+# --- machine ----------------------------------------------------------------------------------------------------------
+# Run each step on the stack and on the plain directory, and compare the two.
+
+REAL_PATH_BYTES_MAX = 3800
+
+
+@attrs.define
+class Tally:
+    """Counts per operation of the steps that ran (`steps`) and of those that succeeded (`done`)."""
+
+    steps: Counter[str] = attrs.field(factory=Counter)
+    done: Counter[str] = attrs.field(factory=Counter)
+    refused: Counter[str] = attrs.field(factory=Counter)
+    """Optional operations that the stack rejected with EOPNOTSUPP or EXDEV."""
+    left_out: Mapping[str, str] = attrs.field(factory=dict)
+    """What the caller excluded, and why."""
+
+    @property
+    def total(self) -> int:
+        return self.steps.total()
+
+    def __str__(self) -> str:
+        told = f"{self.total} steps of {len(self.steps)} kinds, {self.done.total()} without an error"
+        told += f"; not built: {', '.join(sorted(self.refused))}" if self.refused else ""
+        return "\n".join([told, *(f"left out: {what}: {why}" for what, why in self.left_out.items())])
+
+
+@attrs.define(eq=False)
+class Machine:
+    """Runs each step on both sides and compares the outcomes."""
+
+    plain: PlainDirectory
+    stack: StackedDirectory
+    tally: Tally
+    left_out: LeftOut
+    history: list[Step] = attrs.field(factory=list)
+    possible: list[str] = attrs.field(factory=list)
+    owner_counts: bool = True
+    """Whether the stack enforces permissions on an unprivileged user as the kernel does."""
+    _steady: dict[int, Entries] = attrs.field(factory=dict)
+    _paths: tuple[list[bytes], list[bytes]] | None = None
+    _lead_out: bool = False
+    """Whether a symlink was created that may point outside the directory."""
+
+    @property
+    def _real_root(self) -> bytes:
+        return os.path.realpath(self.plain.root)
+
+    async def get_ready(self) -> None:
+        """Make the two roots match, and exclude operations that cannot be compared in this environment."""
+        volume = self.stack.volume
+        await volume.chown("/", os.geteuid(), os.getegid())
+        await volume.chmod("/", 0o755)
+        await volume.utime("/")
+        self.owner_counts = os.geteuid() == 0 or await self._owner_counts(volume)
+        refused = set() if self.owner_counts else set(WHERE_OWNERS_COUNT)
+        refused |= _not_done_here(self.plain)
+        self.possible = [each for each in OPERATIONS if each not in refused]
+
+    async def _owner_counts(self, volume: Volume) -> bool:
+        await volume.write_bytes("/probe", b"")
+        await volume.chmod("/probe", 0)
+        try:
+            await volume.read_bytes("/probe")
+        except PermissionError:
+            return True
+        finally:
+            await volume.unlink("/probe")
+        return False
+
+    def scene(self, plan: Plan) -> Callable[[], Scene]:
+        names, root = plan.names, os.geteuid() == 0
+        modes = MODES if self.owner_counts else OPEN_TO_THE_OWNER
+        owners = (0, 1, 1000, -1) if root else (-1, os.geteuid(), 0)
+
+        def now() -> Scene:
+            directories, others = self._known()
+            return Scene(
+                names, directories, others, modes, root, owners, list(self.plain.files), list(self.plain.streams)
+            )
+
+        return now
+
+    def _known(self) -> tuple[list[bytes], list[bytes]]:
+        if self._paths is None:
+            found = list(self.plain.walk())
+            directories = [b"", *(path for path, directory in found if directory)]
+            self._paths = directories, [path for path, directory in found if not directory]
+        return self._paths
+
+    # --- one step ----------------------------------------------------------------------------------------------------
+
+    async def make(self, step: Step) -> None:
+        if step[0] in self.left_out.reasons or self._leads_out(step):
+            return
+        self.history.append(step)
+        stack = await self._on_stack(step)
+        if stack.code in REFUSALS and step[0] in OPTIONAL:
+            self.tally.refused[step[0]] += 1
+            return
+        plain = self._on_plain(step)
+        self.tally.steps[step[0]] += 1
+        self.tally.done[step[0]] += not plain.code
+        await self._judge(step, plain, stack)
+        if step[0] in NAMES_CHANGE:
+            self._paths = None
+        if step[0] not in ASK_ONLY:
+            await self._compare_around(step)
+        if step[0] == "list_start" and not plain.code:
+            self._steady[step[1]] = self.plain.entries_in(step[1])
+        if self.plain.streams:
+            judge_listings(self.plain, self.stack, self._steady)
+
+    async def _judge(self, step: Step, plain: Outcome, stack: Outcome) -> None:
+        if step[0] == "seek" and SEEKS[step[3]] in (os.SEEK_DATA, os.SEEK_HOLE) and step[1] in self.plain.files:
+            judge_sought(step, plain, stack, self.plain)
+            self.plain.seek(step[1], 0, 0)
+            await self.stack.seek(step[1], 0, 0)
+        else:
+            judge(step, plain, stack)
+
+    async def _on_stack(self, step: Step) -> Outcome:
+        try:
+            return self._outcome(step, await getattr(self.stack, step[0])(*step[1:]))
+        except OSError as error:
+            return Outcome(code=error.errno or -1)
+        except Exception as error:
+            raise Differs(f"{shown(step)}: the stack raised {error!r}") from error
+
+    def _on_plain(self, step: Step) -> Outcome:
+        try:
+            return self._outcome(step, getattr(self.plain, step[0])(*step[1:]))
+        except OSError as error:
+            return Outcome(code=error.errno or -1)
+
+    def _outcome(self, step: Step, value: Any) -> Outcome:
+        """Return a step's outcome without the parts that are excluded from comparison."""
+        if not self.left_out.reasons:
+            return Outcome(value)
+        if step[0] in ("listdir", "scandir") and os.path.realpath(self.plain.at(step[1])) == self._real_root:
+            value = self.left_out.of_the_root(value)
+        return Outcome(self.left_out.compared(value))
+
+    def _leads_out(self, step: Step) -> bool:
+        """Return whether the step must be skipped.
+
+        That is the case if a path leaves the directory (a volume has nothing above its root), enters a brick's internal
+        files, or is too long for the kernel. It is also the case if an unprivileged user would remove search permission
+        from the root, which would make the brick itself inaccessible.
+        """
+        paths = _paths_of(step)
+        if step[0] == "symlink" and (b".." in step[1] or RESERVED_IN_ROOT in step[1]):
+            self._lead_out = True
+        if any(len(self.plain.root) + len(path) > REAL_PATH_BYTES_MAX for path in paths):
+            return True
+        if any(components(path)[:1] == [RESERVED_IN_ROOT] for path in paths):
+            return True
+        if step[0] == "chmod" and not step[2] & 0o100 and os.path.realpath(self.plain.at(step[1])) == self._real_root:
+            return os.geteuid() != 0
+        if not self._lead_out and not any(b"/../" in path or RESERVED_IN_ROOT in path for path in paths):
+            return False
+        inside, reserved = self._real_root + b"/", self._real_root + b"/" + RESERVED_IN_ROOT + b"/"
+        meant = [os.path.realpath(self.plain.at(path)) + b"/" for path in paths]
+        return any(not path.startswith(inside) or path.startswith(reserved) for path in meant)
+
+    # --- comparing ----------------------------------------------------------------------------------------------------
+
+    async def _compare_around(self, step: Step) -> None:
+        """Compare the objects that a step names, and their parent directories.
+
+        For open files, also compare the contents: a stack that caches reads must invalidate them after a change.
+        """
+        around = {path for path in _paths_of(step) if path}
+        around |= {os.path.dirname(path) for path in around}
+        for path in sorted(around):
+            await self._compare("lstat", path)
+        for slot in (step[1], step[3]) if step[0] == "copy" else step[1:2]:
+            if isinstance(slot, int) and slot in self.plain.files:
+                await self._compare("fstat", slot)
+                await self._compare("pread", slot, 1 << 20, 0)
+
+    async def _compare(self, *step: object) -> None:
+        if not self._leads_out(step):
+            judge(step, self._on_plain(step), await self._on_stack(step))
+
+    async def compare_all(self) -> None:
+        """Compare every entry with its attributes, contents and xattrs, and all open files and listings."""
+        self._paths = None
+        directories, others = self._known()
+        for path in directories:
+            await self._compare("scandir", path)
+        for path in others:
+            for question in ("lstat", "readlink", "read_bytes"):
+                await self._compare(question, path)
+        if "listxattr" in self.possible:
+            for path in [*directories, *others]:
+                await self._compare("listxattr", path, False)
+        for slot in self.plain.files:
+            await self._compare("fstat", slot)
+            await self._compare("pread", slot, 1 << 20, 0)
+        await self._compare_identities(others)
+        for stream in self.plain.streams:
+            while not self.stack.streams[stream].end:
+                await self._compare("list_more", stream, 1 << 16)
+        judge_listings(self.plain, self.stack, self._steady)
+
+    async def _compare_identities(self, paths: list[bytes]) -> None:
+        """Check that two paths are hard links to one object on one side exactly when they are on the other."""
+        pairs: dict[int, int] = {}
+        for path in paths:
+            with suppress(PermissionError):
+                plain, stack = self.plain.ino(path), await self.stack.ino(path)
+                if pairs.setdefault(plain, stack) != stack:
+                    raise Differs(f"{path!r} and another name are one object in the directory, and two in the stack")
+        if len(set(pairs.values())) < len(pairs):
+            raise Differs("two objects of the directory have one inode number in the stack")
+
+
+WITHOUT_A_PATH = NEEDS_A_FILE | {"umask", "list_more"}
+PATH_IS_SECOND = frozenset(("open", "list_start", "symlink"))
+NAMES_CHANGE = frozenset(("mkdir", "makedirs", "mknod", "symlink", "link", "rename", "unlink", "rmdir", "open"))
+NAMES_CHANGE |= {"write_bytes", "chmod"}
+"""Steps that may change which paths exist or are reachable. chmod can make a directory accessible or inaccessible."""
+ASK_ONLY = frozenset(("stat", "lstat", "readlink", "access", "statvfs", "read_bytes", "listdir", "scandir"))
+ASK_ONLY |= {"list_start", "list_more", "getxattr", "listxattr", "close", "pread", "read", "seek", "fstat", "fsync"}
+
+
+def _paths_of(step: Step) -> tuple[bytes, ...]:
+    if step[0] in WITHOUT_A_PATH:
+        return ()
+    if step[0] in PATH_IS_SECOND:
+        return (step[2],)
+    return step[1:3] if step[0] in ("rename", "link") else (step[1],)
+
+
+def _not_done_here(plain: PlainDirectory) -> set[str]:
+    """Return the operations that the plain directory's file system does not support."""
+    probe = b"probe"
+    plain.write_bytes(probe, b"1")
+    plain.open(SLOTS, probe, "r+b", 0)
+    refused: set[str] = set()
+    for name, *args in (
+        ("reserve", SLOTS, False, 0, 1),
+        ("punch", SLOTS, 0, 1),
+        ("zero", SLOTS, 0, 1),
+        ("copy", SLOTS, 0, SLOTS, 8, 1),
+        ("setxattr", probe, "user.probe", b"1", 0, True),
+    ):
+        try:
+            getattr(plain, name)(*args)
+        except OSError as error:
+            if error.errno not in (errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL):
+                raise
+            refused |= {"setxattr", "getxattr", "listxattr", "removexattr"} if name == "setxattr" else {name}
+    plain.close(SLOTS)
+    plain.unlink(probe)
+    return refused
+
+
+# --- runs (main) ------------------------------------------------------------------------------------------------------
+
+SECONDS_MAX = 60.0
+"""The time limit for one sequence of steps."""
+REPLAYS_MAX = 400
+"""The maximum number of shorter sequences tried while shrinking."""
+
+
+def like_a_directory(
+    factory: Callable[[Translator], Translator],
+    *,
+    brick: Callable[[], Translator] = lambda: Memory("brick"),
+    steps: int = 2000,
+    backend: str = "asyncio",
+    seed: int | None = None,
+    directory: Callable[[], str | os.PathLike[str]] | None = None,
+    folder: str | os.PathLike[str] | None = None,
+    replay: Iterable[Step] | None = None,
+    without: Mapping[str, str] | None = None,
+) -> Tally:
+    """Run about `steps` random steps on both `factory(brick())` and a directory, and compare the results.
+
+    Both sides are recreated about every sixty steps. Each call of `brick` must return an empty brick and each call of
+    `directory` an empty directory, or else the two must have equal contents. Without `directory`, a temporary one is
+    created in `folder`. If `seed` is None, the Hypothesis profile chooses it. `replay` runs only the given steps. Raise
+    an `AssertionError` that shows the first difference and the steps that cause it.
+
+    `without` names the things to exclude, each with a reason. A key is a kind of step, such as `unlink`;
+    `nlink`, the link count; or `/name`, an entry that the translator keeps in the root.
+    """
+    __tracebackhide__ = True
+    left_out = LeftOut({} if without is None else without)
+    place = directory or (lambda: tempfile.mkdtemp(prefix="like-", dir=folder))
+    runner = _Runner(lambda: made_by(factory, brick()), backend, place, left_out, Tally(left_out=left_out.reasons))
+    if replay is not None:
+        _, differs = runner.run(_these(list(replay)))
+        if differs is not None:
+            raise differs
+        return runner.tally
+    found: list[tuple[list[Step], Differs]] = []
+
+    def play(plan: Plan) -> None:
+        """Record a difference without failing the example, because `_shortest` does the shrinking, not Hypothesis."""
+        if found or runner.tally.total >= steps:
+            return
+        history, differs = runner.run(lambda machine: plan.play(machine.possible, machine.scene(plan)))
+        if differs is not None:
+            found.append((history, differs))
+
+    drawn = given(plans())(play)
+    examples = 1 + 2 * steps // STEPS_OF_A_PLAN[0]  # twice as many as needed, because some steps are skipped
+    quiet = settings(
+        max_examples=examples,
+        deadline=None,
+        database=None,
+        phases=(Phase.generate,),
+        suppress_health_check=list(HealthCheck),
+    )
+    quiet(drawn if seed is None else seeded(seed)(drawn))()
+    if found:
+        raise _told(runner, *found[0])
+    return runner.tally
+
+
+def _told(runner: _Runner, history: list[Step], differs: Differs) -> AssertionError:
+    shortest, difference = _shortest(runner, history, differs)
+    lines = "".join(f"    {shown(step)},\n" for step in shortest)
+    without = f"without={dict(runner.left_out.reasons)}, " if runner.left_out.reasons else ""
+    return AssertionError(
+        f"{difference}\n\nTo do it again, with the same factory and brick:\n\n"
+        f"testing.like_a_directory(factory, brick=brick, {without}replay=[\n{lines}])"
+    )
+
+
+def _shortest(runner: _Runner, history: list[Step], differs: Differs) -> tuple[list[Step], Differs]:
+    """Remove steps, first in large chunks and then one by one, as long as a difference remains."""
+    shortest, size, left = history, len(history) // 2, REPLAYS_MAX
+    while size and left:
+        at, shorter = len(shortest) - size, False
+        while at > -size and left:
+            left -= 1
+            rest = shortest[: max(at, 0)] + shortest[at + size :]
+            try:
+                done, again = runner.run(_these(rest))
+            except StopIteration:  # `directory` has run out of directories
+                return shortest, differs
+            if again is not None:
+                shortest, differs, shorter = done, again, True
+                at = min(at, len(shortest))
+            at -= size
+        if not (shorter and size == 1):
+            size //= 2
+    return shortest, differs
+
+
+def _these(steps: list[Step]) -> Callable[[Machine], Iterator[Step]]:
+    return lambda machine: iter(steps)
+
+
+@attrs.define
+class _Runner:
+    """Creates a new stack and a new directory, and runs steps on both."""
+
+    make: Callable[[], Translator]
+    backend: str
+    directory: Callable[[], str | os.PathLike[str]]
+    left_out: LeftOut
+    tally: Tally
+
+    def run(self, source: Callable[[Machine], Iterator[Step]]) -> tuple[list[Step], Differs | None]:
+        """Return the steps that ran, and the difference that stopped them, if any."""
+        with _removed(self.directory()) as root, _umask(0o022):
+            return anyio.run(self._run, os.fsencode(root), source, backend=self.backend)
+
+    async def _run(self, root: bytes, source: Callable[[Machine], Iterator[Step]]) -> tuple[list[Step], Differs | None]:
+        plain = PlainDirectory(root)
+        differs: Differs | None = None
+        async with open_volume(self.make()) as volume:
+            machine = Machine(plain, StackedDirectory(volume), self.tally, self.left_out)
+            try:
+                with anyio.fail_after(SECONDS_MAX):
+                    await machine.get_ready()
+                    for step in source(machine):
+                        await machine.make(step)
+                    await machine.compare_all()
+            except Differs as error:  # not propagated, because a graph wraps exceptions from its body
+                differs = error
+            except TimeoutError:
+                differs = Differs(f"no end after {SECONDS_MAX:g} s")
+            finally:
+                plain.close_all()
+        return machine.history, differs
+
+
+@contextmanager
+def _removed(root: str | os.PathLike[str]) -> Iterator[str | os.PathLike[str]]:
+    """Remove the directory after the block."""
+    try:
+        os.chmod(root, 0o755)
+        yield root
+    finally:
+        for above, directories, _ in os.walk(root):  # top-down, so each is made accessible before it is entered
+            for name in directories:
+                with suppress(OSError):
+                    os.chmod(os.path.join(above, name), 0o700)
+        shutil.rmtree(root, ignore_errors=True)
+
+
+@contextmanager
+def _umask(mask: int) -> Iterator[None]:
+    before = os.umask(mask)
+    try:
+        yield
+    finally:
+        os.umask(before)

@@ -1,0 +1,447 @@
+"""The servers of a simulated cluster: one host for each brick and served node, which can be killed and restarted."""
+
+from __future__ import annotations
+
+import os
+import random
+import tempfile
+from collections import Counter
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from contextlib import asynccontextmanager, suppress
+from functools import partial
+from itertools import count
+from types import MappingProxyType
+from typing import Any
+
+import anyio
+import anyio.abc
+import attrs
+
+from volgraph.daemon.schedule import look_for_stale_copies
+from volgraph.graph import Graph, ReplyFuture, Seams, Translator
+from volgraph.sharing.client import Attached, Outliving
+from volgraph.sharing.fingerprint import described
+from volgraph.sharing.rpc import socket_of
+from volgraph.sharing.server import DoorServer
+from volgraph.translators.cluster.afr import Afr
+from volgraph.translators.debug.delay_gen import DelayGen
+from volgraph.translators.protocol.client.client import Client
+from volgraph.translators.protocol.server.server import Server
+from volgraph.translators.storage.changelog import INDEXES
+from volgraph.translators.storage.memory import Fault as Failing
+from volgraph.translators.storage.memory import Faults, Keep, Memory, MemoryStore
+from volgraph.translators.storage.memory.inode import PAGE
+from volgraph.translators.storage.posix.disk.lockfile import FOLDER
+
+from ..runtime.loop import call_later
+from ..runtime.network import SimClock, SimNetwork, simulated
+from ..runtime.transcript import note
+from .history import LeftBehind
+from .plan import Fault, Go, Tree, build
+
+PORT = 24007
+DISK_BYTES = 1 << 30
+SICK_CALLS = 1000
+"""The maximum number of calls that fail on a faulty disk."""
+
+
+@attrs.define(eq=False)
+class BrickHost:
+    """A process that serves one brick. Its store outlives the process."""
+
+    name: str
+    network: SimNetwork
+    seams: Seams
+    rng: random.Random
+    store: MemoryStore = attrs.field(factory=lambda: MemoryStore(journal=True, faults=Faults({})))
+    full: bool = False
+    """Whether the disk is full."""
+    node: Memory | None = None
+    """The brick translator, while the process is running."""
+    _stop: ReplyFuture[None] = attrs.field(factory=ReplyFuture)
+    _stopped: ReplyFuture[None] = attrs.field(factory=ReplyFuture)
+
+    @property
+    def running(self) -> bool:
+        return self.node is not None
+
+    def left(self) -> LeftBehind:
+        """Return the current state of the brick."""
+        store = self.store
+        locks = 0 if self.node is None else self.node.locks.held + self.node.locks.waiting
+        open_fds = sum(inode.open_fds for inode in (*store.inodes.values(), *store.unlinked.values()))
+        listed = set().union(*(store.index[index] for index in INDEXES))
+        return LeftBehind(locks, open_fds, store.image(), store.marks(), frozenset(store.marks().keys() - listed))
+
+    async def run(self, *, task_status: anyio.abc.TaskStatus[None]) -> None:
+        """Serve until `kill` or `stop`."""
+        self._stop, self._stopped = ReplyFuture(), ReplyFuture()
+        self.node = Memory(self.name, store=self.store)
+        self.fill(self.full)
+        try:
+            async with Graph(server_of(self.node), self.seams):
+                task_status.started()
+                await self._stop
+        finally:
+            self.node = None
+            self._stopped.resolve(None)
+
+    async def kill(self, keep: Keep) -> None:
+        """Simulate SIGKILL if `keep` is "all", and a power loss otherwise."""
+        if self.node is None:
+            return
+        note(f"kill {self.name} keeping {keep}")
+        self.network.crash(self.name)
+        self.node.crash(keep, self.rng)
+        await self.stop()
+
+    def fill(self, full: bool) -> None:
+        """Make the disk full, or restore its free space."""
+        self.full = full
+        if self.node is not None:
+            self.node.size_limit = max(1, self.store.pages) * PAGE if full else DISK_BYTES
+
+    def sicken(self, every: int, code: int) -> None:
+        """Make every `every`-th call to the disk fail, until `cure`."""
+        assert self.store.faults is not None
+        first = self.store.faults.calls + every
+        self.store.faults.plan = {first + number * every: Failing(code) for number in range(SICK_CALLS)}
+
+    def cure(self) -> None:
+        assert self.store.faults is not None
+        self.store.faults.plan = {}
+
+    async def stop(self) -> None:
+        if self.node is not None:
+            self._stop.resolve(None)
+            await self._stopped
+
+
+@attrs.define(eq=False)
+class InnerHost:
+    """The process of a served node. It has no state of its own, and heals its mirrors as `volgraph serve` does."""
+
+    name: str
+    network: SimNetwork
+    seams: Seams
+    new_top: Callable[[], Translator]
+    graph: Graph | None = None
+    _stop: ReplyFuture[None] = attrs.field(factory=ReplyFuture)
+    _stopped: ReplyFuture[None] = attrs.field(factory=ReplyFuture)
+
+    @property
+    def running(self) -> bool:
+        return self.graph is not None
+
+    async def run(self, *, task_status: anyio.abc.TaskStatus[None]) -> None:
+        """Serve until `kill` or `stop`."""
+        self._stop, self._stopped = ReplyFuture(), ReplyFuture()
+        self.network.revive(self.name)
+        self.graph = Graph(server_of(self.new_top()), self.seams)
+        try:
+            async with self.graph:
+                look_for_stale_copies(self.graph)
+                task_status.started()
+                await self._stop
+        finally:
+            self.graph = None
+            self._stopped.resolve(None)
+
+    async def kill(self, keep: Keep = "all") -> None:
+        """Exit as on SIGKILL: nothing that the graph sends from now on arrives. There is no disk to `keep`."""
+        if self.running:
+            note(f"kill {self.name}")
+            self.network.die(self.name)
+            await self.stop()
+
+    async def stop(self) -> None:
+        if self.running:
+            self._stop.resolve(None)
+            await self._stopped
+
+
+def server_of(top: Translator) -> Server:
+    return Server(f"{top.name}-server", [top], listen_port=PORT, bind_address="0.0.0.0", auth={top.name: "*"})
+
+
+def to_brick(name: str, **options: Any) -> Client:
+    """Return a protocol/client for the brick or served node `name`."""
+    return Client(name, remote_host=name, remote_port=PORT, remote_subvolume=name, **options)
+
+
+class Cluster:
+    """All servers of a tree, on one network. `hosts` holds the bricks' servers, and `inner` the served nodes'."""
+
+    link_options: Mapping[str, Any] = MappingProxyType({})
+    """The options of every protocol/client."""
+
+    def __init__(self, tree: Tree, seed: int, tasks: anyio.abc.TaskGroup) -> None:
+        self.tree = tree
+        self.network = SimNetwork(seed)
+        self.seed = seed
+        self._tasks = tasks
+        self.hosts = {
+            name: BrickHost(
+                name, self.network, simulated(seed, name, self.network), random.Random(f"{seed}/{name}/disk")
+            )
+            for name in tree.bricks()
+        }
+        self.inner = {
+            name: InnerHost(name, self.network, simulated(seed, name, self.network), partial(self._build_served, top))
+            for name, top in tree.servers().items()
+            if top.served
+        }
+        self.servers: dict[str, BrickHost | InnerHost] = {**self.hosts, **self.inner}
+        """All hosts except the clients. Each precedes the server above it."""
+        self._latency: dict[tuple[str, str], float] = {}
+        self._lives = count()
+        """Numbers the client processes, so that each gets its own random seed.
+
+        With the same seed, two processes of one client would assign the same gfid to different objects.
+        """
+        self._processes: dict[str, anyio.CancelScope] = {}
+        self._away: dict[str, float] = {}
+        """For each killed client, the number of seconds until it restarts."""
+
+    async def start(self) -> None:
+        for name in self.servers:
+            await self.restart(name)
+
+    async def restart(self, name: str) -> None:
+        if not self.servers[name].running:
+            note(f"start {name}")
+            await self._tasks.start(self.servers[name].run)
+
+    async def stop(self) -> None:
+        for name in (*reversed(self.inner), *self.hosts):
+            await self.servers[name].stop()
+
+    def client(self, host: str, **options: Any) -> Graph:
+        """Return the unstarted graph of a new client on `host`. `options` apply to its protocol/client nodes."""
+        return self.graph(host, build(self.tree, partial(to_brick, **{**self.link_options, **options})))
+
+    def graph(self, host: str, top: Translator) -> Graph:
+        seams = simulated(self.seed, host, self.network)
+        seams.random = random.Random(f"{self.seed}/{host}/{next(self._lives)}")
+        return Graph(top, seams)
+
+    def _build_served(self, top: Tree) -> Translator:
+        return build(attrs.evolve(top, served=False), partial(to_brick, **self.link_options))
+
+    @asynccontextmanager
+    async def process(self, host: str) -> AsyncIterator[Graph]:
+        """Run a client process and yield its graph. After `kill_client`, exit once the client's downtime is over."""
+        self.network.revive(host)
+        with anyio.CancelScope() as scope:
+            self._processes[host] = scope
+            try:
+                async with self.client(host) as graph:
+                    yield graph
+            finally:
+                del self._processes[host]
+        if scope.cancelled_caught:
+            await anyio.sleep(self._away.pop(host))
+
+    def kill_client(self, host: str, seconds: float) -> None:
+        """Kill a client process as with SIGKILL, so that it sends nothing more. It stays down for `seconds`."""
+        scope = self._processes.get(host)
+        if scope is not None and not scope.cancel_called:
+            note(f"kill {host}")
+            self.network.die(host)
+            self._away[host] = seconds
+            scope.cancel()
+
+    async def suffer(self, faults: Iterable[Fault]) -> Counter[str]:
+        """Inject each fault at its scheduled time. Return how many faults of each kind hit a running process."""
+        happened: Counter[str] = Counter()
+        for fault in sorted(faults, key=lambda each: each.when):
+            await anyio.sleep(max(0.0, fault.when - anyio.current_time()))
+            hit = self.servers[fault.brick].running or fault.what is Go.RESTART
+            if fault.what is Go.CLIENT_KILL:
+                hit = f"client-{fault.client}" in self._processes
+            happened[fault.what.value] += hit
+            await self._happen(fault)
+        return happened
+
+    async def recover(self) -> None:
+        """Clear all faults, so that every server runs and every client can reach it."""
+        self.network.mend()
+        for name, host in self.hosts.items():
+            host.fill(False)
+            host.cure()
+            await self.restart(name)
+        for name in self.inner:
+            await self.restart(name)
+
+    async def _happen(self, fault: Fault) -> None:
+        host, client = self.servers[fault.brick], self.tree.server_above(fault.brick) or f"client-{fault.client}"
+        match fault.what:
+            case Go.CUT:
+                self.network.cut(client, fault.brick)
+            case Go.PARTITION:
+                self.network.partition(client, fault.brick)
+            case Go.BLACK_HOLE:
+                self.network.black_hole(client, fault.brick)
+            case Go.MEND:
+                self.network.mend(client, fault.brick)
+            case Go.KILL:
+                await host.kill(fault.keep)
+            case Go.RESTART:
+                await self.restart(fault.brick)
+            case Go.FULL | Go.ROOM if isinstance(host, BrickHost):
+                host.fill(fault.what is Go.FULL)
+            case Go.SICK if isinstance(host, BrickHost):
+                host.sicken(fault.every, fault.code)
+            case Go.CURED if isinstance(host, BrickHost):
+                host.cure()
+            case Go.CLIENT_KILL:
+                self.kill_client(f"client-{fault.client}", fault.seconds)
+            case Go.SKEW:
+                assert isinstance(host.seams.clock, SimClock)
+                host.seams.clock.skew_seconds = fault.seconds
+            case Go.LATENCY:
+                self._latency[client, fault.brick] = fault.seconds
+                self._delay_replies(client, fault.brick, 0.0)
+            case Go.LATE_REPLIES:
+                self._delay_replies(client, fault.brick, fault.seconds)
+                call_later(fault.seconds, partial(self._delay_replies, client, fault.brick, 0.0))
+            case Go.FREEZE:
+                self.network.freeze(fault.brick, fault.seconds)
+
+    def _delay_replies(self, client: str, server: str, seconds: float) -> None:
+        latency = self._latency.get((client, server), 0.0)
+        self.network.set_latency(client, server, latency, back=latency + seconds)
+
+
+# --- sharing ----------------------------------------------------------------------------------------------------------
+# Simulate several processes that share one mirror on one machine.
+#
+# The first process owns the bricks, and the others use the volume through it.
+#
+#     history = simulate(tree, draw_workload(7), draw_owners(7), seed=7, cluster_type=OneMachine)
+#
+# `KILL` stops the owner, either by SIGKILL or cleanly, and `RESTART` starts the next one.
+
+OWNER = "owner"
+UP_SECONDS = 60.0
+DISK_MICROSECONDS = 3000
+
+
+def draw_owners(seed: int, tree: Tree, clients: int = 2, count: int = 10, seconds: float = 15.0) -> list[Fault]:
+    """Return random faults that stop the owner, start its successor a little later, and kill clients.
+
+    Use a workload with pauses of a few hundredths of a second, so that most owners stop in the middle of a change.
+    """
+    rng = random.Random(f"{seed}/owners")
+    brick, when, found = next(tree.bricks()), 0.0, list[Fault]()
+    for _ in range(count):
+        when += rng.expovariate(count / seconds)
+        if rng.random() < 0.2:
+            away = round(rng.expovariate(1 / 3), 3)
+            found.append(Fault(round(when, 3), Go.CLIENT_KILL, brick, rng.randrange(clients), away))
+        else:
+            found.append(Fault(round(when, 3), Go.KILL, brick))
+            when += rng.expovariate(1 / 2)
+            found.append(Fault(round(when, 3), Go.RESTART, brick))
+    return found
+
+
+def slow(disk: Memory) -> DelayGen:
+    """Delay half of all calls, so that an owner can be killed when a change has reached only some replicas."""
+    return DelayGen(disk.name.removesuffix("-disk"), [disk], delay_percentage=50, delay_duration=DISK_MICROSECONDS)
+
+
+class OneMachine(Cluster):
+    """A cluster whose `hosts` are local disks, all owned by one process."""
+
+    def __init__(self, tree: Tree, seed: int, tasks: anyio.abc.TaskGroup) -> None:
+        super().__init__(tree, seed, tasks)
+        self._random = random.Random(f"{seed}/ends")
+        self._owners = count()
+        self._owner: Owner | None = None
+        self._folder = tempfile.TemporaryDirectory(prefix="volgraph-")
+        os.mkdir(os.path.join(self._folder.name, FOLDER))
+
+    async def start(self) -> None:
+        await self.restart("")
+
+    async def restart(self, name: str) -> None:
+        if self._owner is None:
+            note("start an owner")
+            self._owner = Owner(self, f"{OWNER}-{next(self._owners)}", self._folder.name)
+            await self._tasks.start(self._owner.run)
+
+    async def recover(self) -> None:
+        await self.restart("")
+
+    async def end_owner(self, killed: bool) -> None:
+        owner, self._owner = self._owner, None
+        if owner is not None:
+            note("kill the owner" if killed else "end the owner")
+            await owner.end(killed)
+
+    async def stop(self) -> None:
+        await self.end_owner(killed=False)
+        self._folder.cleanup()
+
+    def client(self, host: str, **options: Any) -> Graph:
+        there = build(self.tree, lambda name: slow(Memory(f"{name}-disk")))
+        client = Attached.of(Graph(there), "0")
+        client.bricks, client.description = {"disks": self._folder.name}, described(there)
+        seams = simulated(self.seed, host, self.network)
+        seams.random = random.Random(f"{self.seed}/{host}/{next(self._lives)}")
+        return Graph(Outliving(there.name, [client]), seams)
+
+    async def _happen(self, fault: Fault) -> None:
+        if fault.what is Go.KILL:
+            await self.end_owner(self._random.random() < 0.7)
+        else:
+            await super()._happen(fault)
+
+
+@attrs.define(eq=False)
+class Owner:
+    """The process that owns the bricks."""
+
+    machine: OneMachine
+    name: str
+    folder: str
+    _disks: list[Memory] = attrs.field(factory=list)
+    _stop: ReplyFuture[None] = attrs.field(factory=ReplyFuture)
+    _stopped: ReplyFuture[None] = attrs.field(factory=ReplyFuture)
+
+    async def run(self, *, task_status: anyio.abc.TaskStatus[None]) -> None:
+        machine = self.machine
+
+        def disk(name: str) -> DelayGen:
+            host = machine.hosts[name]
+            host.node = Memory(f"{name}-disk", store=host.store)
+            self._disks.append(host.node)
+            return slow(host.node)
+
+        graph = Graph(build(machine.tree, disk), simulated(machine.seed, self.name, machine.network))
+        try:
+            async with graph:
+                task_status.started()
+                await graph.up(UP_SECONDS)
+                for afr in graph.find(Afr):
+                    with suppress(OSError):
+                        await afr.crawler.finish_interrupted()
+                server = DoorServer.above(graph)
+                with socket_of(self.folder) as path:
+                    listener = await graph.seams.network.listen(path, 0, server.come_in)
+                await self._stop
+                listener.close()
+                server.stop_serving()
+        finally:
+            for host in machine.hosts.values():
+                host.node = None
+            self._stopped.resolve(None)
+
+    async def end(self, killed: bool) -> None:
+        if killed:
+            self.machine.network.crash(self.name)
+            for disk in self._disks:
+                disk.crash()
+        self._stop.resolve(None)
+        await self._stopped

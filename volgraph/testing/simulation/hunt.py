@@ -1,0 +1,321 @@
+"""Search for a scene in which replicated storage violates a guarantee, and shrink it."""
+
+from __future__ import annotations
+
+import math
+import random
+import warnings
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import chain, count, islice
+
+import anyio
+import attrs
+
+from .. import _common
+from .._common import Broken
+from ..runtime.loop import run
+from ..runtime.transcript import SimLivelock
+from . import scene as register
+from . import stage as timeline
+from .scene import CLIENTS, Line, disks_of, read, text_of
+from .simulate import innermost, spare
+from .stage import Factory, Files, MakesStore, Played, Stage, quiet, refuse_others, seeded
+
+# --- play -------------------------------------------------------------------------------------------------------------
+# Play a scene, in which clients use replicated storage while disks and connections fail, and show the result.
+
+STEPS_MAX = 2000, 100_000
+"""The livelock limits on task steps: at one instant, and in total. Nine disks and four clients need a tenth of them."""
+NO_PAUSE = "something tries again and again without a pause: let it wait between two tries, as by anyio.sleep(1)"
+
+
+@attrs.frozen(eq=False)
+class Story:
+    """The outcome of a scene. `wrong` describes the violated guarantee in one sentence, or is ""."""
+
+    scene: Sequence[Line]
+    played: Played
+    kind: str
+    """The category of the violation."""
+    wrong: str
+
+    @property
+    def fault(self) -> Exception | None:
+        """The first unexpected exception from the store, meaning one that is not an `OSError`."""
+        return next((done.fault for done in self.played.done if done.fault), None)
+
+    @property
+    def replay(self) -> str:
+        return text_of(self.scene)
+
+    def __str__(self) -> str:
+        table = timeline.table(self.scene, self.played)
+        return f"wrong: {self.wrong}\n{table}" if self.wrong else table
+
+    def __repr__(self) -> str:
+        return f"Story({self.replay!r})"
+
+    def svg(self) -> str:
+        """Return the timeline as an SVG image."""
+        return timeline.svg(self.scene, self.played, self.wrong)
+
+    def _repr_svg_(self) -> str:
+        """Let notebooks display the story as an image."""
+        return self.svg()
+
+
+def play(
+    scene: str,
+    factory: Factory | None = None,
+    *,
+    store: MakesStore | None = None,
+    copies: int = 2,
+    seed: int = 0,
+    backend: str = "asyncio",
+) -> Story:
+    """Play a scene and return its `Story`.
+
+    For example: `print(play("0 one put x; 10 a power", lambda copies: Afr("mirror", copies)))`.
+
+    `factory(copies)` creates the translator over the disks; a put then writes and syncs a file. Alternatively, `store`
+    is your own class, constructed from one `Volume` per disk, with `async put(key, value)` and `async get(key)`. If
+    both are given, `store` gets the single `Volume` over the translator.
+
+    In the scene, the clients `one` to `four` can do `put KEY`, `get KEY`, `loses DISK`, `silent DISK`, `finds DISK` and
+    `dies`. The disks `a`, `b` and so on can do `power`, `dies`, `back`, `full`, `room`, `sick` and `well`. At the end
+    all faults are cleared, and a client named `last` reads every key. Equal arguments give equal stories.
+    """
+    if factory is None and store is None:
+        raise ValueError("name what to play with: play(scene, factory) for a translator, or play(scene, store=...)")
+    refuse_others(factory, disks_of(copies))
+    story = perform(read(scene, copies), factory, store or Files, copies, seed, backend)
+    if story.wrong:
+        _common.found = story
+    return story
+
+
+def perform(
+    scene: Sequence[Line], factory: Factory | None, store: MakesStore, copies: int, seed: int, backend: str = "asyncio"
+) -> Story:
+    async def main() -> Played:
+        async with anyio.create_task_group() as tasks:
+            stage = Stage(copies, seed, tasks, factory, store)
+            await stage.start()
+            played = await stage.play(scene)
+            await stage.stop()
+        return played
+
+    try:
+        with seeded(seed), quiet():
+            played = run(main, seed, backend, *STEPS_MAX).value
+    except Exception as raised:
+        raised.__notes__.pop()  # drop the list of recent tasks, which are internal and mean nothing to the user
+        error = SimLivelock(NO_PAUSE) if isinstance(raised, SimLivelock) else innermost(raised)
+        error.add_note(f"in the scene {text_of(scene)!r}")
+        raise error from None
+    return Story(scene, played, *(register.wrong(played.done, played.strict, played.losses) or ("", "")))
+
+
+# --- textbook ---------------------------------------------------------------------------------------------------------
+# Fixed scenes that expose well-known bugs of replicated storage.
+#
+# Random scenes rarely find these bugs, because each needs a particular combination of faults.
+
+
+def textbook(copies: int, clients: int, tried: Callable[[Sequence[Line]], Story]) -> Iterator[list[Line]]:
+    """Yield the fixed scenes. `tried` plays a scene, which reveals when a put is acknowledged."""
+    disks, reader = disks_of(copies), CLIENTS[:2][:clients][-1]
+    for text in (*_without_power(disks, tried), *_apart(disks, reader)):
+        yield read(text, copies)
+
+
+def _without_power(disks: str, tried: Callable[[Sequence[Line]], Story]) -> Iterator[str]:
+    """Yield scenes in which all disks lose power right after a key's first or second put is acknowledged."""
+    for puts in ("0 one put x", "0 one put x; 1 one put x"):
+        *_, put = (done for done in tried(read(puts, len(disks))).played.done if done.does == "put")
+        after = math.floor(put.returned * 1000 + 1) / 1000 if put.acked else 2
+        yield f"{puts}; {_each(f'{after} {{}} power', disks)}"
+
+
+def _apart(disks: str, reader: str) -> Iterator[str]:
+    """Yield scenes in which a writer and a reader reach different disks.
+
+    Both the first and the last disk are tried, because stores often prefer one of them.
+    """
+    if len(disks) == 1:
+        return
+    first, rest = disks[: len(disks) // 2], disks[len(disks) // 2 :]
+    if reader != "one":  # split-brain
+        apart = f"{_each('1 one loses {}', rest)}; {_each('1 two loses {}', first)}"
+        yield f"0 one put x; {apart}; 2 one put x; 2 two put x"
+    for disk in (disks[0], disks[-1]):
+        others = disks.replace(disk, "")
+        read_without_it = f"4 {reader} loses {disk}; 5 {reader} get x"
+        # Only this disk accepts the put. A full disk still serves the reads that a put may start with. An empty disk
+        # has one free page even when it is "full", so y uses up that page.
+        yield f"0 one put y; {_each('1 {} full', others)}; 2 one put x; {read_without_it}"
+        yield f"{_each('0 one loses {}', others)}; 1 one put x; {_each('2 one finds {}', others)}; {read_without_it}"
+        # Only this disk misses the put.
+        yield f"0 one loses {disk}; 1 one put x; 2 one finds {disk}; 5 {reader} get x"
+
+
+def _each(line: str, disks: Iterable[str]) -> str:
+    return "; ".join(map(line.format, disks))
+
+
+# --- hunt (main) ------------------------------------------------------------------------------------------------------
+
+UNDONE_BY = {"loses": "finds", "silent": "finds", "power": "back", "dies": "back", "full": "room", "sick": "well"}
+PLAYS_MAX = 300
+"""The maximum number of smaller scenes to try while shrinking."""
+
+
+@attrs.define
+class Hunted:
+    """Coverage statistics of a search that found nothing. Without puts and power losses, a pass would mean little."""
+
+    scenes: int = 0
+    met: Counter[str] = attrs.field(factory=Counter)
+    errors: Counter[str] = attrs.field(factory=Counter)
+    """The errors with which puts failed."""
+
+    def add(self, story: Story) -> None:
+        self.scenes += 1
+        puts = [each for each in story.played.done if each.does == "put"]
+        power = [line for line in story.scene if line.does == "power"]
+        self.met["puts acknowledged"] += sum(put.acked for put in puts)
+        self.met["refused"] += sum(not put.acked for put in puts)
+        self.errors.update(put.error for put in puts if put.error)
+        self.met["losses of power"] += len(power)
+        self.met["in the midst of a put"] += sum(
+            any(put.called <= line.seconds <= put.returned for put in puts) for line in power
+        )
+
+    def __str__(self) -> str:
+        return f"{self.scenes} scenes: " + ", ".join(f"{times} {what}" for what, times in self.met.items())
+
+
+def hunt(
+    factory: Factory | None = None,
+    *,
+    store: MakesStore | None = None,
+    copies: int = 2,
+    clients: int = 2,
+    scenes: int = 200,
+    seed: int = 0,
+) -> Hunted:
+    """Play scenes until one violates a guarantee: `hunt(lambda copies: Afr("mirror", copies), copies=3)`.
+
+    The first scenes target well-known replication bugs, and the rest are generated from `seed`.
+
+    An acknowledged put must be visible to all later reads and must survive every power loss. `factory`, `store` and
+    `copies` are as for `play`. On a violation, raise `Broken` with the smallest scene found, as a table, and the text
+    that replays it.
+    """
+    __tracebackhide__ = True
+    if factory is None and store is None:
+        raise ValueError("name what to hunt in: hunt(factory) for a translator, or hunt(store=...)")
+    if not 1 <= clients <= len(CLIENTS):
+        raise ValueError(f"clients={clients}: choose 1 to {len(CLIENTS)}")
+    if scenes < 1:
+        raise ValueError(f"scenes={scenes} would try nothing: choose 1 or more")
+    refuse_others(factory, disks_of(copies))
+    if not _common.begin_search():
+        return Hunted()
+
+    def tried(scene: Sequence[Line]) -> Story:
+        return perform(scene, factory, store or Files, copies, seed=0)
+
+    if _common.replay:
+        story = tried(read(_common.replay, copies))
+        if story.wrong:
+            raise _broken(story) from story.fault
+    hunted = Hunted()
+    first = seed if _common.seed is None else _common.seed
+    most = 0 if _common.replay else scenes if _common.scenes is None else _common.scenes
+    known = islice(textbook(copies, clients, tried), most // 2)  # so that even a short search tries random scenes
+    for scene in islice(chain(known, _drawn(first, copies, clients)), most):
+        story = tried(scene)
+        if story.wrong:
+            smallest = _Smaller(story, tried).found()
+            raise _broken(smallest) from smallest.fault
+        hunted.add(story)
+    if _common.scenes is not None and _common.scenes < scenes and not _common.replay:
+        warnings.warn(
+            f"--volgraph-scenes={_common.scenes} has cut hunt() short: it plays {scenes} scenes", stacklevel=2
+        )
+    if hunted.scenes and not hunted.met["puts acknowledged"]:
+        ((error, _),) = hunted.errors.most_common(1)
+        raise ValueError(f"no put was ever acknowledged, so nothing was promised. Most ended with {error} ({hunted})")
+    return hunted
+
+
+def _broken(story: Story) -> Broken:
+    return Broken(str(story), story.replay, f"assert not play({story.replay!r}, ...).wrong")
+
+
+def _drawn(seed: int, copies: int, clients: int) -> Iterator[list[Line]]:
+    return (draw(random.Random(f"{seed}/{number}"), copies, clients) for number in count())
+
+
+def draw(rng: random.Random, copies: int, clients: int) -> list[Line]:
+    """Return a random scene: puts and gets of one key, some concurrent, with faults between and during them."""
+    disks = disks_of(copies)
+    scene: list[Line] = []
+    now = 0.0
+
+    def add(after: float, who: str, does: str, what: str = "") -> None:
+        scene.append(Line(round(now + after, 2), who, does, what))
+
+    for _ in range(rng.randint(3, 8)):
+        now += rng.choice((0.0, 0.01, 1.0, 5.0))
+        client = rng.choice(CLIENTS[:clients])
+        soon = rng.choice((0.0, 0.02, 0.05, 0.1))
+        match rng.choice(("operation",) * 5 + ("disk",) * 3 + ("connection", "connection", "half a put")):
+            case "operation":
+                add(0, client, rng.choice(("put", "get")), "x")
+            case "disk":
+                disk, does = rng.choice(disks), rng.choice(("power", "power", "dies", "full", "sick"))
+                add(soon, disk, does)
+                if rng.random() < 0.7:
+                    add(soon + rng.choice((0.05, 1.0, 5.0, 20.0)), disk, UNDONE_BY[does])
+            case "connection":
+                disk = rng.choice(disks)
+                add(soon, client, rng.choice(("loses", "silent")), disk)
+                if rng.random() < 0.7:
+                    add(soon + rng.choice((0.05, 1.0, 5.0, 20.0)), client, "finds", disk)
+            case "half a put":  # followed by readers that reach different disks
+                add(0, client, "put", "x")
+                add(rng.choice((0.02, 0.03, 0.04, 0.05, 0.06)), client, "dies")
+                for reader in rng.sample(CLIENTS[:clients], clients):
+                    now += 2
+                    add(0, reader, "loses", rng.choice(disks))
+                    add(1, reader, "get", "x")
+    now += 1
+    add(0, CLIENTS[0], "put", "x")
+    return sorted(scene, key=lambda line: line.seconds)
+
+
+class _Smaller:
+    """Shrinks a scene while it has the same kind of violation: removes lines, then renumbers times as whole seconds."""
+
+    def __init__(self, story: Story, tried: Callable[[Sequence[Line]], Story]) -> None:
+        self.best, self._tried, self._left = story, tried, PLAYS_MAX
+
+    def found(self) -> Story:
+        before = 0
+        while before != len(self.best.scene):
+            before = len(self.best.scene)
+            spare(list(self.best.scene), self._still)
+        self._still([attrs.evolve(line, seconds=float(number)) for number, line in enumerate(self.best.scene)])
+        return self.best
+
+    def _still(self, scene: Sequence[Line]) -> bool:
+        if not self._left or not scene:
+            return False
+        self._left -= 1
+        story = self._tried(scene)
+        if story.kind == self.best.kind:
+            self.best = story
+        return story.kind == self.best.kind

@@ -1,0 +1,335 @@
+"""The plan of a simulation as data: the clients' steps and the faults.
+
+A plan can be generated from a seed, printed and replayed.
+"""
+
+from __future__ import annotations
+
+import errno
+import random
+from collections.abc import Callable, Iterator, Sequence
+from enum import Enum
+from typing import Any, get_args
+
+import attrs
+
+from volgraph.graph import Translator
+from volgraph.translators.cluster.afr import Afr
+from volgraph.translators.cluster.unify import Unify
+from volgraph.translators.storage.memory import Keep
+
+# --- tree -------------------------------------------------------------------------------------------------------------
+# The graph of a simulated cluster as data: a tree of afrs, unifies and translators of your own over bricks.
+#
+# afr("mirror", brick("a"), unify("pool", brick("b"), brick("c"), namespace=brick("n"))) node(Cached, afr("mirror",
+# brick("a"), brick("b")), size=100) afr("top", served(afr("site", brick("a"), brick("b"))), brick("c"))
+#
+# Every brick has a server of its own. Any other node runs in the same process as its parent, unless it is `served`.
+
+BRICK, AFR, UNIFY = "storage/memory", "cluster/afr", "cluster/unify"
+
+
+@attrs.frozen
+class Tree:
+    """One node of a simulated cluster.
+
+    For an afr, `quorum` is the quorum-type option, `strict` is strict-reads, and `laggard_timeout` and `replicate` are
+    the options of those names. `namespace` is a unify's namespace child. For a custom translator, `make` is its class
+    and `options` holds its keyword arguments. A `served` node runs in its own server, on a host of the same name.
+    """
+
+    name: str
+    type: str = BRICK
+    children: tuple[Tree, ...] = ()
+    quorum: str = "auto"
+    namespace: Tree | None = None
+    strict: bool = False
+    laggard_timeout: float = 0.0
+    replicate: str = ""
+    make: Callable[..., Translator] | None = None
+    options: tuple[tuple[str, Any], ...] = ()
+    served: bool = False
+
+    def nodes(self) -> Iterator[Tree]:
+        """Yield this node and all nodes below it, children first."""
+        for below in (*self.children, *filter(None, (self.namespace,))):
+            yield from below.nodes()
+        yield self
+
+    def servers(self) -> dict[str, Tree]:
+        """Return the nodes that have their own server (bricks and served nodes) by name, children first."""
+        return {each.name: each for each in self.nodes() if each.served or each.type == BRICK}
+
+    def server_above(self, name: str) -> str | None:
+        """Return the name of the server that connects to the server `name`, or None if the clients connect to it."""
+        return next((above for above, top in self.servers().items() if above != name and name in top.servers()), None)
+
+    def bricks(self) -> Iterator[str]:
+        """Yield the names of all bricks, from left to right."""
+        return (each.name for each in self.nodes() if each.type == BRICK)
+
+    def mirrored(self) -> Iterator[str]:
+        """Yield the names of the bricks that are direct children of an afr."""
+        for below in (*self.children, *filter(None, (self.namespace,))):
+            if below.type != BRICK:
+                yield from below.mirrored()
+            elif self.type == AFR:
+                yield below.name
+
+    @property
+    def reads_strictly(self) -> bool:
+        """Whether every afr in the tree has strict reads."""
+        everything = (*self.children, *filter(None, (self.namespace,)))
+        return (self.strict or self.type != AFR) and all(below.reads_strictly for below in everything)
+
+    def __str__(self) -> str:
+        if self.type == BRICK:
+            return self.name
+        inside = ", ".join(map(str, self.children))
+        if self.namespace is not None:
+            inside += f"; namespace {self.namespace}"
+        if self.laggard_timeout:
+            inside += f"; laggards after {self.laggard_timeout:g} s"
+        if self.replicate:
+            inside += f"; copies {self.replicate}"
+        strict = "strict " if self.strict else ""
+        return f"{'served ' if self.served else ''}{strict}{self.type.rpartition('/')[2]} {self.name}({inside})"
+
+
+def brick(name: str) -> Tree:
+    return Tree(name)
+
+
+def afr(
+    name: str,
+    *children: Tree,
+    quorum: str = "auto",
+    strict: bool = False,
+    laggard_timeout: float = 0.0,
+    replicate: str = "",
+) -> Tree:
+    return Tree(name, AFR, children, quorum, None, strict, laggard_timeout, replicate)
+
+
+def unify(name: str, *children: Tree, namespace: Tree) -> Tree:
+    return Tree(name, UNIFY, children, namespace=namespace)
+
+
+def node(make: type[Translator], *children: Tree, name: str = "", **options: Any) -> Tree:
+    """Return a node for a custom translator. `name` defaults to the class name in lower case."""
+    return Tree(name or make.__name__.lower(), make.__name__, children, make=make, options=tuple(options.items()))
+
+
+def served(tree: Tree) -> Tree:
+    """Return the same node behind a protocol/server, which makes it an inner node of a tiered tree."""
+    return attrs.evolve(tree, served=tree.type != BRICK)
+
+
+def build(tree: Tree, leaf: Callable[[str], Translator]) -> Translator:
+    """Build the translators of one process. `leaf` creates the translator for a brick or served node by name."""
+    if tree.type == BRICK or tree.served:
+        return leaf(tree.name)
+    children = [build(child, leaf) for child in tree.children]
+    if tree.make is not None:
+        return tree.make(tree.name, children, **dict(tree.options))
+    if tree.type == AFR:
+        return Afr(
+            tree.name,
+            children,
+            quorum_type=tree.quorum,
+            strict_reads=tree.strict,
+            laggard_timeout=tree.laggard_timeout,
+            replicate=tree.replicate,
+        )
+    if tree.type == UNIFY and tree.namespace is not None:
+        return Unify(tree.name, children, namespace=build(tree.namespace, leaf), scheduler="rr")
+    raise ValueError(f"a {tree.type} cannot be simulated")
+
+
+# --- workload (main) --------------------------------------------------------------------------------------------------
+
+BLOCK_BYTES = 16
+BLOCKS = 3
+"""Blocks per file. Each write replaces one whole block with a unique value."""
+NAMES = (b"x", b"y", b"z")
+
+
+class Do(Enum):
+    CREATE = "create"
+    WRITE = "write"
+    READ = "read"
+    LOOKUP = "lookup"
+    UNLINK = "unlink"
+    RENAME = "rename"
+    SYNC = "sync"
+    """fsync of a file, followed by fsync of its directory."""
+
+
+@attrs.frozen
+class Step:
+    """One client operation, preceded by `pause` seconds. `block` is for reads and writes, `target` for renames."""
+
+    pause: float
+    do: Do
+    name: bytes
+    block: int = 0
+    target: bytes = b""
+
+    def __str__(self) -> str:
+        about = f" block {self.block}" if self.do in (Do.READ, Do.WRITE) else ""
+        about += f" to {self.target.decode()}" if self.target else ""
+        return f"after {self.pause:.3f} s {self.do.value} {self.name.decode()}{about}"
+
+
+Workload = Sequence[Sequence[Step]]
+"""The steps of each client, in order."""
+
+
+class Go(Enum):
+    """The kinds of fault. `CLIENT_KILL` affects a client; all others affect a server (a brick or a served node).
+
+    The faults in `BETWEEN` affect the link from a server to the server above it or, if there is none, to a client. The
+    faults in `OF_DISKS` have no effect on a served node.
+    """
+
+    CUT = "cut"
+    PARTITION = "partition"
+    BLACK_HOLE = "black hole"
+    MEND = "mend"
+    KILL = "kill"
+    RESTART = "restart"
+    FULL = "full disk"
+    ROOM = "room again"
+    SICK = "sick disk"
+    CURED = "cured disk"
+    SKEW = "skew"
+    CLIENT_KILL = "kill client"
+    LATENCY = "latency"
+    """From now on, the link takes `seconds` longer in each direction."""
+    LATE_REPLIES = "late replies"
+    """For `seconds`, the server executes requests on time, but its replies arrive `seconds` late."""
+    FREEZE = "freeze"
+    """For `seconds`, the server neither reads nor sends. It then executes the requests that have queued up."""
+
+
+@attrs.frozen
+class Fault:
+    """A fault at the virtual time `when`, in seconds.
+
+    `keep` says which unsynced changes a killed brick keeps; anything less than "all" simulates a power loss. With
+    `SICK`, every `every`-th call to the disk fails with errno `code`, or writes are short if `code` is 0. `seconds` is
+    the skew of a brick's wall clock, how long a killed client stays offline, or the length of a delay. `brick` may also
+    name a served node.
+    """
+
+    when: float
+    what: Go
+    brick: str
+    client: int = 0
+    seconds: float = 0.0
+    keep: Keep = "all"
+    every: int = 1
+    code: int = 0
+
+    @property
+    def loses_power(self) -> bool:
+        return self.what is Go.KILL and self.keep != "all"
+
+    def __str__(self) -> str:
+        whom = f"client-{self.client} and {self.brick}" if self.what in BETWEEN else self.brick
+        about = ""
+        if self.what is Go.SKEW:
+            about = f" by {self.seconds:.0f} s"
+        elif self.what is Go.CLIENT_KILL:
+            whom, about = f"client-{self.client}", f" for {self.seconds:.3f} s"
+        elif self.what in DELAYS:
+            about = f" ({self.seconds:g} s)"
+        elif self.loses_power:
+            about = f" keeping {self.keep}"
+        elif self.what is Go.SICK:
+            about = f", every {self.every}. call {errno.errorcode.get(self.code, 'short')}"
+        return f"at {self.when:.3f} s {self.what.value} {whom}{about}"
+
+
+BETWEEN = frozenset((Go.CUT, Go.PARTITION, Go.BLACK_HOLE, Go.MEND, Go.LATENCY, Go.LATE_REPLIES))
+OF_DISKS = frozenset((Go.FULL, Go.ROOM, Go.SICK, Go.CURED))
+DELAYS = frozenset((Go.LATENCY, Go.LATE_REPLIES, Go.FREEZE))
+LATENCIES = (0.0, 0.001, 0.005, 0.03)
+"""One-way latencies in seconds, ranging from the same rack to a distant site."""
+UNDONE_BY = {Go.PARTITION: Go.MEND, Go.KILL: Go.RESTART, Go.FULL: Go.ROOM, Go.SICK: Go.CURED}
+BREAKING = (Go.CUT, Go.PARTITION, Go.BLACK_HOLE, Go.KILL, Go.KILL, Go.FULL, Go.SICK, Go.SKEW, Go.CLIENT_KILL)
+CRASHES: tuple[Keep, ...] = get_args(Keep)
+
+LIKELY = (Do.WRITE,) * 6 + (Do.READ,) * 6 + (Do.CREATE,) * 4 + (Do.SYNC,) * 2 + (Do.LOOKUP, Do.UNLINK, Do.RENAME)
+
+
+def draw_workload(seed: int, clients: int = 2, steps: int = 20, pause: float = 3.0) -> list[list[Step]]:
+    """Return a random workload. Each client creates a file and runs `steps` steps, about `pause` seconds apart."""
+    rng = random.Random(f"{seed}/workload")
+    return [
+        [Step(0.0, Do.CREATE, NAMES[number % len(NAMES)]), *(draw_step(rng, pause) for _ in range(steps))]
+        for number in range(clients)
+    ]
+
+
+def draw_step(rng: random.Random, pause: float) -> Step:
+    do = rng.choice(LIKELY)
+    target = rng.choice(NAMES) if do is Do.RENAME else b""
+    return Step(round(rng.expovariate(1 / pause), 3), do, rng.choice(NAMES), rng.randrange(BLOCKS), target)
+
+
+def draw_faults(seed: int, tree: Tree, clients: int = 2, count: int = 6, seconds: float = 60.0) -> list[Fault]:
+    """Return random faults spread over about `seconds` of virtual time.
+
+    A fault that needs to be undone is undone before the next one begins. Only mirrored bricks lose power, because on
+    any other brick the unsynced changes would simply be lost.
+    """
+    rng = random.Random(f"{seed}/faults")
+    servers, bricks, mirrored = sorted(tree.servers()), set(tree.bricks()), set(tree.mirrored())
+    found: list[Fault] = []
+    when = 0.0
+    for _ in range(count):
+        when += rng.expovariate(count / seconds)
+        brick = rng.choice(servers)
+        crashes = CRASHES if brick in mirrored else CRASHES[:1]
+        fault = draw_fault(rng, round(when, 3), brick, rng.randrange(clients), crashes)
+        if fault.what in OF_DISKS and brick not in bricks:
+            fault = Fault(fault.when, Go.KILL, brick)
+        found.append(fault)
+        undo = UNDONE_BY.get(fault.what)
+        if undo is not None:
+            when += rng.expovariate(count / seconds)
+            found.append(Fault(round(when, 3), undo, fault.brick, fault.client))
+    return found
+
+
+def draw_delays(seed: int, tree: Tree, clients: int = 2, count: int = 4, seconds: float = 60.0) -> list[Fault]:
+    """Return a latency for every link, and `count` server freezes or reply delays of 0.5 to 5 seconds each.
+
+    Add the result to that of `draw_faults`, or use it alone.
+    """
+    rng = random.Random(f"{seed}/delays")
+    servers = sorted(tree.servers())
+    found = [
+        Fault(0.0, Go.LATENCY, name, client, rng.choice(LATENCIES))
+        for name in servers
+        for client in range(1 if tree.server_above(name) else clients)
+    ]
+    for when in sorted(round(rng.uniform(0, seconds), 3) for _ in range(count)):
+        what = rng.choice((Go.FREEZE, Go.LATE_REPLIES))
+        client = rng.randrange(clients) if what in BETWEEN else 0
+        found.append(Fault(when, what, rng.choice(servers), client, round(rng.uniform(0.5, 5), 3)))
+    return found
+
+
+def draw_fault(rng: random.Random, when: float, brick: str, client: int, crashes: Sequence[Keep] = CRASHES) -> Fault:
+    what = rng.choice(BREAKING)
+    if what is Go.KILL:
+        return Fault(when, what, brick, keep=rng.choice(crashes))
+    if what is Go.SICK:
+        return Fault(when, what, brick, every=rng.randint(2, 12), code=rng.choice((errno.EIO, 0)))
+    if what is Go.SKEW:
+        return Fault(when, what, brick, seconds=round(rng.uniform(-9e7, 9e7)))
+    if what is Go.CLIENT_KILL:
+        return Fault(when, what, brick, client, round(rng.expovariate(1 / 3), 3))
+    return Fault(when, what, brick, client if what in BETWEEN else 0)

@@ -1,0 +1,204 @@
+"""The text format of a scene, which says who does what and when.
+
+    0   one put x
+    10  one loses b;  10  two loses a
+    20  one put x;    20  two put x
+
+Events are separated by newlines or `;`, and each has the form `SECONDS WHO DOES [WHAT]`. A failure prints this text,
+and both `play` and pytest's `--volgraph-replay` accept it.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Iterator, Sequence
+from itertools import pairwise, repeat
+from string import ascii_lowercase
+from typing import NamedTuple
+
+import attrs
+
+from .._common import told_error
+from . import linearizability
+from .linearizability import NEVER
+
+CLIENTS = ("one", "two", "three", "four")
+DISKS = ascii_lowercase
+COPIES_MAX = 9
+OPERATIONS = ("put", "get")
+OF_CONNECTIONS = ("loses", "silent", "finds")
+OF_CLIENTS = (*OPERATIONS, *OF_CONNECTIONS, "dies")
+OF_DISKS = ("power", "dies", "back", "full", "room", "sick", "well")
+KEY = re.compile(r"\w{1,20}")
+
+
+@attrs.frozen
+class Line:
+    """One timed event of a scene, such as `one put x`, `one loses b` or `b power`."""
+
+    seconds: float
+    who: str
+    does: str
+    what: str = ""
+
+    def __str__(self) -> str:
+        return " ".join(filter(None, (f"{self.seconds:g}", self.who, self.does, self.what)))
+
+
+def text_of(scene: Sequence[Line]) -> str:
+    return "; ".join(map(str, scene))
+
+
+def disks_of(copies: int) -> str:
+    """Return the names of the first `copies` disks."""
+    if not 1 <= copies <= COPIES_MAX:
+        raise ValueError(f"copies={copies}: choose 1 to {COPIES_MAX} disks")
+    return DISKS[:copies]
+
+
+def read(text: str, copies: int) -> list[Line]:
+    """Parse a scene into lines sorted by time. A `ValueError` names the invalid line and what was expected."""
+    __tracebackhide__ = True
+    parts = [" ".join(part.split()) for part in re.split("[;\n]", text)]
+    lines = map(_line, filter(None, parts), repeat(disks_of(copies)))
+    return sorted(lines, key=lambda line: line.seconds)
+
+
+def _line(text: str, disks: str) -> Line:
+    __tracebackhide__ = True
+    for wrong in _wrong(text.split(), disks):
+        raise ValueError(f"{text!r}: {wrong}")
+    seconds, who, does, *what = text.split()
+    return Line(float(seconds), who, does, *what)
+
+
+def _wrong(words: list[str], disks: str) -> Iterator[str]:
+    if len(words) < 3:
+        yield "write it like '0 one put x' or '10 a power'"
+    seconds, who, does, *what = words
+    if not re.fullmatch(r"\d{1,6}(\.\d+)?", seconds):
+        yield f"begin with the seconds, such as 10; {seconds!r} are none"
+    if who in CLIENTS:
+        if does not in OF_CLIENTS:
+            yield f"a client does {_either(OF_CLIENTS)}, not {does!r}"
+        if does in OF_CONNECTIONS and what not in [[disk] for disk in disks]:
+            yield f"name the disk: {_either(disks)}"
+        if does in OPERATIONS and not (len(what) == 1 and KEY.fullmatch(what[0])):
+            yield "name one key, in letters and digits, such as x"
+        if does == "dies" and what:
+            yield f"{does!r} is the last word"
+    elif who in list(disks):
+        if does not in OF_DISKS:
+            yield f"a disk does {_either(OF_DISKS)}, not {does!r}"
+        if what:
+            yield f"{does!r} is the last word"
+    else:
+        yield f"there is no {who!r}: a client is {_either(CLIENTS)}, a disk {_either(disks)}"
+
+
+def _either(words: Sequence[str]) -> str:
+    return " or ".join(filter(None, (", ".join(words[:-1]), words[-1])))
+
+
+# --- register ---------------------------------------------------------------------------------------------------------
+# Check a scene by treating each key as a register: reads return an acknowledged put until another put replaces it.
+
+LAST = "last"
+"""The name of the client that reads everything at the end, after all faults are cleared."""
+
+
+@attrs.define
+class Done:
+    """A client's `put` or `get`. `value` is what it wrote or read, or None if the key was absent."""
+
+    client: str
+    does: str
+    key: str
+    called: float
+    value: str | None = None
+    returned: float = math.inf
+    error: str = ""
+    fault: Exception | None = None
+    """An unexpected exception, meaning one that is not an `OSError`."""
+
+    @property
+    def acked(self) -> bool:
+        return self.returned < math.inf and not self.error
+
+    def __str__(self) -> str:
+        """Format the operation, as in `put x1: ok` or `get x: nothing`."""
+        if self.does == "put":
+            answer = "ok" if self.acked else self.error or "no answer"
+            return f"put {self.value}: {answer}"
+        return f"get {self.key}: {self.error or ('no answer' if not self.acked else self.value or 'nothing')}"
+
+
+class Wrong(NamedTuple):
+    """A violated guarantee."""
+
+    kind: str
+    sentence: str
+
+
+def wrong(done: Sequence[Done], strict: bool, losses: Sequence[float] = ()) -> Wrong | None:
+    """Return the first violation, or None. `losses` holds the times at which disks lost power.
+
+    Without `strict` reads, a failed put may be seen by one read and not by the next, because another replica may not
+    have it.
+    """
+    return next(_all_wrong(done, strict, losses), None)
+
+
+def _all_wrong(done: Sequence[Done], strict: bool, losses: Sequence[float]) -> Iterator[Wrong]:
+    for each in done:
+        if each.fault:
+            asked = f"{each.does} {each.value or each.key}"
+            yield Wrong(each.error, f"{asked} of {each.client} ended with {told_error(each.fault)}")
+        if each.returned == math.inf and not each.error:
+            yield Wrong("silence", f"{each.client} got no answer to {each.does} {each.value or each.key}")
+        if each.client == LAST and each.error:
+            yield Wrong("unreadable", f"{each.key} cannot be read though all disks are back: {each.error}")
+    for key in sorted({each.key for each in done}):
+        puts = [each for each in done if each.key == key and each.does == "put"]
+        failed = set() if strict else {put.value for put in puts if not put.acked}
+        reads = [each for each in done if each.key == key and each.does == "get" and each.acked]
+        reads = [read for read in reads if read.client == LAST or read.value not in failed]
+        writes = [linearizability.write(put.value, put.called, put.returned if put.acked else NEVER) for put in puts]
+        for binding in _between_losses(puts, reads, losses):
+            yield from _stale(puts, binding)
+            seen = [linearizability.read(read.value, read.called, read.returned) for read in binding]
+            if conflict := linearizability.zones([*writes, *seen]):
+                yield Wrong("order", f"no order of the operations on {key} explains what was read: {conflict}")
+
+
+def _between_losses(puts: Sequence[Done], reads: Sequence[Done], losses: Sequence[float]) -> Iterator[list[Done]]:
+    """For each interval between power losses, yield the reads so far that must be mutually consistent.
+
+    Every disk serves data before syncing it, so a power loss may undo an unacknowledged put that has already been read.
+    Such a read constrains the other reads up to that power loss, but not those after it.
+    """
+    for since, until in pairwise([-math.inf, *losses, math.inf]):
+        unsafe = {put.value for put in puts if not put.acked or put.returned > since}
+        yield [read for read in reads if read.returned <= until and (read.called >= since or read.value not in unsafe)]
+
+
+def _stale(puts: Sequence[Done], reads: Sequence[Done]) -> Iterator[Wrong]:
+    """Yield a violation for each read of a stale value, or of one that was never written."""
+    by_value = {put.value: put for put in puts}
+    for read in sorted(reads, key=lambda each: each.returned):
+        seen = f"{read.client} read {read.value or 'nothing'} at {read.called:.2f} s"
+        older = by_value.get(read.value)
+        if read.value is not None and older is None:
+            yield Wrong("strange", f"{seen}, which nobody has put")
+            continue
+        if older is not None and not older.acked:
+            continue  # a failed put may take effect at any time
+        until = -math.inf if older is None else older.returned
+        for put in puts:
+            if put.acked and put.called > until and put.returned < read.called:
+                yield Wrong("lost", f"{seen}, though 'put {put.value}' was acknowledged at {put.returned:.2f} s")
+        for other in reads:
+            newer = by_value.get(other.value)
+            if newer and newer.called > until and other.returned < read.called:
+                yield Wrong("back", f"{seen}, though {other.client} had read {other.value} at {other.called:.2f} s")

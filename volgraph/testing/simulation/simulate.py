@@ -1,0 +1,440 @@
+"""Simulate a whole cluster under virtual time: clients, network, servers and bricks, in one thread and from one seed.
+
+    history = simulate(afr("mirror", brick("a"), brick("b")), draw_workload(7), draw_faults(7, tree), seed=7)
+    assert_invariants(history)
+
+The clients first run their workloads while faults are injected. Then the faults are cleared, a healer runs, and
+everything is read once more.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from typing import Any, TypeAlias, TypeVar
+
+import anyio
+import attrs
+
+from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Fd, Gfid, Graph, Loc, Seams, Translator, fail
+from volgraph.translators.cluster.afr import Afr
+
+from ..runtime.loop import run
+from ..runtime.transcript import note
+from ..sweeps.invariants import as_if_whole
+from .cluster import Cluster
+from .history import HEALER, KILLED, SECONDS_MAX, Event, History, LeftBehind, assert_invariants, same, violations
+from .plan import AFR, BLOCK_BYTES, BLOCKS, BRICK, NAMES, UNDONE_BY, Do, Fault, Step, Tree, Workload
+
+CONNECT_SECONDS = 60.0
+GIVE_UP_SECONDS = 10 * SECONDS_MAX
+"""An operation that hangs (I22) is cancelled after this time, so that the client can continue."""
+SETTLE_SECONDS = 120.0
+"""Long enough for both ends of every dead connection to time out."""
+HEAL_ROUNDS_MAX = 10
+HEAL_PAUSE_SECONDS = 30.0
+
+
+def simulate(
+    tree: Tree,
+    workload: Workload,
+    faults: Sequence[Fault] = (),
+    seed: int = 0,
+    backend: str = "asyncio",
+    cluster_type: type[Cluster] = Cluster,
+) -> History:
+    """Run a simulation and return its history. Equal arguments give equal histories and traces, on every machine.
+
+    An exception that propagates (`SimDeadlock`, `SimLivelock` or a bug) carries the plan as a note.
+    """
+    history = History(seed, backend, tree, workload, faults, cluster_type=cluster_type)
+
+    async def main() -> None:
+        async with anyio.create_task_group() as tasks:
+            cluster = cluster_type(tree, seed, tasks)
+            await cluster.start()
+            await _under_faults(cluster, history)
+            await cluster.recover()
+            await anyio.sleep(SETTLE_SECONDS)
+            history.left = _as_if_whole({name: host.left() for name, host in cluster.hosts.items()})
+            await _heal_and_read(cluster, history)
+            await cluster.stop()
+            healed = _as_if_whole({name: host.left() for name, host in cluster.hosts.items()})
+            history.images = {name: left.image for name, left in healed.items()}
+            history.marks = {name: left.marks for name, left in healed.items()}
+
+    try:
+        finished = run(main, seed, backend)
+    except Exception as raised:
+        error = innermost(raised)
+        error.add_note(str(history))
+        raise error from None
+    history.trace, history.steps, history.seconds = finished.trace, finished.steps, finished.seconds
+    return history
+
+
+def innermost(error: Exception) -> Exception:
+    """Unwrap an exception from the single-member exception groups that task groups put around it."""
+    while isinstance(error, ExceptionGroup) and len(error.exceptions) == 1:
+        for note_of_group in getattr(error, "__notes__", ()):
+            error.exceptions[0].add_note(note_of_group)
+        error = error.exceptions[0]
+    return error
+
+
+async def _under_faults(cluster: Cluster, history: History) -> None:
+    async with anyio.create_task_group() as clients:
+        clients.start_soon(_suffer, cluster, history)
+        for number, steps in enumerate(history.workload):
+            clients.start_soon(_client, cluster, history, f"client-{number}", steps)
+
+
+async def _suffer(cluster: Cluster, history: History) -> None:
+    history.happened = await cluster.suffer(history.faults)
+
+
+async def _client(cluster: Cluster, history: History, name: str, steps: Sequence[Step]) -> None:
+    """Run a client's steps. If its process is killed, the next process resumes after the interrupted step."""
+    left, made = deque(steps), 0
+    while left:
+        async with cluster.process(name) as graph:
+            await graph.up(CONNECT_SECONDS)
+            worker = Worker(name, graph, history.events, made)
+            while left:
+                await anyio.sleep(left[0].pause)
+                made += 1
+                await worker.make(left.popleft())
+
+
+async def _heal_and_read(cluster: Cluster, history: History) -> None:
+    """Heal the afrs bottom-up until a heal makes no more progress, then read everything through the top node."""
+    async with cluster.client(HEALER) as graph:
+        await graph.heard_from_all(CONNECT_SECONDS)
+        graphs = [*(host.graph for host in cluster.inner.values() if host.graph is not None), graph]
+        mirrors = [mirror for each in graphs for mirror in each.find(Afr)]
+        for _ in range(HEAL_ROUNDS_MAX):
+            before = history.split
+            history.heal_left, history.split = await _heal(mirrors)
+            if not history.heal_left and history.split == before:  # any split-brain that remains needs an operator
+                break
+            await anyio.sleep(HEAL_PAUSE_SECONDS)
+        worker = Worker(HEALER, graph, history.events)
+        for name in NAMES:
+            await worker.make(Step(0.0, Do.LOOKUP, name))
+            for block in range(BLOCKS):
+                await worker.make(Step(0.0, Do.READ, name, block))
+
+
+async def _heal(mirrors: Sequence[Afr]) -> tuple[str, dict[str, frozenset[Gfid]]]:
+    """Heal each afr once.
+
+    Return why something could not be healed (or ""), and for each afr the objects in split-brain and those blocked by
+    them.
+    """
+    left, split = [], {}
+    for node in mirrors:
+        with anyio.move_on_after(GIVE_UP_SECONDS) as limit:
+            try:
+                await node.crawler.rest()
+                report = await node.heal(full=True)
+            except OSError as error:
+                left.append(f"{node.name}: {error}")
+            else:
+                if report.split_brain and not report.failed:
+                    split[node.name] = frozenset(item.gfid for item in (*report.split_brain, *report.pending))
+                elif not report.clean:
+                    left.append(f"{node.name}: {report}")
+        if limit.cancelled_caught:
+            left.append(f"{node.name}: the heal does not end")
+    return "; ".join(left), split
+
+
+@attrs.define
+class Worker:
+    """Executes the steps of one client, and records each as an event."""
+
+    name: str
+    graph: Graph
+    events: list[Event]
+    _made: int = 0
+    """The number of steps this client has executed. Each written value includes it, which makes the value unique."""
+
+    @property
+    def top(self) -> Translator:
+        return self.graph.top
+
+    @property
+    def seams(self) -> Seams:
+        return self.graph.seams
+
+    async def make(self, step: Step) -> None:
+        event = Event(self.name, step.do, step.name, anyio.current_time(), step.block, step.target)
+        self.events.append(event)
+        self._made += 1
+        work: Any = getattr(self, f"_{step.do.value}")
+        try:
+            with anyio.move_on_after(GIVE_UP_SECONDS):
+                try:
+                    await work(event)
+                except OSError as error:
+                    event.error = errno.errorcode.get(error.errno or 0, str(error))
+                event.returned = anyio.current_time()
+        except anyio.get_cancelled_exc_class():
+            event.error, event.returned = KILLED, anyio.current_time()
+            raise
+        finally:
+            note(str(event))
+
+    def _call(self, **xdata: object) -> Call:
+        return Call(client=self.name, lk_owner=self.name.encode(), xdata=xdata or None)
+
+    async def _create(self, event: Event) -> None:
+        gfid = self.seams.new_gfid()
+        fd, flags = Fd(gfid, os.O_RDWR), os.O_RDWR | os.O_CREAT | os.O_EXCL
+        event.tried = True
+        loc = Loc(parent=ROOT_GFID, name=event.name)
+        await self.top.create(self._call(**{"gfid-req": gfid}), loc, flags, 0o644, 0, fd)
+        event.gfid = gfid
+        self.top.release(fd)
+
+    async def _lookup(self, event: Event) -> None:
+        event.gfid = (await self.top.lookup(self._call(), Loc(parent=ROOT_GFID, name=event.name))).iatt.gfid
+
+    async def _opened(self, event: Event, flags: int) -> Fd:
+        await self._lookup(event)
+        assert event.gfid is not None
+        fd = Fd(event.gfid, flags)
+        await self.top.open(self._call(), Loc(event.gfid), flags, fd)
+        return fd
+
+    async def _write(self, event: Event) -> None:
+        fd = await self._opened(event, os.O_WRONLY)
+        event.value = f"{self.name}/{self._made}".encode().ljust(BLOCK_BYTES, b".")
+        event.tried = True
+        try:
+            reply = await self.top.writev(self._call(), fd, event.value, event.block * BLOCK_BYTES, os.O_WRONLY)
+        finally:
+            self.top.release(fd)
+        if reply.count < BLOCK_BYTES:
+            raise fail(errno.EIO, f"only {reply.count} of {BLOCK_BYTES} bytes were written")
+
+    async def _read(self, event: Event) -> None:
+        fd = await self._opened(event, os.O_RDONLY)
+        try:
+            reply = await self.top.readv(self._call(), fd, BLOCK_BYTES, event.block * BLOCK_BYTES)
+        finally:
+            self.top.release(fd)
+        event.value = bytes(reply.data) if any(reply.data) else None
+
+    async def _sync(self, event: Event) -> None:
+        fd, root = await self._opened(event, os.O_WRONLY), Fd(ROOT_GFID, is_dir=True)
+        try:
+            await self.top.fsync(self._call(), fd)
+            await self.top.opendir(self._call(), ROOT_LOC, root)
+            await self.top.fsyncdir(self._call(), root)
+        finally:
+            self.top.release(fd)
+            self.top.release(root)
+
+    async def _unlink(self, event: Event) -> None:
+        await self._lookup(event)
+        event.tried = True
+        await self.top.unlink(self._call(), Loc(event.gfid or Gfid(bytes(16)), ROOT_GFID, event.name))
+
+    async def _rename(self, event: Event) -> None:
+        await self._lookup(event)
+        event.tried = True
+        old = Loc(event.gfid or Gfid(bytes(16)), ROOT_GFID, event.name)
+        await self.top.rename(self._call(), old, Loc(parent=ROOT_GFID, name=event.target))
+
+
+def _as_if_whole(left: Mapping[str, LeftBehind]) -> dict[str, LeftBehind]:
+    """Present per-file arbiters as full replicas; see `as_if_whole`."""
+    names = [*left]
+    images, marks = as_if_whole(names, [each.image for each in left.values()], [each.marks for each in left.values()])
+    return {
+        name: attrs.evolve(left[name], image=image, marks=found, unlisted=left[name].unlisted & found.keys())
+        for name, image, found in zip(names, images, marks, strict=True)
+    }
+
+
+# --- shrinking --------------------------------------------------------------------------------------------------------
+# Shrink the plan of a failing run to the steps and faults that are needed to violate an invariant.
+#
+#     assert_or_shrink(simulate(tree, draw_workload(7), draw_faults(7, tree), seed=7))
+#
+# Faults and steps are removed, first in large chunks and finally one by one, as long as the run still violates an
+# invariant that the full plan violated. The remaining ones keep their times.
+
+P = TypeVar("P")
+
+RUNS_MAX = 2000
+"""The maximum number of simulations to run while shrinking."""
+
+Fails: TypeAlias = Callable[[History], bool]
+Timed: TypeAlias = tuple[int, float, Step]
+"""A client number, the step's start time assuming that steps take no time, and the step."""
+
+
+def broken(history: History) -> frozenset[str]:
+    """Return the ids of the invariants that a run violated."""
+    return frozenset(wrong.partition(":")[0] for wrong in violations(history))
+
+
+def assert_or_shrink(history: History) -> None:
+    """Raise an `AssertionError` if an invariant is violated.
+
+    The message shows the smallest failing plan found, the operations of its run, and the plan as Python code for a
+    test.
+    """
+    small = shrink(history)
+    try:
+        assert_invariants(small)
+    except AssertionError as error:
+        raise AssertionError(f"{error}\n\n{code(small)}") from None
+
+
+def shrink(history: History, fails: Fails | None = None, runs_max: int = RUNS_MAX) -> History:
+    """Return the run of the smallest plan found that still `fails`.
+
+    By default, a run fails if it violates an invariant that `history` violated. If `history` violates none, it is
+    returned unchanged.
+    """
+    if fails is None:
+        ids = broken(history)
+        if not ids:
+            return history
+        return shrink(history, lambda tried: not ids.isdisjoint(broken(tried)), runs_max)
+    search = _Search(history, fails, runs_max)
+    while search.smaller():
+        pass
+    return search.best
+
+
+@attrs.define
+class _Search:
+    """The state of a shrink. `best` is the smallest failing run found so far."""
+
+    best: History
+    fails: Fails
+    runs_left: int
+
+    def smaller(self) -> bool:
+        """Remove the faults and steps that are not needed, and return whether there were any."""
+        before = _size(self.best)
+        spare(_with_what_undoes_it(self.best.faults), lambda left: self._still(sum(left, ()), self.best.workload))
+        spare(list(self.best.faults), lambda left: self._still(left, self.best.workload))
+        spare(list(_timed(self.best)), lambda left: self._still(self.best.faults, _workload(left)))
+        return _size(self.best) < before
+
+    def _still(self, faults: Sequence[Fault], workload: Sequence[Sequence[Step]]) -> bool:
+        if not self.runs_left:
+            return False
+        self.runs_left -= 1
+        best = self.best
+        try:
+            tried = simulate(best.tree, workload, faults, best.seed, best.backend, best.cluster_type or Cluster)
+        except Exception:  # this smaller plan fails in a different way
+            return False
+        if not self.fails(tried):
+            return False
+        self.best = tried
+        return True
+
+
+def spare(pieces: list[P], still: Callable[[list[P]], bool]) -> None:
+    """Remove as many pieces as possible while `still` reports that the remainder fails."""
+    length = len(pieces)
+    while length:
+        at = 0
+        while at < len(pieces):
+            left = pieces[:at] + pieces[at + length :]
+            if still(left):
+                pieces = left
+            else:
+                at += length
+        length //= 2
+
+
+def _size(history: History) -> int:
+    return len(history.faults) + sum(map(len, history.workload))
+
+
+def _with_what_undoes_it(faults: Iterable[Fault]) -> list[tuple[Fault, ...]]:
+    """Pair each fault with the one that undoes it, so that the two are removed together."""
+    found: list[tuple[Fault, ...]] = []
+    for fault in faults:
+        broke = [at for at, each in enumerate(found) if UNDONE_BY.get(each[0].what) is fault.what and len(each) == 1]
+        broke = [at for at in broke if same(found[at][0], fault)]
+        if broke:
+            found[broke[-1]] += (fault,)
+        else:
+            found.append((fault,))
+    return found
+
+
+def _timed(history: History) -> Iterator[Timed]:
+    for client, steps in enumerate(history.workload):
+        when = 0.0
+        for step in steps:
+            when += step.pause
+            yield client, when, step
+
+
+def _workload(steps: Iterable[Timed]) -> list[list[Step]]:
+    """Rebuild a workload from timed steps. Each step keeps its time, so its pause absorbs those of removed steps."""
+    workload: dict[int, list[Step]] = {}
+    now: dict[int, float] = {}
+    for client, when, step in steps:
+        pause = round(when - now.get(client, 0.0), 3)
+        workload.setdefault(client, []).append(attrs.evolve(step, pause=pause))
+        now[client] = when
+    return [workload.get(client, []) for client in range(max(workload, default=0) + 1)]
+
+
+# --- the plan as code -------------------------------------------------------------------------------------------------
+
+
+def code(history: History) -> str:
+    """Return the plan as Python code. It uses names from this package's `simulate`, `workload` and `tree` modules."""
+    lines = ["simulate(", f"    {tree_code(history.tree)},", "    ["]
+    for steps in history.workload:
+        lines += ["        [", *(f"            {_step_code(step)}," for step in steps), "        ],"]
+    lines += ["    ],", "    [", *(f"        {_fault_code(fault)}," for fault in history.faults), "    ],"]
+    lines += [f"    seed={history.seed},", f"    backend={history.backend!r},"]
+    if history.cluster_type is not None and history.cluster_type is not Cluster:
+        lines.append(f"    cluster_type={history.cluster_type.__name__},")
+    return "\n".join([*lines, ")"])
+
+
+def tree_code(tree: Tree) -> str:
+    if tree.type == BRICK:
+        return f'brick("{tree.name}")'
+    if tree.served:
+        return f"served({tree_code(attrs.evolve(tree, served=False))})"
+    if tree.make is not None:
+        more = [f"{name}={value!r}" for name, value in (("name", tree.name), *tree.options)]
+        return f"node({', '.join([tree.type, *map(tree_code, tree.children), *more])})"
+    words = [f'"{tree.name}"', *map(tree_code, tree.children)]
+    if tree.namespace is not None:
+        words.append(f"namespace={tree_code(tree.namespace)}")
+    defaults = attrs.fields_dict(Tree)
+    options = ("quorum", "strict", "laggard_timeout", "replicate") if tree.type == AFR else ()
+    words += [f"{name}={value!r}" for name in options if (value := getattr(tree, name)) != defaults[name].default]
+    return f"{tree.type.rpartition('/')[2]}({', '.join(words)})"
+
+
+def _step_code(step: Step) -> str:
+    return f"Step({', '.join([repr(step.pause), str(step.do), repr(step.name), *_more(step)])})"
+
+
+def _fault_code(fault: Fault) -> str:
+    return f"Fault({', '.join([repr(fault.when), str(fault.what), repr(fault.brick), *_more(fault)])})"
+
+
+def _more(what: Step | Fault) -> list[str]:
+    """Format the fields after the first three as keyword arguments, omitting those that have their default value."""
+    fields = [(field, getattr(what, field.name)) for field in attrs.fields(type(what))[3:]]
+    return [f"{field.name}={value!r}" for field, value in fields if value != field.default]

@@ -1,0 +1,433 @@
+"""Run the clients and disks of a scene under virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import logging
+import random
+import re
+from collections import Counter, deque
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
+from html import escape
+from inspect import isawaitable
+from types import NoneType
+from typing import Any, NamedTuple, Protocol, TypeAlias
+
+import anyio
+import anyio.abc
+import attrs
+
+from volgraph.graph import Graph, Translator
+from volgraph.graph.runtime.futures import running_loop
+from volgraph.translators.cluster.afr import Afr
+from volgraph.vfs.file import File
+from volgraph.volume import Volume
+
+from .._common import made_by
+from ..payloads import ALPHABET
+from .cluster import Cluster, to_brick
+from .plan import AFR, Tree, brick
+from .scene import CLIENTS, DISKS, LAST, OPERATIONS, Done, Line
+from .simulate import innermost
+
+CONNECT_SECONDS = 2.0
+GIVE_UP_SECONDS = 300.0
+SETTLE_SECONDS = 100.0
+"""Long enough for every silent connection to time out and reconnect."""
+LAST_TRIES = 10
+LOOK_MAX = 40
+"""The maximum length of the summary of a disk's contents."""
+AWAY_SECONDS = 1.0
+"""The delay before a killed client restarts."""
+
+
+class Store(Protocol):
+    """The key-value store that a scene tests.
+
+    It is built from one `Volume` per disk, or from the single `Volume` over a translator. It rejects an operation by
+    raising `OSError`.
+    """
+
+    async def put(self, key: str, value: bytes) -> None: ...
+    async def get(self, key: str) -> bytes | None: ...
+
+
+Factory: TypeAlias = Callable[[list[Translator]], Translator]
+MakesStore: TypeAlias = Callable[[list[Volume]], Store]
+
+
+def refuse_others(factory: Factory | None, disks: str) -> None:
+    """Raise `TypeError` unless `factory` returns a translator. In a simulation the error would be harder to read."""
+    __tracebackhide__ = True
+    below: list[Translator] = [to_brick(name) for name in disks]
+    if factory is not None:
+        made_by(factory, below)
+
+
+class Files:
+    """A store that keeps each key in a file. A put returns once both the data and the directory entry are durable."""
+
+    def __init__(self, volumes: Sequence[Volume]) -> None:
+        (self.volume,) = volumes
+
+    async def put(self, key: str, value: bytes) -> None:
+        async with await self._opened(key) as file:
+            await file.write(value)
+            await file.fsync()
+        await self.volume.fsync("/")
+
+    async def _opened(self, key: str) -> File:
+        """Open or create the file. Mode `wb` could truncate away another client's acknowledged put."""
+        with suppress(FileNotFoundError):
+            return await self.volume.open(key, "r+b")
+        with suppress(FileExistsError):
+            return await self.volume.open(key, "xb")
+        return await self.volume.open(key, "r+b")
+
+    async def get(self, key: str) -> bytes | None:
+        try:
+            return await self.volume.read_bytes(key) or None
+        except FileNotFoundError:
+            return None
+
+
+@attrs.define(eq=False)
+class Played:
+    """The record of a played scene."""
+
+    done: list[Done]
+    disks: dict[str, str]
+    """A summary of each disk's final contents."""
+    strict: bool
+    """Whether every afr has strict reads, so that a failed put cannot be seen by one read and missed by the next."""
+    losses: Sequence[float] = ()
+    """The times at which disks lost power."""
+
+
+@attrs.define(eq=False)
+class _Client:
+    graphs: Sequence[Graph]
+    store: Store
+
+    async def connected(self) -> Store:
+        """Wait until all reachable disks are connected, and return the store."""
+        for graph in self.graphs:
+            await graph.heard_from_all(CONNECT_SECONDS)
+        return self.store
+
+
+class Stage(Cluster):
+    """A cluster that plays a scene. Each client has its own store."""
+
+    def __init__(
+        self,
+        copies: int,
+        seed: int,
+        tasks: anyio.abc.TaskGroup,
+        factory: Factory | None,
+        store: MakesStore,
+    ) -> None:
+        super().__init__(Tree("disks", AFR, tuple(map(brick, DISKS[:copies]))), seed, tasks)
+        self.factory = factory
+        self.store = store
+        self.strict = True
+        self._losses: list[float] = []
+
+    def client(self, host: str, **options: Any) -> Any:
+        return self._store(host)
+
+    @asynccontextmanager
+    async def _store(self, host: str) -> AsyncIterator[_Client]:
+        disks: list[Translator] = [to_brick(name) for name in self.hosts]
+        async with AsyncExitStack() as running:
+            graphs = []
+            for top in disks if self.factory is None else [self.factory(disks)]:
+                graphs.append(await running.enter_async_context(self.graph(host, top)))
+                self.strict = self.strict and all(afr.strict_reads for afr in graphs[-1].find(Afr))
+            yield _Client(graphs, self.store([Volume(graph, umask=0o022) for graph in graphs]))
+
+    async def play(self, scene: Sequence[Line]) -> Played:
+        work = _with_values(scene)
+        done: list[Done] = []
+        async with anyio.create_task_group() as tasks:
+            for client in CLIENTS:
+                if own := deque((line, value) for line, value in work if line.who == client):
+                    tasks.start_soon(self._work, client, own, done)
+            tasks.start_soon(self._trouble, [line for line in scene if line.does not in OPERATIONS])
+        await self.recover()
+        await anyio.sleep(SETTLE_SECONDS)
+        keys = sorted({line.what for line, _ in work})
+        opened: Any
+        async with self.process(LAST) as opened:
+            store = await opened.connected()
+            for key in keys:
+                done.append(await self._read_at_last(store, key))
+        return Played(done, {name: await self._look(name) for name in self.hosts}, self.strict, self._losses)
+
+    async def _work(self, client: str, left: deque[tuple[Line, str | None]], done: list[Done]) -> None:
+        """Run one client's lines. If its process is killed, a new process continues with the next line."""
+        opened: Any
+        while left:
+            async with self.process(client) as opened:
+                store = await opened.connected()
+                while left:
+                    await anyio.sleep(max(0.0, left[0][0].seconds - anyio.current_time()))
+                    line, value = left.popleft()
+                    done.append(Done(client, line.does, line.what, anyio.current_time(), value))
+                    await _operate(store, done[-1])
+
+    async def _read_at_last(self, store: Any, key: str) -> Done:
+        for _ in range(LAST_TRIES):
+            operation = Done(LAST, "get", key, anyio.current_time())
+            await _operate(store, operation)
+            if not operation.error or operation.fault:
+                break
+            await anyio.sleep(30.0)
+        return operation
+
+    async def _trouble(self, lines: Sequence[Line]) -> None:
+        for line in lines:
+            await anyio.sleep(max(0.0, line.seconds - anyio.current_time()))
+            await self._happens(line)
+
+    async def _happens(self, line: Line) -> None:
+        host = self.hosts.get(line.who)
+        match line.does:
+            case "loses":
+                self.network.partition(line.who, line.what)
+                self.network.cut(line.who, line.what)
+            case "silent":
+                self.network.partition(line.who, line.what)
+            case "finds":
+                self.network.mend(line.who, line.what)
+            case "dies" if host is None:
+                self.kill_client(line.who, AWAY_SECONDS)
+            case "power" if host is not None:
+                self._losses.append(anyio.current_time())
+                await host.kill("synced")
+            case "dies" if host is not None:
+                await host.kill("all")
+            case "back":
+                await self.restart(line.who)
+            case "full" | "room" if host is not None:
+                host.fill(line.does == "full")
+            case "sick" if host is not None:
+                host.sicken(1, errno.EIO)
+            case "well" if host is not None:
+                host.cure()
+
+    async def _look(self, name: str) -> str:
+        """Return a summary of the files on one disk."""
+        async with self.graph("looks", to_brick(name)) as graph:
+            await graph.up(CONNECT_SECONDS)
+            volume = Volume(graph, umask=0o022)
+            shown = [await _summary(volume, each) for each in sorted(await volume.listdir("/"))]
+        text = ", ".join(shown) or "nothing"
+        return text if len(text) <= LOOK_MAX else f"{text[: LOOK_MAX - 3]}..."
+
+
+async def _summary(volume: Volume, name: str) -> str:
+    """Return `name=value` for a file and `name/` for a directory."""
+    if await volume.isdir(name):
+        return f"{name}/"
+    value = "".join(filter(str.isprintable, _text(await Files([volume]).get(name)) or ""))
+    return f"{name}={value or 'empty'}"
+
+
+def _with_values(scene: Sequence[Line]) -> list[tuple[Line, str | None]]:
+    """Return the scene's operations, each with the value that it writes, if any.
+
+    The puts of x write x1, x2 and so on, in scene order. With ten or more they write x01, x02 and so on, because an
+    in-place put must overwrite all of the previous value.
+    """
+    numbers: Counter[str] = Counter()
+    totals = Counter(line.what for line in scene if line.does == "put")
+    found: list[tuple[Line, str | None]] = []
+    for line in scene:
+        if line.does == "put":
+            numbers[line.what] += 1
+        if line.does in OPERATIONS:
+            number = str(numbers[line.what]).zfill(len(str(totals[line.what])))
+            found.append((line, f"{line.what}{number}" if line.does == "put" else None))
+    return found
+
+
+async def _operate(store: Any, operation: Done) -> None:
+    """Run one operation and record its outcome.
+
+    An `OSError` is a legitimate failure. Any other exception is a bug in the store, which the story reports.
+    """
+    try:
+        with anyio.move_on_after(GIVE_UP_SECONDS):
+            try:
+                await _cancelled_once(_ask(store, operation))
+            except* OSError as refused:  # also inside a group, as raised by a task group in the store
+                error: BaseException = refused
+                while isinstance(error, BaseExceptionGroup):
+                    error = error.exceptions[0]
+                told = str(error) or type(error).__name__  # `asyncio.timeout` gives "", which would count as success
+                operation.error = errno.errorcode.get(getattr(error, "errno", None) or 0, told)
+            operation.returned = anyio.current_time()
+    except anyio.get_cancelled_exc_class():
+        operation.error = "killed"
+        raise
+    except Exception as raised:
+        operation.fault = innermost(raised)
+        operation.error = type(operation.fault).__name__
+        operation.returned = anyio.current_time()
+
+
+async def _cancelled_once(work: Coroutine[Any, Any, None]) -> None:
+    """Await `work` in a task that is cancelled only once, as in plain asyncio, and then gets `GIVE_UP_SECONDS` to exit.
+
+    anyio cancels a task again on every loop iteration until it exits. An `asyncio.TaskGroup` that is waiting for its
+    own tasks would wake each time, and virtual time would never advance.
+    """
+    if running_loop() is None:  # trio has no `asyncio.TaskGroup`
+        await work
+        return
+    task = asyncio.create_task(work)
+    try:
+        await asyncio.wait([task])
+    except asyncio.CancelledError:
+        task.cancel()
+        with anyio.move_on_after(GIVE_UP_SECONDS, shield=True):
+            await asyncio.gather(task, return_exceptions=True)
+        raise
+    task.result()
+
+
+async def _ask(store: Any, operation: Done) -> None:
+    if operation.does == "put":
+        answer = store.put(operation.key, _encoded(operation.value or ""))
+    else:
+        answer = store.get(operation.key)
+    if not isawaitable(answer):
+        raise TypeError(f"{operation.does}() must be async: write `async def {operation.does}`")
+    value = await answer
+    if operation.does == "get":
+        if not isinstance(value, (bytes, bytearray, NoneType)):
+            raise TypeError(f"get() must return the bytes that were put, or None, not {value!r}")
+        operation.value = _decoded(value)
+
+
+def _encoded(name: str) -> bytes:
+    """Return the bytes of the value `name`: the name, with letters such as `x` escaped as `^X`, then `ALPHABET`."""
+    return re.sub(rb"[a-z]", lambda letter: b"^" + letter[0].upper(), name.encode()) + ALPHABET
+
+
+def _decoded(value: bytes | bytearray | None) -> str | None:
+    """Return the name of a value that was read. Corrupt bytes get a name that matches no put."""
+    name = _text(value)
+    return name if not value or value == _encoded(name or "") else f"{len(value)} corrupt bytes"
+
+
+def _text(value: bytes | bytearray | None) -> str | None:
+    """Decode stored bytes for display, showing each intact value by its name."""
+    if value is None:
+        return None
+    short = bytes(value).replace(ALPHABET, b"")
+    return re.sub(rb"\^([A-Z])", lambda letter: letter[1].lower(), short).decode(errors="replace")
+
+
+@contextmanager
+def quiet() -> Iterator[None]:
+    """Suppress the translators' log of lost connections, which Python prints if no handler is configured."""
+    nothing = logging.NullHandler()
+    logging.getLogger("volgraph").addHandler(nothing)
+    try:
+        yield
+    finally:
+        logging.getLogger("volgraph").removeHandler(nothing)
+
+
+@contextmanager
+def seeded(seed: int) -> Iterator[None]:
+    """Seed the global `random` module for the block, so that programs that use it are reproducible."""
+    state = random.getstate()
+    random.seed(seed)
+    try:
+        yield
+    finally:
+        random.setstate(state)
+
+
+# --- timeline ---------------------------------------------------------------------------------------------------------
+# Render the timeline of a scene as text or SVG, with a column for each client and disk.
+
+TOLD = {"power": "POWER LOST", "dies": "DIES", "full": "FULL", "sick": "SICK", "room": "has room", "well": "is well"}
+LANE, ROW = 150, 24
+"""The spacing of columns and rows, in pixels."""
+
+
+class Row(NamedTuple):
+    when: str
+    cells: Mapping[str, str]
+    runs: frozenset[str]
+    """The disks that are running at that time."""
+
+
+def columns(scene: Sequence[Line], played: Played) -> list[str]:
+    used = {done.client for done in played.done} | {line.who for line in scene}
+    return [*(name for name in CLIENTS if name in used), LAST, *played.disks]
+
+
+def rows(scene: Sequence[Line], played: Played) -> list[Row]:
+    events = [(done.called, done.client, str(done)) for done in played.done]
+    events += [
+        (line.seconds, line.who, TOLD.get(line.does, f"{line.does} {line.what}".strip()))
+        for line in scene
+        if line.does not in OPERATIONS
+    ]
+    every = runs = frozenset(played.disks)
+    lanes = columns(scene, played)
+    found = []
+    # Simultaneous events are ordered by column, because the order in which their tasks ran is arbitrary.
+    for seconds, who, what in sorted(events, key=lambda event: (round(event[0], 3), lanes.index(event[1]))):
+        if who == LAST:
+            runs = every
+        found.append(Row(f"{seconds:.3f}", {who: what}, runs))
+        if who in every and what in ("POWER LOST", "DIES"):
+            runs -= {who}
+        elif who in every and what == "back":
+            runs |= {who}
+    return [*found, Row("at last", played.disks, frozenset())]
+
+
+def table(scene: Sequence[Line], played: Played) -> str:
+    """Return the timeline as a text table. A running disk is drawn as a vertical line."""
+    names = columns(scene, played)
+    lines = [["seconds", *names]]
+    for row in rows(scene, played):
+        lines.append([row.when, *(row.cells.get(name, "|" if name in row.runs else "") for name in names)])
+    widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
+    return "\n".join(
+        "  ".join([line[0].rjust(widths[0]), *map(str.ljust, line[1:], widths[1:])]).rstrip() for line in lines
+    )
+
+
+def svg(scene: Sequence[Line], played: Played, wrong: str) -> str:
+    names = columns(scene, played)
+    at = {name: LANE * number + 90 for number, name in enumerate(names)}
+    shapes = [_svg_text(10, 20, wrong, "#b00")] if wrong else []
+    shapes += [_svg_text(at[name], 48, name, "#000") for name in names]
+    for number, row in enumerate(rows(scene, played)):
+        y = 72 + ROW * number
+        shapes.append(_svg_text(10, y, row.when, "#777"))
+        shapes += [
+            f'<path d="M{at[name] - 8} {y - 17}v{ROW}" stroke="#4a4" stroke-width="3"/>' for name in sorted(row.runs)
+        ]
+        shapes += [
+            _svg_text(at[name], y, what, "#b00" if what.isupper() else "#000") for name, what in row.cells.items()
+        ]
+    width, height = max(LANE * len(names) + 100, 8 * len(wrong)), 72 + ROW * len(rows(scene, played))
+    return (
+        f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{height}" font-family="sans-serif"'
+        f' font-size="13"><rect width="100%" height="100%" fill="#fff"/>{"".join(shapes)}</svg>'
+    )
+
+
+def _svg_text(x: int, y: int, text: str, color: str) -> str:
+    return f'<text x="{x}" y="{y}" fill="{color}">{escape(text)}</text>'

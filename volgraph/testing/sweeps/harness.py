@@ -1,0 +1,430 @@
+"""The test harness for a sweep: in-memory bricks, and replicators that are opened and closed over them as clients."""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import math
+import random
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Generator, Iterator, Sequence
+from contextlib import closing, contextmanager, suppress
+from functools import partial
+from types import coroutine
+from typing import Any, TypeVar
+
+from volgraph.graph import Graph, ParentUp, ReplyFuture, Seams, Translator, children_first
+from volgraph.graph.runtime.tasks import Tasks
+from volgraph.translators.cluster.afr import Afr
+from volgraph.translators.cluster.afr.report import HealReport
+from volgraph.translators.storage.memory import Memory, MemoryStore
+
+from .._common import made_by
+from ..runtime.loop import SimLoop
+from ..runtime.network import SimClock, simulated
+from ..runtime.transcript import where
+from .injection import OK, Decide, Fated
+from .invariants import Image, Marks, Quorum, Trial, Value, as_if_whole
+from .operations import Operation
+from .snapshot import Rewind
+
+# --- by_hand ----------------------------------------------------------------------------------------------------------
+# Drive a graph synchronously, without an event loop.
+#
+# If the leaves reply immediately, a fop is a plain function call, so thousands of schedules run in seconds. No other
+# module of the kit steps coroutines manually.
+
+R = TypeVar("R")
+
+REST_SECONDS = 10.0
+"""Longer than a replicator's default post-op delay."""
+
+
+NO_LOOP = (
+    "sweep() has no event loop: ask several disks at once by volgraph.graph.fan_out, and try what needs asyncio or"
+    " anyio by hunt()"
+)
+
+
+class Suspended(Exception):
+    """A manually stepped coroutine tried to suspend."""
+
+
+def by_hand(work: Coroutine[Any, Any, R]) -> R:
+    """Run a coroutine to completion and return its result. Raise `Suspended` if it suspends."""
+    try:
+        work.send(None)
+    except StopIteration as stop:
+        value: R = stop.value
+        return value
+    except RuntimeError as error:
+        if "event loop" in str(error):
+            error.add_note(NO_LOOP)
+        raise
+    place = where(work)
+    work.close()
+    raise Suspended(f"waited, and without an event loop nothing wakes it: {place}")
+
+
+async def answer(fop: Any) -> Any:
+    """Wrap any awaitable in a coroutine, as in `by_hand(answer(brick.lookup(call, loc)))`."""
+    return await fop
+
+
+class HandClock(SimClock):
+    """A clock for a graph without an event loop. Each reading is one microsecond after the previous one.
+
+    A wait with a timeout returns immediately, whether or not its future has settled. A wait without a timeout first
+    calls `let_answers_come`.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._looks = 0
+        self._slept = 0.0
+        self._until = 0.0
+        self.let_answers_come: Callable[[], None] = lambda: None
+
+    def monotonic(self) -> float:
+        self._looks += 1
+        return self._slept + self._looks / 1e6
+
+    def pass_by(self, seconds: float) -> None:
+        """Let sleeps that would end within the next `seconds` return immediately. Longer ones never return."""
+        self._until = self.monotonic() + seconds
+
+    async def sleep(self, seconds: float) -> None:
+        if self.monotonic() + seconds > self._until:
+            await _never()
+        self._slept += seconds
+
+    async def within(self, seconds: float, news: ReplyFuture[Any]) -> bool:
+        if not news.settled and seconds == math.inf:
+            self.let_answers_come()
+            if not news.settled:
+                raise Suspended("waits without end for an answer that does not come")
+        return news.settled
+
+
+@coroutine
+def _never() -> Generator[None, None, None]:
+    yield
+
+
+class HandTasks(Tasks):
+    """Runs each task to completion as soon as it is started. Daemons, which do delayed work, run in `rest_by_hand`."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._waiting: list[Coroutine[Any, Any, None]] = []
+
+    def start(self, work: Coroutine[Any, Any, R]) -> ReplyFuture[R]:
+        coming: ReplyFuture[R] = ReplyFuture()
+        try:
+            coming.resolve(by_hand(work))
+        except Suspended:
+            raise
+        except Exception as error:
+            coming.reject(error)
+        return coming
+
+    def surface(self, bug: Exception) -> None:
+        raise bug
+
+    def start_daemon(self, work: Coroutine[Any, Any, None]) -> None:
+        self._waiting.append(work)
+
+    def run_daemons(self) -> None:
+        """Run each daemon until it finishes or sleeps for too long, in which case it is closed."""
+        while self._waiting:
+            with suppress(Suspended):
+                by_hand(self._waiting.pop(0))
+
+    def end_daemons(self) -> None:
+        for work in self._waiting:
+            work.close()
+        self._waiting.clear()
+
+
+def open_by_hand(top: Translator, seams: Seams | None = None) -> Graph:
+    """Start a graph without an event loop, and return it."""
+    seams = seams or simulated(0)
+    seams.clock = HandClock()
+    graph = Graph(top, seams)
+    graph.tasks = HandTasks()
+    graph.enter()
+    for node in graph.nodes:
+        by_hand(node.start())
+    top.notify(ParentUp(top))
+    return graph
+
+
+def rest_by_hand(graph: Graph, seconds: float = REST_SECONDS) -> None:
+    """Advance the clock while the graph is idle, so that delayed work runs."""
+    assert isinstance(graph.seams.clock, HandClock)
+    assert isinstance(graph.tasks, HandTasks)
+    graph.seams.clock.pass_by(seconds)
+    graph.tasks.run_daemons()
+
+
+def close_by_hand(graph: Graph) -> None:
+    """Stop the graph's nodes as if their process had been killed: delayed work is dropped."""
+    assert isinstance(graph.tasks, HandTasks)
+    graph.tasks.end_daemons()
+    for node in reversed(graph.nodes):
+        by_hand(node.stop())
+
+
+@contextmanager
+def opened_by_hand(top: Translator, seams: Seams | None = None) -> Iterator[Graph]:
+    graph = open_by_hand(top, seams)
+    try:
+        yield graph
+    finally:
+        close_by_hand(graph)
+
+
+# --- bench (main) -----------------------------------------------------------------------------------------------------
+
+Replicate = Callable[[Sequence[Translator]], Translator]
+"""A factory that creates the replicator under test over the given children."""
+HEAL_SECONDS = 60.0
+"""The total time for which a healer may sleep."""
+
+
+class Bench:
+    """A set of bricks and a client that is ready to make the change. Every trial starts from this same state."""
+
+    def __init__(self, replicate: Replicate, operation: Operation, copies: int, quorum: Quorum) -> None:
+        self._replicate = replicate
+        self._operation = operation
+        self._quorum = quorum
+        self.names = [chr(ord("a") + number) for number in range(copies)]
+        self._stores = [MemoryStore() for _ in range(copies)]
+        self.everyone = tuple(range(copies))
+        self._graph = open_by_hand(self._client(self.everyone))
+        self._children = self._graph.find(Fated)
+        self._below = {node.name: [self._children.index(each) for each in _fated(node)] for node in self._graph.nodes}
+        assert isinstance(self._graph.seams.clock, HandClock)
+        self._graph.seams.clock.let_answers_come = partial(_catch_up, self._children)
+        self._fd = by_hand(operation.prepare(self._graph.top))
+        rest_by_hand(self._graph)
+        self._prepared = Rewind(self._graph, self._fd, self._stores)
+        self._changed: tuple[Rewind, Trial] | None = None
+        self._found: dict[object, tuple[Sequence[Value], Sequence[Image], Sequence[Marks]]] = {}
+        """A cache of brick contents by fingerprint, since most trials end in the same state as an earlier one."""
+        self._read: dict[object, Value | OSError] = {}
+        """A cache of what a new client reads, keyed by the children it can reach and the bricks' fingerprint."""
+        self._meant: dict[Value, Value] = {}
+        """Maps what a brick stores to what a client reads. Empty if the two are the same."""
+        self._begin()
+
+    def learn_what_is_stored(self) -> bool:
+        """Learn how the values before and after the change are represented on the bricks.
+
+        A translator such as a cipher stores different bytes than its callers read. Running the change without faults
+        reveals the mapping. Return False if it cannot be determined, for example because the stored bytes differ
+        between bricks or between runs.
+        """
+        operation = self._operation
+        after = self._held_without_faults()
+        others = [(child,) for child, held in enumerate(self.trial.held) if held != operation.after]
+        self.read(others if operation.after in after else [self.everyone])
+        if all(seen != operation.after for _, seen in self.trial.readings[1:]):
+            return True  # a brick that holds anything else missed the change, which the invariants will report
+        after |= self._held_without_faults()
+        self._prepared.back()
+        before = set(self._held(self._graph))
+        if len(before) > 1 or len(after) > 1 or before == after or operation.between:
+            return False
+        self._meant = {before.pop(): operation.before, after.pop(): operation.after}
+        self._found.clear()
+        return True
+
+    def _held_without_faults(self) -> set[Value]:
+        self.change(lambda moment: OK)
+        return set(self.trial.held)
+
+    def _held(self, graph: Graph) -> list[Value]:
+        """Return the value that each brick holds for the changed object."""
+        stored = (by_hand(self._operation.look(brick)) for brick in graph.find(Memory))
+        return [self._meant.get(each, each) for each in stored]
+
+    def _begin(self) -> None:
+        self.trial = self._operation.trial(self.names, self._quorum, self._below)
+        self.early: Trial | None = None
+        """A snapshot of the trial from while a late reply was outstanding, or None if there was none."""
+
+    def change(self, decide: Decide, readers: Collection[Sequence[int]] = ()) -> None:
+        """Start a new trial: make the change under faults, and then read through the same client.
+
+        The replicator may reply before it has finished all its work. The remaining work is also subject to faults,
+        unless the client dies. If a late reply is still outstanding after that, new clients read before it arrives. For
+        an acknowledged change these are `readers`, all of which must see the change.
+        """
+        self._prepared.back()
+        self._begin()
+        graph = self._graph
+        with self._faults(graph, decide):
+            try:
+                by_hand(self._operation.perform(graph.top, self._fd))
+            except OSError as error:
+                self.trial.error = error
+            if not self._operation.dies:
+                rest_by_hand(graph)
+            if any(child.owing for child in self._children):
+                self._while_owing(graph, readers)
+        self._observe(graph)
+        self.trial.readings = [("the same client", self._look(graph.top))]
+        close_by_hand(graph)
+
+    def changed(self, decide: Decide) -> None:
+        """Start a new trial from the state in which a change under these faults leaves the bricks.
+
+        The faults are the same in every trial, so the change is made only once.
+        """
+        if self._changed is None:
+            self.change(decide)
+            self._healer = open_by_hand(self._client(self.everyone))
+            self._changed = Rewind(self._healer, self._stores), self.trial
+        then, trial = self._changed
+        then.back()
+        self.trial = copy.copy(trial)
+
+    def _while_owing(self, graph: Graph, readers: Collection[Sequence[int]]) -> None:
+        """Record what all clients see before the late replies arrive, and then deliver the replies."""
+        children = graph.find(Fated)
+        for child in children:
+            child.decide = lambda moment: OK
+        self._observe(graph)
+        self.trial.readings = [("the same client", self._look(graph.top))]
+        self._remember(children)
+        self.read(readers if self.trial.acked and readers else [self.everyone])
+        self.early = copy.copy(self.trial)
+        self.early.owing = frozenset(number for number, child in enumerate(children) if child.owing)
+        for child in children:
+            child.decide = None
+            child.catch_up(heard=False)
+
+    def read(self, readers: Collection[Sequence[int]]) -> None:
+        """Record what new clients read. Each item of `readers` lists the children that one client can reach."""
+        for reached in readers:
+            asked = (tuple(reached), self.trial.left_behind)
+            if asked not in self._read:
+                with opened_by_hand(self._client(reached)) as graph:
+                    self._read[asked] = self._look(graph.top)
+            who = "a new client of " + ", ".join(self.names[child] for child in reached)
+            self.trial.readings = [*self.trial.readings, (who, self._read[asked])]
+
+    def disturbed_heal(self, decide: Decide) -> None:
+        """Heal under faults with a new client, and then read through it. Call `changed` first."""
+        with self._faults(self._healer, decide):
+            error = _healed(self._healer)
+        self._observe(self._healer)
+        if not error and any(self.trial.marks):
+            self.trial.false_report = "it ended clean, and left marks"
+        self.trial.readings = [("the healer", self._look(self._healer.top))]
+        close_by_hand(self._healer)
+
+    def heal(self) -> None:
+        """Heal without faults, with a new client."""
+        trial = self.trial
+        with opened_by_hand(self._client(self.everyone)) as graph:
+            trial.heal_error = _healed(graph)
+            trial.healed_value = self._look(graph.top)
+            trial.healed_images, trial.healed_marks = self._on_disks()
+
+    def _client(self, reached: Collection[int]) -> Translator:
+        """Return a new replicator that can reach only the given children."""
+        children = []
+        for number, name in enumerate(self.names):
+            disk = Memory(f"{name}-disk", store=self._stores[number])
+            children.append(Fated(name, [disk], reachable=number in reached))
+        top = made_by(self._replicate, children)
+        for node in children_first(top):
+            if isinstance(node, Afr):
+                node.self_heal_daemon = False  # it needs a loop; the sweep heals after inspecting the bricks
+        return top
+
+    @contextmanager
+    def _faults(self, graph: Graph, decide: Decide) -> Iterator[None]:
+        """Inject faults within the block. On exit, the children release the locks of broken connections."""
+        children = graph.find(Fated)
+        for child in children:
+            child.watch(decide)
+        yield
+        self._remember(children)
+        for child in children:
+            child.watch()
+            child.lose_locks()
+
+    def _remember(self, children: Sequence[Fated]) -> None:
+        passed = (each for child in children for each in child.moments)
+        self.trial.moments = sorted(passed, key=lambda each: each.serial)
+
+    def _observe(self, graph: Graph) -> None:
+        left = self.trial.left_behind = tuple(_fingerprint(store) for store in self._stores)
+        if left not in self._found:
+            self._found[left] = self._held(graph), *self._on_disks()
+        self.trial.held, self.trial.images, self.trial.marks = self._found[left]
+
+    def _on_disks(self) -> tuple[Sequence[Image], Sequence[Marks]]:
+        images, marks = [store.image() for store in self._stores], [store.marks() for store in self._stores]
+        return as_if_whole(self.names, images, marks)
+
+    def _look(self, top: Translator) -> Value | OSError:
+        try:
+            return by_hand(self._operation.look(top))
+        except OSError as error:
+            return error
+
+
+def _fingerprint(store: MemoryStore) -> object:
+    """Return a store's state, except for timestamps and open fds. Stores with equal fingerprints reply alike."""
+    objects = [
+        (
+            *(gfid, inode.st.st_mode, inode.st.st_nlink, inode.st.st_uid, inode.st.st_gid, inode.target),
+            *(inode.contents.size, *inode.contents.pages.items(), None),
+            *(*inode.xattrs.items(), None),
+            *((name, other.gfid) for name, other in inode.names.items()),
+        )
+        for gfid, inode in store.inodes.items()
+    ]
+    return (*objects, *map(tuple, store.index.values()))
+
+
+def _fated(top: Translator) -> list[Fated]:
+    return [node for node in children_first(top) if isinstance(node, Fated)]
+
+
+def _catch_up(children: Sequence[Fated]) -> None:
+    for child in children:
+        child.catch_up()
+
+
+def _healed(graph: Graph) -> str:
+    """Run a heal, and return why it did not finish cleanly, or "" if it did.
+
+    A healer yields to other tasks, so it needs an event loop. Each heal gets a new one, so that the task order is
+    deterministic.
+    """
+    assert isinstance(graph.seams.clock, HandClock)
+    graph.seams.clock.pass_by(HEAL_SECONDS)
+    with closing(SimLoop(random.Random(0))) as loop:  # `asyncio.Runner` would cost as much as a typical heal
+        healed = loop.run_until_complete(_heal(graph))
+        assert not asyncio.all_tasks(loop), "a heal has left tasks behind"
+        return healed
+
+
+async def _heal(graph: Graph) -> str:
+    """Heal bottom-up, because a replicator's replicas must be equal before the one above it compares them."""
+    for node in graph.nodes:
+        heal: Callable[[], Awaitable[HealReport]] | None = getattr(node, "heal", None)
+        if heal is None:
+            continue
+        try:
+            report = await heal()
+        except OSError as error:
+            return str(error)
+        if not report.clean:
+            return str(report)
+    return ""

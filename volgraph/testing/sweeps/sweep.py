@@ -1,0 +1,424 @@
+"""Run a replicated change under every fault schedule, and check the invariants after each run.
+
+    report = sweep(lambda children: Afr("mirror", children), WRITEV, copies=2)
+    assert not report.violations, report
+
+The replicator's children are `Fated` wrappers over in-memory bricks. The change is driven synchronously and
+deterministically, without an event loop or a real clock. The heal that follows runs on a simulated loop. `sweep_heal`
+injects the faults into the heal instead.
+"""
+
+from __future__ import annotations
+
+import errno
+import random
+import time
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from functools import partial
+from typing import Protocol, TypeVar
+
+import attrs
+
+from .. import _common
+from .harness import Bench, Replicate
+from .injection import (
+    LATE,
+    OK,
+    REPLY_LATE,
+    REPLY_LOST,
+    REQUEST_LOST,
+    Fate,
+    FateKind,
+    Moment,
+    Phase,
+    failing,
+    failing_late,
+    short,
+)
+from .invariants import INVARIANTS, Majority, Quorum, Trial, any_child, broken_by, explained, intersecting, quorums
+from .operations import WRITEV, Operation
+
+# --- schedules --------------------------------------------------------------------------------------------------------
+# Fault schedules, which decide what a run does at each choice point: exhaustively, at random, or as given.
+
+C = TypeVar("C")
+
+
+class Runs(Protocol):
+    def runs(self) -> Iterator[int]:
+        """Yield the number of each run, from 0. The caller must complete a run before it requests the next."""
+        ...
+
+    def choose(self, options: Sequence[C]) -> C:
+        """Return one of the options. The first option is the fault-free one."""
+        ...
+
+
+class Every:
+    """Enumerates every possible sequence of choices exactly once.
+
+    A choice is made only where a run asks for one, so no two runs are equal. A run must be fully determined by its
+    choices.
+
+    Any choice other than the first option is a fault, and `faults_max` limits the faults per run. `part` shards the
+    runs: (2, 8) is the third of eight shards, with the runs whose first fault is at choice point 2, 10, 18 and so on.
+    The fault-free run is in every shard.
+    """
+
+    def __init__(self, faults_max: int | None = None, part: tuple[int, int] = (0, 1)) -> None:
+        self._faults_max = faults_max
+        self._part, self._parts = part
+        self._path: list[tuple[int, int]] = []
+        self._at = 0
+        self._faults = 0
+
+    def runs(self) -> Iterator[int]:
+        number = 0
+        while True:
+            self._at = self._faults = 0
+            yield number
+            assert self._at == len(self._path), "a run did not come as far as the same choices led before"
+            number += 1
+            while self._path and self._path[-1][0] + 1 == self._path[-1][1]:
+                self._path.pop()
+            if not self._path:
+                return
+            chosen, count = self._path.pop()
+            self._path.append((chosen + 1, count))
+
+    def choose(self, options: Sequence[C]) -> C:
+        elsewhere = not self._faults and self._at % self._parts != self._part
+        allowed = 1 if elsewhere or self._faults == self._faults_max else len(options)
+        if self._at == len(self._path):
+            self._path.append((0, allowed))
+        chosen, count = self._path[self._at]
+        assert count == allowed, "the same choices led to another question than before"
+        self._at += 1
+        self._faults += chosen > 0
+        return options[chosen]
+
+
+class Drawn:
+    """`count` runs with random choices.
+
+    The fault probability is drawn separately for each run, and `faults_max` limits the faults per run.
+    """
+
+    def __init__(self, seed: int, count: int, faults_max: int | None = None) -> None:
+        self._rng = random.Random(f"{seed}/schedules")
+        self._count = count
+        self._faults_max = faults_max
+        self._faults = 0
+        self._likely = 0.0
+
+    def runs(self) -> Iterator[int]:
+        for number in range(self._count):
+            self._likely = self._rng.choice((0.1, 0.3, 0.6) if self._faults_max is None else (0.02, 0.05, 0.1))
+            self._faults = 0
+            yield number
+
+    def choose(self, options: Sequence[C]) -> C:
+        if len(options) == 1 or self._faults == self._faults_max or self._rng.random() >= self._likely:
+            return options[0]
+        self._faults += 1
+        return self._rng.choice(options[1:])
+
+
+class Given:
+    """A single run with the given choices, for replaying a violation. All further choices take the first option."""
+
+    def __init__(self, choices: Sequence[object]) -> None:
+        self._choices = list(choices)
+
+    def runs(self) -> Iterator[int]:
+        yield 0
+
+    def choose(self, options: Sequence[C]) -> C:
+        chosen = self._choices.pop(0) if self._choices else options[0]
+        if chosen not in options:
+            raise ValueError(f"{chosen!r} cannot be chosen here")
+        return chosen  # type: ignore[return-value]
+
+
+# --- sweep (main) -----------------------------------------------------------------------------------------------------
+
+FATES = (OK, REQUEST_LOST, REPLY_LOST, failing(errno.EIO))
+CHANGE = (Phase.LOCK, Phase.PRE_OP, Phase.OP, Phase.FSYNC, Phase.POST_OP, Phase.UNLOCK)
+EVERYWHERE: Mapping[Phase, Sequence[Fate]] = dict.fromkeys(CHANGE, FATES)
+LATE_TOO: Mapping[Phase, Sequence[Fate]] = {
+    **dict.fromkeys(CHANGE, (*FATES, LATE, REPLY_LATE, failing_late(errno.EIO))),
+    Phase.UNLOCK: (OK, REQUEST_LOST, REPLY_LOST, LATE, REPLY_LATE),
+}
+"""Fates that include late replies, for replicators that do not wait for stragglers.
+
+An unlock is never rejected. Such replicators unlock between two changes, and the second would block on the leaked lock.
+"""
+AFTER_HEAL = ("I02", "I05", "I06", "I07")
+OF_WHAT_IS_HELD = ("I01", "I05")
+"""The invariants that compare what a brick stores with what was written."""
+VIOLATIONS_KEPT = 100
+SHOWN = 3
+"""The number of schedules that a report shows. Those with the fewest faults are chosen."""
+
+
+@attrs.frozen
+class Violation:
+    """A violation of one invariant under one schedule. `replay` is the call that reruns the schedule."""
+
+    invariant: str
+    wrong: str
+    fates: tuple[Fate, ...]
+    moments: tuple[str, ...]
+    search: str = "sweep"
+    """The name of the function that found it."""
+
+    @property
+    def faults(self) -> int:
+        return sum(fate != OK for fate in self.fates)
+
+    @property
+    def replay(self) -> str:
+        """The call as Python source, where `...` stands for the original replicator, operation and `copies`."""
+        last = max((number for number, fate in enumerate(self.fates, 1) if fate != OK), default=0)
+        return f"{self.search}(..., given={list(self.fates[:last])})"
+
+    def __str__(self) -> str:
+        return _told([self])
+
+
+def _told(violations: Sequence[Violation]) -> str:
+    """Format the violations of one schedule, its fops, and the call that replays it."""
+    broken = [f"{each.invariant}: {each.wrong}" for each in violations]
+    return "\n    ".join(["\n".join(broken), *violations[0].moments, f"replay: {violations[0].replay}"])
+
+
+@attrs.define
+class SweepReport:
+    """The result of a sweep: how many distinct schedules ran, succeeded and failed, and what they violated."""
+
+    operation: str
+    copies: int
+    drawn: int = 0
+    """The number of schedules drawn at random, including duplicates."""
+    schedules: int = 0
+    acked: int = 0
+    refused: int = 0
+    ends: int = 0
+    """The number of distinct states in which the schedules left the bricks. Each was read and healed once."""
+    broken: dict[str, int] = attrs.field(factory=dict)
+    """Maps each invariant id to the number of schedules that violated it."""
+    violations: list[Violation] = attrs.field(factory=list)
+    seconds: float = 0.0
+    _tried: set[tuple[Fate, ...]] = attrs.field(factory=set, repr=False)
+    search: str = "sweep"
+
+    def add(self, trial: Trial, wrongs: Sequence[tuple[str, str]], fates: Sequence[Fate]) -> None:
+        if self.drawn:
+            if tuple(fates) in self._tried:
+                return
+            self._tried.add(tuple(fates))
+        self.schedules += 1
+        self.acked += trial.acked
+        self.refused += not trial.acked
+        for invariant in dict.fromkeys(invariant for invariant, _ in wrongs):
+            self.broken[invariant] = self.broken.get(invariant, 0) + 1
+        if wrongs and len(self.violations) < VIOLATIONS_KEPT:
+            seen = tuple(str(moment) for moment in trial.moments)
+            self.violations += [
+                Violation(invariant, wrong, tuple(fates), seen, self.search) for invariant, wrong in wrongs
+            ]
+
+    @property
+    def counts(self) -> str:
+        share = self.refused / max(1, self.schedules)
+        drawn = f" of {self.drawn} drawn" if self.drawn else ""
+        return (
+            f"{self.operation} on {self.copies} copies: {self.schedules} schedules{drawn}, {self.acked} acked, "
+            f"{self.refused} refused ({share:.0%}), {self.ends} different ends"
+        )
+
+    def __repr__(self) -> str:
+        return f"SweepReport({self.counts!r})"
+
+    def __str__(self) -> str:
+        broken = ", ".join(f"{name} {count} times" for name, count in sorted(self.broken.items())) or "nothing"
+        by_schedule: dict[tuple[Fate, ...], list[Violation]] = {}
+        for each in sorted(self.violations, key=lambda each: each.faults):
+            by_schedule.setdefault(each.fates, []).append(each)
+        head = f"{self.counts}, {self.seconds:.1f} s, broken: {broken}"
+        return "\n".join([head, *map(_told, list(by_schedule.values())[:SHOWN]), *explained(self.broken)])
+
+
+def sweep(
+    replicate: Replicate,
+    operation: Operation = WRITEV,
+    copies: int = 2,
+    *,
+    quorum: Quorum | None = None,
+    fates: Mapping[Phase, Sequence[Fate]] = EVERYWHERE,
+    faults_max: int | None = None,
+    drawn: int = 0,
+    seed: int = 0,
+    given: Sequence[Fate] | None = None,
+    part: tuple[int, int] = (0, 1),
+    invariants: Collection[str] = tuple(INVARIANTS),
+    stop_at_first: bool = False,
+) -> SweepReport:
+    """Run `operation` under every fault schedule, and return a report.
+
+    `faults_max` limits the faults per schedule, `drawn` runs that many random schedules instead, and `part` selects one
+    shard of the schedules (see `Every`). `given` is a single schedule to replay.
+
+    `fates` lists the possible fates for each phase, the fault-free one first. `quorum` must match the replicator's own
+    rule; the default is any child for two replicas, and a majority for more.
+    """
+    __tracebackhide__ = True
+    _refuse_others(operation)
+    quorum = quorum or _usual_quorum(copies)
+    if operation.locks_again:
+        fates = {**fates, Phase.UNLOCK: _unrefused(fates.get(Phase.UNLOCK, (OK,)))}
+    if operation.also:
+        fates = {**fates, Phase.OP: (*fates.get(Phase.OP, (OK,)), *operation.also)}
+    report = SweepReport(operation.name, copies, drawn)
+    started = time.perf_counter()
+    schedules = _schedules(faults_max, drawn, seed, given, part)
+    seen: dict[object, Trial] = {}
+    bench = _bench(replicate, operation, copies, quorum, invariants)
+    overlapping = quorums(quorum, copies) if intersecting(quorum, copies) else []
+    for _ in schedules.runs():
+        met: list[Fate] = []
+        bench.change(_deciding(schedules, lambda moment: fates.get(moment.phase, (OK,)), met), overlapping)
+        every_quorum_knows = bench.trial.acked and bool(overlapping)
+        left = (every_quorum_knows, bench.trial.left_behind)
+        if left in seen:
+            bench.trial.ends_like(seen[left])
+        else:
+            bench.read(overlapping if every_quorum_knows else [bench.everyone])
+            if "I07" in invariants:
+                bench.heal()
+            seen[left] = bench.trial
+        wrongs = broken_by(bench.trial, invariants)
+        if bench.early is not None:
+            wrongs += broken_by(bench.early, [name for name in invariants if name != "I07"])
+        report.add(bench.trial, wrongs, met)
+        if stop_at_first and report.violations:
+            break
+    return _ended(report, len(seen), started)
+
+
+def sweep_heal(
+    replicate: Replicate,
+    operation: Operation = WRITEV,
+    copies: int = 2,
+    *,
+    quorum: Quorum | None = None,
+    faults_max: int | None = 1,
+    drawn: int = 0,
+    seed: int = 0,
+    given: Sequence[Fate] | None = None,
+    part: tuple[int, int] = (0, 1),
+    invariants: Collection[str] = AFTER_HEAL,
+    stop_at_first: bool = False,
+) -> SweepReport:
+    """Make the last child miss a change, inject each fault at each fop of the heal, then heal again without faults.
+
+    The replicator must not heal on its own. The faulty heal may fail, but whatever it leaves unhealed must be recorded
+    in the changelog, must not be read, and must be repaired by the next heal.
+    """
+    __tracebackhide__ = True
+    _refuse_others(operation)
+    quorum = quorum or _usual_quorum(copies)
+    report = SweepReport(f"heal of {operation.name}", copies, drawn, search="sweep_heal")
+    started = time.perf_counter()
+    schedules = _schedules(faults_max, drawn, seed, given, part)
+    bench = _bench(replicate, operation, copies, quorum, invariants)
+    seen: dict[object, Trial] = {}
+    for _ in schedules.runs():
+        met: list[Fate] = []
+        bench.changed(partial(_missed_by, bench.names[-1]))
+        bench.disturbed_heal(_deciding(schedules, _healing_fates, met))
+        left = bench.trial.left_behind
+        if left in seen:
+            bench.trial.ends_like(seen[left])
+        else:
+            bench.read([bench.everyone])
+            bench.heal()
+            seen[left] = bench.trial
+        report.add(bench.trial, broken_by(bench.trial, invariants), met)
+        if stop_at_first and report.violations:
+            break
+    return _ended(report, len(seen), started)
+
+
+def _refuse_others(operation: object) -> None:
+    __tracebackhide__ = True
+    if not isinstance(operation, Operation):
+        raise TypeError(f"{operation!r} is no operation: take WRITEV, APPEND or CREATE of volgraph.testing")
+
+
+def _bench(
+    replicate: Replicate, operation: Operation, copies: int, quorum: Quorum, invariants: Collection[str]
+) -> Bench:
+    """Return a `Bench`. Raise `ValueError` if the translator's storage format would cause false violations."""
+    __tracebackhide__ = True
+    bench = Bench(replicate, operation, copies, quorum)
+    if any(name in invariants for name in OF_WHAT_IS_HELD) and not bench.learn_what_is_stored():
+        raise ValueError(
+            "a sweep judges by the bytes on the disks, and this translator stores the same contents differently from"
+            " disk to disk, or from one time to the next, or where a sweep does not find them: use testing.hunt, which"
+            " judges only what is read"
+        )
+    return bench
+
+
+def _ended(report: SweepReport, ends: int, started: float) -> SweepReport:
+    report.ends = ends
+    report.seconds = time.perf_counter() - started
+    if report.violations:
+        _common.found = report
+    return report
+
+
+def _missed_by(child: str, moment: Moment) -> Fate:
+    return REQUEST_LOST if moment.phase is Phase.OP and moment.child == child else OK
+
+
+def _healing_fates(moment: Moment) -> Sequence[Fate]:
+    """Return the possible fates of a healer's fop.
+
+    An unlock is never rejected, because the leaked lock could block the healer's next lock forever.
+    """
+    if moment.phase is Phase.UNLOCK:
+        return (OK, REQUEST_LOST, REPLY_LOST)
+    return (*FATES, short(1)) if moment.fop == "writev" else FATES
+
+
+def _unrefused(fates: Sequence[Fate]) -> Sequence[Fate]:
+    return tuple(fate for fate in fates if fate.kind is not FateKind.ERROR)
+
+
+def _usual_quorum(copies: int) -> Quorum:
+    return any_child if copies <= 2 else Majority(copies)
+
+
+def _schedules(
+    faults_max: int | None, drawn: int, seed: int, given: Sequence[Fate] | None, part: tuple[int, int]
+) -> Runs:
+    if given is not None:
+        return Given(given)
+    return Drawn(seed, drawn, faults_max) if drawn else Every(faults_max, part)
+
+
+def _deciding(
+    schedules: Runs, options: Callable[[Moment], Sequence[Fate]], met: list[Fate]
+) -> Callable[[Moment], Fate]:
+    """Return a `decide` function that consults `schedules` if several fates are possible, and logs those in `met`."""
+
+    def decide(moment: Moment) -> Fate:
+        possible = options(moment)
+        if len(possible) == 1:
+            return possible[0]
+        met.append(schedules.choose(possible))
+        return met[-1]
+
+    return decide

@@ -1,0 +1,1 @@
+"""The path-based file API of `Volume`, built on fops."""

@@ -1,0 +1,85 @@
+"""Detecting bricks that would share files: equal or nested directories, or two clients of one export."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Mapping
+from typing import TypeAlias
+
+from volgraph.graph import Graph
+
+from ..sharing import owner_of
+
+Overlap: TypeAlias = tuple[str, str, str]
+"""A brick's name, the relation (`is` or `lies inside`), and the other brick's name."""
+
+
+def bricks_of(graph: Graph) -> dict[str, str]:
+    """Return the directory of each local brick by name, even if another process owns them."""
+    from volgraph.translators.storage.posix import Posix
+
+    if (owner := owner_of(graph)) is not None:
+        return owner.bricks
+    return {node.name: node.directory for node in graph.find(Posix)}
+
+
+def overlaps(directories: Mapping[str, str]) -> Iterator[Overlap]:
+    """Yield every overlap among the brick directories, which are given by brick name.
+
+    Symlinks and bind mounts are resolved where they exist on this machine. A missing directory is compared by path.
+    """
+    found: dict[object, str] = {}
+    for name, directory in directories.items():
+        other = found.setdefault(_identity(os.path.realpath(directory)), name)
+        if other != name:
+            yield name, "is", other
+    for name, directory in directories.items():
+        above = os.path.dirname(os.path.realpath(directory))
+        while above != os.path.dirname(above):
+            if (outer := found.get(_identity(above))) is not None:
+                yield name, "lies inside", outer
+                break
+            above = os.path.dirname(above)
+
+
+def same_exports(graph: Graph) -> Iterator[str]:
+    """Yield a warning for each `protocol/client` that uses the same export of the same server as another."""
+    from volgraph.translators.protocol.client.client import Client
+
+    found: dict[object, str] = {}
+    for node in graph.find(Client):
+        other = found.setdefault(node.served_volume, node.name)
+        if other != node.name:
+            what = f"{node.remote_subvolume} of {node.server}"
+            yield f"volume {node.name}: it reaches {what}, as {other} does: in a mirror that would be one copy, not two"
+
+
+def _identity(path: str) -> object:
+    try:
+        st = os.stat(path)
+    except OSError:
+        return path
+    return st.st_dev, st.st_ino
+
+
+# --- owners_process ---------------------------------------------------------------------------------------------------
+# Diagnosis of an unresponsive owner from its process state.
+
+
+def why_silent(pid: int) -> str:
+    """Return the likely cause and its remedy. `pid` is 0 if the process is in another container."""
+    if is_stopped(pid):
+        return f"it was stopped, and `kill -CONT {pid}` lets it go on"
+    return (
+        "it is busy, perhaps with a heal, or waits for a disk. If it is a program of yours that computes, let"
+        " `volgraph keep` have the disks: start that before the programs"
+    )
+
+
+def is_stopped(pid: int) -> bool:
+    """Return whether a process is stopped by a signal or a debugger. `pid` is 0 if unknown."""
+    try:
+        with open(f"/proc/{pid}/stat", "rb") as stat:
+            return stat.read().rpartition(b") ")[2][:1] in (b"T", b"t")
+    except OSError:
+        return False

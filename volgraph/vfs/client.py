@@ -1,0 +1,280 @@
+"""The client side of an open volume: the identity of its calls, and how it winds fops."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import warnings
+from collections import deque
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from threading import get_ident
+from typing import TYPE_CHECKING, ParamSpec, TypeVar
+from weakref import ref
+
+import anyio
+import anyio.lowlevel
+
+from volgraph.graph import Call, Fd, Graph, ReadyReply, ReplyFuture, State, Translator, Xdata, started
+from volgraph.graph._attrs import define, field
+from volgraph.graph.errors import CopiesDiffer, with_errno
+from volgraph.graph.runtime.futures import running_loop
+from volgraph.graph.runtime.seams import monotonic_here
+
+from ..errors import OTHER_LOOP, StrPath
+from ..sharing import owner_of
+from ..text import SpecWords, spec_file, spec_words
+
+if TYPE_CHECKING:
+    from .file import File
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+NO_XDATA: Xdata = {}
+FOPS_BEFORE_YIELD = 64
+SECONDS_BEFORE_YIELD = 500e-6
+
+
+def what_is_down(graph: Graph) -> str:
+    """List the nodes that are down, with their reasons, or return ""."""
+    down = [node for node in graph.nodes if node.state is State.DOWN and _tells_why(node)]
+    return "; ".join(f"{node.name}: {node.down_reason or 'down'}" for node in down)
+
+
+def _tells_why(node: Translator) -> bool:
+    """Return whether a down node's reason says more than that its children are down.
+
+    If some child is up, the node explains why that is not enough, for example because that replica may be stale.
+    """
+    states = {below.state for below in node.below}
+    return State.DOWN not in states or State.UP in states
+
+
+@define(eq=False)
+class Caller:
+    """One client of a graph. Bricks release all locks and fds of a client together.
+
+    A local brick replies without yielding to the event loop, so `wind` yields after 64 fops or 500 us to keep other
+    tasks from starving.
+    """
+
+    graph: Graph
+    umask: int
+    label: str = ""
+    """If set, errors name paths as `label:path`."""
+    client: str = field(init=False)
+    call: Call = field(init=False)
+    waits_for_others: bool = field(init=False)
+    """Some fops go to another process, and so have latency."""
+    waits_always: bool = field(init=False)
+    """All fops go to other processes, so other tasks run during each of them."""
+    files: dict[Fd, ref[File]] = field(init=False, factory=dict)
+    """The open files. `forget` is called when one is garbage-collected."""
+    forgotten: deque[tuple[Call, Fd]] = field(init=False, factory=deque)
+    """The fds of files that were collected while open, each with the call that owns its locks."""
+    _fops: int = field(init=False, default=0)
+    _yield_at: float = field(init=False, default=0.0)
+    _now: Callable[[], float] = field(init=False)
+    checkpoint: Callable[[], Awaitable[None]] = field(init=False)
+    """Yields to other tasks. It is chosen once, because anyio would detect the event loop on every call."""
+    _ended: str = field(init=False, default="")
+    _thread: int = field(init=False, factory=get_ident)
+    """The thread of the event loop."""
+
+    def __attrs_post_init__(self) -> None:
+        random = self.graph.seams.random
+        self._now = monotonic_here(self.graph.seams.clock)
+        self.checkpoint = anyio.lowlevel.checkpoint if running_loop() is None else partial(asyncio.sleep, 0)
+        self.waits_for_others = any(node.remote for node in self.graph.nodes)
+        self.waits_always = all(node.remote or node.below for node in self.graph.nodes)
+        self.client = f"volume-{random.getrandbits(64):016x}"
+        self.call = Call(os.geteuid(), os.getegid(), tuple(os.getgroups()), os.getpid(), self.new_owner(), self.client)
+        self.call.attributes = False  # no method here needs pre-op or post-op attributes
+
+    @property
+    def top(self) -> Translator:
+        return self.graph.top
+
+    def named(self, path: StrPath) -> str | bytes:
+        """Return a path as errors should name it."""
+        return f"{self.label}:{os.fsdecode(path)}" if self.label else os.fspath(path)
+
+    def explained(self, error: OSError) -> OSError:
+        """Add the cause and a hint to an error, and return it.
+
+        ENOTCONN gets the nodes that are down, `CopiesDiffer` the command that lists the conflict, and EROFS the process
+        that has the whole volume open.
+        """
+        with_errno(error)
+        if error.errno == errno.ENOTCONN and self._ended:
+            error.strerror = self._ended  # another thread may have closed the volume in mid-call
+        if isinstance(error, CopiesDiffer) and error.strerror == os.strerror(errno.EIO):
+            error.strerror = f"{error.strerror} ({error.why}: {self.spec.command('heal', '--info')})"
+        if error.errno == errno.EROFS and error.strerror == os.strerror(errno.EROFS):
+            owner = owner_of(self.graph)
+            if owner is not None and owner.why_read_only:
+                error.strerror = f"{error.strerror} ({owner.why_read_only})"
+        if error.errno == errno.ENOTCONN and error.strerror == os.strerror(errno.ENOTCONN):
+            reasons = what_is_down(self.graph)
+            error.strerror += f" ({reasons})" if reasons else ""
+        return error
+
+    @property
+    def spec(self) -> SpecWords:
+        return SpecWords(self.label) if self.label else spec_words(self.graph)
+
+    @property
+    def volume_name(self) -> str:
+        """The label, else the spec's file name, else the name of the top volume."""
+        return self.label or spec_file(self.graph) or self.top.name
+
+    def new_owner(self) -> bytes:
+        """Return a new random lock owner."""
+        return self.graph.seams.random.getrandbits(64).to_bytes(8, "big")
+
+    def making(self, xdata: Xdata = NO_XDATA) -> Call:
+        """Return a call with a new `gfid-req`, for a fop that creates an object or may find one without a gfid."""
+        return self.call.with_xdata({"gfid-req": self.graph.seams.new_gfid(), **xdata})
+
+    async def wind(self, fop: Callable[P, Awaitable[R]], *args: P.args, **kwargs: P.kwargs) -> R:
+        """Call a fop of the top node and return its reply."""
+        if self.owes_a_yield():
+            await self.yield_now()
+        return await fop(*args, **kwargs)
+
+    def owes_a_yield(self) -> bool:
+        """Count one fop. Return True if the caller must first await `yield_now`, which may also reject the call."""
+        self._fops += 1
+        if self._fops >= FOPS_BEFORE_YIELD or get_ident() != self._thread:
+            return True
+        return not self.waits_always and self._now() > self._yield_at
+
+    async def yield_now(self) -> None:
+        if self._ended:
+            raise OSError(errno.ENOTCONN, self._ended)
+        if get_ident() != self._thread:  # the reply would wake a task on the wrong loop, or none
+            raise OSError(errno.EDEADLK, OTHER_LOOP)
+        await self.checkpoint()
+        if self.graph.top.state is State.DOWN:
+            await self.look_for_disks()
+        self._fops, self._yield_at = 0, self._now() + SECONDS_BEFORE_YIELD
+
+    async def look_for_disks(self) -> None:
+        """Check for disks that have come back, and start using them."""
+        from volgraph.translators.storage.posix import Posix
+
+        bricks = self.graph.find(Posix)
+        if bricks:
+            async with anyio.create_task_group() as looking:
+                for brick in bricks:
+                    looking.start_soon(brick.look_again)
+
+    def end(self, why: str) -> None:
+        """Make every later fop fail with ENOTCONN and this message."""
+        self._ended = why
+        # force a yield: only `yield_now` checks `_ended`, which keeps the fast path free
+        self._fops = FOPS_BEFORE_YIELD
+
+    async def wind_open(self, fd: Fd, fop: Callable[P, Awaitable[R]], *args: P.args, **kwargs: P.kwargs) -> R:
+        """Wind a fop that opens `fd`. If it fails, or the caller is cancelled, nothing stays open.
+
+        A cancelled fop runs to completion before the fd is released. Otherwise a brick could open the file after the
+        release and leak it.
+        """
+        if self.forgotten:
+            self.release_forgotten()
+        if self.owes_a_yield():
+            await self.yield_now()
+        answer = fop(*args, **kwargs)
+        if isinstance(answer, ReadyReply) or self.graph.top.gives_back_fds:
+            return await answer
+        coming = started(answer, self.graph.tasks)
+        try:
+            return await coming
+        except BaseException:
+            if isinstance(coming, ReplyFuture):
+                coming.when_settled(lambda: self.top.release(fd))
+            else:
+                self.top.release(fd)
+            raise
+
+    def forget(self, call: Call, fd: Fd, name: StrPath, _: ref[File]) -> None:
+        """Queue the fd of a garbage-collected file for release by the volume. This may run in any thread."""
+        if self.files.pop(fd, None) is not None:
+            self.forgotten.append((call, fd))
+            warnings.warn(f"unclosed <open File {name!r}>", ResourceWarning, stacklevel=1)
+
+    def release_forgotten(self) -> None:
+        """Release each leaked fd, after a flush that drops its locks."""
+        while self.forgotten:
+            self.graph.tasks.start(self._flush_and_release(*self.forgotten.popleft()))
+
+    async def _flush_and_release(self, call: Call, fd: Fd) -> None:
+        try:
+            with suppress(OSError):
+                await self.top.flush(call, fd)
+        finally:
+            self.top.release(fd)
+
+
+def process_umask() -> int:
+    """Return the process's umask.
+
+    It is read from /proc if possible, because `os.umask` has to set another value, which other threads would use in the
+    meantime.
+    """
+    with suppress(OSError, ValueError), open("/proc/self/status", "rb") as status:
+        for line in status:
+            if line.startswith(b"Umask:"):
+                return int(line.split()[1], 8)
+    mask = os.umask(0o077)
+    os.umask(mask)
+    return mask
+
+
+def is_mode(mode: int) -> bool:
+    """Return whether a mode fits a 32-bit int. `os` raises OverflowError otherwise."""
+    return -(1 << 31) <= mode < 1 << 31
+
+
+# --- side_by_side -----------------------------------------------------------------------------------------------------
+# Bounded concurrency, to overlap network latency when working on many files of a served volume.
+
+T = TypeVar("T")
+
+AT_ONCE = 16
+"""The number of items processed concurrently."""
+
+
+async def side_by_side(work: Callable[[T], Awaitable[object]], items: Sequence[T]) -> None:
+    """Run `work` on each item, starting them in order, `AT_ONCE` at a time.
+
+    After an error no more items start, and those running finish. The first error is then raised directly, not in an
+    exception group. It gets the notes of the others, which say what was left behind.
+    """
+    left, cancelled = iter(items), anyio.get_cancelled_exc_class()
+    errors: list[BaseException] = []
+
+    async def one_after_the_other() -> None:
+        try:
+            for item in left:
+                if errors:
+                    return
+                await work(item)
+        except (cancelled, GeneratorExit):
+            raise
+        except BaseException as error:  # includes KeyboardInterrupt, which would stop the loop if a task raised it
+            errors.append(error)
+
+    async with anyio.create_task_group() as group:
+        for _ in range(min(AT_ONCE, len(items))):
+            group.start_soon(one_after_the_other)
+    for later in errors[1:]:
+        for note in [*getattr(later, "__notes__", ())]:
+            if note not in getattr(errors[0], "__notes__", ()):
+                errors[0].add_note(note)
+    if errors:
+        raise errors[0]

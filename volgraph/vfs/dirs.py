@@ -1,0 +1,175 @@
+"""Directory listings, with and without attributes."""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import Awaitable, Sequence
+from typing import AnyStr, Generic, TypeVar
+
+from volgraph.graph import NULL_GFID, Entry, Fd, Gfid, Iatt, Loc, Stat, fail
+from volgraph.graph._attrs import define, frozen
+from volgraph.graph.errors import DAMAGED, UNUSABLE
+from volgraph.graph.helpers import listed_at_once
+
+from .client import Caller
+from .resolver import Paths
+
+T = TypeVar("T")
+
+SLASH = ord("/")
+LOOKUPS_AT_ONCE = 64
+"""The number of concurrent lookups over a network. Local bricks gain nothing from concurrency."""
+
+
+@define(eq=False)
+class OnlyKind(Iatt):
+    """A placeholder for unavailable attributes. Only the gfid and type are set; even the link count is 0."""
+
+    why: int = errno.EIO
+
+
+@define(eq=False)
+class DirEntry(Generic[AnyStr]):
+    """A directory entry from `Volume.scandir`, with its attributes at the time of the listing.
+
+    It is like `os.DirEntry`, but never follows a symlink: `follow_symlinks=True` on one raises ValueError. Use
+    `Volume.stat` for that.
+    """
+
+    name: AnyStr
+    path: AnyStr
+    iatt: Iatt
+
+    @property
+    def has_attributes(self) -> bool:
+        """False if only the file type is known, because its disk is offline or damaged, or it is in conflict."""
+        return type(self.iatt) is not OnlyKind
+
+    def is_dir(self, *, follow_symlinks: bool = False) -> bool:
+        self._require_unfollowed(follow_symlinks)
+        return self.iatt.is_dir
+
+    def is_file(self, *, follow_symlinks: bool = False) -> bool:
+        self._require_unfollowed(follow_symlinks)
+        return self.iatt.is_file
+
+    def is_symlink(self) -> bool:
+        return self.iatt.is_symlink
+
+    def inode(self) -> int:
+        return self.iatt.gfid.ino
+
+    def stat(self, *, follow_symlinks: bool = False) -> os.stat_result:
+        """Return the attributes from the listing. Raise ENOTCONN if the entry's disk is offline."""
+        self._require_unfollowed(follow_symlinks)
+        if type(self.iatt) is OnlyKind and self.iatt.why == errno.ENOTCONN:
+            raise OSError(errno.ENOTCONN, "Its disk is away", self.path)
+        return stat_result(self.iatt)
+
+    def _require_unfollowed(self, follow_symlinks: bool) -> None:
+        if follow_symlinks and self.iatt.is_symlink:
+            raise ValueError(f"{self.path!r} is a symlink, which an entry does not follow: use the volume's stat")
+
+    def __fspath__(self) -> AnyStr:
+        return self.path
+
+
+PREFERRED_BYTES = 128 * 1024
+"""`st_blksize`, the I/O size that applications will use. It is large, as in GlusterFS: per-call cost dominates."""
+
+
+def stat_result(iatt: Iatt) -> os.stat_result:
+    """Convert an iatt to an `os.stat_result`. The inode number is the lower half of the gfid; `st_dev` is 0."""
+    st = iatt.st
+    atime, mtime, ctime = st.st_atime_ns, st.st_mtime_ns, st.st_ctime_ns
+    fields = (
+        st.st_mode, iatt.gfid.ino, 0, st.st_nlink - iatt.links_hidden, st.st_uid, st.st_gid, st.st_size,
+        atime // 10**9, mtime // 10**9, ctime // 10**9, atime / 1e9, mtime / 1e9, ctime / 1e9, atime, mtime, ctime,
+        PREFERRED_BYTES, st.st_blocks, st.st_rdev,
+    )  # fmt: skip
+    return os.stat_result(fields)
+
+
+@frozen
+class Listed(Generic[T]):
+    """The entries of a directory. If `error` is set, the listing broke off and may be incomplete."""
+
+    entries: list[T]
+    error: OSError | None = None
+
+    def whole(self) -> list[T]:
+        if self.error is not None:
+            raise self.error
+        return self.entries
+
+
+async def entries(caller: Caller, directory: Gfid) -> Listed[Entry]:
+    """List a directory in the brick's order. Raise ENOTDIR, or EIO if a brick sends an invalid name.
+
+    Offsets are valid on one replica only. If it goes offline during the listing (ENOTCONN), the listing is restarted
+    once.
+    """
+    listed = await _entries(caller, directory)
+    if listed.error is not None and listed.error.errno == errno.ENOTCONN:
+        listed = await _entries(caller, directory)
+    if listed.error is not None and (not listed.entries or listed.error.errno == errno.ESTALE):
+        raise listed.error
+    return listed
+
+
+async def _entries(caller: Caller, directory: Gfid) -> Listed[Entry]:
+    top = caller.top
+    fd = Fd(directory, os.O_RDONLY | os.O_DIRECTORY, is_dir=True)
+    await caller.wind_open(fd, top.opendir, caller.call, Loc(directory), fd)
+    found: list[Entry] = []
+    try:
+        offset, size = 0, listed_at_once(top)
+        while True:
+            piece = await caller.wind(top.readdirp, caller.call, fd, size, offset)
+            found += [_checked(entry) for entry in piece.entries if entry.name not in (b".", b"..")]
+            if piece.end or not piece.entries:
+                return Listed(found)
+            if piece.entries[-1].offset == offset:
+                raise fail(errno.EIO, "a listing that does not go on")
+            offset = piece.entries[-1].offset
+    except OSError as error:
+        return Listed(found, error)
+    finally:
+        top.release(fd)
+
+
+def _checked(entry: Entry) -> Entry:
+    if not entry.name or SLASH in entry.name or 0 in entry.name:
+        raise fail(errno.EIO, f"a listing with the name {entry.name!r}")
+    return entry
+
+
+async def with_attributes(caller: Caller, directory: Gfid) -> Listed[tuple[bytes, Iatt]]:
+    """List a directory's names with their attributes.
+
+    A listing lacks attributes for an entry whose replicas may differ, or for a file that a brick has just discovered.
+    Such entries are looked up, and omitted if they have vanished. For one that is in conflict, damaged, unusable or on
+    an offline disk, only the type is known.
+    """
+    listed, paths = await entries(caller, directory), Paths(caller)
+    at_once = LOOKUPS_AT_ONCE if caller.waits_for_others else 1
+    found: dict[bytes, Iatt | None] = {entry.name: entry.iatt for entry in listed.entries}
+    unknown = [entry for entry in listed.entries if entry.iatt is None or entry.iatt.gfid == NULL_GFID]
+    for start in range(0, len(unknown), at_once):
+        part = unknown[start : start + at_once]
+        work = [_looked_up(paths, directory, entry) for entry in part]
+        coming: Sequence[Awaitable[Iatt | None]] = work if at_once == 1 else [*map(caller.graph.tasks.start, work)]
+        for entry, answer in zip(part, coming, strict=True):
+            found[entry.name] = await answer
+    return Listed([(name, iatt) for name, iatt in found.items() if iatt is not None], listed.error)
+
+
+async def _looked_up(paths: Paths, directory: Gfid, entry: Entry) -> Iatt | None:
+    """Look up an entry's attributes. Return None if it has vanished."""
+    try:
+        return (await paths.child(directory, entry.name)).iatt
+    except OSError as error:
+        if error.errno not in (errno.EIO, errno.ENOTCONN, *DAMAGED, *UNUSABLE):
+            raise
+        return OnlyKind(entry.gfid or NULL_GFID, Stat(entry.kind << 12, st_nlink=0), why=error.errno or errno.EIO)

@@ -1,0 +1,330 @@
+"""The `Volume` methods that create, list, move and remove entries. They behave like their namesakes in `os`."""
+
+from __future__ import annotations
+
+import errno
+import os
+import stat as mode_bits
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from contextlib import aclosing, suppress
+from operator import index
+from typing import AnyStr
+
+from volgraph.graph import ROOT_GFID, Iatt, fail
+
+from ..errors import StrPath, at_path, retry_stale, retry_stale_pair
+from . import dirs
+from .attr_ops import VolumeAttributes
+from .client import is_mode, side_by_side
+from .dirs import DirEntry
+from .resolver import ENCODING, ERRORS, as_bytes, as_given
+
+NO_OBJECT = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
+"""The errors that mean a path does not resolve to anything."""
+
+
+def _raise(error: OSError) -> None:
+    raise error
+
+
+class VolumeNames(VolumeAttributes):
+    async def exists(self, path: StrPath) -> bool:
+        """Return whether a path exists, following symlinks.
+
+        Unlike `os.path.exists`, this raises any error other than ENOENT, ENOTDIR and ELOOP.
+        """
+        return await self._mode(path) is not None
+
+    async def isdir(self, path: StrPath) -> bool:
+        """Return whether a path is a directory or a symlink to one. Errors are raised as for `exists`."""
+        return mode_bits.S_ISDIR(await self._mode(path) or 0)
+
+    async def isfile(self, path: StrPath) -> bool:
+        """Return whether a path is a regular file or a symlink to one. Errors are raised as for `exists`."""
+        return mode_bits.S_ISREG(await self._mode(path) or 0)
+
+    async def _mode(self, path: StrPath) -> int | None:
+        """Return `st_mode`, or None if the path does not exist."""
+        try:
+            return (await self.stat(path)).st_mode
+        except OSError as error:
+            if error.errno in NO_OBJECT:
+                return None
+            raise
+
+    async def access(self, path: StrPath, mode: int) -> bool:
+        """Return whether the caller has the access in `mode`: `os.F_OK`, or `os.R_OK`, `os.W_OK` and `os.X_OK` bits.
+
+        ENOENT, ENOTDIR, ELOOP, EACCES, EPERM and EROFS give False. Any other error is raised.
+        """
+        try:
+            await self._access(path, index(mode))
+        except OSError as error:
+            if error.errno in (*NO_OBJECT, errno.EACCES, errno.EPERM, errno.EROFS):
+                return False
+            raise
+        return True
+
+    @retry_stale
+    async def _access(self, path: StrPath, mode: int) -> None:
+        place = await self._paths.find(path)
+        await self._caller.wind(self._caller.top.access, self._caller.call, place.loc, mode)
+
+    # --- listings --------------------------------------------------------------------------------------------------
+
+    async def listdir(self, path: AnyStr | os.PathLike[AnyStr]) -> list[AnyStr]:
+        """Return the names in a directory, in arbitrary order and without `.` and `..`.
+
+        They are bytes if `path` is. Raise ENOTDIR if it is not a directory.
+        """
+        return [as_given(path, name) for name in await self._listdir(path)]
+
+    @retry_stale
+    async def _listdir(self, path: StrPath) -> list[bytes]:
+        place = await self._paths.find(path)
+        return [entry.name for entry in (await dirs.entries(self._caller, place.found.gfid)).whole()]
+
+    async def scandir(self, path: AnyStr | os.PathLike[AnyStr]) -> AsyncIterator[DirEntry[AnyStr]]:
+        """Yield a `DirEntry` for each entry of a directory. Raise ENOTDIR if it is not a directory.
+
+        If only part of the directory can be read, the error is raised after the readable entries.
+        """
+        above = os.fspath(path)
+        listed, folder = await self._scan(path), os.path.join(above, above[:0])
+        for name, found in listed.entries:
+            own = name if isinstance(above, bytes) else name.decode(ENCODING, ERRORS)
+            yield DirEntry(own, folder + own, found)
+        if listed.error is not None:
+            raise at_path(self._caller.explained(listed.error), self._caller.named(path))
+
+    @retry_stale
+    async def _scan(self, path: StrPath) -> dirs.Listed[tuple[bytes, Iatt]]:
+        place = await self._paths.find(path)
+        return await dirs.with_attributes(self._caller, place.found.gfid)
+
+    async def walk(
+        self,
+        path: AnyStr | os.PathLike[AnyStr],
+        topdown: bool = True,
+        onerror: Callable[[OSError], object] | None = None,
+    ) -> AsyncIterator[tuple[AnyStr, list[AnyStr], list[AnyStr]]]:
+        """Yield (directory, subdirectory names, other names) for every directory of a tree, like `os.walk`.
+
+        With `topdown`, the caller may remove subdirectory names to skip them. Symlinks are not followed, and are listed
+        among the other names even if they point to a directory.
+
+        A directory below `path` that vanishes is skipped. Unlike in `os.walk`, any other error is raised, so that a
+        partial tree is never mistaken for the whole. If `onerror` is given it receives every error instead, and unless
+        it raises, the walk continues without that directory.
+        """
+        async with aclosing(self._walk(path, topdown, onerror is not None)) as steps:
+            async for step in steps:
+                if not isinstance(step, OSError):
+                    yield step
+                elif onerror is not None:
+                    onerror(step)
+
+    async def _walk(
+        self, path: AnyStr | os.PathLike[AnyStr], topdown: bool, with_errors: bool
+    ) -> AsyncGenerator[tuple[AnyStr, list[AnyStr], list[AnyStr]] | OSError, None]:
+        """Walk a tree. With `with_errors`, also yield the error of each directory that cannot be listed."""
+        top = os.fspath(path)
+        todo: list[tuple[AnyStr, list[AnyStr] | None, list[AnyStr]]] = [(top, None, [])]
+        while todo:
+            above, directories, others = todo.pop()
+            if directories is not None:
+                yield above, directories, others
+                continue
+            directories = []
+            try:
+                async for entry in self.scandir(above):
+                    (directories if entry.is_dir() else others).append(entry.name)
+            except OSError as error:
+                if with_errors:
+                    yield error
+                elif above == top or error.errno not in (errno.ENOENT, errno.ENOTDIR):
+                    raise
+                continue
+            if topdown:
+                yield above, directories, others
+            else:
+                todo.append((above, directories, others))
+            todo.extend((os.path.join(above, name), None, []) for name in reversed(directories))
+
+    # --- creating --------------------------------------------------------------------------------------------------
+
+    @retry_stale
+    async def mkdir(self, path: StrPath, mode: int = 0o777) -> None:
+        """Create a directory with `mode`, masked by the umask.
+
+        Raise EEXIST if the name is taken, ENOENT if the parent is missing, ENOSPC if the volume is full, and EINVAL if
+        `mode` does not fit in 32 bits.
+        """
+        caller = self._caller
+        if not is_mode(index(mode)):
+            raise fail(errno.EINVAL)
+        place = await self._paths.to_make(path, directory=True)
+        allowed = mode & 0o1777 & ~caller.umask  # like mkdir(2), ignore the set-id bits
+        await caller.wind(caller.top.mkdir, caller.making(), place.loc, allowed, caller.umask)
+
+    async def makedirs(self, path: StrPath, mode: int = 0o777, exist_ok: bool = False) -> None:
+        """Create a directory and any missing ancestors. The ancestors get `mode` plus full access for the owner.
+
+        Raise ENOTDIR if an ancestor is not a directory, and EEXIST if the name is taken, unless it is a directory and
+        `exist_ok` is set.
+        """
+        above = os.fsencode(path)
+        missing: list[bytes] = []
+        while (above := os.path.dirname(above.rstrip(b"/"))).strip(b"/") and not await self.exists(above):
+            missing.append(above)
+        for each in reversed(missing):
+            try:
+                await self.mkdir(each, mode | 0o700)
+            except FileExistsError:
+                continue  # another client created it first
+        try:
+            await self.mkdir(path, mode)
+        except FileExistsError:
+            if not (exist_ok and mode_bits.S_ISDIR((await self.stat(path)).st_mode)):
+                raise
+
+    @retry_stale
+    async def mknod(self, path: StrPath, mode: int = 0o600, device: int = 0) -> None:
+        """Create a fifo, socket, device or empty file. `mode` includes the type, as in `stat.S_IFIFO | 0o600`.
+
+        Raise EEXIST if the name is taken, ENOENT if the parent is missing, ENOSPC if the volume is full, and EPERM for
+        a device unless the caller is root.
+        """
+        caller, mode, device = self._caller, index(mode), index(device)
+        place = await self._paths.to_make(path)
+        mode = mode if mode_bits.S_IFMT(mode) else mode | mode_bits.S_IFREG
+        await caller.wind(caller.top.mknod, caller.making(), place.loc, mode & ~caller.umask, device, caller.umask)
+
+    @retry_stale_pair
+    async def link(self, old: StrPath, new: StrPath) -> None:
+        """Create `new` as a hard link to `old`. If `old` is a symlink, link the symlink itself.
+
+        Raise EEXIST if `new` exists, EPERM if `old` is a directory, and EMLINK if it has too many links.
+        """
+        source = await self._paths.find(old, follow=False)
+        target = await self._paths.to_make(new)
+        if source.found.is_dir:
+            raise fail(errno.EPERM)
+        await self._caller.wind(self._caller.top.link, self._caller.call, source.loc, target.loc)
+
+    async def symlink(self, target: StrPath, path: StrPath) -> None:
+        """Create a symlink at `path` that points to `target`.
+
+        Raise EEXIST if the name is taken, and ENOENT if the parent is missing or `target` is empty.
+        """
+        await self._symlink(path, as_bytes(target))
+
+    @retry_stale
+    async def _symlink(self, path: StrPath, target: bytes) -> None:
+        caller = self._caller
+        place = await self._paths.to_make(path)
+        await caller.wind(caller.top.symlink, caller.making(), target, place.loc, caller.umask)
+
+    async def readlink(self, path: AnyStr | os.PathLike[AnyStr]) -> AnyStr:
+        """Return a symlink's target, as bytes if `path` is. Raise EINVAL if the path is not a symlink."""
+        return as_given(path, await self._readlink(path))
+
+    @retry_stale
+    async def _readlink(self, path: StrPath) -> bytes:
+        place = await self._paths.find(path, follow=False)
+        if not place.found.is_symlink:
+            raise fail(errno.EINVAL)
+        return await self._paths.target(place)
+
+    # --- moving and removing ---------------------------------------------------------------------------------------
+
+    @retry_stale_pair
+    async def rename(self, old: StrPath, new: StrPath) -> None:
+        """Rename `old` to `new`, replacing any object there. If both are links to one file, do nothing.
+
+        As rename(2) does, raise ENOENT if `old` or the new parent is missing, EISDIR or ENOTDIR if only one of the two
+        is a directory, ENOTEMPTY if `new` is a non-empty directory, and EINVAL for a move into itself. Raise EBUSY if
+        either path is the root or ends in `.` or `..`.
+        """
+        caller, paths = self._caller, self._paths
+        if caller.owes_a_yield():
+            await caller.yield_now()
+        if (source := paths.at_once(old)) is None or (target := paths.at_once(new)) is None:
+            source, target = await paths.to_move(old, new)
+        if target.iatt is not None and target.iatt.gfid == source.found.gfid:
+            if (await paths.place(old)).found.gfid != source.found.gfid:  # ENOENT if another client just moved it
+                raise fail(errno.ESTALE)
+            return  # The same file. A GlusterFS brick would lose its gfid handle in this rename.
+        await caller.graph.top.rename(caller.call, source.loc, target.loc)
+
+    async def replace(self, old: StrPath, new: StrPath) -> None:
+        """An alias of `rename`, as in `os`."""
+        await self.rename(old, new)
+
+    async def remove(self, path: StrPath) -> None:
+        """An alias of `unlink`, as in `os`."""
+        await self.unlink(path)
+
+    @retry_stale
+    async def unlink(self, path: StrPath) -> None:
+        """Remove a file or any other non-directory. Raise ENOENT if it is absent, and EISDIR for a directory."""
+        caller = self._caller
+        if caller.owes_a_yield():
+            await caller.yield_now()
+        place = self._paths.at_once(path)
+        if place is None:
+            if await self._paths.nameless(path):
+                raise fail(errno.EISDIR)
+            place = await self._paths.to_remove(path)
+        if place.found.is_dir:
+            raise fail(errno.EISDIR)
+        await caller.graph.top.unlink(caller.call, place.loc)
+
+    @retry_stale
+    async def rmdir(self, path: StrPath) -> None:
+        """Remove an empty directory.
+
+        Raise ENOENT if it is absent, ENOTDIR if it is not a directory, ENOTEMPTY if it has entries or the path ends in
+        `..`, EINVAL if the path ends in `.`, and EBUSY for the root.
+        """
+        if await self._paths.nameless(path):
+            last = as_bytes(path).rstrip(b"/").rpartition(b"/")[2]
+            raise fail({b"..": errno.ENOTEMPTY, b".": errno.EINVAL}.get(last, errno.EBUSY))
+        place = await self._paths.to_remove(path)
+        if not place.found.is_dir:
+            raise fail(errno.ENOTDIR)
+        await self._caller.wind(self._caller.top.rmdir, self._caller.call, place.loc)
+
+    async def removedirs(self, path: StrPath) -> None:
+        """Remove an empty directory, then each ancestor until one cannot be removed.
+
+        The errors are those of `rmdir` for `path` itself. Errors for the ancestors are ignored.
+        """
+        await self.rmdir(path)
+        above = os.fsencode(path).rstrip(b"/")
+        with suppress(OSError):
+            while above := os.path.dirname(above).rstrip(b"/"):
+                await self.rmdir(above)
+
+    async def rmtree(self, path: StrPath) -> None:
+        """Remove a directory and everything below it. The root is emptied but not removed.
+
+        Raise ENOTDIR if the path is not a directory. That includes a symlink to one, with or without a trailing slash.
+        The first error stops the removal and is raised.
+        """
+        st, raw = await self.lstat(path), os.fsencode(path)
+        if raw.endswith(b"/") and raw.strip(b"/"):  # otherwise the symlink's target would be emptied first
+            st = await self.lstat(raw.rstrip(b"/"))
+        if not mode_bits.S_ISDIR(st.st_mode):
+            raise at_path(fail(errno.ENOTDIR), self._caller.named(path))
+        top = "/" if st.st_ino == ROOT_GFID.ino else os.fsdecode(path)  # a path such as `/a/..` means the root too
+        # a vanished directory may have been renamed
+        async for above, _, others in self.walk(top, topdown=False, onerror=_raise):
+            files = [os.path.join(above, name) for name in others]
+            if self._caller.waits_for_others:
+                await side_by_side(self.unlink, files)
+            else:
+                for file in files:
+                    await self.unlink(file)
+            if above.strip("/"):
+                await self.rmdir(above)

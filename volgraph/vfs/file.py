@@ -1,0 +1,465 @@
+"""Open files of a volume. They are binary and unbuffered: a write returns when the top translator has replied."""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Mapping
+from contextlib import suppress
+from functools import lru_cache, partial
+from operator import index
+from types import TracebackType
+from typing import TYPE_CHECKING, Any, Concatenate, NoReturn, ParamSpec, TypeVar
+from weakref import ref
+
+import attrs
+
+from volgraph.graph import (
+    SEEK_DATA,
+    SEEK_HOLE,
+    Buffer,
+    Call,
+    Fd,
+    Flock,
+    LockCommand,
+    LockType,
+    NewAttributes,
+    Translator,
+    fail,
+)
+from volgraph.graph._attrs import frozen
+from volgraph.graph.helpers import bytes_at_once
+
+from ..errors import OfOneProcess, StrPath, at_path
+from .client import Caller
+from .dirs import stat_result
+
+if TYPE_CHECKING:
+    from _typeshed import ReadableBuffer
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+IO_BYTES_MAX = 1 << 20
+"""The largest read in one fop. On most volumes it is also the largest write; see `bytes_at_once`."""
+OFFSET_MAX = (1 << 63) - 1
+"""The largest offset of a byte in a file."""
+
+KEEP_SIZE = 1
+"""FALLOC_FL_KEEP_SIZE, for fallocate."""
+
+
+@frozen
+class Mode:
+    """A parsed open mode such as `r+b`. Files are binary, so the `b` is optional and a `t` is an error."""
+
+    readable: bool
+    writable: bool
+    create: bool
+    exclusive: bool
+    truncate: bool
+    append: bool
+
+    @classmethod
+    @lru_cache(maxsize=64)
+    def parse(cls, mode: str) -> Mode:
+        if "t" in mode:
+            raise ValueError(
+                f"invalid mode: {mode!r}; async files have bytes only: leave out the t, and encode the text"
+            )
+        kinds = [letter for letter in mode if letter in "rwax"]
+        if len(kinds) != 1 or len(set(mode)) != len(mode) or set(mode) - set("rwaxb+"):
+            raise ValueError(f"invalid mode: {mode!r}; write one of r, w, a and x, and add + or b if you need them")
+        kind, plus = kinds[0], "+" in mode
+        return cls(kind == "r" or plus, kind != "r" or plus, kind != "r", kind == "x", kind == "w", kind == "a")
+
+    @property
+    def flags(self) -> int:
+        """The fd's flags. O_TRUNC is omitted, because truncation is a separate fop."""
+        access = os.O_RDWR if self.readable and self.writable else os.O_WRONLY if self.writable else os.O_RDONLY
+        return access | (os.O_APPEND if self.append else 0)
+
+    def __str__(self) -> str:
+        """Format the mode like the `mode` attribute of Python's files."""
+        kind = "x" if self.exclusive else "a" if self.append else "r" if self.readable else "w"
+        return f"{kind}b+" if self.readable and self.writable else f"{kind}b"
+
+
+def octets(data: ReadableBuffer) -> memoryview:
+    """Return a byte view of any buffer. Raise TypeError for a non-buffer or a non-contiguous array.
+
+    Callers that replace a file do this before they truncate it.
+    """
+    if isinstance(data, str):
+        raise TypeError("bytes are needed here, not text: write text.encode()")
+    view = memoryview(data)
+    return view.cast("B") if view.nbytes else memoryview(b"")
+
+
+class File(OfOneProcess):
+    """An open, unbuffered binary file of a volume, with its own position and lock owner.
+
+    Use `async with vol.open(path, mode) as file`, or `file = await vol.open(path, mode)` followed by `await
+    file.close()`. If a file is garbage-collected while open, the volume closes it and issues a ResourceWarning.
+
+    Errors are `OSError` and name the path. EBADF means that the open mode does not permit the operation, and EINVAL
+    that a size or offset is negative. See `Volume` for ENOTCONN and EIO. Using a closed file raises ValueError.
+    """
+
+    closed = False
+    _volume: object = None
+    """Keeps the volume alive while the file is in use."""
+
+    def __init__(self, caller: Caller, fd: Fd, path: StrPath, mode: Mode) -> None:
+        self.name = path
+        self._caller = caller
+        self._fd = fd
+        self._mode = mode
+        self._call: Call = caller.call.owned_by(caller.new_owner())
+        self._call.attributes = mode.append  # only appends need the post-op size
+        self._position = 0
+        self._end = 0  # the size of the file after the last append
+        self._must_flush = mode.writable
+        self.size_at_open = IO_BYTES_MAX
+        caller.files[fd] = ref(self, partial(caller.forget, self._call, fd, path))
+
+    def __repr__(self) -> str:
+        return f"<{'closed' if self.closed else 'open'} File {self.name!r}>"
+
+    async def __aenter__(self) -> File:
+        self._check(True)
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        await self.close()
+
+    # --- reading and writing ---------------------------------------------------------------------------------------
+
+    async def pread(self, size: int, offset: int) -> bytes:
+        """Read `size` bytes at `offset`, or fewer at the end of the file. The position does not change."""
+        return _joined(await self._pieces(size, offset))
+
+    async def pread_buffer(self, size: int, offset: int) -> Buffer:
+        """Like `pread`, but avoid a copy: the result may also be a bytearray or a memoryview."""
+        pieces = await self._pieces(size, offset)
+        return pieces[0] if len(pieces) == 1 else b"".join(pieces)
+
+    async def pwrite(self, data: Buffer, offset: int) -> int:
+        """Write all of `data` at `offset`, or at the end in append mode. Return its length in bytes.
+
+        The position does not change. Large data is written in several fops, so after an error such as ENOSPC part of it
+        may have been written.
+        """
+        self._check(self._mode.writable, offset)
+        view = octets(data)
+        done = 0
+        at_once = IO_BYTES_MAX if len(view) <= IO_BYTES_MAX else bytes_at_once(self._top)
+        while done < len(view):
+            piece = view[done : done + at_once]
+            reply = await self._wind(self._top.writev, self._fd, piece, offset + done, self._fd.flags)
+            if not 0 < reply.count <= len(piece):
+                raise self._named(fail(errno.EIO, f"{reply.count} of {len(piece)} bytes written"))
+            done += reply.count
+            if self._mode.append and reply.post is not None:
+                self._end = reply.post.size
+        return len(view)
+
+    async def read(self, size: int | None = -1) -> bytes:
+        """Read up to `size` bytes from the current position. If `size` is negative or None, read to the end."""
+        data = _joined(await self._pieces(None if size is None or size < 0 else size, self._position))
+        self._position += len(data)
+        return data
+
+    async def readinto(self, buffer: bytearray | memoryview) -> int:
+        """Read into `buffer` from the current position. Return the number of bytes read."""
+        view = memoryview(buffer).cast("B")
+        done = 0
+        for piece in await self._pieces(len(view), self._position):
+            view[done : done + len(piece)] = piece
+            done += len(piece)
+        self._position += done
+        return done
+
+    async def write(self, data: Buffer) -> int:
+        """Write all of `data` at the current position, or at the end in append mode. Return its length in bytes.
+
+        The position moves to the end of the written data. The errors are those of `pwrite`.
+        """
+        count = await self.pwrite(data, self._position)
+        if not self._mode.append:
+            self._position += count
+        elif count:
+            self._position = self._end
+        return count
+
+    async def _pieces(self, size: int | None, offset: int) -> list[Buffer]:
+        """Read with as many readv fops as needed. If `size` is None, read to the end of the file."""
+        self._check(self._mode.readable, 0 if size is None else size, offset)
+        pieces: list[Buffer] = []
+        while size is None or size > 0:
+            wanted = IO_BYTES_MAX if size is None else min(size, IO_BYTES_MAX)
+            if size is None and offset <= self.size_at_open < IO_BYTES_MAX:
+                wanted = self.size_at_open - offset + 1  # one byte more than expected, so that the reply signals EOF
+            reply = await self._wind(self._top.readv, self._fd, wanted, offset)
+            if len(reply.data) > wanted:
+                raise self._named(fail(errno.EIO, f"{len(reply.data)} bytes where {wanted} were asked for"))
+            pieces.append(reply.data)
+            offset += len(reply.data)
+            if size is not None:
+                size -= len(reply.data)
+            if reply.end or not reply.data:
+                break
+        return pieces
+
+    # --- position and size -----------------------------------------------------------------------------------------
+
+    async def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
+        """Set the position and return it.
+
+        `whence` is `os.SEEK_SET`, `SEEK_CUR`, `SEEK_END`, `SEEK_DATA` or `SEEK_HOLE`; anything else raises ValueError.
+        Raise EINVAL if the position would be negative or above `OFFSET_MAX`, and ENXIO if there is no data, or no hole,
+        from `offset` on.
+        """
+        self._check(True)
+        offset = index(offset)
+        if whence in (os.SEEK_DATA, os.SEEK_HOLE):
+            sought = SEEK_DATA if whence == os.SEEK_DATA else SEEK_HOLE
+            target = (await self._wind(self._top.seek, self._fd, offset, sought)).offset
+        elif whence == os.SEEK_SET:
+            target = offset
+        elif whence == os.SEEK_CUR:
+            target = self._position + offset
+        elif whence == os.SEEK_END:
+            target = (await self.stat()).st_size + offset
+        else:
+            raise ValueError(f"invalid whence: {whence}")
+        return self._move_to(target)
+
+    def _move_to(self, target: int) -> int:
+        if not 0 <= target <= OFFSET_MAX:
+            raise self._named(fail(errno.EINVAL))
+        self._position = target
+        return target
+
+    async def tell(self) -> int:
+        return self._tell()
+
+    def _tell(self) -> int:
+        self._check(True)
+        return self._position
+
+    async def truncate(self, size: int | None = None) -> int:
+        """Resize the file to `size`, by default the current position, and return the size. The position stays."""
+        self._check(self._mode.writable)
+        wanted = self._position if size is None else index(size)
+        await self._wind(self._top.ftruncate, self._fd, wanted)
+        return wanted
+
+    async def allocate(self, offset: int, length: int, keep_size: bool = False) -> None:
+        """Reserve disk space for a range, so that later writes to it do not run out.
+
+        New parts read as zeros. A range beyond the end extends the file, unless `keep_size` is set. Raise ENOSPC, EFBIG
+        or EINVAL as fallocate(2) does, and EOPNOTSUPP if a brick does not support it.
+        """
+        self._check(self._mode.writable, offset, length)
+        await self._wind(self._top.fallocate, self._fd, KEEP_SIZE if keep_size else 0, offset, length)
+
+    async def stat(self) -> os.stat_result:
+        self._check(True)
+        return stat_result((await self._wind(self._top.fstat, self._fd)).iatt)
+
+    async def set_attributes(self, new: NewAttributes) -> None:
+        """Change the file's mode, owner or times."""
+        self._check(True)
+        await self._wind(self._top.fsetattr, self._fd, new)
+
+    async def xattrs(self) -> Mapping[str, bytes]:
+        """Return all of the file's extended attributes."""
+        self._check(True)
+        return (await self._wind(self._top.fgetxattr, self._fd, None)).values
+
+    async def set_xattrs(self, values: Mapping[str, bytes]) -> None:
+        self._check(True)
+        await self._wind(self._top.fsetxattr, self._fd, values)
+
+    # --- durability and locks --------------------------------------------------------------------------------------
+
+    async def flush(self) -> None:
+        """Raise the error of any earlier write that a translator had buffered.
+
+        This keeps the file's locks, and does not make data durable: use `fsync` for that.
+        """
+        self._check(True)
+        caller = self._caller
+        try:  # use the volume's call, since a flush releases its owner's locks
+            await caller.wind(self._top.flush, caller.call, self._fd)
+        except OSError as error:
+            raise self._named(error)  # noqa: B904 (it is the same error)
+
+    async def fsync(self, datasync: bool = False) -> None:
+        """Make everything written so far survive a power loss. With `datasync`, act like fdatasync(2)."""
+        self._check(True)
+        await self._wind(self._top.fsync, self._fd, int(datasync))
+
+    def lock(self, start: int = 0, length: int = 0, shared: bool = False, wait: bool = True) -> Locking:
+        """Return a context manager that holds an fcntl lock on a range: `async with file.lock(0, 100)`.
+
+        A `length` of 0 extends to the end of the file. The lock is exclusive unless `shared` is set. Raise EAGAIN if
+        another owner holds the range and `wait` is false, EDEADLK if waiting would deadlock, and EOVERFLOW if the range
+        exceeds `OFFSET_MAX`.
+
+        All locks of one open file have the same owner. Where two overlap, the later replaces the earlier, and releasing
+        either unlocks the overlap. If the task is cancelled, whether waiting for the lock or holding it, no lock is
+        left behind.
+        """
+        self._check(True, start, length)
+        if start + max(length, 1) - 1 > OFFSET_MAX:
+            raise self._named(fail(errno.EOVERFLOW))
+        flock = Flock(LockType.READ if shared else LockType.WRITE, start, length, self._call.pid, self._call.lk_owner)
+        return Locking(self, flock, LockCommand.WAIT if wait else LockCommand.SET)
+
+    async def _change_lock(self, command: LockCommand, flock: Flock) -> None:
+        self._must_flush = True
+        await self._wind(self._top.lk, self._fd, command, flock)
+
+    def _start(self, work: Coroutine[Any, Any, R]) -> Awaitable[R]:
+        """Run work as a task of the graph, so that it continues if the caller is cancelled."""
+        return self._caller.graph.tasks.start(work)
+
+    # --- closing ---------------------------------------------------------------------------------------------------
+
+    async def close(self) -> None:
+        """Flush and close the file, releasing its locks. Closing twice is allowed.
+
+        A flush error is raised. The fd is released even then, and even if the caller is cancelled.
+        """
+        if self.closed:
+            return
+        self._mark_closed()
+        try:
+            if self._must_flush:
+                await self._wind(self._top.flush, self._fd)
+        except Exception:
+            self._top.release(self._fd)
+            raise
+        except BaseException:  # cancelled: let a task of the graph flush the file
+            self._start(self._flush_and_release())
+            raise
+        self._top.release(self._fd)
+
+    async def _flush_and_release(self) -> None:
+        try:
+            await self._wind(self._top.flush, self._fd)
+        finally:
+            self._top.release(self._fd)
+
+    def drop(self) -> None:
+        """Release the fd without flushing, as when the volume is closed."""
+        if not self.closed:
+            self._mark_closed()
+            self._top.release(self._fd)
+
+    def _mark_closed(self) -> None:
+        """Drop the weakref too, so that collecting a closed file runs no code, in which Ctrl-C would be lost."""
+        self.closed = True
+        self._caller.files.pop(self._fd, None)
+
+    # --- internals -------------------------------------------------------------------------------------------------
+
+    @property
+    def _top(self) -> Translator:
+        return self._caller.graph.top
+
+    def _check(self, allowed: bool, *amounts: int) -> None:
+        if self.closed:
+            raise ValueError("I/O operation on closed file")
+        if not allowed:
+            raise self._named(fail(errno.EBADF))
+        for amount in amounts:
+            if index(amount) < 0:
+                raise self._named(fail(errno.EINVAL))
+
+    def _named(self, error: OSError) -> OSError:
+        return at_path(self._caller.explained(error), self._caller.named(self.name))
+
+    async def _wind(self, fop: Callable[Concatenate[Call, P], Awaitable[R]], *args: P.args, **kwargs: P.kwargs) -> R:
+        """Like `Caller.wind`, with this file's call. Errors name the file."""
+        try:
+            if self._caller.owes_a_yield():
+                await self._caller.yield_now()
+            return await fop(self._call, *args, **kwargs)
+        except OSError as error:
+            raise self._named(error)  # noqa: B904 (it is the same error)
+
+
+class Locking:
+    """The async context manager that `File.lock` returns."""
+
+    def __init__(self, file: File, flock: Flock, command: LockCommand) -> None:
+        self._file = file
+        self._flock = flock
+        self._unlock = attrs.evolve(flock, type=LockType.UNLOCK)
+        self._command = command
+
+    async def __aenter__(self) -> None:
+        try:
+            await self._file._change_lock(self._command, self._flock)
+        except OSError:
+            raise
+        except BaseException:  # a cancellation
+            self._file._start(self._withdraw())
+            raise
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        if self._file.closed:  # close has released the lock
+            return
+        try:
+            await self._file._start(self._file._change_lock(LockCommand.SET, self._unlock))
+        except OSError:
+            if error is None:  # an error from the `async with` body takes precedence
+                raise
+
+    async def _withdraw(self) -> None:
+        """Withdraw a cancelled lock request by unlocking twice.
+
+        The first unlock releases a lock that was granted in the meantime, or an earlier overlapping one. The second
+        finds no lock, and so cancels the request that is still waiting.
+        """
+        with suppress(OSError):
+            for _ in range(2):
+                await self._file._change_lock(LockCommand.SET, self._unlock)
+
+
+def _joined(pieces: list[Buffer]) -> bytes:
+    return bytes(pieces[0]) if len(pieces) == 1 else b"".join(pieces)
+
+
+class Opening:
+    """The result of `Volume.open`. Await it to get the `File`, or use it in `async with` to close the file too."""
+
+    def __init__(self, start: Callable[[], Coroutine[Any, Any, File]]) -> None:
+        self._start = start
+        self._file: File | None = None
+
+    def __await__(self) -> Generator[Any, Any, File]:
+        return self._start().__await__()
+
+    def __enter__(self) -> NoReturn:
+        raise TypeError("files of an async volume are opened with `async with`")
+
+    def __exit__(self, *ignored: object) -> None:
+        """Exists only because `with` looks it up before calling `__enter__`."""
+
+    async def __aenter__(self) -> File:
+        self._file = await self._start()
+        return self._file
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        assert self._file is not None
+        await self._file.close()

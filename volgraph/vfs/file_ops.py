@@ -1,0 +1,278 @@
+"""The `Volume` methods that open files, and that read and write whole files."""
+
+from __future__ import annotations
+
+import errno
+import os
+import stat as mode_bits
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import contextmanager
+from typing import Self
+from weakref import WeakSet
+
+from volgraph.graph import Fd, Gfid, Graph, Loc, Xdata, fail, is_outcome_unknown
+from volgraph.graph.features import WHOLE_MAX, WholeFile
+
+from ..errors import CLOSED, FORKED, OfOneProcess, StrPath, retry_stale
+from ..text import decoded, encoded
+from .client import NO_XDATA, Caller
+from .entry_ops import VolumeNames
+from .file import File, Mode, Opening, octets
+from .portal import may_keep_locks
+from .resolver import Place, as_bytes, wants_directory
+
+NO_XATTRS: Mapping[str, bytes] = {}
+READ = Mode.parse("rb")
+
+
+class VolumeFiles(OfOneProcess, VolumeNames):
+    _leave: Callable[[VolumeFiles], Awaitable[None]] | None = None
+    """Notifies the graph's keeper that this volume is no longer in use."""
+
+    def __init__(self, graph: Graph, umask: int | None = None, label: str = "") -> None:
+        super().__init__(graph, umask, label)
+        _callers.add(self._caller)
+        if self._caller.waits_for_others:
+            may_keep_locks(graph)
+
+    async def write_bytes(self, path: StrPath, data: bytes | bytearray | memoryview) -> int:
+        """Create a file or overwrite its contents. Return the number of bytes written.
+
+        An existing file is truncated and rewritten in place, so the update is not atomic. Raise ENOENT if the parent is
+        missing, EISDIR for a directory, ENOSPC if the volume is full, and TypeError if `data` is not bytes-like.
+        """
+        view = octets(data)
+        if await self._made_whole(path, WholeFile(view), 0o666 & ~self._caller.umask):
+            return len(view)
+        async with self.open(path, "wb") as file:
+            return await file.write(view)
+
+    async def read_bytes(self, path: StrPath) -> bytes:
+        """Return the contents of a file. Raise ENOENT if it does not exist, and EISDIR for a directory."""
+        return await self._read(path)
+
+    async def write_text(
+        self,
+        path: StrPath,
+        text: str,
+        encoding: str = "utf-8",
+        errors: str | None = None,
+        newline: str | None = None,
+    ) -> int:
+        """Like `write_bytes`, for text. Return the number of characters written.
+
+        `encoding`, `errors` and `newline` are as for the builtin `open`. An encoding error leaves the file untouched.
+        """
+        await self.write_bytes(path, encoded(text, encoding, errors, newline))
+        return len(text)
+
+    async def read_text(
+        self, path: StrPath, encoding: str = "utf-8", errors: str | None = None, newline: str | None = None
+    ) -> str:
+        """Like `read_bytes`, for text. `encoding`, `errors` and `newline` are as for the builtin `open`.
+
+        By default every line ending is translated to a newline character.
+        """
+        return decoded(await self.read_bytes(path), encoding, errors, newline)
+
+    @retry_stale
+    async def fsync(self, path: StrPath) -> None:
+        """Make a file's contents, or a directory's entries, survive a power loss.
+
+        A new file needs both: `await vol.fsync("/d/new")`, then `await vol.fsync("/d")`. Raise ENOENT if the path does
+        not exist, and EACCES if the caller may not read it.
+        """
+        found = (await self._paths.find(path)).found
+        if not found.is_dir:
+            async with self.open(path, "rb") as file:
+                return await file.fsync()
+        caller, fd = self._caller, Fd(found.gfid, os.O_RDONLY | os.O_DIRECTORY, is_dir=True)
+        await caller.wind_open(fd, caller.top.opendir, caller.call, Loc(found.gfid), fd)
+        try:
+            await caller.wind(caller.top.fsyncdir, caller.call, fd)
+        finally:
+            caller.top.release(fd)
+
+    def open(self, path: StrPath, mode: str = "rb", permissions: int = 0o666) -> Opening:
+        """Open a `File`: `async with vol.open(path, "r+b") as file`, or `file = await vol.open(path)`.
+
+        The modes are those of the builtin `open`, but files are always binary and unbuffered. An invalid mode, or one
+        with `t`, raises ValueError. A new file gets `permissions`, masked by the umask.
+
+        Raise ENOENT if the file (or, when creating, its parent) is missing, EEXIST in mode `x` if it exists, EISDIR for
+        a directory, and EACCES if access is denied.
+        """
+        parsed = Mode.parse(mode)
+        return Opening(lambda: self._open(path, parsed, permissions))
+
+    @retry_stale
+    async def _open(self, path: StrPath, mode: Mode, permissions: int, follow: bool = True) -> File:
+        """Open or create a file. If `follow` is false, a symlink raises ELOOP."""
+        follow = follow and not mode.exclusive
+        if self._caller.owes_a_yield():
+            await self._caller.yield_now()
+        place = self._paths.at_once(path, follow)
+        if place is None:
+            if mode.create and (free := self._paths.likely_free(path)):
+                with _unless_declined():
+                    return await self._create(path, mode, permissions, *free)
+            if mode.exclusive and await self._paths.nameless(path):
+                raise fail(errno.EEXIST)
+            place = await self._paths.place(path, follow=follow, file=mode.create)
+        if place.iatt is None and mode.create:
+            try:
+                return await self._create(path, mode, permissions, place.loc)
+            except FileExistsError:
+                if mode.exclusive:
+                    raise
+                place = await self._paths.place(path, follow=True)  # another client created it first: open that file
+        elif mode.exclusive:
+            raise fail(errno.EEXIST)
+        return await self._open_there(path, place, mode)
+
+    async def _open_there(self, path: StrPath, place: Place, mode: Mode) -> File:
+        """Open the file that a path resolved to. Raise ENOENT, EISDIR, ENOTDIR or ELOOP."""
+        if place.found.is_dir:
+            raise fail(errno.EISDIR)
+        if place.found.is_symlink:
+            raise fail(errno.ELOOP)
+        if wants_directory(as_bytes(path)):
+            raise fail(errno.ENOTDIR)
+        file = await self._open_found(path, place.found.gfid, mode)
+        file.size_at_open = place.found.size  # a small file then needs no large buffer
+        if mode.append:
+            await self._or_drop(file, file.seek(0, os.SEEK_END))
+        return file
+
+    @retry_stale
+    async def _made_whole(
+        self, path: StrPath, file: WholeFile, mode: int, xattrs: Mapping[str, bytes] = NO_XATTRS, follow: bool = True
+    ) -> bool:
+        """Create a small file with its contents in one atomic fop. May raise ENOENT or ENOSPC.
+
+        Return False if the path exists or the volume cannot do this. The caller then opens the file and writes it.
+        """
+        caller = self._caller
+        if len(file.contents) > WHOLE_MAX or not caller.top.whole_files:
+            return False
+        if caller.owes_a_yield():
+            await caller.yield_now()
+        place, mode = self._paths.at_once(path, follow), mode_bits.S_IFREG | mode
+        if place is None:
+            if free := self._paths.likely_free(path):
+                with _unless_declined():
+                    await caller.top.mknod(caller.making({**file.xdata, **xattrs, **free[1]}), free[0], mode, 0, 0)
+                    return True
+            place = await self._paths.place(path, follow=follow, file=True)
+        if place.iatt is not None:
+            return False
+        try:
+            await caller.top.mknod(caller.making({**file.xdata, **xattrs}), place.loc, mode, 0, 0)
+        except OSError as error:
+            if error.errno not in (errno.EEXIST, errno.EOPNOTSUPP):
+                raise
+            return False
+        return True
+
+    @retry_stale
+    async def _read(self, path: StrPath) -> bytes:
+        """Read a whole file. A small one is read from one replica without being opened."""
+        caller = self._caller
+        if caller.owes_a_yield():
+            await caller.yield_now()
+        place = self._paths.at_once(path, True) or await self._paths.place(path, follow=True)
+        small = place.iatt if place.iatt and place.iatt.is_file and place.iatt.size <= WHOLE_MAX else None
+        if small is not None and caller.top.whole_files and not wants_directory(as_bytes(path)):
+            reply = await caller.top.readv(caller.call, Fd(small.gfid), small.size + 1, 0)
+            if len(reply.data) == small.size:  # otherwise it changed concurrently
+                return bytes(reply.data)
+        async with await self._open_there(path, place, READ) as file:
+            return await file.read()
+
+    async def _create(self, path: StrPath, mode: Mode, permissions: int, loc: Loc, xdata: Xdata = NO_XDATA) -> File:
+        caller, fd = self._caller, Fd(flags=mode.flags)
+        making, flags = caller.making(xdata), fd.flags | os.O_CREAT | os.O_EXCL
+        permissions &= 0o7777 & ~caller.umask
+        made = await caller.wind_open(fd, caller.top.create, making, loc, flags, permissions, caller.umask, fd)
+        fd.gfid = made.iatt.gfid
+        return self._file(path, fd, mode)
+
+    async def _open_found(self, path: StrPath, gfid: Gfid, mode: Mode) -> File:
+        fd = Fd(gfid, mode.flags)
+        await self._caller.wind_open(fd, self._caller.top.open, self._caller.call, Loc(gfid), mode.flags, fd)
+        file = self._file(path, fd, mode)
+        if mode.truncate:
+            await self._or_drop(file, file.truncate(0))
+        return file
+
+    async def _or_drop(self, file: File, step: Awaitable[object]) -> None:
+        """Await the last step of an open, and release the file if it fails."""
+        try:
+            await step
+        except BaseException:
+            file.drop()
+            raise
+
+    def _file(self, path: StrPath, fd: Fd, mode: Mode) -> File:
+        file = File(self._caller, fd, path, mode)
+        file._volume = self
+        return file
+
+    @property
+    def _files(self) -> list[File]:
+        """The open files."""
+        return [file for each in list(self._caller.files.values()) if (file := each()) is not None]
+
+    def close(self) -> None:
+        """Release every open file and lock, without flushing. Leaving the `volgraph.open` block does this.
+
+        The graph keeps running. Use `aclose` for a volume from `volgraph.connect`.
+        """
+        for file in self._files:
+            file.drop()
+        while self._caller.forgotten:
+            self.graph.top.release(self._caller.forgotten.popleft()[1])
+        self.graph.top.disconnect(self._caller.client)
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *ignored: object) -> None:
+        await self.aclose()
+
+    async def aclose(self) -> None:
+        """Close a volume from `volgraph.connect`, with its files and locks. Closing twice is allowed.
+
+        This does nothing for a volume from `volgraph.open`, which is closed at the end of its block.
+        """
+        leave, self._leave = self._leave, None
+        if leave is not None:
+            self.close()
+            self._caller.end(CLOSED)
+            await leave(self)
+
+
+@contextmanager
+def _unless_declined() -> Iterator[None]:
+    """Suppress the errors of a checked create that certainly created nothing, so that the caller falls back.
+
+    Only a lookup can show whether the error is the right one. A full disk, for example, can still open an existing
+    file.
+    """
+    try:
+        yield
+    except OSError as error:
+        if error.errno != errno.EOPNOTSUPP and is_outcome_unknown(error):
+            raise
+
+
+_callers: WeakSet[Caller] = WeakSet()
+
+
+def _in_forked_child() -> None:
+    """Disable the inherited volumes: their event loop, connections and brick locks belong to the parent."""
+    for caller in _callers:
+        caller.end(FORKED)
+
+
+os.register_at_fork(after_in_child=_in_forked_child)

@@ -1,0 +1,338 @@
+"""An asyncio event loop in its own thread, on which other threads run coroutines and wait for them."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import functools
+import os
+import threading
+from asyncio import AbstractEventLoop
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterator
+from concurrent.futures import Future
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager, suppress
+from importlib.util import find_spec
+from inspect import isawaitable
+from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
+from weakref import WeakKeyDictionary, WeakSet
+
+import anyio
+
+from volgraph.graph import Graph
+from volgraph.graph.runtime.futures import running_loop
+
+from ..errors import CLOSED, FORKED, OWN_CALLBACK
+
+# --- kept_locks -------------------------------------------------------------------------------------------------------
+# Releasing eager locks before an event loop blocks.
+#
+# A mirror of servers keeps a directory locked for a second after a change, and unlocks when another client asks. It
+# cannot do so while its event loop is blocked. A coroutine that writes a file and then lets pandas write one beside it
+# would therefore deadlock, so a blocking call releases these locks first.
+
+_graphs: WeakKeyDictionary[AbstractEventLoop, WeakSet[Graph]] = WeakKeyDictionary()
+
+
+def may_keep_locks(graph: Graph) -> None:
+    """Register a graph that has servers and runs on the current event loop."""
+    if (loop := running_loop()) is not None:
+        _graphs.setdefault(loop, WeakSet()).add(graph)
+
+
+def give_back_kept_locks(loop: AbstractEventLoop) -> None:
+    """Release the eager locks of all graphs on this thread's event loop, which is about to block."""
+    from volgraph.translators import Afr, Client  # imported late: many clients use neither
+
+    for graph in [each for each in _graphs.get(loop, ()) if not each.tasks.closed]:
+        for mirror in graph.find(Afr):
+            if mirror.servers:
+                mirror.transactions.close_all_soon()
+        for client in graph.find(Client):
+            client.send_now()
+
+
+# --- loop_thread (main) -----------------------------------------------------------------------------------------------
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+LOOK_SECONDS = 1.0
+"""How often a waiting thread checks whether the loop has ended."""
+
+
+def loop_options() -> dict[str, bool]:
+    """Return anyio's asyncio backend options: use uvloop if it is installed."""
+    return {"use_uvloop": find_spec("uvloop") is not None}
+
+
+async def await_on(
+    loop: asyncio.AbstractEventLoop, function: Callable[P, Coroutine[Any, Any, R]], /, *args: P.args, **kwargs: P.kwargs
+) -> R:
+    """Await `function(*args, **kwargs)` on another thread's loop. Raise RuntimeError if that loop is closed."""
+    work = function(*args, **kwargs)
+    try:
+        future = asyncio.run_coroutine_threadsafe(work, loop)
+    except RuntimeError:
+        work.close()
+        raise
+    return await asyncio.wrap_future(future)
+
+
+class OtherLoop:
+    """An asyncio loop that runs in another thread. A call costs a fifth of one through anyio's portal."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self.loop = loop
+        self.process = os.getpid()
+
+    def wait(self, function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Await `function(*args, **kwargs)` on the loop and return the result. Interrupting this thread cancels it.
+
+        The function is called on the loop. A coroutine created in this thread would never be awaited if an interrupt
+        arrived before the loop had received it.
+
+        Raise ENOTCONN if the loop has ended or this is a forked child, and EDEADLK if called on the loop's thread.
+        """
+        ended = threading.Lock()
+        ended.acquire()
+        tasks: list[asyncio.Task[R]] = []
+        results: list[R] = []
+        errors: list[BaseException] = []
+
+        async def run() -> R:
+            return await function(*args, **kwargs)
+
+        def start() -> None:
+            tasks.append(self.loop.create_task(run()))
+            tasks[0].add_done_callback(end)
+
+        def end(task: asyncio.Task[R]) -> None:
+            """Hand only the result to the waiting thread, not the task.
+
+            Collecting a task runs Python code, in which an interrupt of that thread would be lost.
+            """
+            tasks.clear()
+            if task.cancelled():
+                errors.append(OSError(errno.ENOTCONN, CLOSED))
+            elif (error := task.exception()) is not None:
+                errors.append(error)
+            else:
+                results.append(task.result())
+            ended.release()
+
+        def give_up() -> None:
+            if tasks:
+                tasks[0].cancel()
+
+        try:
+            if os.getpid() != self.process:
+                raise OSError(errno.ENOTCONN, FORKED)
+            if running_loop() is self.loop:
+                raise OSError(errno.EDEADLK, OWN_CALLBACK)
+            if (blocked := running_loop()) is not None:
+                give_back_kept_locks(blocked)
+            self._soon(start)
+            while not ended.acquire(timeout=LOOK_SECONDS):
+                if self.loop.is_closed():
+                    raise OSError(errno.ENOTCONN, CLOSED)
+        except BaseException:
+            if self.loop.is_closed():
+                for task in tasks:  # created during the loop's last iteration, so it will never run
+                    task.get_coro().close()
+            elif os.getpid() == self.process and running_loop() is not self.loop:
+                with suppress(OSError):  # an interrupt; a signal handler may raise any exception
+                    self._soon(give_up)
+            raise
+        if errors:
+            raise errors.pop()  # pop to avoid a reference cycle with this frame
+        return results.pop()
+
+    def call(self, function: Callable[..., Any], *args: object) -> Any:
+        """Call a function on the loop and await its result if that is awaitable, like anyio's portals."""
+
+        async def called() -> Any:
+            answer = function(*args)
+            return await answer if isawaitable(answer) else answer
+
+        return self.wait(called)
+
+    def _soon(self, call: Callable[[], object]) -> None:
+        try:
+            self.loop.call_soon_threadsafe(call)
+        except RuntimeError:
+            if not self.loop.is_closed():  # a signal handler has raised it
+                raise
+            raise OSError(errno.ENOTCONN, CLOSED) from None
+
+
+class LoopThread(OtherLoop):
+    """An event loop in a daemon thread, which runs until `stop`."""
+
+    def __init__(self) -> None:
+        started: Future[asyncio.AbstractEventLoop] = Future()
+        self._stop = asyncio.Event()
+
+        async def run() -> None:
+            with suppress(ImportError):  # calls inherit their caller's context, which may name another async library
+                import sniffio
+
+                sniffio.thread_local.name = "asyncio"
+            started.set_result(asyncio.get_running_loop())
+            await self._stop.wait()
+
+        def work() -> None:
+            try:
+                anyio.run(run, backend="asyncio", backend_options=loop_options())
+            except BaseException as error:
+                if started.done():
+                    raise
+                started.set_exception(error)
+
+        self._thread = threading.Thread(target=work, name="volgraph", daemon=True)
+        self._thread.start()
+        super().__init__(started.result())
+
+    def stop(self) -> None:
+        """Stop the loop and cancel its remaining tasks. In a forked child this does nothing."""
+        if os.getpid() == self.process:
+            with suppress(OSError):
+                self._soon(self._stop.set)
+            self._thread.join()
+
+
+# --- blocking ---------------------------------------------------------------------------------------------------------
+# Descriptors that expose async methods to threads without an event loop.
+
+A = TypeVar("A", contravariant=True)
+
+
+class Blocking:
+    """The base class of blocking wrappers around an async object."""
+
+    _wrapped: Any
+
+    def _wait(self, function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Run an async function on the object's event loop, and return its result."""
+        raise NotImplementedError
+
+
+class blocking(Generic[A, P, R]):
+    """A method that calls `method` on the wrapped object and waits for the result."""
+
+    def __init__(self, method: Callable[Concatenate[A, P], Coroutine[Any, Any, R]]) -> None:
+        self._method = method
+
+    def __get__(self, owner: Blocking, kind: type | None = None) -> Callable[P, R]:
+        @functools.wraps(self._method)
+        def call(*args: P.args, **kwargs: P.kwargs) -> R:
+            return owner._wait(self._method, owner._wrapped, *args, **kwargs)
+
+        return call
+
+
+class _Leaving(Exception):
+    """Stands in for a callback's `SystemExit` or `KeyboardInterrupt`, which would stop the event loop."""
+
+
+class calling_back(blocking[A, P, R]):
+    """Like `blocking`, for a method that takes callbacks. A `sys.exit` in one aborts the call, not the volume."""
+
+    def __get__(self, owner: Blocking, kind: type | None = None) -> Callable[P, R]:
+        waiting: Callable[..., R] = super().__get__(owner, kind)
+
+        @functools.wraps(self._method)
+        def call(*args: P.args, **kwargs: P.kwargs) -> R:
+            leaving: list[BaseException] = []
+            guard = functools.partial(_guarded, leaving)
+            try:
+                answer = waiting(*map(guard, args), **{name: guard(value) for name, value in kwargs.items()})
+            except Exception:
+                if not leaving:
+                    raise
+            if leaving:
+                raise leaving[0]
+            return answer
+
+        return call
+
+
+def _guarded(leaving: list[BaseException], argument: object) -> object:
+    if not callable(argument):
+        return argument
+
+    def callback(*args: object) -> object:
+        try:
+            return argument(*args)
+        except (SystemExit, KeyboardInterrupt) as error:
+            leaving.append(error)
+            raise _Leaving from None
+
+    return callback
+
+
+class Steps(Iterator[R]):
+    """An iterator that is also a closing context manager, like the result of `os.scandir`."""
+
+    def __init__(self, steps: Generator[R, None, None]) -> None:
+        self._steps = steps
+        self.close = steps.close
+
+    def __iter__(self) -> Iterator[R]:
+        return self._steps
+
+    def __next__(self) -> R:
+        return next(self._steps)
+
+    def __enter__(self) -> Steps[R]:
+        return self
+
+    def __exit__(self, *ignored: object) -> None:
+        self.close()
+
+
+class iterating(Generic[A, P, R]):
+    """A method that turns the async generator `method` into a blocking iterator."""
+
+    def __init__(self, method: Callable[Concatenate[A, P], AsyncIterator[R]]) -> None:
+        self._method = method
+
+    def __get__(self, owner: Blocking, kind: type | None = None) -> Callable[P, Steps[R]]:
+        def each(*args: P.args, **kwargs: P.kwargs) -> Generator[R, None, None]:
+            steps = [self._method(owner._wrapped, *args, **kwargs)]
+
+            async def step() -> R | None:
+                value = await anext(steps[0], None)
+                if value is None:
+                    # Drop the generator on the loop. Its finalizer runs Python code, which in the other thread could
+                    # swallow a KeyboardInterrupt.
+                    steps.clear()
+                return value
+
+            while (value := owner._wait(step)) is not None:
+                yield value
+
+        @functools.wraps(self._method)
+        def call(*args: P.args, **kwargs: P.kwargs) -> Steps[R]:
+            return Steps(each(*args, **kwargs))
+
+        return call
+
+
+class entering(Generic[A, P, R]):
+    """A method that turns the async context manager from `method` into a blocking one."""
+
+    def __init__(self, method: Callable[Concatenate[A, P], AbstractAsyncContextManager[R]]) -> None:
+        self._method = method
+
+    def __get__(self, owner: Blocking, kind: type | None = None) -> Callable[P, AbstractContextManager[R]]:
+        @functools.wraps(self._method)
+        @contextmanager
+        def entered(*args: P.args, **kwargs: P.kwargs) -> Iterator[R]:
+            inner = self._method(owner._wrapped, *args, **kwargs)
+            value = owner._wait(inner.__aenter__)
+            try:
+                yield value
+            finally:
+                owner._wait(inner.__aexit__, None, None, None)
+
+        return entered

@@ -1,0 +1,454 @@
+"""Path resolution as the kernel does it: look up each component, follow symlinks, and go up at `..`.
+
+Directory gfids are cached by path, but only as hints for what to ask. With them local bricks resolve a path of any
+depth synchronously (`Translator.glance`), and servers in one round trip (`Translator.glances`, or else
+`Translator.lookup_along`). Each brick checks its disk for this, so the cache needs no invalidation.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import sys
+from collections import deque
+from collections.abc import Sequence
+from typing import AnyStr
+
+from volgraph.graph import NULL_GFID, ROOT_GFID, ROOT_LOC, Gfid, Iatt, Loc, ReplyFuture, Xdata, fail
+from volgraph.graph._attrs import define, field
+from volgraph.graph.errors import errno_of
+from volgraph.graph.features import FREE_PATH_KEY, NO_OBJECT, PATHS_MAX, Seen, is_short
+from volgraph.graph.features import Paths as PathBatch
+
+from ..errors import StrPath
+from .client import Caller
+
+# --- gathered_glances -------------------------------------------------------------------------------------------------
+# Batching of concurrent path resolutions into one message to the servers.
+#
+# A lone caller sends its query immediately. If others are waiting too, it waits until the end of this event loop
+# iteration and includes the queries that arrive meanwhile. So no result is older than its query.
+
+NO_ANSWERS: Seen = [None] * PATHS_MAX
+
+
+@define(eq=False)
+class GatheredGlances:
+    caller: Caller
+    _callers: int = field(init=False, default=0)
+    """The number of callers waiting for results."""
+    _unsent: list[tuple[Gfid, bytes]] | None = field(init=False, default=None)
+    """The batch that will be sent next."""
+    _answers: ReplyFuture[Seen] = field(init=False)
+    """The results of that batch."""
+
+    @property
+    def are_taken(self) -> bool:
+        """Whether the volume currently supports batched resolution."""
+        return self._unsent is not None or self.caller.graph.top.takes_glances
+
+    async def at(self, parent: Gfid, path: bytes) -> Iatt | None:
+        """Resolve a path whose last component is in `parent`. None means that the caller must use lookups."""
+        self._callers += 1
+        try:
+            unsent = self._unsent
+            if unsent is not None and len(unsent) < PATHS_MAX:
+                place = len(unsent)
+                unsent.append((parent, path))
+                return (await self._answers)[place]
+            if self._callers == 1:
+                return (await self.at_each([(parent, path)]))[0]
+            return (await self._gathered([(parent, path)]))[0]
+        finally:
+            self._callers -= 1
+
+    async def at_each(self, paths: PathBatch) -> Seen:
+        """Resolve several paths of one caller, in a message of their own."""
+        try:
+            return await self.caller.graph.top.glances(self.caller.call, paths)
+        except OSError:
+            return NO_ANSWERS
+
+    async def _gathered(self, paths: list[tuple[Gfid, bytes]]) -> Seen:
+        """Send these paths and any that others add. If this caller is cancelled, the others get None."""
+        answers: ReplyFuture[Seen] = ReplyFuture()
+        self._unsent, self._answers = paths, answers
+        try:
+            try:
+                await self.caller.checkpoint()
+            finally:
+                if self._unsent is paths:
+                    self._unsent = None
+            answers.resolve(await self.at_each(paths))
+        finally:
+            answers.resolve(NO_ANSWERS)
+        return answers.result()
+
+
+# --- paths (main) -----------------------------------------------------------------------------------------------------
+
+SYMLINKS_MAX = 40
+TARGET_BYTES_MAX = 4096
+DIRECTORIES_MAX = 1 << 14
+"""The size of the directory cache."""
+ENCODING, ERRORS = sys.getfilesystemencoding(), sys.getfilesystemencodeerrors()
+
+
+@define
+class Place:
+    """A directory entry and the attributes of its object. `iatt` is None if absent; the root's name is empty."""
+
+    parent: Gfid
+    name: bytes
+    iatt: Iatt | None
+
+    @property
+    def loc(self) -> Loc:
+        return Loc(NULL_GFID if self.iatt is None else self.iatt.gfid, self.parent, self.name)
+
+    @property
+    def is_root(self) -> bool:
+        return not self.name
+
+    @property
+    def is_symlink(self) -> bool:
+        return self.iatt is not None and self.iatt.is_symlink
+
+    @property
+    def found(self) -> Iatt:
+        """The object's attributes. Raise ENOENT if there is no object."""
+        if self.iatt is None:
+            raise fail(errno.ENOENT)
+        return self.iatt
+
+
+def components(path: bytes) -> list[bytes]:
+    return [name for name in path.split(b"/") if name not in (b"", b".")]
+
+
+def as_bytes(path: StrPath) -> bytes:
+    """Encode a path. Raise ENOENT if it is empty, and ValueError if it contains a NUL."""
+    raw = os.fsencode(path)
+    if not raw:
+        raise fail(errno.ENOENT)
+    if 0 in raw:
+        raise ValueError("embedded null byte")
+    return raw
+
+
+def as_given(path: AnyStr | os.PathLike[AnyStr], name: bytes) -> AnyStr:
+    """Return a name in the same type, str or bytes, as the caller's path."""
+    raw = os.fspath(path)
+    return name if isinstance(raw, bytes) else os.fsdecode(name)
+
+
+def wants_directory(path: bytes) -> bool:
+    """Return whether a path can only name a directory, like `a/`, `a/.` and `a/..`."""
+    return path.endswith(b"/") or path.rpartition(b"/")[2] in (b".", b"..")
+
+
+def ends_in_dots(path: bytes) -> bool:
+    """Return whether the last component is `.` or `..`. Such a path names no entry to remove or move."""
+    return path.rstrip(b"/").rpartition(b"/")[2] in (b".", b"..")
+
+
+def steps(path: bytes, *, slash: bool) -> list[bytes]:
+    """Return a path's components, plus a marker if the last one must be a directory.
+
+    The marker is `.` for a path that ends in `.` or `..`. With `slash`, it is an empty name for a trailing slash.
+    """
+    end = [b"."] if ends_in_dots(path) else [b""] if slash and path.endswith(b"/") else []
+    return components(path) + end
+
+
+def plain(path: bytes) -> bytes:
+    """Return a path relative to the brick root, or `b""` if it has `.`, `..`, a double or a trailing slash."""
+    below = path[1:] if path.startswith(b"/") else path
+    names = below.split(b"/")
+    return b"" if b"" in names or b"." in names or b".." in names else below
+
+
+@define(eq=False)
+class Paths:
+    """Resolves paths from the root of the volume."""
+
+    caller: Caller
+    _directories: dict[bytes, Gfid] = field(init=False, factory=lambda: {b"": ROOT_GFID})
+    """The directory last seen at each path, relative to the root."""
+    _glances: GatheredGlances = field(init=False)
+    _filling: Gfid | None = field(init=False, default=None)
+    """The directory of the last file creation, if that name was free."""
+
+    def __attrs_post_init__(self) -> None:
+        self._glances = GatheredGlances(self.caller)
+
+    def at_once(self, path: StrPath, follow: bool = False) -> Place | None:
+        """The fast path: resolve a plain path synchronously on local bricks.
+
+        Return None if that is not possible, and the caller falls back to `find` or `place`. This never yields, so the
+        caller checks `Caller.owes_a_yield` first.
+        """
+        text = os.fspath(path)
+        if self.caller.waits_for_others or not isinstance(text, str) or text[-1:] in "/" or text[0] == ".":
+            return None
+        if "//" in text or "/." in text or "\0" in text:
+            return None
+        place = self._glance(text.removeprefix("/").encode(ENCODING, ERRORS))
+        return None if follow and place is not None and place.iatt is not None and place.iatt.is_symlink else place
+
+    async def find(self, path: StrPath, *, follow: bool = True) -> Place:
+        """Resolve a path to an existing object. Raise ENOENT, ENOTDIR or ELOOP."""
+        raw = as_bytes(path)
+        if self.caller.owes_a_yield():
+            await self.caller.yield_now()
+        place = await self._asked(raw, follow) if self.caller.waits_for_others else self._told(raw, follow)
+        if place is None:
+            place = await self._walk(raw, follow or wants_directory(raw), False)
+            if wants_directory(raw) and not place.found.is_dir:
+                raise fail(errno.ENOTDIR)
+        place.found  # noqa: B018 (raises ENOENT)
+        return place
+
+    async def place(self, path: StrPath, *, follow: bool = False, file: bool = False) -> Place:
+        """Resolve a path to an entry, which need not exist. Raise ENOENT (for an ancestor), ENOTDIR or ELOOP.
+
+        With `file`, the caller may create a file there, so a trailing slash raises EISDIR even if the entry is absent.
+        """
+        raw = as_bytes(path)
+        if self.caller.owes_a_yield():
+            await self.caller.yield_now()
+        place = await self._asked(raw, follow) if self.caller.waits_for_others else self._told(raw, follow)
+        place = place or await self._walk(raw, follow, file)
+        if file:
+            self._filling = place.parent if place.iatt is None else None
+        return place
+
+    def likely_free(self, path: StrPath) -> tuple[Loc, Xdata] | None:
+        """Return the loc and xdata for a checked create, in which the servers verify the path without a lookup.
+
+        Return None if the caller must look it up. A wrong guess costs a round trip, so this is tried only in a
+        directory that is being filled.
+        """
+        question = self._question(as_bytes(path)) if self._filling is not None else None
+        if question is None or question[0] != self._filling or not self.caller.top.checks_free_paths:
+            return None
+        parent, below = question
+        return Loc(NULL_GFID, parent, below.rpartition(b"/")[2]), {FREE_PATH_KEY: below}
+
+    async def _both(self, old: StrPath, new: StrPath) -> tuple[Place, Place]:
+        """Resolve two paths, concurrently if servers are involved."""
+        if not self.caller.waits_for_others:
+            return await self.place(old), await self.place(new)
+        raw_old, raw_new = as_bytes(old), as_bytes(new)
+        if self._glances.are_taken and (one := self._question(raw_old)) and (two := self._question(raw_new)):
+            seen = await self._glances.at_each([one, two])
+            source = self._answered(*one, seen[0]) if seen[0] else await self._walk(raw_old, False, False)
+            return source, self._answered(*two, seen[1]) if seen[1] else await self._walk(raw_new, False, False)
+        coming = self.caller.graph.tasks.start(self.place(new))
+        return await self.place(old), await coming
+
+    def _told(self, raw: bytes, follow: bool) -> Place | None:
+        """Resolve a path synchronously. Return None if that fails, or ends at a symlink to be followed."""
+        path = b"" if self.caller.waits_always else plain(raw)
+        place = self._glance(path) if path else None
+        if place is None or (follow and place.is_symlink):
+            return None
+        return place
+
+    async def _asked(self, raw: bytes, follow: bool) -> Place | None:
+        """Like `_told`, for a volume with servers: resolve the whole path in one request, if they support it."""
+        if not self._glances.are_taken:
+            return self._told(raw, follow)
+        question = self._question(raw)
+        if question is None:
+            return None
+        iatt = await self._glances.at(*question)
+        return None if iatt is None or (follow and iatt.is_symlink) else self._answered(*question, iatt)
+
+    def _question(self, raw: bytes) -> tuple[Gfid, bytes] | None:
+        """Return the (parent, path) query for servers, or None if the path does not qualify.
+
+        Known directories are excluded: they are dirty while their entries change, so a lookup would have to follow.
+        """
+        path = plain(raw)
+        parent = self._directories.get(path.rpartition(b"/")[0])
+        return None if parent is None or path in self._directories or not is_short(path) else (parent, path)
+
+    def _answered(self, parent: Gfid, path: bytes, iatt: Iatt) -> Place:
+        place = Place(parent, path.rpartition(b"/")[2], None if iatt is NO_OBJECT else iatt)
+        self._remember(path, place)
+        return place
+
+    def _glance(self, path: bytes) -> Place | None:
+        """Resolve a plain path synchronously, or return None."""
+        above, _, name = path.rpartition(b"/")
+        parent = self._directories.get(above)
+        if parent is None:
+            return None
+        caller, loc = self.caller, Loc(self._directories.get(path, NULL_GFID), parent, name)
+        iatt = caller.graph.top.glance(caller.call, loc, path)
+        return None if iatt is None else Place(parent, name, None if iatt is NO_OBJECT else iatt)
+
+    async def _walk(self, raw: bytes, follow: bool, file: bool) -> Place:
+        """Like `place`, one component at a time."""
+        path = plain(raw) if self.caller.waits_for_others else b""
+        depth = path.count(b"/")
+        directories, found = await self._along_remembered(path) if depth else ([], None)
+        if found is not None and len(directories) == depth and not (follow and found.is_symlink):
+            return found
+        todo = deque(steps(raw, slash=file))
+        trail = [ROOT_LOC, *directories]
+        for _ in range(len(directories) + (found is not None)):
+            todo.popleft()
+        links = 0
+        while todo or found:
+            place, found = found, None
+            if place is None:
+                name = todo.popleft()
+                if name in (b"", b".", b".."):
+                    if name:
+                        await self._search(trail[-1])
+                    if name == b"..":
+                        del trail[max(1, len(trail) - 1) :]
+                    continue
+                if file and len(todo) == 1 and not todo[0]:
+                    await self._search(trail[-1])
+                    raise fail(errno.EISDIR)
+                place = await self._next(trail, name)
+            if place.iatt is None:
+                if todo:
+                    raise fail(errno.ENOENT)
+                return place
+            if place.iatt.is_symlink and (todo or follow):
+                links += 1
+                target = await self.target(place)
+                if links > SYMLINKS_MAX or not target:
+                    raise fail(errno.ELOOP if target else errno.ENOENT)
+                if target.startswith(b"/"):
+                    del trail[1:]
+                todo.extendleft(reversed(steps(target, slash=True)))
+                continue
+            if not todo:
+                return place
+            if not place.iatt.is_dir:
+                raise fail(errno.ENOTDIR)
+            trail.append(place.loc)
+        return await self._directory(trail)
+
+    async def _along_remembered(self, path: bytes) -> tuple[list[Loc], Place | None]:
+        """Look up a plain path in one round trip, as far as its directories are cached.
+
+        Return those directories and the entry after them, or `([], None)` if none are cached or they have moved.
+        """
+        way: list[Loc] = []
+        above = b""
+        for name in path.split(b"/"):
+            parent = self._directories.get(above)
+            if parent is None:
+                break
+            above = above + b"/" + name if above else name
+            way.append(Loc(self._directories.get(above, NULL_GFID), parent, name))
+        if len(way) < 2:
+            return [], None
+        *directories, last = way
+        try:
+            place = await self._looked_up(Loc(parent=last.parent, name=last.name), directories)
+        except OSError as error:
+            if error.errno != errno.ESTALE:
+                raise
+            return [], None
+        self._remember(above, place)
+        return directories, place
+
+    async def _next(self, trail: list[Loc], name: bytes) -> Place:
+        """Find the next component below a trail of directories."""
+        path = b"/".join([*(directory.name for directory in trail[1:]), name])
+        place = self._glance(path) or await self.child(trail[-1].gfid, name)
+        self._remember(path, place)
+        return place
+
+    def _remember(self, path: bytes, place: Place) -> None:
+        """Cache the object at a path if it is a directory."""
+        if place.iatt is not None and place.iatt.is_dir:
+            if len(self._directories) >= DIRECTORIES_MAX:
+                self._directories = {b"": ROOT_GFID}
+            self._directories[path] = place.iatt.gfid
+
+    async def _directory(self, trail: list[Loc]) -> Place:
+        """Return the last directory of a trail, for a path that ends in `.` or `..`, or is the root."""
+        caller, end = self.caller, trail[-1]
+        iatt = caller.top.glance(caller.call, end, b"/".join(directory.name for directory in trail[1:]))
+        if iatt is None or iatt.gfid != end.gfid:
+            iatt = (await caller.wind(caller.top.lookup, caller.call, Loc(end.gfid))).iatt
+        return Place(end.parent, end.name, iatt)
+
+    async def _search(self, directory: Loc) -> None:
+        """Raise EACCES unless the caller may search a directory.
+
+        Bricks check this during a lookup, but `.` and `..` need none.
+        """
+        if self.caller.call.uid and directory.gfid != ROOT_GFID:
+            await self.caller.wind(self.caller.top.access, self.caller.call, Loc(directory.gfid), os.X_OK)
+
+    async def nameless(self, path: StrPath) -> bool:
+        """Return whether a path is the root or ends in `.` or `..`, and so names no entry to create, move or remove.
+
+        Such a path is still resolved, which may raise ENOENT, ENOTDIR or ELOOP.
+        """
+        raw = as_bytes(path)
+        if plain(raw) or (components(raw) and not ends_in_dots(raw)):
+            return False
+        await self.find(raw)
+        return True
+
+    async def to_make(self, path: StrPath, *, directory: bool = False) -> Place:
+        """Resolve a path to a free name for a new object.
+
+        Raise EEXIST if it is taken, and ENOENT if an ancestor is missing or a non-directory has a trailing slash.
+        """
+        if await self.nameless(path):
+            raise fail(errno.EEXIST)
+        place = await self.place(path)
+        if place.iatt is not None:
+            raise fail(errno.EEXIST)
+        if wants_directory(as_bytes(path)) and not directory:
+            raise fail(errno.ENOENT)
+        return place
+
+    async def to_remove(self, path: StrPath) -> Place:
+        """Resolve a path to an entry to remove. Raise ENOENT or ENOTDIR."""
+        place = await self.place(path)
+        if wants_directory(as_bytes(path)) and not place.found.is_dir:
+            raise fail(errno.ENOTDIR)
+        place.found  # noqa: B018 (raises ENOENT)
+        return place
+
+    async def to_move(self, old: StrPath, new: StrPath) -> tuple[Place, Place]:
+        """Resolve both paths of a rename. Raise ENOENT or ENOTDIR, or EBUSY if either is `nameless`."""
+        nameless = await self.nameless(old)
+        source, target = await self._both(old, new)
+        if await self.nameless(new) or nameless:
+            raise fail(errno.EBUSY)
+        if (wants_directory(as_bytes(old)) or wants_directory(as_bytes(new))) and not source.found.is_dir:
+            raise fail(errno.ENOTDIR)
+        return source, target
+
+    async def child(self, parent: Gfid, name: bytes) -> Place:
+        """Look up one name."""
+        return await self._looked_up(Loc(parent=parent, name=name), ())
+
+    async def _looked_up(self, loc: Loc, above: Sequence[Loc]) -> Place:
+        """Look up a name, verifying the ancestors in `above` if given. An object without a gfid is assigned one."""
+        wind, top, call = self.caller.wind, self.caller.top, self.caller.making()
+        try:
+            reply = await (wind(top.lookup_along, call, [*above, loc]) if above else wind(top.lookup, call, loc))
+        except OSError as error:
+            if errno_of(error) != errno.ENOENT:
+                raise
+            return Place(loc.parent, loc.name, None)
+        return Place(loc.parent, loc.name, reply.iatt)
+
+    async def target(self, place: Place) -> bytes:
+        """Return a symlink's target."""
+        wound = self.caller.top.readlink
+        return (await self.caller.wind(wound, self.caller.call, place.loc, TARGET_BYTES_MAX)).target
