@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import pairwise
 from types import MappingProxyType
-from typing import TYPE_CHECKING
+from typing import Any
 
 import attrs
 
@@ -22,9 +22,6 @@ from ..sweeps.invariants import Image, Majority, Marks, Trial, explained
 from . import linearizability
 from .linearizability import Operation
 from .plan import AFR, BRICK, UNDONE_BY, UNIFY, Do, Fault, Go, Tree, Workload
-
-if TYPE_CHECKING:
-    from .cluster import Cluster
 
 # --- losses -----------------------------------------------------------------------------------------------------------
 # What a power loss is allowed to do without violating a guarantee.
@@ -227,7 +224,7 @@ class History:
     trace: str = ""
     steps: int = 0
     seconds: float = 0.0
-    cluster_type: type[Cluster] | None = attrs.field(default=None, kw_only=True)
+    cluster_type: type[Any] | None = attrs.field(default=None, kw_only=True)
     """The class that ran the plan. None means `Cluster`."""
     _losses: Losses | None = None
 
