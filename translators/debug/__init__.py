@@ -1,1 +1,4 @@
-"""Translators that trace, delay or fail fops."""
+"""Translators for debugging and fault injection.
+
+`trace` logs fops, `delay_gen` delays them and `error_gen` fails them. `fop_choice` has the options that select fops.
+"""

@@ -3,11 +3,12 @@
 `posix` stores them in a directory of a file system, and `memory` in memory, for tests. Both behave the same way,
 because they share these modules:
 
-    leaf                                        the base class, which owns the lock table
-    lock_table, lock_queue, lock_requests       inodelk, entrylk and fcntl locks
-    fd_locks                                    client-side tracking of fcntl locks, for protocol/client and cluster/afr
-    permission, acl                             permission checks
-    xattrop, heal_index                         changelog counters, and the indexes of objects that need healing
-    missed_record                               the journal of changes that other replicas missed, by name
-    name_rules, ranges                          validation of names and numeric arguments
+    base            the base class, which owns the lock table; validation of fop arguments
+    locks           inodelk, entrylk and fcntl locks
+    permissions     permission checks and POSIX ACLs
+    changelog       xattrop arithmetic, the heal indexes and baselines
+    missed_changes  the journal of changes that other replicas missed, by name
+    drift           stamps that reveal out-of-band edits
+
+`fd_locks` tracks fcntl locks on the client side, for protocol/client and cluster/afr.
 """

@@ -1,4 +1,7 @@
-"""The base class of both bricks, with their lock table and the rules that they share."""
+"""The base class of both bricks, and the validation of fop arguments that they share.
+
+`Leaf` owns the lock table. The checks are shared so that both bricks reject a bad argument with the same errno.
+"""
 
 from __future__ import annotations
 
@@ -176,9 +179,7 @@ def check_trust(call: Call, gfid: Gfid, values: Mapping[str, bytes]) -> None:
         raise fail(errno.EINVAL, SUSPECT_KEY)
 
 
-# --- ranges -----------------------------------------------------------------------------------------------------------
-# Range checks for the numeric arguments of fops.
-#
+# --- range checks for numeric arguments -------------------------------------------------------------------------------
 # A brick rejects a number that no object can have. Passed to a system call, it would raise an exception other than
 # `OSError`, or be interpreted as a different number.
 
@@ -225,8 +226,7 @@ def check_xattr_flags(flags: int) -> None:
         raise fail(errno.EINVAL, f"flags {flags}")
 
 
-# --- name_rules -------------------------------------------------------------------------------------------------------
-# Validation of entry names, xattr names, and the xdata of calls that create objects.
+# --- validation of entry names, xattr names and creation xdata --------------------------------------------------------
 
 NAME_BYTES_MAX = 255
 RESERVED_IN_ROOT = b".glusterfs"

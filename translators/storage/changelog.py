@@ -1,8 +1,9 @@
-"""The heal indexes of a brick, which list the objects that may need healing.
+"""The heal state that both bricks keep: changelog counters, heal indexes and baselines.
 
-An object is listed while any of its `trusted.afr.*` counters is nonzero. The `dirty` index covers counters of changes
-in progress, and the `xattrop` index covers counters that blame a replica. A healer reads both through ordinary fops, as
-virtual directories whose entries are gfids: `getxattr(root, XATTROP_KEY)` returns the gfid of such a directory.
+The heal indexes list the objects that may need healing. An object is listed while any of its `trusted.afr.*` counters
+is nonzero. The `dirty` index covers counters of changes in progress, and the `xattrop` index covers counters that blame
+a replica. A healer reads both through ordinary fops, as virtual directories whose entries are gfids: `getxattr(root,
+XATTROP_KEY)` returns the gfid of such a directory.
 
 One nonzero value is not blame: `STANDS_IN` marks a replica as a file's arbiter, which holds no data. If a mirror stores
 most files on only some of its replicas, most files have this value, and the healer would revisit them all forever.
@@ -91,8 +92,8 @@ def marked(xattrs: Mapping[str, bytes]) -> set[str]:
     return indexes
 
 
-# --- xattrop ----------------------------------------------------------------------------------------------------------
-# The arithmetic of xattrop: pure functions that combine the sent values with the stored ones, for both bricks.
+# --- xattrop arithmetic -----------------------------------------------------------------------------------------------
+# Pure functions that combine the sent values with the stored ones.
 
 ADD, ADD64, OR, AND, GET_AND_SET, ADD_WITH_DEFAULT, ADD64_WITH_DEFAULT = XattropKind
 
@@ -221,11 +222,9 @@ _JOINERS: Mapping[int, Joiner] = {
 }
 
 
-# --- last_equal -------------------------------------------------------------------------------------------------------
-# Baselines: each file's stat signature when all replicas were last known to be equal.
-#
-# `volgraph.graph.last_equal` explains their purpose. This module has the rules that both bricks share; each stores the
-# rows in its own way.
+# --- baselines --------------------------------------------------------------------------------------------------------
+# A baseline is a file's stat signature when all replicas were last known to be equal (see `common.baseline`). The rules
+# are here; each brick stores the rows in its own way.
 #
 # Baselines serve only to distinguish an out-of-band edit from a conflict. A lost or stale row is therefore harmless:
 # the operator decides instead.

@@ -1,4 +1,4 @@
-"""Drift detection for both bricks: when a file is stamped, and what its stamp proves (see `graph/xdata.py`).
+"""Drift detection for both bricks: when a file is stamped, and what its stamp proves (see `graph.xdata`).
 
 A stamp records the size and mtime that a change through a mirror left on a file. That statement stays true, so a stamp
 that is lost, stale or never written can only withhold the answer `UNCHANGED`. Stamps are therefore never synced, and an
@@ -115,7 +115,7 @@ class Stamps(ABC, Generic[F, S]):
     def _store(self, gfid: Gfid, state: S, stamp: Stamp) -> None: ...
 
     def drift(self, gfid: Gfid, state: S) -> bytes | None:
-        """Return the answer to `DRIFT_KEY`, or None if the file has no readable stamp."""
+        """Return the reply to `DRIFT_KEY`, or None if the file has no readable stamp."""
         try:
             stamp = self._load(gfid, state)
         except OSError:

@@ -43,7 +43,7 @@ from volgraph.graph import (
 )
 from volgraph.graph._attrs import define
 
-# --- lock_queue -------------------------------------------------------------------------------------------------------
+# --- lock queues ------------------------------------------------------------------------------------------------------
 # The held and waiting locks of one object, and their conflict rules. `LockTable` deals with calls and errors.
 
 END = 1 << 64
@@ -253,8 +253,7 @@ class Ranges(Queue):
         return touches and other.exclusive == lock.exclusive and other.owned_like(lock)
 
 
-# --- lock_requests ----------------------------------------------------------------------------------------------------
-# Conversion between a call's `Flock` and the byte range that it covers.
+# --- conversion between `Flock` and byte ranges -----------------------------------------------------------------------
 
 
 def check_owner(lock: Lock) -> None:
@@ -286,7 +285,7 @@ def flock_of(lock: Lock, type: LockType, start: int, end: int) -> Flock:
     return Flock(type, start, 0 if end == END else end - start, lock.pid, lock.owner)
 
 
-# --- lock_table (main) ------------------------------------------------------------------------------------------------
+# --- the lock table ---------------------------------------------------------------------------------------------------
 
 LOCKS_MAX = 65536
 WAITING_MAX = 16384

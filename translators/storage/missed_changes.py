@@ -1,6 +1,6 @@
 """The change journal: the rules by which a brick records the changes that other replicas missed.
 
-`volgraph.translators.common.missed_changes` explains its purpose. Each directory entry has one part for each replica that missed a change to
+`common.missed_changes` explains its purpose. Each directory entry has one part for each replica that missed a change to
 it. A part holds the pre-image: the object that was at that name before the first missed change. A file's contents are
 journaled in the same way, under the empty name.
 """

@@ -1,4 +1,4 @@
-"""Linux permission checks, for bricks that hold objects of many owners.
+"""Linux permission checks and POSIX ACLs, for bricks that hold objects of many owners.
 
 These are pure functions of the call and the objects. Each raises the error that the kernel would: EACCES if the mode or
 the ACL denies access, and EPERM if only the owner or root may perform the operation. A path is checked one component at
@@ -30,8 +30,7 @@ from volgraph.graph.types import StatLike
 from .base import takes_user_xattrs
 from .changelog import AFR_PREFIX
 
-# --- acl --------------------------------------------------------------------------------------------------------------
-# Pure functions on POSIX ACLs, in the xattr format of Linux.
+# --- POSIX ACLs, in the xattr format of Linux -------------------------------------------------------------------------
 
 ACCESS = "system.posix_acl_access"
 DEFAULT = "system.posix_acl_default"
@@ -107,7 +106,7 @@ def permitted(acl: Acl, uid: int, groups: frozenset[int], owner: int, owning_gro
     return False
 
 
-# --- an ACL and the mode bits change together ------------------------------------------------------------------------
+# --- keeping an ACL and the mode bits consistent ----------------------------------------------------------------------
 
 
 def mode_of(acl: Acl) -> int:
@@ -137,7 +136,7 @@ def inherited(default: Acl, mode: int) -> tuple[list[AclEntry], int]:
     return made, mode_of(made)
 
 
-# --- permission (main) ------------------------------------------------------------------------------------------------
+# --- access by mode and ACL -------------------------------------------------------------------------------------------
 
 READ, WRITE, EXECUTE = 4, 2, 1
 SEARCH = EXECUTE
@@ -194,7 +193,7 @@ def check_access(call: Call, subject: Subject, wanted: int) -> None:
         raise fail(errno.EACCES, f"uid {call.uid} wants {wanted:o} of {subject.st.st_mode & 0o7777:04o}")
 
 
-# --- contents --------------------------------------------------------------------------------------------------------
+# --- file contents ----------------------------------------------------------------------------------------------------
 
 
 def check_open(call: Call, subject: Subject, flags: int) -> None:
@@ -230,7 +229,7 @@ def without_set_id(call: Call, st: StatLike) -> int:
     return mode & ~mode_bits.S_ISGID if mode & mode_bits.S_IXGRP or stranger else mode
 
 
-# --- directory entries -----------------------------------------------------------------------------------------------
+# --- directory entries ------------------------------------------------------------------------------------------------
 
 
 def check_search(call: Call, parent: Subject) -> None:
@@ -319,7 +318,7 @@ def _safe_to_link(call: Call, old: Subject) -> bool:
     return mode_bits.S_ISREG(mode) and not program and allows(call, old, READ | WRITE)
 
 
-# --- attributes ------------------------------------------------------------------------------------------------------
+# --- attributes -------------------------------------------------------------------------------------------------------
 
 
 def check_attributes(call: Call, subject: Subject, new: NewAttributes, now_ns: int, opened: bool) -> NewAttributes:
@@ -377,7 +376,7 @@ def _is_present(new: NewAttributes, now_ns: int) -> bool:
     )
 
 
-# --- extended attributes ---------------------------------------------------------------------------------------------
+# --- extended attributes ----------------------------------------------------------------------------------------------
 
 
 def check_get_xattr(call: Call, subject: Subject, name: str) -> None:

@@ -1,4 +1,4 @@
-"""The attribute fops of storage/memory, and statfs."""
+"""The attribute and xattr fops of storage/memory, including statfs and xattrop on the changelog counters."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ def statfs(self: MemoryNode, call: Call, loc: Loc) -> ReadyReply[Space]:
     return ReadyReply(Space(PAGE, PAGE, blocks, free, free, 1 << 20, 1 << 19, 1 << 19))
 
 
-# --- setting ---------------------------------------------------------------------------------------------------------
+# --- setting attributes -----------------------------------------------------------------------------------------------
 
 
 def setattr(self: MemoryNode, call: Call, loc: Loc, new: NewAttributes) -> ReadyReply[Changed]:
@@ -130,10 +130,7 @@ def _set_attributes(
     return node._changed(call, inode, pre)
 
 
-# --- xattrs -----------------------------------------------------------------------------------------------------------
-# The xattr fops of storage/memory, including xattrop on the changelog counters.
-
-# --- reading ---------------------------------------------------------------------------------------------------------
+# --- reading xattrs ---------------------------------------------------------------------------------------------------
 
 
 def getxattr(self: MemoryNode, call: Call, loc: Loc, name: str | None) -> ReadyReply[Xattrs]:
@@ -176,7 +173,7 @@ def _path_of(inode: Inode) -> bytes | None:
     return b"/" + b"/".join(reversed(names))
 
 
-# --- setting ---------------------------------------------------------------------------------------------------------
+# --- setting and removing xattrs --------------------------------------------------------------------------------------
 
 
 def setxattr(
@@ -246,7 +243,7 @@ def _remove(node: MemoryNode, call: Call, inode: Inode, name: str) -> ReadyReply
     return ReadyReply(Acknowledged())
 
 
-# --- xattrop ---------------------------------------------------------------------------------------------------------
+# --- xattrop ----------------------------------------------------------------------------------------------------------
 
 
 def xattrop(
@@ -286,7 +283,7 @@ def _join(
     return ReadyReply(Xattrs(answer, pre, post, answers))
 
 
-# --- helpers ---------------------------------------------------------------------------------------------------------
+# --- validating and storing xattrs ------------------------------------------------------------------------------------
 
 
 def _check(node: MemoryNode, inode: Inode, values: Mapping[str, bytes]) -> None:

@@ -1,4 +1,7 @@
-"""The namespace fops of storage/memory: lookup, creation, removal and rename."""
+"""The directory fops of storage/memory: listing, lookup, creation, removal and rename.
+
+A heal index is also read as a directory, whose entries are gfids.
+"""
 
 from __future__ import annotations
 
@@ -49,8 +52,7 @@ from .file_ops import open_file
 from .inode import PAGE, Inode
 from .node import MemoryNode
 
-# --- listing ----------------------------------------------------------------------------------------------------------
-# The directory listing fops of storage/memory. A heal index is also read as a directory, whose entries are gfids.
+# --- directory listings -----------------------------------------------------------------------------------------------
 
 
 def opendir(self: MemoryNode, call: Call, loc: Loc, fd: Fd) -> ReadyReply[Acknowledged]:
@@ -116,7 +118,7 @@ def _entries(node: MemoryNode, call: Call, directory: Inode, offset: int, with_i
         yield entry
 
 
-# --- the heal index --------------------------------------------------------------------------------------------------
+# --- the heal index ---------------------------------------------------------------------------------------------------
 
 
 def _entries_of_index(node: MemoryNode, index: Gfid, offset: int) -> Iterator[Entry]:
@@ -142,7 +144,7 @@ def unlist(node: MemoryNode, call: Call, loc: Loc) -> None:
         raise fail(errno.ENOENT, loc.name)
 
 
-# --- names (main) -----------------------------------------------------------------------------------------------------
+# --- lookup -----------------------------------------------------------------------------------------------------------
 
 
 def lookup(self: MemoryNode, call: Call, loc: Loc) -> ReadyReply[LookedUp]:
@@ -167,7 +169,7 @@ def _parent_to_change(node: MemoryNode, loc: Loc) -> Inode:
     return node._parent(loc)
 
 
-# --- creating --------------------------------------------------------------------------------------------------------
+# --- creating ---------------------------------------------------------------------------------------------------------
 
 
 def mknod(self: MemoryNode, call: Call, loc: Loc, mode: int, rdev: int, umask: int) -> ReadyReply[Made]:
@@ -306,7 +308,7 @@ def _made(call: Call, inode: Inode, parent: Inode, before: Iatt) -> ReadyReply[M
     return ReadyReply(Made(inode.iatt))
 
 
-# --- removing --------------------------------------------------------------------------------------------------------
+# --- removing ---------------------------------------------------------------------------------------------------------
 
 
 def unlink(self: MemoryNode, call: Call, loc: Loc, xflags: int = 0) -> ReadyReply[Removed]:
@@ -361,7 +363,7 @@ def _stood(node: MemoryNode, call: Call, gone: Inode | None, moved: Inode | None
     return node.store.missed.stood(*iatts)
 
 
-# --- renaming --------------------------------------------------------------------------------------------------------
+# --- renaming ---------------------------------------------------------------------------------------------------------
 
 
 def rename(self: MemoryNode, call: Call, old: Loc, new: Loc) -> ReadyReply[Renamed]:

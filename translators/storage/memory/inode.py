@@ -1,4 +1,7 @@
-"""An inode of storage/memory: its current state, and the durable state that survives a power loss."""
+"""An inode of storage/memory: its attributes, sparse contents and drift stamp.
+
+Each inode has a current state, which fops see, and a durable state, which survives a power loss.
+"""
 
 from __future__ import annotations
 
@@ -12,8 +15,8 @@ from volgraph.graph._attrs import define, field
 from .. import permissions as acls
 from ..drift import Stamp, Stamps
 
-# --- sparse -----------------------------------------------------------------------------------------------------------
-# Sparse in-memory file contents: written pages, and holes that read as zeros.
+# --- sparse file contents ---------------------------------------------------------------------------------------------
+# Only written pages are stored. Holes read as zeros.
 
 PAGE = 4096
 """The page size in bytes. Holes are page-aligned, as on most file systems."""
@@ -155,7 +158,7 @@ def _touched(offset: int, size: int) -> range:
     return range(offset // PAGE, (offset + size - 1) // PAGE + 1) if size else range(0)
 
 
-# --- inode (main) -----------------------------------------------------------------------------------------------------
+# --- inodes -----------------------------------------------------------------------------------------------------------
 
 
 @define(eq=False)
@@ -310,8 +313,8 @@ def _copied(st: Stat) -> Stat:
     )
 
 
-# --- stamp_table ------------------------------------------------------------------------------------------------------
-# The stamp table of storage/memory: each inode holds its own stamp.
+# --- drift stamps -----------------------------------------------------------------------------------------------------
+# Each inode holds its own stamp.
 
 
 class StampTable(Stamps[Inode, Inode]):

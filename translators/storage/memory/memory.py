@@ -1,4 +1,4 @@
-"""The `Memory` translator and its table of fops."""
+"""The `Memory` translator, its table of fops, and the lock fops."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from volgraph.graph.features import Paths, Seen, by_lookups
 from . import attr_ops, entry_ops, file_ops
 from .node import MemoryNode
 
-# --- locking ----------------------------------------------------------------------------------------------------------
-# The lock fops of storage/memory. They resolve the loc or fd to a gfid and call the lock table.
+# --- lock fops --------------------------------------------------------------------------------------------------------
+# Each resolves the loc or fd to a gfid and calls the lock table.
 
 
 def lk(self: MemoryNode, call: Call, fd: Fd, command: LockCommand, flock: Flock) -> Awaitable[Locked]:
@@ -61,7 +61,7 @@ def _to_unlock(node: MemoryNode, gfid: Gfid) -> Gfid:
     return gfid
 
 
-# --- memory (main) ----------------------------------------------------------------------------------------------------
+# --- the translator ---------------------------------------------------------------------------------------------------
 
 
 @attrs.define(eq=False)

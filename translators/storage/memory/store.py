@@ -1,6 +1,16 @@
-"""The contents of a memory brick, including its durable state and its heal index.
+"""The simulated disk of a memory brick: its inodes, heal state, unsynced changes and injected faults.
 
-A store outlives the node that uses it, as a disk outlives a process.
+A store outlives the node that uses it, as a disk outlives a process. Faults are planned as data, so a run is
+reproducible.
+
+A power loss leaves a state that a journaling file system could leave:
+
+- An object's attributes and xattrs form one block, which holds a state that they had at some point.
+- Each write to a file persists or is lost independently of the others.
+- A change to directory entries, including a rename, is atomic.
+- Changes to directory entries persist in any order that respects their dependencies. A name is reused only after its
+  previous object has left it. A directory is removed only after its entries. No object is moved into a directory that
+  does not exist yet. Directory renames persist in order.
 """
 
 from __future__ import annotations
@@ -23,8 +33,7 @@ from ..changelog import AFR_PREFIX, ENTRY_CHANGES, INDEX_OF_GFID, INDEXES, LastE
 from ..missed_changes import MissedRecord, Parts
 from .inode import PAGE, Inode, SparseBytes
 
-# --- faults -----------------------------------------------------------------------------------------------------------
-# Fault injection for storage/memory. The plan is data, so a run is reproducible.
+# --- fault injection --------------------------------------------------------------------------------------------------
 
 
 @frozen
@@ -72,17 +81,7 @@ def _halved(args: tuple[Any, ...]) -> tuple[Any, ...]:
     return (call, fd, data[: (len(data) + 1) // 2], *rest)
 
 
-# --- journal ----------------------------------------------------------------------------------------------------------
-# The unsynced changes of a memory brick, and the states that a power loss may leave.
-#
-# A power loss leaves a state that a journaling file system could leave:
-#
-# - An object's attributes and xattrs form one block, which holds a state that they had at some point.
-# - Each write to a file persists or is lost independently of the others.
-# - A change to directory entries, including a rename, is atomic.
-# - Changes to directory entries persist in any order that respects their dependencies. A name is reused only after its
-#   previous object has left it. A directory is removed only after its entries. No object is moved into a directory that
-#   does not exist yet. Directory renames persist in order.
+# --- unsynced changes and power loss ----------------------------------------------------------------------------------
 
 Keep: TypeAlias = Literal["all", "synced", "prefix", "subset", "torn", "sizes"]
 """Which unsynced changes survive a crash:
@@ -282,8 +281,7 @@ def _provides(change: Names) -> set[Any]:
     return provides
 
 
-# --- last_equal -------------------------------------------------------------------------------------------------------
-# The baseline table of storage/memory: each file's stat signature when all replicas were last known to be equal.
+# --- baselines and the journal of missed changes ----------------------------------------------------------------------
 
 
 class LastEqualInMemory(LastEqualRecord):
@@ -313,10 +311,6 @@ class LastEqualInMemory(LastEqualRecord):
         self._rows, self._before = self._before, {}
 
 
-# --- missed_record ----------------------------------------------------------------------------------------------------
-# The journal of changes that other replicas missed, for storage/memory.
-
-
 class RecordInMemory(MissedRecord):
     def __init__(self) -> None:
         self._kept: dict[Gfid, dict[bytes, Parts]] = {}
@@ -343,7 +337,7 @@ class RecordInMemory(MissedRecord):
         self._kept.pop(gfid, None)
 
 
-# --- store (main) -----------------------------------------------------------------------------------------------------
+# --- the store --------------------------------------------------------------------------------------------------------
 
 INTERNAL_XATTRS = (AFR_PREFIX, "trusted.gfid", "trusted.glusterfs.", "trusted.volgraph.disk")
 """The prefixes of volgraph's internal xattrs. An image of the tree omits them, because no user stored them."""

@@ -1,4 +1,4 @@
-"""The per-fd state of a brick: open files and open directories."""
+"""The per-fd state of a brick: open files, open directories, and the snapshot of a directory listing."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 from volgraph.graph import Gfid
 from volgraph.graph._attrs import define
 
-# --- listed_names -----------------------------------------------------------------------------------------------------
-# A compact snapshot of a directory's entries, for the duration of one listing.
+# --- listing snapshots ------------------------------------------------------------------------------------------------
+# A compact snapshot of a directory's entries is kept for the duration of one listing.
 
 _TAIL = 2
 """The bytes that follow each name: a NUL, which occurs in no name and sorts first, and the dirent type."""
@@ -44,7 +44,7 @@ class ListedNames:
             start = end
 
 
-# --- open_files (main) ------------------------------------------------------------------------------------------------
+# --- fd slots ---------------------------------------------------------------------------------------------------------
 
 OPEN_FLAGS = os.O_ACCMODE | os.O_APPEND | os.O_TRUNC | os.O_SYNC | os.O_NOATIME
 """The open flags that take effect. O_DIRECT is not, because callers would have to supply aligned buffers."""

@@ -1,4 +1,7 @@
-"""The lifecycle of a brick: start, going down on a disk failure, recovery, and stop."""
+"""The options and lifecycle of a posix brick: start, going down on a disk failure, recovery, and stop.
+
+While the node is down, a placeholder (`Away`) replaces its brick, disk and locks, and any use of it raises ENOTCONN.
+"""
 
 from __future__ import annotations
 
@@ -55,8 +58,7 @@ from .disk.recovery import sweep
 from .disk.space import Reserve, percent_or_size
 from .fds import OpenFile, Slot
 
-# --- settings ---------------------------------------------------------------------------------------------------------
-# The options of storage/posix.
+# --- options ----------------------------------------------------------------------------------------------------------
 
 IGNORED_OPTIONS = frozenset(
     (
@@ -144,7 +146,7 @@ class PosixSettings(Leaf):
         return [] if whole is None else [f"everything in {whole} belongs to the volume: name a directory of its own"]
 
 
-# --- life (main) ------------------------------------------------------------------------------------------------------
+# --- lifecycle --------------------------------------------------------------------------------------------------------
 
 R = TypeVar("R")
 FopTable: TypeAlias = Mapping[str, Callable[..., Awaitable[Any]]]

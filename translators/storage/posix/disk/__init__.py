@@ -1,1 +1,18 @@
-"""The on-disk format of a posix brick, and the operations that maintain it."""
+"""The on-disk format of a posix brick, and the operations that maintain it.
+
+brick           `Brick`: resolves objects by name and by gfid, and repairs their handles
+open            opening or initializing a brick directory
+lockfile        exclusive ownership of a brick; ejected disks
+diagnose        unmounted, misplaced and read-only disks
+recovery        the sweep after an unclean shutdown
+paths           object locations, the mount table and a cache of directory paths
+handles         the mapping from gfid to object
+metadata        gfids and xattrs, stored on the objects
+sidecar         gfids and `trusted.*` xattrs, stored in a database
+index           changelog counters and the heal index
+records         the journal of missed changes, baselines and drift stamps
+create          crash-safe object creation and tree removal; direct copies for the healer
+access_checks   permission checks; temporary permissions for healers
+health          worker threads and health checks, for disks that hang or fail
+space           the free space reserve and the ballast file
+"""

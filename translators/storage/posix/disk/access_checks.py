@@ -1,8 +1,8 @@
-"""Permission checks for a storage/posix brick that runs as root.
+"""Permissions in storage/posix: checks for a root brick, and temporary access for healers in an unprivileged one.
 
-The kernel sees all system calls of such a brick as root's, so the brick must enforce the caller's permissions itself.
-An unprivileged brick holds only its own user's objects and leaves the checks to the kernel. Every check is skipped for
-callers that are never refused (`permission.exempt`).
+The kernel sees all system calls of a brick that runs as root as root's, so that brick must enforce the caller's
+permissions itself. An unprivileged brick holds only its own user's objects and leaves the checks to the kernel. Every
+check is skipped for callers that are never refused (`permissions.exempt`).
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from .paths import Found, Where, itself
 
 @define
 class Subject:
-    """The `permission.Subject` for an object on disk: its stat result, and where to read its ACL."""
+    """The `permissions.Subject` for an object on disk: its stat result, and where to read its ACL."""
 
     brick: Brick
     st: os.stat_result
@@ -48,7 +48,7 @@ def open_directory(brick: Brick, fd: int) -> Subject:
     return Subject(brick, brick.disk.fstat(fd), itself(fd))
 
 
-# --- directory entries -----------------------------------------------------------------------------------------------
+# --- directory entries ------------------------------------------------------------------------------------------------
 
 
 def check_search(brick: Brick, call: Call, parent_fd: int) -> None:
@@ -109,7 +109,7 @@ def _is_there(brick: Brick, parent_fd: int, name: bytes) -> bool:
     return False
 
 
-# --- contents --------------------------------------------------------------------------------------------------------
+# --- file contents ----------------------------------------------------------------------------------------------------
 
 
 def check_access(brick: Brick, call: Call, found: Found, wanted: int) -> None:
@@ -145,7 +145,7 @@ def drop_set_id(brick: Brick, call: Call, fd: int) -> None:
         brick.disk.fchmod(fd, mode_bits.S_IMODE(mode))
 
 
-# --- attributes ------------------------------------------------------------------------------------------------------
+# --- attributes -------------------------------------------------------------------------------------------------------
 
 
 def check_attributes(
@@ -207,9 +207,7 @@ def object_at(brick: Brick, at: Where) -> Subject:
     return Subject(brick, disk.fstat(at) if isinstance(at, int) else disk.stat(at, follow_symlinks=False), at)
 
 
-# --- owner_access -----------------------------------------------------------------------------------------------------
-# Temporary permissions for healing in an unprivileged brick.
-#
+# --- temporary permissions for healing in an unprivileged brick -------------------------------------------------------
 # A mode such as 0444 also restricts the file's owner, but a healer must still write the file. If the kernel refuses an
 # internal call (a negative pid), the owner's permission bits are added for the duration of the fop. The original mode
 # is recorded first, so that the next start can restore it after a crash.

@@ -1,4 +1,8 @@
-"""An open brick directory: resolves objects by name and by gfid, and repairs their handles."""
+"""An open brick directory: resolves objects by name and by gfid, and repairs their handles.
+
+Other processes may change the directory out of band, so a handle can be missing or dangling. A lookup by name repairs
+it.
+"""
 
 from __future__ import annotations
 
@@ -27,12 +31,11 @@ from .paths import NOWHERE, READ_DIRECTORY, Found, itself, link_to, types_by_mou
 from .records import LastEqualOnDisk, RecordOnDisk, StampTable
 from .space import Reserve, SpareRoom
 
-# --- moved_directories ------------------------------------------------------------------------------------------------
-# The search for a directory that was moved out of band.
-#
-# Its handle dangles until its new name is looked up. If the brick reported it as gone in the meantime, a mirror would
-# recreate it at the old path with the same files. Deletions and writes there would then affect the moved directory too.
-# The brick therefore searches its directories first, and repairs the handles of all that have moved.
+# --- search for directories that were moved out of band ---------------------------------------------------------------
+# The handle of a moved directory dangles until its new name is looked up. If the brick reported it as gone in the
+# meantime, a mirror would recreate it at the old path with the same files. Deletions and writes there would then affect
+# the moved directory too. The brick therefore searches its directories first, and repairs the handles of all that have
+# moved.
 
 SECONDS_MAX = 5.0
 """The time limit of a search. The brick serves nothing else while it searches."""
@@ -129,7 +132,7 @@ def _any_gfid() -> Gfid:
     return Gfid(uuid.uuid4().bytes)
 
 
-# --- brick (main) -----------------------------------------------------------------------------------------------------
+# --- the brick --------------------------------------------------------------------------------------------------------
 
 UNLINKED = b"unlink"
 """The directory that holds unlinked files that are still open, named by gfid."""
@@ -240,7 +243,7 @@ class Brick:
         return Found(gfid, fd, itself(fd), self.disk.fstat(fd), readable=self.directories.readable(fd))
 
     def check_place(self, gfid: Gfid) -> None:
-        """Evict a cached directory that was moved away out of band.
+        """Evict a cached directory that was moved out of band.
 
         A descriptor follows its directory anywhere, so without this check the volume would keep reading and writing at
         the new location.

@@ -1,8 +1,8 @@
-"""Atomic object creation: an object is complete before its name appears, so a crash leaves all of it or nothing.
+"""Atomic object creation and tree removal, and direct copies of small files between bricks.
 
-A file, fifo, device or symlink is created at its handle, given its owner, mode, gfid and xattrs, and then linked to its
-name. A handle without a name counts as a nonexistent object. A directory is created in a staging directory and then
-renamed into place.
+An object is complete before its name appears, so a crash leaves all of it or nothing. A file, fifo, device or symlink
+is created at its handle, given its owner, mode, gfid and xattrs, and then linked to its name. A handle without a name
+counts as a nonexistent object. A directory is created in a staging directory and then renamed into place.
 
 An object is created directly at its name in two cases: when it inherits something that only the kernel can apply (a
 default ACL, or the group of a set-group-id directory), or when the last step would be refused (no hard links, or an
@@ -254,8 +254,8 @@ class Making:
             self.brick.index.drop(INDEXES, self.gfid)
 
 
-# --- trash ------------------------------------------------------------------------------------------------------------
-# Recursive directory removal: one rename detaches the tree from the volume, and its contents are then deleted.
+# --- recursive directory removal --------------------------------------------------------------------------------------
+# One rename into the trash detaches the tree from the volume. Its contents are deleted afterwards.
 
 
 def remove_tree(brick: Brick, found: Found) -> None:
@@ -338,9 +338,7 @@ def _remove_entry(brick: Brick, trash: int, parent: Gfid, fd: int, name: bytes) 
         raise failed
 
 
-# --- stored_files -----------------------------------------------------------------------------------------------------
-# Direct access to the small files of a brick, bypassing the fops.
-#
+# --- direct copies of small files, bypassing the fops -----------------------------------------------------------------
 # The healer of a mirror of local disks copies files this way. The result on disk is the same as with `lookup`, `mknod`
 # and `xattrop`, but a directory is examined once for many files, and arguments are not validated, because they come
 # from another brick in this process. After any error the healer falls back to the fops, which report the cause.

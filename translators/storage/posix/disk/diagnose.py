@@ -1,7 +1,7 @@
-"""Detection of a directory that is not a brick but contains one.
+"""Diagnosis of a brick directory whose disk is unmounted, mounted at the wrong place, or read-only.
 
-Either its disk is mounted at the wrong place, or the spec names the wrong directory. If it became a brick, it would
-adopt all files of the inner brick as new ones, including those in `.glusterfs`.
+A new brick in the wrong directory would write to the wrong disk or adopt another brick's files. The checks here refuse
+such a directory, and give the operator a remedy.
 """
 
 from __future__ import annotations
@@ -34,6 +34,11 @@ LOOKED_AT_MAX = 1000
 """The maximum number of subdirectories examined. A brick that is down is checked every second."""
 INNER_COPY = "a copy is in its folder "
 """The prefix of the error message for such a directory."""
+
+
+# --- a directory that is not a brick but contains one -----------------------------------------------------------------
+# Either its disk is mounted at the wrong place, or the spec names the wrong directory. If it became a brick, it would
+# adopt all files of the inner brick as new ones, including those in `.glusterfs`.
 
 
 def check_no_copy_inside(disk: Disk, directory: str, root_fd: int) -> None:
@@ -72,10 +77,9 @@ def _remedy(disk: Disk, path: str, folder: str) -> str:
     return f"name {os.path.join(path, folder)} {IN_SPEC}"
 
 
-# --- unmounted --------------------------------------------------------------------------------------------------------
-# Detection of the empty mount point of an unmounted disk: it is in /etc/fstab but not in the mount table.
-#
-# A new brick there would write its files to the system disk, and mounting the right disk would hide them.
+# --- unmounted disks --------------------------------------------------------------------------------------------------
+# The mount point of an unmounted disk is in /etc/fstab but not in the mount table. A new brick there would write its
+# files to the system disk, and mounting the right disk would hide them.
 
 FSTAB = "/etc/fstab"
 FSTAB_BYTES_MAX = 1 << 20
@@ -164,8 +168,8 @@ def _fstab(disk: Disk) -> bytes:
         disk.close(file)
 
 
-# --- missing ----------------------------------------------------------------------------------------------------------
-# Remedies for a missing brick directory, whose usual cause is a disk that is not mounted.
+# --- remedies for a missing brick directory ---------------------------------------------------------------------------
+# The usual cause is a disk that is not mounted.
 #
 # On a removable disk a brick is a subdirectory, such as `photos` in `/mnt/b/photos`. If the operator mounts the disk at
 # that path instead of `/mnt/b`, the subdirectory appears nested inside it, and a mirror would treat its files as new.
@@ -275,10 +279,9 @@ def make_on_empty_disk(disk: Disk, directory: str) -> None:
         raise OSError(errno.EACCES, f"only root can make this folder (as root: {make})", directory) from None
 
 
-# --- read_only_disk ---------------------------------------------------------------------------------------------------
-# Support for read-only bricks: the file system is mounted read-only, or the user lacks write permission.
-#
-# Such a brick is opened without repairs, and every change fails with EROFS, as on a read-only file system.
+# --- read-only bricks -------------------------------------------------------------------------------------------------
+# A brick is read-only if its file system is mounted read-only or the user lacks write permission. It is opened without
+# repairs, and every change fails with EROFS, as on a read-only file system.
 
 CHANGING_CALLS = (
     *("pwrite", "ftruncate", "truncate", "copy_file_range", "fallocate", "mkdir", "mknod", "rmdir", "unlink", "rename"),

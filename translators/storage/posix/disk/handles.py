@@ -2,6 +2,8 @@
 
 The handle of gfid `abcd...` is `ab/cd/<gfid as text>`. For a directory it is a symlink whose target is the parent's
 handle followed by the directory's name. For any other object it is a hard link.
+
+A new handle becomes durable with the next fsyncdir of the object's directory.
 """
 
 from __future__ import annotations
@@ -310,9 +312,7 @@ def is_symlink_alone(st: os.stat_result) -> bool:
     return mode_bits.S_ISLNK(st.st_mode) and st.st_nlink == 1
 
 
-# --- unsynced_handles -------------------------------------------------------------------------------------------------
-# Tracking of the handles that an fsyncdir must sync together with the directory.
-#
+# --- handles that an fsyncdir must sync with the directory ------------------------------------------------------------
 # After a power loss, a name alone is enough for a lookup, which recreates the handle. But a client that holds a gfid
 # needs the handle, and so does a healer that reads the gfid from the heal index. The brick therefore tracks the objects
 # that got a name in each directory since its last fsyncdir, and the next one also syncs their handle directories.

@@ -1,4 +1,8 @@
-"""Periodic health checks of a brick's disk. They run on a dedicated thread, and a failure takes the brick down."""
+"""Worker threads and periodic health checks, for a disk that may hang or fail.
+
+Calls that may block or never return run on threads that serve only one brick, so a hung disk does not stall other
+bricks. Health checks run on a dedicated thread, and a failure takes the brick down.
+"""
 
 from __future__ import annotations
 
@@ -18,10 +22,7 @@ from volgraph.graph.runtime.syscalls import Disk
 
 from .diagnose import brick_at
 
-# --- worker -----------------------------------------------------------------------------------------------------------
-# The threads of one brick, for calls that may block or never return.
-#
-# They run only this brick's calls, so a hung disk does not stall other bricks.
+# --- worker threads ---------------------------------------------------------------------------------------------------
 
 R = TypeVar("R")
 
@@ -131,7 +132,7 @@ class Worker:
             self._idle.resolve(None)
 
 
-# --- health (main) ----------------------------------------------------------------------------------------------------
+# --- health checks ----------------------------------------------------------------------------------------------------
 
 FILE_NAME = b"health_check"
 RETRY_SECONDS = 1.0

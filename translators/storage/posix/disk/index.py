@@ -35,8 +35,8 @@ from .metadata import InodeMetadata
 from .paths import Where
 from .space import FULL, SpareRoom
 
-# --- disk_index -------------------------------------------------------------------------------------------------------
-# The heal index in GlusterFS's format: `.glusterfs/indices/{xattrop,dirty}/` holds one link per listed gfid.
+# --- the on-disk heal index -------------------------------------------------------------------------------------------
+# In GlusterFS's format, `.glusterfs/indices/{xattrop,dirty}/` holds one link per listed gfid.
 
 FOLDER = b"indices"
 _NO_LINK = frozenset((errno.EMLINK, errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS))
@@ -143,7 +143,7 @@ def _entry(index: str, gfid: Gfid) -> bytes:
     return _folder(index) + handle_name(gfid)[5:]
 
 
-# --- mark_changes -----------------------------------------------------------------------------------------------------
+# --- planning counter updates -----------------------------------------------------------------------------------------
 # Pure functions that compute the effect of an xattr update on an object's changelog counters.
 
 Pairs: TypeAlias = tuple[tuple[str, bytes], ...]
@@ -185,7 +185,7 @@ def counting(kind: XattropKind, before: Pairs, sent: Pairs) -> tuple[dict[str, b
     return answer, setting(dict(before), wanted)
 
 
-# --- marks (main) -----------------------------------------------------------------------------------------------------
+# --- applying counter updates -----------------------------------------------------------------------------------------
 
 CHANGELOG_BYTES = 512
 """The xattr space of each object that is reserved for counters. That is enough for about nine of them."""

@@ -1,6 +1,7 @@
-"""Exclusive ownership of a brick, by a lock on `.glusterfs/volgraph.owner`.
+"""Exclusive ownership of a brick, by a lock on `.glusterfs/volgraph.owner`, and tracking of ejected disks.
 
-The file identifies the owning process, and records whether other processes may use the brick through it.
+The file identifies the owning process, and records whether other processes may use the brick through it. A brick that
+has released its disk for ejection stays down until the disk is removed.
 """
 
 from __future__ import annotations
@@ -221,12 +222,10 @@ def _in_forked_child() -> None:
 os.register_at_fork(after_in_child=_in_forked_child)
 
 
-# --- ejected ----------------------------------------------------------------------------------------------------------
-# Tracking of an ejected disk: the brick has released it, and stays down until the disk is removed.
-#
-# The disk may remain mounted for a while, so inspecting its directory cannot show whether it was removed in between. An
-# inotify watch can, because the kernel reports when the directory is unmounted, moved or deleted. The watch does not
-# prevent unmounting.
+# --- ejected disks ----------------------------------------------------------------------------------------------------
+# An ejected disk may remain mounted for a while, so inspecting its directory cannot show whether it was removed in
+# between. An inotify watch can, because the kernel reports when the directory is unmounted, moved or deleted. The watch
+# does not prevent unmounting.
 
 EJECTED = "it was ejected, and may be unplugged"
 """The down reason of an ejected brick."""

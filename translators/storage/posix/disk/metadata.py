@@ -329,13 +329,12 @@ def trusted_allowed(disk: Disk, at: Where, new: bool = False) -> bool:
     return listed
 
 
-# --- emptied ----------------------------------------------------------------------------------------------------------
-# Detection of a brick directory whose contents were deleted in place, for example with `rm -rf` to free space.
-#
-# The root keeps its xattrs, including the id by which a mirror recognizes the replica. The mirror would treat it as a
-# complete replica from which all files were deleted, and with only this replica online would show an empty volume. The
-# brick therefore removes the mirror's xattrs from the root. It then looks like any new disk, and stays inactive until
-# the operator accepts it.
+# --- bricks that were emptied out of band -----------------------------------------------------------------------------
+# If the contents of a brick directory are deleted in place, for example with `rm -rf` to free space, the root keeps its
+# xattrs, including the id by which a mirror recognizes the replica. The mirror would treat it as a complete replica
+# from which all files were deleted, and with only this replica online would show an empty volume. The brick therefore
+# removes the mirror's xattrs from the root. It then looks like any new disk, and stays inactive until the operator
+# accepts it.
 
 
 def forget_mirrors_if_emptied(disk: Disk, root_fd: int) -> bool:

@@ -1,4 +1,8 @@
-"""Opening a brick directory: locking, format checks and crash recovery."""
+"""Opening a brick directory: locking, format checks, initialization and crash recovery.
+
+`open_brick` is the entry point. It checks the volume id before it creates anything. It also handles a brick that
+belongs to another user, and one that was copied from another disk.
+"""
 
 from __future__ import annotations
 
@@ -32,12 +36,10 @@ from .sidecar import SidecarMetadata
 if TYPE_CHECKING:
     import sqlite3
 
-# --- owners_disk ------------------------------------------------------------------------------------------------------
-# Support for root using another user's brick: everything that root creates below `.glusterfs` is given to that user.
-#
-# Otherwise the user could not access a handle directory created by root, or any file whose handle is in it. The brick
-# belongs to the owner of `.glusterfs`, because the owner of the brick directory itself can be changed through the
-# volume.
+# --- root using another user's brick ----------------------------------------------------------------------------------
+# Everything that root creates below `.glusterfs` is given to the brick's user. Otherwise the user could not access a
+# handle directory created by root, or any file whose handle is in it. The brick belongs to the owner of `.glusterfs`,
+# because the owner of the brick directory itself can be changed through the volume.
 
 
 class OwnersDisk(Disk):
@@ -106,7 +108,7 @@ def _give(disk: Disk, fd: int, owner: tuple[int, int], above: str = "") -> None:
                         disk.close(below)
 
 
-# --- opening (main) ---------------------------------------------------------------------------------------------------
+# --- opening and format checks ----------------------------------------------------------------------------------------
 
 log = logging.getLogger("volgraph.posix")
 
@@ -392,7 +394,7 @@ def _store(disk: Disk, directory: str, mode: str, read_only: bool = False) -> In
     return sidecar.SidecarMetadata(disk, f"{directory}/{RESERVED_IN_ROOT.decode()}/{sidecar.FILE_NAME}", read_only)
 
 
-# --- metadata mode ---------------------------------------------------------------------------------------------------
+# --- metadata mode ----------------------------------------------------------------------------------------------------
 
 
 def _metadata_mode(disk: Disk, directory: str, root_fd: int, fd: int, wanted: str) -> str:
@@ -603,12 +605,11 @@ def _gfid_at_end(path: bytes) -> Gfid | None:
     return None
 
 
-# --- copied_brick -----------------------------------------------------------------------------------------------------
-# Detection of a sidecar brick whose whole directory was copied, for example to another disk with `cp -a`.
-#
-# The sidecar identifies objects by inode number, and a copy has different numbers. If the brick treated its files as
-# new, they would lose the counters that blame other replicas, and callers would read stale data. In a copied brick, the
-# object at a recorded location is therefore taken to be the recorded object.
+# --- sidecar bricks that were copied ----------------------------------------------------------------------------------
+# The sidecar identifies objects by inode number, and a copy of the brick directory, such as one made with `cp -a`, has
+# different numbers. If the brick treated its files as new, they would lose the counters that blame other replicas, and
+# callers would read stale data. In a copied brick, the object at a recorded location is therefore taken to be the
+# recorded object.
 
 SAMPLE = 16
 """The number of objects sampled to decide whether the brick is a copy."""

@@ -1,4 +1,8 @@
-"""Object locations: a name below an open directory. Names are never joined into longer paths."""
+"""Object locations, queries of the mount table, and a cache of directory paths.
+
+A location is a name below an open directory. Names are never joined into longer paths. The cached path of a directory
+is valid until the kernel reports a rename or a change to the mount table.
+"""
 
 from __future__ import annotations
 
@@ -96,12 +100,11 @@ class Found:
         return self.st.st_nlink - self.hidden
 
 
-# --- failed_calls -----------------------------------------------------------------------------------------------------
-# Handling of system calls that take effect but report an error, because the reply was lost or a later step failed.
-#
-# This can happen with EIO, and on NFS also with ENOENT and EEXIST when a request is retransmitted. A caller that
-# trusted the error would roll back the rest of the operation and leave an incomplete object. The brick therefore checks
-# whether the call took effect. If it did, the brick completes the operation and still reports the error.
+# --- system calls that take effect but report an error ----------------------------------------------------------------
+# A reply may be lost or a later step may fail. This can happen with EIO, and on NFS also with ENOENT and EEXIST when a
+# request is retransmitted. A caller that trusted the error would roll back the rest of the operation and leave an
+# incomplete object. The brick therefore checks whether the call took effect. If it did, the brick completes the
+# operation and still reports the error.
 
 
 def attempt(call: Callable[[], object], happened: Callable[[], bool]) -> OSError | None:
@@ -138,8 +141,8 @@ def is_gone(disk: Disk, dir_fd: int, name: bytes) -> bool:
     return False
 
 
-# --- mounts -----------------------------------------------------------------------------------------------------------
-# Queries of the mount table. They avoid accessing a network file system, which may hang if its server is gone.
+# --- the mount table --------------------------------------------------------------------------------------------------
+# These queries avoid accessing a network file system, which may hang if its server is gone.
 
 MAY_HANG = frozenset(
     ("9p", "afs", "autofs", "ceph", "cifs", "davfs", "glusterfs", "lustre", "ncpfs", "nfs", "nfs4", "ocfs2")
@@ -264,9 +267,7 @@ def _met(disk: Disk, directory: bytes, kinds: dict[bytes, str]) -> list[str]:
     return met
 
 
-# --- move_watch -------------------------------------------------------------------------------------------------------
-# Kernel notification of directory renames and of changes to the mount table.
-#
+# --- notification of directory renames and mount changes --------------------------------------------------------------
 # An inotify(7) event is queued before the rename returns, and the same holds for the mount table. A caller that polls
 # and finds no event therefore knows that nothing has moved up to this moment, without a background task or a delay.
 
@@ -310,9 +311,7 @@ class MoveWatch:
                 pass
 
 
-# --- watched_paths ----------------------------------------------------------------------------------------------------
-# A cache of the paths of frequently used directories, valid until the kernel reports a move (see `MoveWatch`).
-#
+# --- cached paths of frequently used directories ----------------------------------------------------------------------
 # Asking the kernel for a directory's path takes four times as long as polling for events. Without a watch, as when the
 # user's inotify limits are exhausted, the results are the same but slower.
 

@@ -1,4 +1,9 @@
-"""The on-disk journal of changes that other replicas missed: one symlink per name, below `.glusterfs/indices`.
+"""The records that storage/posix keeps below `.glusterfs`: missed changes, baselines and drift stamps.
+
+The base classes `MissedRecord`, `LastEqualRecord` and `Stamps` have the rules; this module provides their storage.
+Baselines and stamps are not xattrs, because `cp -a` would copy those with the file.
+
+The journal of changes that other replicas missed has one symlink per name, below `.glusterfs/indices`:
 
     entry-changes/<gfid of a directory>/<name>     the pre-image of a directory entry
     volgraph-contents/<gfid>                       the pre-image of a file's contents
@@ -207,11 +212,9 @@ def _parsed(text: str) -> Parts:
     return found
 
 
-# --- last_equal -------------------------------------------------------------------------------------------------------
-# The baseline table of storage/posix: each file's stat signature when all replicas were last known to be equal.
-#
-# The table is a separate database below `.glusterfs`, and may be deleted at any time. An xattr would not work: setting
-# one changes the ctime, which is part of the row, and `cp -a` would copy it to another file.
+# --- baselines --------------------------------------------------------------------------------------------------------
+# A baseline is a file's stat signature when all replicas were last known to be equal. The table is a separate database,
+# and may be deleted at any time. Setting an xattr instead would change the ctime, which is part of the row.
 
 FILE_NAME = "volgraph.last-equal"
 
@@ -335,11 +338,10 @@ class LastEqualOnDisk(LastEqualRecord):
                 self._database.close()
 
 
-# --- stamp_table ------------------------------------------------------------------------------------------------------
-# The stamp table of storage/posix: sparse files below `.glusterfs`, indexed by inode number.
-#
-# An extended attribute would cost a block per file on ext4, and `cp -a` of an old version would restore its stamp too.
-# Removing a file leaves its record in place; the next file with that inode number overwrites it.
+# --- drift stamps -----------------------------------------------------------------------------------------------------
+# Stamps are stored in sparse files, indexed by inode number. An extended attribute would cost a block per file on ext4,
+# and `cp -a` of an old version would restore its stamp too. Removing a file leaves its record in place; the next file
+# with that inode number overwrites it.
 
 DIRECTORY = b"volgraph.stamps"
 RECORDS_PER_SEGMENT = 4096

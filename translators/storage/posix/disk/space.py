@@ -1,4 +1,8 @@
-"""The free space that a brick reserves for changelog counters and healing."""
+"""The free space that a brick reserves for changelog counters and healing.
+
+`Reserve` rejects changes that allocate space while too little is free. `SpareRoom` is a ballast file below
+`.glusterfs`, which holds space so that changelog counters can be written even on a full disk.
+"""
 
 from __future__ import annotations
 
@@ -15,9 +19,7 @@ from volgraph.graph.options import OptionType, Share, percent, share
 from volgraph.graph.runtime.seams import Clock
 from volgraph.graph.runtime.syscalls import Disk
 
-# --- spare_room -------------------------------------------------------------------------------------------------------
-# The ballast file: space held below `.glusterfs` so that changelog counters can be written on a full disk.
-#
+# --- the ballast file -------------------------------------------------------------------------------------------------
 # A heal also writes counters on its source. If that disk is too full for them, nothing can be copied from it, and a new
 # disk stays empty. A brick therefore allocates the ballast while space remains, and releases it piece by piece when a
 # counter does not fit.
@@ -110,7 +112,7 @@ class SpareRoom:
             self.disk.close(file)
 
 
-# --- reserve (main) ---------------------------------------------------------------------------------------------------
+# --- the free space reserve -------------------------------------------------------------------------------------------
 
 LOOK_SECONDS = 1.0
 """The minimum interval between free space checks, unless a file was removed from a full disk."""

@@ -1,4 +1,4 @@
-"""The attribute fops of storage/posix."""
+"""The fops of storage/posix that read and set attributes, or change a file's size or allocation."""
 
 from __future__ import annotations
 
@@ -40,8 +40,7 @@ from ..fds import O_SYNC, WRITING, OpenDirectory, OpenFile
 from ..lifecycle import PosixLife
 from .context import Objects, XdataAnswers
 
-# --- space ------------------------------------------------------------------------------------------------------------
-# The fops of storage/posix that change a file's size or allocation.
+# --- size and allocation ----------------------------------------------------------------------------------------------
 
 R = TypeVar("R")
 
@@ -226,7 +225,7 @@ def _copied(
     return Copied(count, post, Iatt(gfid, pre, hidden), post)
 
 
-# --- attributes (main) ------------------------------------------------------------------------------------------------
+# --- attributes -------------------------------------------------------------------------------------------------------
 
 
 @define(eq=False)

@@ -1,4 +1,4 @@
-"""Resolution of a loc or an fd to the object that a fop acts on."""
+"""Helpers that the fops share: resolving a loc or an fd to an object, and replying to xdata requests."""
 
 from __future__ import annotations
 
@@ -179,8 +179,7 @@ class Objects:
         return Reached(brick.disk, known if known is not None and brick.directories.readable(known) else found.where)
 
 
-# --- xdata ------------------------------------------------------------------------------------------------------------
-# Replies to the requests in a call's xdata.
+# --- replies to xdata requests ----------------------------------------------------------------------------------------
 
 CONTENT_MAX = 1 << 20
 """The size of the largest file whose contents a lookup returns inline (`glusterfs.content`)."""

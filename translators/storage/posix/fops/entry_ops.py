@@ -1,4 +1,7 @@
-"""The namespace fops of storage/posix: lookup, creation, removal and rename."""
+"""The namespace fops of storage/posix: lookup, creation, removal and rename, and fast path resolution.
+
+Other processes may change a brick directory at any time, so cached state is always verified.
+"""
 
 from __future__ import annotations
 
@@ -447,10 +450,8 @@ def _or_enotempty(loc: Loc, call: Callable[[], None], happened: Callable[[], boo
         raise fail(errno.ENOTEMPTY, os.fsdecode(loc.name)) from error
 
 
-# --- glancing ---------------------------------------------------------------------------------------------------------
-# Fast path resolution for storage/posix: two system calls at any depth.
-#
-# Other processes may change a brick directory at any time, so cached state is always verified. The kernel is asked:
+# --- fast path resolution ---------------------------------------------------------------------------------------------
+# Resolving a path takes two system calls at any depth. To verify the cached state, the kernel is asked:
 #
 # - for the current path of the open parent directory, which may have been moved, replaced or removed. For a frequently
 #   used directory it is enough to ask whether anything has moved (see `WatchedPaths`).

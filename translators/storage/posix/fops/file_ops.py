@@ -1,4 +1,4 @@
-"""The data fops of storage/posix.
+"""The data fops of storage/posix: open, read, write and sync.
 
 Operations that the page cache can serve run inline. Those that wait for the disk run on the brick's threads with a
 duplicated descriptor, so a concurrent release is safe.
@@ -50,8 +50,7 @@ from ..lifecycle import PosixLife
 from . import lazy_replies
 from .context import Objects, XdataAnswers
 
-# --- buffers ----------------------------------------------------------------------------------------------------------
-# Reusable read buffers.
+# --- reusable read buffers --------------------------------------------------------------------------------------------
 
 REUSED_MIN, REUSED_MAX = 64 << 10, 4 << 20
 """The range of reused sizes, in bytes. Below it, allocating is as fast as checking the last buffer."""
@@ -87,9 +86,7 @@ class Buffers:
         return fresh
 
 
-# --- gathered_syncs ---------------------------------------------------------------------------------------------------
-# Batching of many fsyncs into one syncfs.
-#
+# --- batching of fsyncs into one syncfs -------------------------------------------------------------------------------
 # A healer that has written hundreds of files requests their fsyncs concurrently. Separately, each would wait for a
 # commit of the file system's journal. One syncfs covers them all.
 
@@ -157,7 +154,7 @@ class GatheredSyncs:
         return Changed()
 
 
-# --- contents (main) --------------------------------------------------------------------------------------------------
+# --- the fops ---------------------------------------------------------------------------------------------------------
 
 R = TypeVar("R")
 

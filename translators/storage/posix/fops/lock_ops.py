@@ -1,4 +1,8 @@
-"""The lock fops of storage/posix. They resolve the fd or loc to an existing gfid and call the lock table."""
+"""The lock fops of storage/posix, and the dispatch of all fops under `io-mode worker`.
+
+A lock fop resolves the fd or loc to an existing gfid and calls the lock table. Locks always stay on the event loop,
+where callers wait for them.
+"""
 
 from __future__ import annotations
 
@@ -79,11 +83,9 @@ class LockFops:
         return self.objects.unopened(fd).gfid if slot is None else slot.gfid
 
 
-# --- on_worker --------------------------------------------------------------------------------------------------------
-# `io-mode worker`: every fop runs on the brick's worker thread and replies asynchronously.
-#
-# Locks stay on the event loop, where callers wait for them. For a lock fop the thread only checks that the object
-# exists.
+# --- dispatch to the worker thread ------------------------------------------------------------------------------------
+# With `io-mode worker`, every fop runs on the brick's worker thread and replies asynchronously. For a lock fop the
+# thread only checks that the object exists.
 
 R = TypeVar("R")
 

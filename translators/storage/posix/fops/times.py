@@ -1,4 +1,9 @@
-"""Fop wrappers that update and return the timestamps of GlusterFS clients (`KeptTimes`)."""
+"""Client timestamps, which GlusterFS stores in `trusted.glusterfs.mdata` in addition to the file system's.
+
+A GlusterFS client stamps its calls with its own clock, so that all replicas of an object have the same times. If the
+root of a brick has client timestamps, all its objects do, and callers see them instead of the file system's. On any
+other brick no object has them, and none are added.
+"""
 
 from __future__ import annotations
 
@@ -36,12 +41,7 @@ from ..disk.paths import Where, where
 from ..lifecycle import FopTable, PosixLife
 from .context import Objects
 
-# --- times ------------------------------------------------------------------------------------------------------------
-# Client timestamps, which GlusterFS stores in `trusted.glusterfs.mdata` in addition to the file system's.
-#
-# A GlusterFS client stamps its calls with its own clock, so that all replicas of an object have the same times. If the
-# root of a brick has client timestamps, all its objects do, and callers see them instead of the file system's. On any
-# other brick no object has them, and none are added.
+# --- storing timestamps -----------------------------------------------------------------------------------------------
 
 KEY = "trusted.glusterfs.mdata"
 VERSION = 1
@@ -200,7 +200,7 @@ def _iatt_fields(cls: type) -> tuple[str, ...]:
     return known
 
 
-# --- client_times (main) ----------------------------------------------------------------------------------------------
+# --- fop wrappers that update and return timestamps -------------------------------------------------------------------
 
 R = TypeVar("R")
 
