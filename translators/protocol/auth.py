@@ -1,4 +1,6 @@
-"""Access control for attaching to a volume, by address and by login, following the GlusterFS rules.
+"""Access control for attaching to a volume, and TLS configuration for client and server.
+
+Access is granted by address and by login, following the GlusterFS rules.
 
 The address rules and the login rules each accept a client, reject it or abstain. A client may attach if one of them
 accepts it and neither rejects it, so a volume without rules is closed to all clients. In strict mode the login rules
@@ -223,8 +225,8 @@ class Rules:
         ]
 
 
-# --- certificates -----------------------------------------------------------------------------------------------------
-# TLS configuration for protocol/client and protocol/server. Both sides present a certificate.
+# --- TLS --------------------------------------------------------------------------------------------------------------
+# Both client and server present a certificate.
 
 OWN_CERT, PRIVATE_KEY, CA_LIST = (f"/etc/ssl/glusterfs.{kind}" for kind in ("pem", "key", "ca"))
 """The default paths that GlusterFS uses."""

@@ -1,4 +1,10 @@
-"""Translation of the fops to which GlusterFS healers give a special meaning into ordinary fops."""
+"""Translation of heal-related requests, for GlusterFS peers and for mirrors on both sides of a connection.
+
+- `HEALER_FOPS` turns the fops to which GlusterFS healers give a special meaning into ordinary fops.
+- `NestedNames` keeps the xattr keys and lock domains of a client's mirror apart from those of a served mirror.
+- `one_name_a_call` and `AnnouncedNames` convert between the GlusterFS and volgraph records of the directory entries
+  that a replica missed.
+"""
 
 from __future__ import annotations
 
@@ -114,7 +120,7 @@ HEALER_FOPS: dict[str, Special] = {
 """Handlers by fop. Each returns None for an ordinary call."""
 
 
-# --- nested_mirrors ---------------------------------------------------------------------------------------------------
+# --- nested mirrors ---------------------------------------------------------------------------------------------------
 # Server-side renaming that lets a served mirror be one replica of a client's mirror.
 #
 # An afr keeps its changelog in xattrs and its locks in a lock domain. Translators above it must not use the same names.
@@ -245,12 +251,10 @@ def nested_names(volume: Translator) -> NestedNames | None:
     return NestedNames(lambda name: any(afr.copies.keys.owned(name) for afr in afrs), domains.__contains__, copies)
 
 
-# --- changed_names ----------------------------------------------------------------------------------------------------
-# Translation between the GlusterFS and volgraph records of the directory entries that a replica missed.
-#
+# --- missed directory entries -----------------------------------------------------------------------------------------
 # GlusterFS sends one name with each xattrop, and its bricks store only the names. A volgraph brick keeps a journal that
-# also records which replica missed each name and which object the name referred to (`translators/common/missed_changes.py`). Each direction
-# needs a translation:
+# also records which replica missed each name and which object the name referred to (see
+# `volgraph.translators.common.missed_changes`). Each direction needs a translation:
 #
 #     one_name_a_call     from a volgraph client to a GlusterFS brick
 #     AnnouncedNames      from a GlusterFS client to a volgraph brick

@@ -56,7 +56,7 @@ from .client.xdata import WITH_KEYS, for_bricks, for_mirror
 from .wire import handshake
 from .wire.xdr import Reader
 
-# --- exchange ---------------------------------------------------------------------------------------------------------
+# --- replacing the child ----------------------------------------------------------------------------------------------
 # A node whose child can be replaced while applications have files open and locked.
 
 R = TypeVar("R")
@@ -224,8 +224,7 @@ class Exchange(Translator):
                 await self.seams.clock.sleep(0.1)
 
 
-# --- glusterd_spec ----------------------------------------------------------------------------------------------------
-# Validation of fetched specs, and the defaults that a spec from glusterd omits.
+# --- validating and completing fetched specs --------------------------------------------------------------------------
 
 NOT_FROM_AFAR = frozenset(("storage/posix", "protocol/server"))
 """Types that a fetched spec may not use, because they would let a server access or export a local directory."""
@@ -265,7 +264,7 @@ def _completed(volume: Volume, host: str) -> Volume:
     return attrs.evolve(volume, options=(*volume.options, Option(Word(key), Word(value))))
 
 
-# --- spec_watch (main) ------------------------------------------------------------------------------------------------
+# --- the translator ---------------------------------------------------------------------------------------------------
 
 FIRST_SECONDS = 1.0
 """Delay before watching a freshly fetched spec. A command that finishes sooner needs no watch."""

@@ -10,35 +10,16 @@ Terms used in this package:
 
 Modules, in reading order:
 
-    distribute           the translator: fops, options and up/down state
-    name_hash            the hash of a name
-    layouts              the hash range of each child, per directory
-    link_files           how link files and migrating files are encoded
-    children             child state, and the per-object cache
-    room                 size and free space of the children
-
-Lookup:
-
-    finding              finds the object at a name, and its child
-    along_a_way          looks up a whole path in one round trip
-    copies, directories  combine the copies of a directory
-    mending              heals missing or differing copies of a directory
-    half_renamed         recovers an interrupted directory rename
-    hidden_files         resolves different files with one name
-
-Access:
-
-    using                routes fops to a file, following migrations
-    inner_locks          releases each inode lock on the child that granted it
-    everywhere           directory attributes
-    listing              merges the children's listings
-
-Entry operations:
-
-    names, moving        create and remove; rename
-    linking              creates and removes link files
-    emptiness            checks that a directory is empty
-    locking              the locks that are shared with GlusterFS clients
+    distribute    the translator: fops, options and up/down state
+    layout        hash ranges, the name hash, free space, and the encoding of link files
+    members       child state, the per-object cache, and the copies of a directory
+    lookup        finds the object at a name; maintains link files and resolves name collisions
+    dir_heal      looks up and heals directories, and recovers interrupted renames
+    file_ops      routes fops to a file, following migrations
+    dir_ops       directory attributes
+    readdir       merges the children's listings
+    entry_ops     create, remove and rename
+    locks         the locks that are shared with GlusterFS clients, and the inode locks of callers
 """
 
 from .distribute import Distribute

@@ -1,7 +1,10 @@
-"""Recover a directory rename that reached only some children because the client crashed.
+"""Directory lookup and heal: recover interrupted renames, and repair copies and layouts.
 
-The hashed child of a name is the first to gain that name and the first to lose it, so it shows which name is right. A
-lookup of either name completes or rolls back the rename.
+As in GlusterFS, the client that looks up a directory heals it.
+
+If a client crashes, its directory rename may have reached only some children. The hashed child of a name is the first
+to gain that name and the first to lose it, so it shows which name is right. A lookup of either name completes or rolls
+back the rename.
 """
 
 from __future__ import annotations
@@ -120,10 +123,8 @@ async def _look_up_hashed(children: Children, loc: Loc) -> Translator | None:
     return child_for(above.layout, children.hash_of(loc.name))
 
 
-# --- mending ----------------------------------------------------------------------------------------------------------
-# Heal a directory: a copy is missing or stale because its child was offline, or the layout has a gap.
-#
-# As in GlusterFS, the client that looks up the directory does this.
+# --- healing copies and layouts ---------------------------------------------------------------------------------------
+# A directory needs a heal if a copy is missing or stale because its child was offline, or if the layout has a gap.
 
 ON_ALL_COPIES = ("user.", "security.", "system.posix_acl_")
 """Prefixes of the xattrs that are kept equal on all copies."""
@@ -248,7 +249,7 @@ async def settle_layout(
         children.known[directory].layout = layout
 
 
-# --- directories ------------------------------------------------------------------------------------------------------
+# --- directory lookup -------------------------------------------------------------------------------------------------
 # Look up and cache a directory's attributes, layout and MDS child.
 
 

@@ -1,4 +1,7 @@
-"""Create and remove directory entries. All of this runs in the graph's tasks, so cancellation cannot interrupt it."""
+"""Entry operations: the fops that create, remove and rename directory entries.
+
+They run in the graph's tasks, so cancellation cannot interrupt them.
+"""
 
 from __future__ import annotations
 
@@ -44,8 +47,8 @@ from .lookup import (
 )
 from .members import ABSENT, MDS_KEY, NO_CHANGE_MISSED, Children, by_system
 
-# --- emptiness --------------------------------------------------------------------------------------------------------
-# Check that a directory can be removed: no child may have anything in it but dangling link files.
+# --- checking that a directory is empty -------------------------------------------------------------------------------
+# A directory can be removed only if no child has anything in it but dangling link files.
 
 LISTING_BYTES = 64 * 1024
 
@@ -83,8 +86,6 @@ async def entries_on(children: Children, child: Translator, directory: Gfid) -> 
         child.release(fd)
 
 
-# --- names (main) -----------------------------------------------------------------------------------------------------
-
 ATTEMPTS_MAX = 4
 """Maximum attempts on a name that other clients are creating and removing concurrently."""
 
@@ -97,7 +98,7 @@ If the layout differs, the brick returns EIO and creates nothing.
 Make = Callable[[Translator, Call], Awaitable[Made]]
 
 
-# --- creating ---------------------------------------------------------------------------------------------------------
+# --- creating entries -------------------------------------------------------------------------------------------------
 
 
 async def create(children: Children, call: Call, loc: Loc, flags: int, mode: int, umask: int, fd: Fd) -> Made:
@@ -248,7 +249,7 @@ async def link(children: Children, call: Call, old: Loc, new: Loc) -> Made:
         return await with_link(children, hashed, new, found.iatt, place, lambda: place.link(call, Loc(gfid), new))
 
 
-# --- removing --------------------------------------------------------------------------------------------------------
+# --- removing entries -------------------------------------------------------------------------------------------------
 
 
 async def unlink(children: Children, call: Call, loc: Loc, xflags: int) -> Removed:
@@ -323,8 +324,8 @@ async def remove_links(children: Children, directory: Gfid, links: Mapping[Trans
             await remove_link(children, child, Loc(parent=directory, name=name))
 
 
-# --- moving -----------------------------------------------------------------------------------------------------------
-# Rename. A file stays on its child whatever its new name, and the new hashed child gets a link file to it.
+# --- rename -----------------------------------------------------------------------------------------------------------
+# A file stays on its child whatever its new name, and the new hashed child gets a link file to it.
 
 
 class _Changed(Exception):
@@ -382,7 +383,7 @@ async def _unchanged(children: Children, call: Call, found: Found, old: Loc, new
     return Renamed(found.iatt, one, one, two, two)
 
 
-# --- files -----------------------------------------------------------------------------------------------------------
+# --- renaming a file --------------------------------------------------------------------------------------------------
 
 
 async def _rename_file(
@@ -497,7 +498,7 @@ async def _link_over(children: Children, own: Call, place: Translator, found: Fo
         await place.link(own, Loc(found.gfid), new)
 
 
-# --- directories -----------------------------------------------------------------------------------------------------
+# --- renaming a directory ---------------------------------------------------------------------------------------------
 
 
 async def _rename_directory(

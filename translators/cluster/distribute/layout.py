@@ -1,7 +1,10 @@
-"""Directory layouts, which assign a range of name hashes to each child.
+"""File placement: directory layouts, the name hash, free space and link files.
 
-Each child stores its own range on its copy of the directory, in GlusterFS's format. So the whole layout is known only
-if all children have replied.
+A directory's layout assigns a range of name hashes to each child. Each child stores its own range on its copy of the
+directory, in GlusterFS's format. So the whole layout is known only if all children have replied.
+
+The hash of a name selects the child that gets a new file and is queried first for an existing one. A file that is
+stored elsewhere has a link file on that child.
 """
 
 from __future__ import annotations
@@ -95,11 +98,9 @@ def new_layout(sizes: Mapping[Translator, int], turn: int, number: int = MADE) -
     return layout
 
 
-# --- name_hash --------------------------------------------------------------------------------------------------------
-# The name hash, which selects the child that gets a new file and is queried first for an existing one.
-#
-# It is the Tiny Encryption Algorithm (TEA) in Davies-Meyer mode: each block of the name is a key that encrypts the
-# state. All clients of a volume must agree on it, so it matches GlusterFS's hash, quirks included.
+# --- name hash --------------------------------------------------------------------------------------------------------
+# The hash is the Tiny Encryption Algorithm (TEA) in Davies-Meyer mode: each block of the name is a key that encrypts
+# the state. All clients of a volume must agree on it, so it matches GlusterFS's hash, quirks included.
 
 DELTA = 0x9E3779B9
 """TEA's constant."""
@@ -199,8 +200,8 @@ def hashed_part(name: bytes, *patterns: re.Pattern[bytes]) -> bytes:
     return name
 
 
-# --- room -------------------------------------------------------------------------------------------------------------
-# The size and free space of the children. Larger ones get wider hash ranges, and nearly full ones no new files.
+# --- size and free space ----------------------------------------------------------------------------------------------
+# Larger children get wider hash ranges, and nearly full ones no new files.
 
 ASK_SECONDS = 10.0
 """How long the children's free space is cached."""
@@ -249,7 +250,7 @@ class Room:
         return max(others, key=self._free, default=None)
 
 
-# --- link_files -------------------------------------------------------------------------------------------------------
+# --- link files -------------------------------------------------------------------------------------------------------
 # How the mode and the `linkto` xattr encode link files and migrating files.
 #
 # A file that is not on its hashed child has a link file there: an empty file with the same gfid, and the name of the

@@ -1,4 +1,7 @@
-"""Locks for multi-step operations: the same locks, on the same children, as GlusterFS clients take."""
+"""The distribute's own locks, and the inode locks that it forwards for its callers.
+
+Multi-step operations take the same locks, on the same children, as GlusterFS clients do.
+"""
 
 from __future__ import annotations
 
@@ -147,7 +150,7 @@ async def _unlocked(call: Call, lock: Lock) -> None:
                 break
 
 
-# --- inner_locks ------------------------------------------------------------------------------------------------------
+# --- inode locks of callers -------------------------------------------------------------------------------------------
 # Track the inode locks of callers, such as a mirror above, to release each on the child that granted it.
 #
 # A lock does not migrate with its file. One left on the old child would block the rebalance forever, as a GlusterFS

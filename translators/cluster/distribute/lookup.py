@@ -40,8 +40,7 @@ from .layout import LINK_MODE, LINKTO_KEY, child_for, is_link, linkto_of, looks_
 from .locks import locked, name_locks
 from .members import ABSENT, OWN_PREFIX, Answers, Children, asking, by_system, without_own
 
-# --- linking ----------------------------------------------------------------------------------------------------------
-# Create and remove link files.
+# --- creating and removing link files ---------------------------------------------------------------------------------
 
 R = TypeVar("R")
 
@@ -118,7 +117,7 @@ async def _object_at(children: Children, at: Translator, loc: Loc) -> LookedUp |
         return None
 
 
-# --- finding (main) ---------------------------------------------------------------------------------------------------
+# --- lookup by name and by gfid ---------------------------------------------------------------------------------------
 
 UNCERTAIN = ABSENT | {errno.ENOTCONN}
 """Errors after which another child may still have the object."""
@@ -380,7 +379,7 @@ async def place_of(children: Children, call: Call, gfid: Gfid) -> Translator | N
     return (await found_by_gfid(children, call, gfid)).place
 
 
-# --- along_a_way ------------------------------------------------------------------------------------------------------
+# --- lookup with a path hint ------------------------------------------------------------------------------------------
 # Look up a whole path in one round trip.
 #
 # The directories on the path exist on all children. So the hashed child of the last name can verify them and look up
@@ -410,7 +409,7 @@ async def lookup_along(children: Children, call: Call, way: Way) -> LookedUp:
     return (await find(children, call, last, answers={hashed: told})).answer
 
 
-# --- hidden_files -----------------------------------------------------------------------------------------------------
+# --- name collisions --------------------------------------------------------------------------------------------------
 # Resolve different files that have one name on several children.
 #
 # Callers see one of the files, which hides the others for as long as it has the name. So a hidden file must be moved

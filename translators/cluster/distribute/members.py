@@ -1,4 +1,8 @@
-"""Shared state for the children of a distribute: which are up, and what is cached about their objects."""
+"""Shared state for the children of a distribute, and the merging of their replies for a directory.
+
+`Children` tracks which children are up and what is cached about their objects. Every child has a copy of each
+directory, and `Copies` combines the lookup replies for them.
+"""
 
 from __future__ import annotations
 
@@ -172,8 +176,7 @@ def without_own(xdata: Xdata | None) -> Xdata | None:
     return {key: value for key, value in xdata.items() if not key.startswith(OWN_PREFIX)} or None
 
 
-# --- copies -----------------------------------------------------------------------------------------------------------
-# Combine the children's lookup replies for a directory, of which each child has a copy.
+# --- copies of a directory --------------------------------------------------------------------------------------------
 
 ABSENT = frozenset((errno.ENOENT, errno.ESTALE))
 """The errors of a child that lacks an object or its parent directory."""

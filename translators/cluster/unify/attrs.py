@@ -1,6 +1,7 @@
-"""Pure functions that combine the replies of the namespace and the children.
+"""Object attributes: merging the replies of the namespace and the children, and keeping their ACLs equal.
 
-`entry` is always the namespace's reply for an object, and `held` the reply of the file's holder.
+The functions that merge replies are pure. In them, `entry` is always the namespace's reply for an object, and `held`
+the reply of the file's holder.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ DAMAGED_THERE = "the disk finds it damaged: unmount the disk, repair it with fsc
 PARENT_LOCKS = "glusterfs.parent-entrylk"
 
 
-# --- attributes --------------------------------------------------------------------------------------------------
+# --- merging attributes -----------------------------------------------------------------------------------------------
 
 
 def merged(entry: Iatt, held: Iatt) -> Iatt:
@@ -65,7 +66,7 @@ def merged_xdata(entry: Xdata | None, held: Xdata | None) -> Xdata | None:
     return held
 
 
-# --- which child has an object -----------------------------------------------------------------------------------
+# --- identifying the holder -------------------------------------------------------------------------------------------
 
 
 def only_holder(gfid: Gfid, outcomes: Sequence[Outcome[LookedUp]]) -> Outcome[LookedUp] | None:
@@ -107,9 +108,7 @@ def differing_type(entry: Iatt, child: str) -> OSError:
     return fail(errno.EIO, f"{entry.gfid.text} has another type on {child} than in the namespace")
 
 
-# --- access_lists -----------------------------------------------------------------------------------------------------
-# POSIX ACLs.
-#
+# --- POSIX ACLs -------------------------------------------------------------------------------------------------------
 # An ACL is evaluated together with mode and owner, so it is stored wherever they are. A file's ACL is on its holder and
 # in the namespace. A directory's ACLs are in the namespace and on all children, where new files inherit the default
 # ACL.

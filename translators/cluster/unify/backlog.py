@@ -1,6 +1,11 @@
-"""Labels: an xattr on each file's namespace entry that records the file's disk, size and mtime.
+"""Support for offline children: file labels, the backlog of missed operations, and its replay.
 
-The label lets a file be listed, renamed and removed while its disk is offline.
+A label is an xattr on a file's namespace entry that records the file's disk, size and mtime. It lets the file be
+listed, renamed and removed while its disk is offline.
+
+The backlog records the operations that a child missed, and `pay` replays them when the child returns. A backlog entry
+is written before the name changes in the namespace. It only says where to look, and the namespace decides what is done.
+So an entry is harmless if the operation failed, and replay is idempotent.
 """
 
 from __future__ import annotations
@@ -150,13 +155,9 @@ async def label_filled(members: Members, gfid: Gfid, holder: Translator, iatt: I
     await write_label(members, gfid, holder, iatt)
 
 
-# --- debts ------------------------------------------------------------------------------------------------------------
-# The backlog: operations that a child missed while it was offline, to be replayed when it returns (see `pay`).
-#
+# --- backlog entries --------------------------------------------------------------------------------------------------
 # A backlog entry is an empty file in a hidden directory of the namespace. Its xattr identifies an object that the child
-# may still have under an old name, and where the object belongs. The entry is written before the name changes in the
-# namespace. It only says where to look, and the namespace decides what is done. So an entry is harmless if the
-# operation failed, and replay is idempotent.
+# may still have under an old name, and where the object belongs.
 
 NO_NAME = Loc()
 
@@ -266,11 +267,9 @@ async def read_debts(members: Members, folder: Gfid, gfid: Gfid | None = None) -
     return found
 
 
-# --- strays -----------------------------------------------------------------------------------------------------------
-# Orphans: objects on a child that the namespace does not list.
-#
-# An orphan was created out of band, or resurrected by a power failure. It must not block a name. If a new object needs
-# the name, the orphan is renamed; nothing is overwritten.
+# --- orphans that block a name ----------------------------------------------------------------------------------------
+# An orphan is an object on a child that the namespace does not list. It was created out of band, or resurrected by a
+# power failure. If a new object needs its name, the orphan is renamed; nothing is overwritten.
 
 R = TypeVar("R")
 
@@ -379,9 +378,7 @@ async def _with_gfid(members: Members, child: Translator, loc: Loc, gfid: Gfid) 
         await child.lookup(Call(pid=members.own_call().pid, xdata={"gfid-req": gfid}), loc)
 
 
-# --- paying -----------------------------------------------------------------------------------------------------------
-# Replay the operations that a child missed while it was offline.
-#
+# --- backlog replay ---------------------------------------------------------------------------------------------------
 # | state of the object on the child | action |
 # |---|---|
 # | at the old name, where the namespace has it as well | set its mode and owner |

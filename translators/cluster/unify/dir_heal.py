@@ -1,7 +1,8 @@
-"""Recreate on lookup the directories that a child lacks, for example after its disk was replaced.
+"""Directory heal: recreate missing directories, move misplaced ones, and find objects in `lost+found`.
 
-Every directory exists on all children. Only directories are created, never files, and only those that the namespace
-has. So nothing that a client removed is resurrected.
+Every directory exists on all children. A lookup recreates those that a child lacks, for example after its disk was
+replaced. Only directories are created, never files, and only those that the namespace has. So nothing that a client
+removed is resurrected.
 """
 
 from __future__ import annotations
@@ -132,7 +133,7 @@ async def heal_missing(members: Members, loc: Loc, entry: Iatt) -> None:
     await fan_out(missing, Translator.setattr, members.own_call(), Loc(entry.gfid), _mode_and_owner(entry))
 
 
-# --- misplaced_directories --------------------------------------------------------------------------------------------
+# --- misplaced directories --------------------------------------------------------------------------------------------
 # Move directories that a child has at an old path, for example after it was restored from a backup.
 #
 # Files are found by the gfid of their directory, so they are readable in the meantime. But the old parent directory
@@ -173,7 +174,7 @@ class MisplacedDirectories:
                 await child.rename(members.own_call(), self.found[child, gfid], new)
 
 
-# --- found_by_fsck ----------------------------------------------------------------------------------------------------
+# --- objects in lost+found --------------------------------------------------------------------------------------------
 # Find objects that fsck has moved to the `lost+found` of a disk.
 #
 # Such an object has lost its name on the disk, but not its gfid. The namespace still has the name, so a heal moves the

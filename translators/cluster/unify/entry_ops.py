@@ -1,4 +1,4 @@
-"""The fops that create and remove directory entries.
+"""Entry operations: the fops that create, remove and rename directory entries.
 
 Each takes several steps on the namespace and the children, in this order:
 
@@ -78,9 +78,7 @@ from .scheduler import Scheduler
 from .transaction import change_names, finish, undo_move
 from .under_afr import question_of, with_stood
 
-# --- new_files --------------------------------------------------------------------------------------------------------
-# File creation.
-#
+# --- file creation ----------------------------------------------------------------------------------------------------
 # The namespace entry is created first, so that only one client wins. The file then goes to the first child that accepts
 # it.
 #
@@ -310,9 +308,7 @@ def wanted_gfid(call: Call) -> Gfid:
     return gfid if type(gfid) is Gfid else Gfid(gfid)
 
 
-# --- names (main) -----------------------------------------------------------------------------------------------------
-
-# --- files -------------------------------------------------------------------------------------------------------
+# --- link and unlink --------------------------------------------------------------------------------------------------
 
 
 async def link(members: Members, call: Call, old: Loc, new: Loc) -> Made:
@@ -389,7 +385,7 @@ async def unlink(members: Members, call: Call, loc: Loc, xflags: int) -> Removed
     return await change_names(members, (loc,), work)
 
 
-# --- directories -------------------------------------------------------------------------------------------------
+# --- mkdir and rmdir --------------------------------------------------------------------------------------------------
 
 
 async def mkdir(members: Members, call: Call, loc: Loc, mode: int, umask: int) -> Made:
@@ -462,8 +458,9 @@ async def rmdir(members: Members, call: Call, loc: Loc, xflags: int) -> Removed:
     return await change_names(members, (loc,), work)
 
 
-# --- moving -----------------------------------------------------------------------------------------------------------
-# Rename: first in the namespace, then on the holder (for a directory, on all children). A replaced file goes last.
+# --- rename -----------------------------------------------------------------------------------------------------------
+# A rename is applied first in the namespace, then on the holder (for a directory, on all children). A replaced file
+# goes last.
 #
 # The intent has both names and the gfid of the replaced object. Once the namespace has applied the rename, every client
 # sees the object under its new name. The data is found by gfid, whichever name it still has on the child.
@@ -588,8 +585,8 @@ def _reply(moved: Renamed, source: Found, held: Sequence[Removed | Renamed]) -> 
     return with_stood(moved, *held)
 
 
-# --- at_once ----------------------------------------------------------------------------------------------------------
-# Synchronous fast path for create and flush, used when all members are local bricks that never suspend.
+# --- synchronous create and flush -------------------------------------------------------------------------------------
+# A fast path that is used when all members are local bricks that never suspend.
 #
 # The steps are those of `NewFile.make` and `OnePlace.flush`. Nothing else can run between them, so they need no task
 # and no lock.

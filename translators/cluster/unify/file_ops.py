@@ -1,4 +1,9 @@
-"""The fops that a single member serves: the data, xattrs and locks of one object."""
+"""The fops on an existing object: data, xattrs, locks and attributes.
+
+A single member serves the data, xattrs and locks of an object: a file's holder, or the namespace for a directory. A
+directory's attributes also come from the namespace. A file's mode and owner come from the namespace, and the rest from
+its holder.
+"""
 
 from __future__ import annotations
 
@@ -363,11 +368,7 @@ class OnePlace(Translator):
         )
 
 
-# --- attributes -------------------------------------------------------------------------------------------------------
-# The stat and setattr fops.
-#
-# A directory's attributes come from the namespace. A file's mode and owner come from the namespace, and the rest from
-# its holder.
+# --- stat and setattr -------------------------------------------------------------------------------------------------
 
 
 async def stat(members: Members, call: Call, loc: Loc) -> Attributes:

@@ -1,11 +1,14 @@
-"""Intents: write-ahead records for entry operations, which take several steps on several members.
+"""Intents and entry locks, which protect operations that take several steps on several members.
 
-An intent lists the names that an operation affects. It is an xattr on the object's namespace entry, written before the
-first step and removed after the last. If the client crashes in between, the intent remains, and the next client
-completes or rolls back the operation (see `finish`). So no file is left half-created or lost, and no removed file is
-resurrected.
+An intent is a write-ahead record that lists the names that an operation affects. It is an xattr on the object's
+namespace entry, written before the first step and removed after the last. If the client crashes in between, the intent
+remains, and the next client completes or rolls back the operation (see `finish`). So no file is left half-created or
+lost, and no removed file is resurrected.
 
-A process with exclusive access writes its intents to a single file instead (see `Journal`).
+Entry locks on the namespace serialize entry operations.
+
+A process with exclusive access writes its intents to a single file instead (see `Journal`). It keeps its entry locks in
+memory, where they cost no fop.
 """
 
 from __future__ import annotations
@@ -183,10 +186,7 @@ def _is_whole(raw: bytes) -> bool:
     return True
 
 
-# --- locking ----------------------------------------------------------------------------------------------------------
-# Entry locks on the namespace, which serialize entry operations.
-#
-# With exclusive access the locks are kept in memory and cost no fop.
+# --- entry locks ------------------------------------------------------------------------------------------------------
 
 
 def locked(members: Members, locs: tuple[Loc, ...]) -> AbstractAsyncContextManager[None]:

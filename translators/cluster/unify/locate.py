@@ -1,4 +1,4 @@
-"""Find the child that holds a file.
+"""Find the member that serves an object, and route fops to it.
 
 Every file has a namespace entry: an empty placeholder with the same type, name and gfid. The entry determines that the
 name exists, and has the file's mode and owner. The holder is the one child that has the file itself: data, size, times,
@@ -94,7 +94,7 @@ class Found:
         return self.entry.iatt if self.held is None else merged(self.entry.iatt, self.held.iatt)
 
 
-# --- the node that serves an object -----------------------------------------------------------------------------------
+# --- locating an object -----------------------------------------------------------------------------------------------
 
 
 async def place_of(members: Members, call: Call, loc: Loc) -> tuple[Translator, Gfid]:
@@ -298,7 +298,7 @@ def _is_another(gfid: Gfid, outcome: Outcome[LookedUp]) -> bool:
     return outcome.errno == errno.ENODATA or (outcome.value is not None and outcome.value.iatt.gfid != gfid)
 
 
-# --- using ------------------------------------------------------------------------------------------------------------
+# --- routing fops -----------------------------------------------------------------------------------------------------
 # Route a fop on the data, xattrs or locks of one object to the node that has them.
 #
 # While this client holds the lease on a child (see `Leases`), the cached locations of files on that child are valid.
@@ -536,8 +536,7 @@ def _place(members: Members, call: Call, target: Loc | Fd) -> Awaitable[Lease]:
     return at_fd(members, call, target, told) if isinstance(target, Fd) else at_loc(members, call, target, told)
 
 
-# --- glancing ---------------------------------------------------------------------------------------------------------
-# Synchronous path resolution, for members that support it.
+# --- synchronous path resolution --------------------------------------------------------------------------------------
 
 
 def glance(members: Members, call: Call, loc: Loc, path: bytes) -> Iatt | None:

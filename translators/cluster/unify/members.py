@@ -38,7 +38,7 @@ from .ondisk import Journal, OwnKeys
 if TYPE_CHECKING:
     from ..afr import Afr
 
-# --- dead_disks -------------------------------------------------------------------------------------------------------
+# --- failed disks -----------------------------------------------------------------------------------------------------
 # Treat a disk that has just failed as offline.
 #
 # A failed disk returns EIO until its next health check. Every directory is on every disk, so all changes to directories
@@ -58,9 +58,7 @@ async def dead_as_away(outcomes: list[Outcome[R]]) -> list[Outcome[R]]:
     return outcomes
 
 
-# --- mirrors_below ----------------------------------------------------------------------------------------------------
-# Safety checks for a member that is a mirror.
-#
+# --- safety checks for mirror members ---------------------------------------------------------------------------------
 # A mirror replies like a single disk, even while a replica is missing or its replicas differ. So an irreversible step,
 # such as removing the old copy of a migrated file, queries the mirror first.
 
@@ -98,8 +96,7 @@ async def have_copies_in_conflict(member: Translator, gfid: Gfid) -> bool:
     return False
 
 
-# --- own_locks --------------------------------------------------------------------------------------------------------
-# In-process entry locks, used when access to the disks is exclusive.
+# --- in-process entry locks, for exclusive access ---------------------------------------------------------------------
 
 Name: TypeAlias = tuple[Gfid, bytes]
 """The gfid of a directory, and a name in it."""
@@ -142,7 +139,7 @@ class OwnLocks:
             del self._waiting[name]
 
 
-# --- members (main) ---------------------------------------------------------------------------------------------------
+# --- member state -----------------------------------------------------------------------------------------------------
 
 P = ParamSpec("P")
 
@@ -426,7 +423,7 @@ def for_one_node(call: Call) -> Call:
     return call.with_xdata({key: value for key, value in call.xdata.items() if key not in NOT_FOR_ONE_NODE})
 
 
-# --- copies_kept ------------------------------------------------------------------------------------------------------
+# --- replica counts ---------------------------------------------------------------------------------------------------
 # The number of replicas that a child keeps of a file: one on a single disk, two on a two-way mirror.
 
 

@@ -52,7 +52,7 @@ from .intents import hand_over, list_locked
 from .members import Members, mirrors_in
 from .ondisk import HIDDEN, OwnKeys
 
-# --- lost_namespace ---------------------------------------------------------------------------------------------------
+# --- lost namespace ---------------------------------------------------------------------------------------------------
 # Reject an empty namespace over children that have files: the namespace was lost, or never built.
 #
 # If an empty namespace were served, all files would appear deleted. It is rebuilt only at the operator's request, as no
@@ -94,7 +94,7 @@ async def is_empty(node: Translator, call: Call, gfid: Gfid = ROOT_GFID) -> bool
         node.release(fd)
 
 
-# --- mirror_copies ----------------------------------------------------------------------------------------------------
+# --- replicas used as plain disks -------------------------------------------------------------------------------------
 # Reject children that are replicas of a mirror: two replicas as two disks, or one replica in place of its mirror.
 #
 # A single replica may be stale, and there is no mirror to detect it. Two replicas have the same files under the same
@@ -133,7 +133,7 @@ def _ids_in_mirrors(xattrs: Xdata | None) -> list[list[bytes]]:
     return [ids for ids in lists if ids and any(ids[0]) and ids[0] in ids[1:]]
 
 
-# --- twins ------------------------------------------------------------------------------------------------------------
+# --- disks replaced by a mirror ---------------------------------------------------------------------------------------
 # Keep the id of a disk that the spec replaces with a mirror of that disk and an empty one.
 #
 # The mirror inherits the id of the disk. As a new child it would get a new id, and the unify would report the disk as
@@ -157,7 +157,7 @@ async def take_over_id(members: Members, child: Translator, missed: Collection[s
     return False
 
 
-# --- known_disks (main) -----------------------------------------------------------------------------------------------
+# --- the disk list ----------------------------------------------------------------------------------------------------
 
 NOT_MOUNTED = "its disk is not mounted or was replaced"
 ANOTHER_DISK = "another disk stands in its place"
@@ -491,7 +491,7 @@ async def _note(members: Members, key: str, before: bool, now: bool) -> bool:
     return now
 
 
-# --- ids on the roots -------------------------------------------------------------------------------------------------
+# --- reading and writing disk ids -------------------------------------------------------------------------------------
 
 
 async def _read(members: Members) -> Roots:
@@ -621,7 +621,7 @@ async def _write(members: Members, disks: Collection[Disk]) -> None:
     await members.namespace.setxattr(members.own_call(), ROOT_LOC, {members.keys.disk_list: encoded(disks)})
 
 
-# --- looking ----------------------------------------------------------------------------------------------------------
+# --- verifying the members --------------------------------------------------------------------------------------------
 # Verify the members before entries are read or changed: is the namespace the right one, and which children are active?
 #
 # This runs once after each time that a member comes up, as a disk can be swapped only while its member is down.

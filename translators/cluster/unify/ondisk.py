@@ -1,4 +1,8 @@
-"""The internal xattr keys of a unify. Each contains the name of the unify."""
+"""What a unify stores for itself: internal xattr keys, reserved root entries and the intent journal.
+
+Each xattr key contains the name of the unify. The reserved entries are in the roots of the namespace and the children,
+and are hidden from callers.
+"""
 
 from __future__ import annotations
 
@@ -48,8 +52,7 @@ class OwnKeys:
         """The keys that callers can neither read nor change."""
 
 
-# --- hidden -----------------------------------------------------------------------------------------------------------
-# Entries in the roots of the namespace and the children that are hidden from callers.
+# --- reserved entries -------------------------------------------------------------------------------------------------
 
 DEBTS = Loc(parent=ROOT_GFID, name=b".volgraph-debts")
 """The backlog directory. It exists only while the backlog has entries."""
@@ -100,8 +103,8 @@ async def _is_left_out(namespace: Translator, name: bytes) -> bool:
     return name in HIDDEN
 
 
-# --- journal ----------------------------------------------------------------------------------------------------------
-# The intent journal: one file in the namespace, used by a process with exclusive access.
+# --- intent journal ---------------------------------------------------------------------------------------------------
+# The journal is one file in the namespace, used by a process with exclusive access.
 #
 # While that process runs, no other client can encounter its intents. So they need not be xattrs on the objects, which
 # take several times as long to write. Each operation in progress has one record in the journal.

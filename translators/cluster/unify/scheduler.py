@@ -28,8 +28,8 @@ from .membership import read_draining
 if TYPE_CHECKING:
     from importlib.metadata import EntryPoint
 
-# --- policies ---------------------------------------------------------------------------------------------------------
-# Placement policies: pure functions that order the children for a new file, best first.
+# --- placement policies -----------------------------------------------------------------------------------------------
+# A policy is a pure function that orders the children for a new file, best first.
 #
 # Other packages can add policies as entry points in the group `volgraph.schedulers`. The name of the entry point is the
 # value for `option scheduler`.
@@ -231,7 +231,7 @@ def _ask_plugin(
     raise fail(errno.EIO, f"scheduler '{scheduler}' fails: {why}")
 
 
-# --- schedulers (main) ------------------------------------------------------------------------------------------------
+# --- applying a policy ------------------------------------------------------------------------------------------------
 
 REFRESH_SECONDS = 10.0
 """How long the children's free space is cached."""

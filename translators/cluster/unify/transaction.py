@@ -1,4 +1,6 @@
-"""Run entry operations under entry locks on the namespace, one lock for each affected name.
+"""Transactions: run entry operations under entry locks, and recover those that were interrupted.
+
+An operation takes one lock on the namespace for each name that it affects.
 
 An operation or lookup that encounters an intent waits for the locks of the names in the intent. If the intent is still
 there afterwards, its client crashed or could not complete the operation. That operation is then completed or rolled
@@ -19,7 +21,7 @@ from .intents import Intent, Unsettled, intent_on, locked, withdraw
 from .members import Members
 from .membership import look_at_disks
 
-# --- finishing --------------------------------------------------------------------------------------------------------
+# --- recovery ---------------------------------------------------------------------------------------------------------
 # Complete or roll back an entry operation that was interrupted by a failed step or a client crash.
 #
 # The caller holds the entry locks. The stored state decides the outcome:
@@ -118,7 +120,7 @@ def _gfid_of(reply: LookedUp | None) -> Gfid:
     return NULL_GFID if reply is None else reply.iatt.gfid
 
 
-# --- transaction (main) -----------------------------------------------------------------------------------------------
+# --- locking and retry ------------------------------------------------------------------------------------------------
 
 R = TypeVar("R")
 

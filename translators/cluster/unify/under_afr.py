@@ -1,4 +1,10 @@
-"""Record on a file's namespace entry that the file blames other replicas of an afr above (see `Remembered`)."""
+"""Support for a unify that is one replica of an afr above.
+
+- Blame: a file's namespace entry records that the file blames other replicas, so that this is still known when the file
+  is offline or lost (see `Remembered`).
+- Missed changes: requests for the afr's journal are routed to the member that stores it.
+- Unclean members: the unify reports that a power failure may have cost a member unsynced data.
+"""
 
 from __future__ import annotations
 
@@ -68,12 +74,10 @@ async def tell_what_is_remembered(members: Members, found: Found) -> None:
         raise OutOfReach(found.trouble, known)
 
 
-# --- missed -----------------------------------------------------------------------------------------------------------
-# Route the journal of missed changes that an afr above stores on a unify (see `volgraph.graph.missed`).
-#
-# The journal is stored with the afr's counters: on the holder for a file, and on the namespace for a directory. The
-# record of a removed file includes its size and mtime. Only the holder can supply them, as the namespace entry is
-# empty.
+# --- journal of missed changes ----------------------------------------------------------------------------------------
+# The journal (see `volgraph.translators.common.missed_changes`) is stored with the afr's counters: on the holder for a
+# file, and on the namespace for a directory. The record of a removed file includes its size and mtime. Only the holder
+# can supply them, as the namespace entry is empty.
 
 R = TypeVar("R", Removed, Renamed)
 
@@ -108,12 +112,11 @@ def with_stood(reply: R, *held: Removed | Renamed) -> R:
     return reply
 
 
-# --- suspicion --------------------------------------------------------------------------------------------------------
-# Report unclean members to an afr above. A member is unclean if a power failure may have cost it unsynced data.
-#
-# No other member of the unify has a copy of that data, but another replica of an afr above may. So the unify reports
-# itself as unclean (`SUSPECT_KEY`). The afr reads from its other children, heals the unify from them, and then clears
-# the flag on all members that are up. Without this, an unclean mirror below a unify would wait forever for its heal.
+# --- unclean members --------------------------------------------------------------------------------------------------
+# No other member of the unify has a copy of the data that an unclean member may have lost, but another replica of an
+# afr above may. So the unify reports itself as unclean (`SUSPECT_KEY`). The afr reads from its other children, heals
+# the unify from them, and then clears the flag on all members that are up. Without this, an unclean mirror below a
+# unify would wait forever for its heal.
 
 
 async def shown(members: Members, call: Call, entry: LookedUp) -> LookedUp:

@@ -1,4 +1,4 @@
-"""protocol/client: sends each fop to a server. `wire/table.py` lists the fops."""
+"""protocol/client: sends each fop to a server, and reconnects. `wire.procedures` lists the fops."""
 
 from __future__ import annotations
 
@@ -434,7 +434,7 @@ class Client(Translator):
 
     @property
     def _hurries(self) -> bool:
-        """True if this attempt gets a short time limit: see `_first_attempts` and the module `silent_servers`."""
+        """True if this attempt gets a short time limit: see `_first_attempts` and `is_silent`."""
         if self._attempts > self._first_attempts or self.state is not State.UNKNOWN:
             return False
         return 2 * self._attempts <= self._first_attempts or is_silent(self)

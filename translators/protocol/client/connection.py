@@ -1,4 +1,7 @@
-"""The client side of one connection: sends calls, matches replies to them and enforces timeouts."""
+"""The client side of a connection, and the endpoints that it may go to.
+
+`Calls` sends calls on one connection, matches replies to them and enforces timeouts.
+"""
 
 from __future__ import annotations
 

@@ -175,9 +175,7 @@ def release(calls: Calls, slot: OpenFd) -> None:
         calls.fop(procedure, slot.call, lock_owner(slot.call), [Fd(slot.gfid)], lambda fd: slot.number)
 
 
-# --- appending --------------------------------------------------------------------------------------------------------
-# Per-write O_APPEND on GlusterFS bricks.
-#
+# --- per-write O_APPEND on GlusterFS bricks ---------------------------------------------------------------------------
 # A write with O_APPEND in its flags must go to the end of the file, however its fd was opened. A GlusterFS brick
 # ignores the flags of a write and appends only through an fd that was opened with O_APPEND. Otherwise it writes at the
 # given offset and overwrites what another client has appended in the meantime. Such writes therefore use a second fd.

@@ -279,7 +279,7 @@ def reason_of(error: OSError | ProtocolError) -> str:
     return str(error)
 
 
-# --- silent_servers ---------------------------------------------------------------------------------------------------
+# --- unresponsive servers ---------------------------------------------------------------------------------------------
 # A list of servers that timed out and have not replied since, shared by all processes of one user.
 #
 # A user who runs several commands in a row waits the full timeout for a hung server only once. Each later process gives
@@ -293,7 +293,7 @@ NOTED_SECONDS = 60.0
 
 
 class Client(Protocol):
-    """The part of protocol/client that this module needs."""
+    """The part of protocol/client that the list of unresponsive servers needs."""
 
     @property
     def endpoint(self) -> Endpoint: ...

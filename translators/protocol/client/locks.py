@@ -1,7 +1,8 @@
-"""Locks that protocol/client takes on behalf of the clients that its own graph serves.
+"""Client-side lock handling: forwarded locks, lock owners on the wire, and warnings about long waits.
 
-The server releases all locks of a connection when the connection ends. When a served client disconnects, however, this
-connection stays open, so that client's locks are released individually and its blocked requests are withdrawn.
+A forwarded lock is one that protocol/client takes on behalf of a client that its own graph serves. The server releases
+all locks of a connection when the connection ends. When a served client disconnects, however, this connection stays
+open, so that client's locks are released individually and its blocked requests are withdrawn.
 """
 
 from __future__ import annotations
@@ -151,9 +152,7 @@ def anonymous(fd: object) -> int:
     return ANONYMOUS
 
 
-# --- lock_owners ------------------------------------------------------------------------------------------------------
-# The lock owner that protocol/client sends to its server.
-#
+# --- lock owners on the wire ------------------------------------------------------------------------------------------
 # The server treats everything on one connection as coming from one client. But a graph that serves clients of its own
 # forwards all their calls over one connection, and two of them may use the same lock owner. The owner on the wire
 # therefore also depends on the client. Otherwise one client could acquire or release another's lock.
@@ -175,9 +174,7 @@ def _digest(client: str, owner: bytes) -> bytes:
     return blake2b(owner, digest_size=DIGEST_BYTES, key=blake2b(client.encode(), digest_size=32).digest()).digest()
 
 
-# --- long_waits -------------------------------------------------------------------------------------------------------
-# Warnings about long waits for a lock that another client holds.
-#
+# --- warnings about long lock waits -----------------------------------------------------------------------------------
 # A suspended client keeps its connection, and therefore its locks, because its kernel keeps the connection alive. The
 # server must not revoke the locks, since the client may resume its change at any time. The protocol does not reveal who
 # holds a lock.

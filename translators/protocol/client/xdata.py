@@ -1,7 +1,7 @@
-"""Filters for the internal xattrs of a GlusterFS brick.
+"""Client-side adapters for GlusterFS bricks: xattr filters, renamed mirror xattrs and shared path lookups.
 
-The brick hides them from getxattr but not from fgetxattr. Without the filter, an application that copies the xattrs of
-an open file would copy them or try to remove them.
+A GlusterFS brick hides its internal xattrs from getxattr but not from fgetxattr. Without the filters, an application
+that copies the xattrs of an open file would copy them or try to remove them.
 """
 
 from __future__ import annotations
@@ -33,9 +33,7 @@ async def without_unlisted(answer: Awaitable[Xattrs]) -> Xattrs:
     return reply
 
 
-# --- mirror_keys ------------------------------------------------------------------------------------------------------
-# Renaming of a mirror's xattrs when one of its replicas is a GlusterFS volume.
-#
+# --- xattrs of a mirror above a GlusterFS volume ----------------------------------------------------------------------
 # GlusterFS treats every `trusted.afr.*` xattr as its own. Its healer does not copy them to a new brick, and its
 # rebalance drops them. The mirror would then forget what its other replicas have missed and mistake the volume for a
 # new brick. So `trusted.afr.KEY` is stored on the bricks as `trusted.volgraph-above.KEY`, which GlusterFS copies like
@@ -88,7 +86,7 @@ def _above(values: Mapping[str, V]) -> dict[str, V]:
     return {_key_above(key): value for key, value in values.items() if not key.startswith(AFR_PREFIX)}
 
 
-# --- shared_lookups ---------------------------------------------------------------------------------------------------
+# --- shared path lookups ----------------------------------------------------------------------------------------------
 # Path lookups on a GlusterFS brick, which needs one lookup per path component.
 #
 # Concurrent callers in one directory all look up the same ancestors. They share such a lookup, but only until it is

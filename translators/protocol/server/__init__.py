@@ -1,4 +1,11 @@
-"""protocol/server: serve volumes to clients."""
+"""protocol/server: serve volumes to clients.
+
+server        the translator: listens and admits clients
+session       one connection: handshake, flow control, callbacks
+dispatch      one call: decode the request, run the fop, encode the reply
+extensions    compound requests, batched path resolution, virtual xattrs, change notifications
+fds           the fd table of one client
+"""
 
 from .server import Server
 

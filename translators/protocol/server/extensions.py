@@ -1,4 +1,8 @@
-"""Server-side execution of a `chain` message: its calls run in order until one fails."""
+"""The server side of volgraph's protocol extensions.
+
+They are compound requests, inline file contents, batched path resolution, path hints, virtual xattrs and change
+notifications. A compound request (the `chain` message) runs its calls in order until one fails.
+"""
 
 from __future__ import annotations
 
@@ -154,8 +158,7 @@ def _raise(error: Exception) -> NoReturn:
     raise error
 
 
-# --- served_files -----------------------------------------------------------------------------------------------------
-# Server-side handling of `mknod` with inline file contents.
+# --- mknod with inline contents ---------------------------------------------------------------------------------------
 
 
 def make_file(volume: Translator, call: Call, args: Sequence[Any]) -> Awaitable[Any] | None:
@@ -168,8 +171,7 @@ def make_file(volume: Translator, call: Call, args: Sequence[Any]) -> Awaitable[
     return HEALER_FOPS["mknod"](volume, call, args)
 
 
-# --- served_glances ---------------------------------------------------------------------------------------------------
-# Server-side batched path resolution, for `glances` messages and for checked creates.
+# --- batched path resolution and checked creates ----------------------------------------------------------------------
 
 log = logging.getLogger("volgraph.server")
 
@@ -208,7 +210,7 @@ def serve_glances(serving: ResolveOwner, header: CallHeader, reader: Reader) -> 
 
 
 def require_free_path(serving: ResolveOwner, call: Call, loc: Loc) -> None:
-    """Check the path of a checked create, and remove `FREE_PATH_KEY` from the call (see `graph/features.py`).
+    """Check the path of a checked create, and remove `FREE_PATH_KEY` from the call (see `graph.features`).
 
     Raise EOPNOTSUPP unless the path leads to the call's directory and the name is free.
     """
@@ -233,8 +235,7 @@ def _seen(serving: ResolveOwner, call: Call, paths: Paths) -> Seen:
     return [None] * len(paths)
 
 
-# --- served_ways ------------------------------------------------------------------------------------------------------
-# Server-side handling of a lookup that carries a path hint.
+# --- lookup with a path hint ------------------------------------------------------------------------------------------
 
 
 def served_along(volume: Translator, call: Call, args: Sequence[Any]) -> Awaitable[LookedUp] | None:
@@ -249,7 +250,7 @@ def served_along(volume: Translator, call: Call, args: Sequence[Any]) -> Awaitab
     return volume.lookup_along(call, decode_way(way, args[0]))
 
 
-# --- served_status ----------------------------------------------------------------------------------------------------
+# --- virtual xattrs ---------------------------------------------------------------------------------------------------
 # Virtual xattrs of the volume root that the server answers itself.
 #
 # They report the volume's status (so that a client can see the replicas behind the server), the number of other
@@ -337,8 +338,8 @@ def _spec_words(volume: Translator) -> tuple[str, ...]:
     return (*words, "--top", volume.name)
 
 
-# --- told_changes -----------------------------------------------------------------------------------------------------
-# Change notifications from a server to a client that has subscribed with `handshake.TELL_CHANGES`.
+# --- change notifications ---------------------------------------------------------------------------------------------
+# Sent to each client that has subscribed with `handshake.TELL_CHANGES`.
 
 PAUSE_SECONDS = 0.01
 """Interval over which notifications are batched. The first change is sent immediately.

@@ -1,4 +1,4 @@
-"""The 148-byte wire format of file attributes."""
+"""The wire formats of file attributes (the 148-byte iatt) and of dictionaries."""
 
 from __future__ import annotations
 
@@ -179,8 +179,8 @@ def _time(value: int, valid: int, given: int, now: int) -> int | None:
     return NOW_NS if valid & now else None
 
 
-# --- dicts ------------------------------------------------------------------------------------------------------------
-# The two dictionary encodings: gfx_dict, with typed values, for xdata and xattrs; and an older one for SETVOLUME.
+# --- dictionaries -----------------------------------------------------------------------------------------------------
+# There are two encodings: gfx_dict, with typed values, for xdata and xattrs; and an older one for SETVOLUME.
 
 HEAD = Struct(">IiI")
 """The number of bytes that follow, then the pair count two times. In a NULL dict the first count is -1."""

@@ -1,7 +1,10 @@
-"""The `chain` message: a compound request whose fops are executed in order until one fails.
+"""The wire formats of volgraph's protocol extensions: compound requests, batched path resolution and path hints.
 
-This is a volgraph extension. A client sends it only if the server advertised `CHAIN_KEY` at attach time. The credential
-in the header applies to all calls in the chain.
+A client uses an extension only if the server advertised its key at attach time: `CHAIN_KEY`, `GLANCES_KEY` or
+`WAYS_KEY`, respectively.
+
+The `chain` message is a compound request whose fops are executed in order until one fails. The credential in the header
+applies to all its calls.
 
     request    the number of calls; for each, its procedure and its arguments, encoded as in a single call
     reply      the number of results; each encoded as in a single reply. A failed result is always the last
@@ -79,10 +82,8 @@ def _count(reader: Reader) -> int:
     return count
 
 
-# --- glances ----------------------------------------------------------------------------------------------------------
-# The `glances` message: batched path resolution (see `graph/features.py`).
-#
-# This is a volgraph extension. A client sends it only if the server advertised `handshake.GLANCES_KEY` at attach time.
+# --- batched path resolution ------------------------------------------------------------------------------------------
+# The `GLANCES` procedure (see `volgraph.graph.features`):
 #
 #     request    xdata; the parent gfids, concatenated into one value; the paths, NUL-separated, as one value
 #     reply      one iatt per path. All zeros means no answer, and `FREE` means that the name does not exist
@@ -128,10 +129,8 @@ def read_seen(count: int, reader: Reader) -> Seen:
     return [iatts.unpack(part) if part[:16] != NULL_GFID else NO_OBJECT if part == FREE else None for part in parts]
 
 
-# --- ways -------------------------------------------------------------------------------------------------------------
-# The path hint in a lookup's xdata. The server checks that it still leads to the parent directory of the name.
-#
-# This is a volgraph extension. A client sends it only if the server advertised `handshake.WAYS_KEY` at attach time.
+# --- path hints -------------------------------------------------------------------------------------------------------
+# The hint is in a lookup's xdata. The server checks that it still leads to the parent directory of the name.
 #
 #     value      for each directory below the root: its gfid, its name and a slash
 

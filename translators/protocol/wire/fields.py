@@ -1,4 +1,9 @@
-"""The field types of fop messages: how each is encoded, decoded and validated."""
+"""The fields of fop messages: how each type is encoded, decoded and validated, and how layouts are compiled.
+
+A layout is a sequence of fields, written as `name:kind name:kind` and compiled to Python code. In the generated source,
+one `Struct` packs each run of adjacent fixed-size fields, and nothing is looked up while a message is encoded or
+decoded. Interpreting the layout field by field would be several times slower.
+"""
 
 from __future__ import annotations
 
@@ -30,12 +35,7 @@ from . import codecs
 from . import codecs as iatts
 from .xdr import PADDING, WORD, Reader, from_text, opaque, text
 
-# --- layout -----------------------------------------------------------------------------------------------------------
-# Message layouts, compiled to Python code.
-#
-# A layout is written as `name:kind name:kind`. In the generated source, one `Struct` packs each run of adjacent
-# fixed-size fields, and nothing is looked up while a message is encoded or decoded. Interpreting the layout field by
-# field would be several times slower.
+# --- compiling layouts ------------------------------------------------------------------------------------------------
 
 Scope = dict[str, Any]
 """The global namespace of a generated function."""
@@ -144,7 +144,7 @@ def _zero(kind: Kind) -> bytes:
     return Struct(">" + kind.format).pack(value) if kind.format else bytes(value)
 
 
-# --- kinds (main) -----------------------------------------------------------------------------------------------------
+# --- names and numbers ------------------------------------------------------------------------------------------------
 
 SLASH = ord("/")
 """An int, because searching bytes for an int is several times faster than searching for a bytes object."""
@@ -319,8 +319,8 @@ KINDS: dict[str, Kind] = {
 }
 
 
-# --- listing ----------------------------------------------------------------------------------------------------------
-# The wire format of directory listings: a linked list of entries, with (READDIRP) or without (READDIR) attributes.
+# --- directory listings -----------------------------------------------------------------------------------------------
+# A listing is a linked list of entries, with (READDIRP) or without (READDIR) attributes.
 
 HEAD = Struct(">IQQII")
 """The marker 1 ("an entry follows"), inode number, offset of the next entry, name length and dirent type."""

@@ -170,21 +170,21 @@ class Limits:
     record_bytes: int = NO_LIMIT
     open_fds: int = NO_LIMIT
     chain: bool = False
-    """The server accepts the `chain` message (see `wire/chain.py`)."""
+    """The server accepts the `chain` message (see `wire.extensions`)."""
     ways: bool = False
-    """The server accepts lookups with a path hint (see `wire/ways.py`)."""
+    """The server accepts lookups with a path hint (see `wire.extensions`)."""
     brief: bool = False
     """The server omits attributes that the caller does not need (see `rpc.BRIEF`)."""
     contents: bool = False
-    """A `mknod` may carry the file's contents inline (see `graph/features.py`)."""
+    """A `mknod` may carry the file's contents inline (see `graph.features`)."""
     glances: bool = False
-    """The server accepts the `glances` message (see `wire/glances.py`)."""
+    """The server accepts batched path resolution (see `wire.extensions`)."""
     flush_only_unlocks: bool = False
     """See `Translator.flush_only_unlocks`."""
     refuses_others: bool = False
     """See `Translator.refuses_others`."""
     free_paths: bool = False
-    """The server checks the path of a new file (see `graph/features.py`)."""
+    """The server checks the path of a new file (see `graph.features`)."""
     first_release: bool = False
     """The server runs volgraph's first release, which sends no limits and, unlike GlusterFS, no `transport-ptr`."""
     heals: bool | None = None

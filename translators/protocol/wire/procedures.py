@@ -1,4 +1,8 @@
-"""`Procedure`: a compiled row of the fop table, which encodes and decodes the fop's arguments and reply."""
+"""The wire format of the fops: a table with one row each, and the codecs that are compiled from it.
+
+Both client and server derive their encoding from this table. A `Procedure` is a compiled row, which encodes and decodes
+the fop's arguments and reply.
+"""
 
 from __future__ import annotations
 
@@ -46,9 +50,7 @@ from volgraph.graph._attrs import frozen
 from .fields import KINDS, LISTING, LISTING_PLUS, Layout, Scope, function
 from .xdr import Reader
 
-# --- table ------------------------------------------------------------------------------------------------------------
-# The wire format of the fops, one row each. Both client and server derive their encoding from this table.
-#
+# --- the fop table ----------------------------------------------------------------------------------------------------
 # A request is a list of `path:kind` in wire order. A path selects an argument of the fop, or part of one:
 #
 #     loc.parent, flock.type    an attribute of the argument
@@ -151,7 +153,7 @@ ROWS: Final = (
 )
 
 
-# --- procedures (main) ------------------------------------------------------------------------------------------------
+# --- procedures -------------------------------------------------------------------------------------------------------
 
 ANONYMOUS = -2
 """The number of an fd that is not open on the server. A fop on it acts on the gfid."""

@@ -1,4 +1,7 @@
-"""XDR, the encoding of all messages: big-endian words, length-prefixed bytes and padding to a multiple of four."""
+"""XDR encoding, and the RPC record marking that splits a byte stream into records.
+
+All messages use XDR: big-endian words, length-prefixed bytes and padding to a multiple of four.
+"""
 
 from __future__ import annotations
 
@@ -97,8 +100,7 @@ def from_text(raw: bytes) -> str:
     return raw.decode("utf-8", "surrogateescape")
 
 
-# --- records ----------------------------------------------------------------------------------------------------------
-# RPC record marking: splits a byte stream into records.
+# --- record marking ---------------------------------------------------------------------------------------------------
 
 LAST = 0x80000000
 LENGTH = 0x7FFFFFFF

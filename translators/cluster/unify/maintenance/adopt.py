@@ -1,6 +1,8 @@
-"""Adopt orphans into the namespace at the operator's request.
+"""Adoption: enter files and directories that only a child has into the namespace.
 
-Nothing is overwritten: an orphan whose name belongs to another object is renamed.
+Orphans are adopted at the operator's request. Nothing is overwritten: an orphan whose name belongs to another object is
+renamed. A file takes over an existing entry only if it replaced that entry's file out of band, or if the operator chose
+it in a conflict on a mirror child.
 """
 
 from __future__ import annotations
@@ -178,7 +180,7 @@ async def enter(members: Members, child: Translator, loc: Loc, iatt: Iatt) -> No
     await attrs.enter(members, child, iatt.gfid)
 
 
-# --- saved_anew -------------------------------------------------------------------------------------------------------
+# --- files replaced out of band ---------------------------------------------------------------------------------------
 # Adopt a file that was replaced out of band, directly on its disk.
 #
 # Editors and rsync save by writing a new file and giving it the old name. That is equivalent to an in-place edit, which
@@ -245,7 +247,7 @@ async def _is_owed(members: Members, gfid: Gfid) -> bool:
         return False
 
 
-# --- decided_below ----------------------------------------------------------------------------------------------------
+# --- conflicts resolved on a mirror child -----------------------------------------------------------------------------
 # Follow the operator's resolution of a conflict between two files with one name on a mirror child.
 #
 # The namespace lists the file that was saved last. If the operator chose the other file, it takes over the entry.

@@ -62,7 +62,7 @@ from .migrate import (
     only_mover,
 )
 
-# --- rescuing ---------------------------------------------------------------------------------------------------------
+# --- rescuing a read-only disk ----------------------------------------------------------------------------------------
 # `volgraph drain` for a failing disk that Linux has made read-only, and that is therefore offline in the unify.
 #
 # The disk is opened separately from the volume, and each file whose label names it is copied to another child. No
@@ -303,7 +303,7 @@ class Rescue:
         return members.tasks.start(change_names(members, locs, work))
 
 
-# --- emptying (main) --------------------------------------------------------------------------------------------------
+# --- drain and balance ------------------------------------------------------------------------------------------------
 
 AT_ONCE = 4
 """Number of files that migrate concurrently."""

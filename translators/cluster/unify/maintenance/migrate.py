@@ -49,7 +49,7 @@ from ..members import Members
 from ..ondisk import STAGING
 from ..transaction import change_names, finish
 
-# --- copying ----------------------------------------------------------------------------------------------------------
+# --- staged copies ----------------------------------------------------------------------------------------------------
 # Copy one file to another child. If clients write to it meanwhile, further passes copy the ranges that differ.
 
 PIECE_BYTES = 1 << 20
@@ -198,7 +198,7 @@ async def clear_staging(members: Members) -> None:
             await child.rmdir(call, STAGING)
 
 
-# --- relocating (main) ------------------------------------------------------------------------------------------------
+# --- locking and committing a migration -------------------------------------------------------------------------------
 
 CLIENTS_SECONDS = 60.0
 """How long a migration waits for other clients to release their leases."""
@@ -474,8 +474,8 @@ async def _paid(members: Members) -> None:
         await pay(members)
 
 
-# --- same_files -------------------------------------------------------------------------------------------------------
-# Compare files across children. Users often copy a directory to a second disk and later pool both disks.
+# --- comparing files across children ----------------------------------------------------------------------------------
+# Users often copy a directory to a second disk and later pool both disks.
 
 
 async def have_same_bytes(members: Members, one: Translator, gfid: Gfid, other: Translator, its_gfid: Gfid) -> bool:
@@ -523,8 +523,7 @@ async def beside_known_file(members: Members, child: Translator, loc: Loc, stray
     return f"{'newer' if stray.mtime_ns > known.iatt.mtime_ns else 'older'} than the file that keeps the name"
 
 
-# --- moved ------------------------------------------------------------------------------------------------------------
-# Records and progress reporting for drain and balance.
+# --- progress of drain and balance ------------------------------------------------------------------------------------
 
 NEXT_TARGET = frozenset((errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EFBIG, errno.EIO, errno.ENOTCONN))
 """Errors from a target after which the next candidate is tried."""
