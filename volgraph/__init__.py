@@ -4,6 +4,15 @@
         await vol.write_bytes("/a", b"text")
 
 Every exported name is imported on first use, which keeps `import volgraph` fast.
+
+    opening, connecting    `open`, `connect` and their blocking variants
+    volume, vfs, copy      `Volume`: its path-based file API and tree copies
+    sync, fsspec, upath    the same API for blocking code, fsspec and universal_pathlib
+    admin                  health, heals and membership changes
+    sharing                one local volume used by several processes
+    fuse, daemon           `volgraph mount`; the background work of `volgraph keep` and `volgraph serve`
+    command, cli, demo     the command line
+    errors, text, forking  shared helpers
 """
 
 from __future__ import annotations

@@ -1,4 +1,11 @@
-"""`volgraph.connect`, and the blocking variants `connect_sync` and `open_sync`."""
+"""`volgraph.connect`, and the blocking variants `connect_sync` and `open_sync`.
+
+A volume may be opened and closed in different tasks, but only the task that opened a graph may close it. So a `Keeper`
+holds each graph open in a task of its own.
+
+A local brick belongs to one graph at a time. Connecting to the same bricks again, as a rerun notebook cell does,
+therefore returns a volume on the graph that is already open.
+"""
 
 from __future__ import annotations
 
@@ -32,11 +39,7 @@ if TYPE_CHECKING:
     from volgraph.graph import Seams
     from volgraph.volspec import Dialect, Params
 
-# --- keeper -----------------------------------------------------------------------------------------------------------
-# Keepers: tasks that hold a graph open for volumes that are opened and closed in different tasks.
-#
-# Only the task that opened a graph may close it. And a local brick belongs to one graph at a time, so connecting to the
-# same bricks again, as a rerun notebook cell does, returns a volume on the graph that is already open.
+# --- the cache of open graphs -----------------------------------------------------------------------------------------
 
 log = logging.getLogger("volgraph")
 
@@ -221,7 +224,7 @@ _inherited: list[Keeper] = []
 os.register_at_fork(after_in_child=_in_forked_child)
 
 
-# --- connecting (main) ------------------------------------------------------------------------------------------------
+# --- entry points -----------------------------------------------------------------------------------------------------
 
 
 async def connect(

@@ -26,8 +26,7 @@ from .vfs.bricks import bricks_of
 from .vfs.portal import loop_options as loop_options
 from .volume import Volume
 
-# --- fetching ---------------------------------------------------------------------------------------------------------
-# Fetching a spec from a server, or from glusterd: `gluster://HOST[:PORT]/ID`.
+# --- fetching a spec from a server or glusterd: gluster://HOST[:PORT]/ID ----------------------------------------------
 
 URL = re.compile(r"gluster://(\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9._-]+)(?::([0-9]{1,5}))?/(.+?)/*", re.DOTALL)
 PORT = 24007
@@ -113,7 +112,7 @@ def _watch(spec: Spec, host: str, port: int, key: str) -> None:
     spec.top = name
 
 
-# --- opening (main) ---------------------------------------------------------------------------------------------------
+# --- opening a volume -------------------------------------------------------------------------------------------------
 
 P = ParamSpec("P")
 

@@ -1,4 +1,7 @@
-"""Encoding and decoding the text of whole files, as the builtin `open` does."""
+"""Text helpers: file contents, human-readable sizes and suggested command lines.
+
+The text of whole files is encoded and decoded as the builtin `open` does. Command lines are quoted for a shell.
+"""
 
 from __future__ import annotations
 
@@ -35,10 +38,6 @@ def decoded(data: bytes, encoding: str | None = None, errors: str | None = None,
         return file.read()
 
 
-# --- units ------------------------------------------------------------------------------------------------------------
-# Human-readable numbers.
-
-
 def human(size: int) -> str:
     """Format a number of bytes, such as `7.5 GiB`."""
     number, unit = float(size), "B"
@@ -49,8 +48,7 @@ def human(size: int) -> str:
     return f"{number:.0f} {unit}" if unit == "B" or number >= 99.95 else f"{number:.1f} {unit}"
 
 
-# --- shell_words ------------------------------------------------------------------------------------------------------
-# Building suggested command lines, quoted for a shell.
+# --- suggested command lines ------------------------------------------------------------------------------------------
 
 _PLAIN = frozenset(string.ascii_letters + string.digits + "%+,-./:@_")
 _ESCAPES = {7: r"\a", 8: r"\b", 9: r"\t", 10: r"\n", 11: r"\v", 12: r"\f", 13: r"\r"}

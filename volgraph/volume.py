@@ -242,8 +242,7 @@ class Volume(VolumeFiles):
         return await health_of(self.graph, spec or self._caller.label or spec_words(self.graph).name)
 
 
-# --- lossy_moves ------------------------------------------------------------------------------------------------------
-# A check for a move that rename(2) allows but mv(1) refuses, because it would lose a file.
+# --- a move that rename(2) allows but mv(1) refuses, because it would lose a file -------------------------------------
 
 
 async def refuse_link_onto_its_file(volume: Volume, old: StrPath, new: StrPath) -> None:

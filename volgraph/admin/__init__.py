@@ -1,13 +1,13 @@
-"""Healing all mirrors (`cluster/afr`) of a graph.
+"""Administration of a running graph: health, heals and membership changes.
 
-- `rounds` heals, and `subtrees` asks servers to heal the mirrors behind them.
-- `decisions` applies the operator's decisions.
-- `reports` lists pending heals, with the versions of each conflict from `conflicts`.
-- `copies` reads replicas individually.
-- `came_back` lists the entries that an old disk restores.
-- `mirrored_pools` lets a mirror restore files that a pool has lost.
-- `ejecting` releases a disk.
-- `distributed` handles what the mirrors below a distribute cannot see.
+probe       status queries to the nodes
+health      the verdict on a status tree, with suggested next steps
+render      text output of that verdict
+report      pending heals and the versions of each conflict
+heal        healing every mirror (`cluster/afr`) of a graph
+subtrees    healing the mirrors behind servers
+membership  operator decisions: resolve conflicts; accept, forget or eject a replica
+pools       `cluster/unify`: consistency checks, recovery from a mirror, drain and balance
 """
 
 from .heal import OldNames, Progress, add_those_that_came_back, heal, names_only_on

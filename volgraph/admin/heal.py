@@ -416,9 +416,7 @@ async def _let_unify_heal(volume: VolumeAttributes) -> None:
                         todo.append(iatt.gfid)
 
 
-# --- came_back --------------------------------------------------------------------------------------------------------
-# Reports the entries that an old disk restores, whichever client heals them.
-#
+# --- entries restored by an old disk ----------------------------------------------------------------------------------
 # With bricks behind servers, every client heals, and none is notified of another's heals. So the entries that only the
 # old disk has are recorded before it becomes active. Those that another replica has after the heal were restored.
 

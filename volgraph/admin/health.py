@@ -34,8 +34,8 @@ from ..text import SpecWords, human, quoted
 if TYPE_CHECKING:
     from volgraph.graph import Graph
 
-# --- next_command -----------------------------------------------------------------------------------------------------
-# Expanding the abbreviated commands in status text, such as `heal --accept b`, into full command lines.
+# --- suggested commands -----------------------------------------------------------------------------------------------
+# Status text abbreviates commands, as in `heal --accept b`. These functions expand them into full command lines.
 
 
 @frozen
@@ -159,8 +159,8 @@ def _says(advice: str, command: str) -> bool:
     return re.search(rf"{re.escape(command)}(?=[ );]|$)", advice) is not None
 
 
-# --- why_down ---------------------------------------------------------------------------------------------------------
-# A one-line explanation of why a volume is down, without repeating reasons that many nodes share.
+# --- why a volume is down ---------------------------------------------------------------------------------------------
+# The explanation is one line, and does not repeat a reason that many nodes share.
 
 
 @frozen
@@ -201,7 +201,7 @@ def _in_brackets(way_back: str) -> str:
     return f" ({way_back})" if way_back else ""
 
 
-# --- health (main) ----------------------------------------------------------------------------------------------------
+# --- the verdict ------------------------------------------------------------------------------------------------------
 
 Verdict: TypeAlias = Literal["healthy", "degraded", "healing", "conflicts", "down"]
 """In order of increasing severity. If several apply, the most severe wins."""

@@ -1,4 +1,8 @@
-"""Operator decisions: which version of a conflict wins, and which replicas belong to a mirror."""
+"""Operator decisions: which version of a conflict wins, and which replicas belong to a mirror.
+
+Forgetting the only complete replica loses whatever the others lack, so `heal --forget` checks them first. Ejecting a
+replica releases its disk, which can then be removed while clients use the others.
+"""
 
 from __future__ import annotations
 
@@ -21,10 +25,7 @@ if TYPE_CHECKING:
     from volgraph.translators.cluster.afr.reconcile.policy import Policy
     from volgraph.translators.cluster.unify import Unify
 
-# --- remaining --------------------------------------------------------------------------------------------------------
-# What a mirror would lack without one of its replicas.
-#
-# Forgetting the only complete replica loses whatever the others lack, so `heal --forget` checks them first.
+# --- what a mirror would lack without a replica -----------------------------------------------------------------------
 
 
 @frozen
@@ -72,7 +73,7 @@ async def remaining(graph: Graph, afr: Afr, name: str) -> Remaining:
     return Remaining(incomplete={copy: sorted(paths) for copy, paths in incomplete.items()})
 
 
-# --- decisions (main) -------------------------------------------------------------------------------------------------
+# --- resolve, accept and forget ---------------------------------------------------------------------------------------
 
 PATHS_SHOWN = 3
 ONLY_FORMER_DISK = "would be used without changes that only the former disk of"
@@ -291,8 +292,7 @@ def unknown(what: str, name: str, known: Collection[str], cluster: str = "cluste
     return OSError(errno.EINVAL, f"no {cluster} has a {what} '{name}': {names}")
 
 
-# --- ejecting ---------------------------------------------------------------------------------------------------------
-# Releasing one replica's disk, so that it can be removed while clients use the others.
+# --- eject ------------------------------------------------------------------------------------------------------------
 
 
 async def eject(graph: Graph, name: str, undo: bool = False) -> list[str]:

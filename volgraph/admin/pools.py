@@ -1,4 +1,7 @@
-"""Checking a `cluster/unify` for entries on which its namespace and its children disagree."""
+"""Maintenance of a `cluster/unify` (a pool): recovery from a mirror, consistency checks and file migration.
+
+A check finds the entries on which the pool's namespace and its children disagree.
+"""
 
 from __future__ import annotations
 
@@ -20,9 +23,7 @@ if TYPE_CHECKING:
     from volgraph.translators.cluster.unify import Unify
     from volgraph.translators.cluster.unify.maintenance.fsck import Finding
 
-# --- mirrored_pools ---------------------------------------------------------------------------------------------------
-# Recovery for a `cluster/unify` (a pool) that is one replica of a mirror.
-#
+# --- recovery of a pool that is one replica of a mirror ---------------------------------------------------------------
 # When the pool loses a disk, another replica may still have the files. But their entries stay in the pool's namespace
 # and prevent the mirror from copying them back. So an entry is removed if another replica has the file, and a full
 # comparison then restores it like a file that was deleted out of band.
@@ -85,7 +86,7 @@ async def _spares(afr: Afr, copies: Sequence[int], gfid: Gfid, loc: Loc) -> dict
     return found
 
 
-# --- unified (main) ---------------------------------------------------------------------------------------------------
+# --- consistency checks -----------------------------------------------------------------------------------------------
 
 
 async def not_entered(graph: Graph, mirror: str, healed: Iterable[HealItem]) -> list[HealItem]:
@@ -139,8 +140,7 @@ async def look_over(
     ]
 
 
-# --- moves ------------------------------------------------------------------------------------------------------------
-# Migrating files between the children of a `cluster/unify`.
+# --- migration between children ---------------------------------------------------------------------------------------
 
 if TYPE_CHECKING:
     from volgraph.translators import Unify

@@ -24,8 +24,7 @@ from . import versions_kept, waiting
 if TYPE_CHECKING:
     from volgraph.translators.cluster.afr import Afr
 
-# --- advice -----------------------------------------------------------------------------------------------------------
-# Advice for the operator about mirrors and GlusterFS volumes.
+# --- advice about mirrors and GlusterFS volumes -----------------------------------------------------------------------
 
 ADVICE_SECONDS = 5.0
 NO_SUCH_KEY = "user.volgraph-nothing"
@@ -77,7 +76,7 @@ async def advice_of_cluster(watch: Translator) -> str:
     return f"read-only (to allow changes: {option}; or features.worm, if that is on)" if bricks else ""
 
 
-# --- probing (main) ---------------------------------------------------------------------------------------------------
+# --- probes -----------------------------------------------------------------------------------------------------------
 
 PROBE_SECONDS = 5.0
 

@@ -1,4 +1,10 @@
-"""Read-only reports of pending heals, with paths and the versions of each conflict."""
+"""Reports of pending heals, with paths and the versions of each conflict.
+
+Building a report reads each replica directly, and skips any replica or directory that cannot be read. A lookup through
+the volume would record what it finds, and fails where replicas have different objects under one name.
+
+Reports are read-only. The exception in this module is `keep_hidden_files`, a heal step that renames files.
+"""
 
 from __future__ import annotations
 
@@ -42,11 +48,7 @@ if TYPE_CHECKING:
     from volgraph.translators.cluster.afr.report import Conflict, HealItem
     from volgraph.translators.cluster.distribute.members import Children
 
-# --- copies -----------------------------------------------------------------------------------------------------------
-# Reading replicas individually.
-#
-# A lookup through the volume would record what it finds, and fails where replicas have different objects under one
-# name. These functions read each replica directly, and skip any replica or directory that cannot be read.
+# --- reading individual replicas --------------------------------------------------------------------------------------
 
 LOOKED_AT_MAX = 10_000
 
@@ -158,9 +160,7 @@ async def _visit(copy: Translator, top: Gfid, above: bytes, visit: Callable[[byt
                 todo.append((iatt.gfid, below))
 
 
-# --- conflicts --------------------------------------------------------------------------------------------------------
-# Read-only detection of a mirror's conflicts.
-#
+# --- conflict detection -----------------------------------------------------------------------------------------------
 # A conflict over a directory entry, attributes or a symlink target may leave no pending counter, so every directory and
 # symlink is read on every replica. File contents are not read. Listings include owner and mode but not extended
 # attributes, which are compared only where a scrub has recorded a conflict or the operator asks.
@@ -386,9 +386,7 @@ class Survey:
         return await _other_targets(self.afr, copies) or next(filter(None, differences), "")
 
 
-# --- distributed ------------------------------------------------------------------------------------------------------
-# Heal steps for `cluster/distribute`.
-#
+# --- heal steps for cluster/distribute --------------------------------------------------------------------------------
 # Each mirror below a distribute sees only its own entries. It cannot know that another mirror has a different file
 # under the same name, or that an empty file is a link to another mirror.
 
@@ -468,7 +466,7 @@ async def leads_to(copy: Translator, at: Loc) -> str:
     return ""
 
 
-# --- reports (main) ---------------------------------------------------------------------------------------------------
+# --- reports ----------------------------------------------------------------------------------------------------------
 
 
 def mirrors_up(graph: Graph) -> list[Afr]:

@@ -1,7 +1,13 @@
 """The subcommands, in the order of `volgraph --help`. Each command's module declares its arguments in `register`.
 
-The other modules are shared: `arguments` parses the command line, `specs` opens the specs it names, `running` starts
-the event loop, and `screen` prints. `type_facts` and `pages` describe translator types.
+The other modules support the commands:
+
+    startup      garbage collector and standard streams
+    parser       argument parsers with one-line errors
+    common       the event loop, shared arguments, opening specs, output and hints
+    heal_output  text, JSON and progress output of `heal`
+    new_program  templates for `new --program`
+    pages        descriptions and reference pages of translator types
 """
 
 from typing import NamedTuple

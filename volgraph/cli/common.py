@@ -1,4 +1,8 @@
-"""Running a command's coroutine until it returns or a signal stops it."""
+"""Code shared by the commands: the event loop, common arguments, opening specs, output and hints.
+
+A command's coroutine runs until it returns or a signal stops it. Output is drawn with rich on a terminal if that is
+installed, and is plain text otherwise.
+"""
 
 from __future__ import annotations
 
@@ -79,9 +83,6 @@ async def _until_signal(work: Callable[..., Awaitable[Any]], *args: object) -> A
     raise EndedBySignal(received[0])
 
 
-# --- arguments --------------------------------------------------------------------------------------------------------
-# Arguments shared by many commands: `SPEC:/path`, and the options that control how a spec is read.
-
 WAIT_SECONDS = 10.0
 
 
@@ -89,7 +90,7 @@ class Usage(Exception):
     """An invalid command line. The message says what to run instead."""
 
 
-# --- SPEC:/path ------------------------------------------------------------------------------------------------------
+# --- SPEC:/path arguments ---------------------------------------------------------------------------------------------
 
 
 @frozen
@@ -190,7 +191,7 @@ def require_spec_first(command: str, spec: str, other: str) -> None:
         raise Usage(f"{command}: the spec comes first: write volgraph {command} {quoted(other)} {quoted(spec)}")
 
 
-# --- commands and their options --------------------------------------------------------------------------------------
+# --- subcommands and shared options -----------------------------------------------------------------------------------
 
 
 def add_command(commands: Any, name: str, description: str = "") -> argparse.ArgumentParser:
@@ -276,8 +277,7 @@ def seconds(text: str) -> float:
     return number
 
 
-# --- specs ------------------------------------------------------------------------------------------------------------
-# Reading, linking and opening the specs that a command line names.
+# --- reading, linking and opening specs -------------------------------------------------------------------------------
 
 
 def params(args: argparse.Namespace) -> dict[str, str]:
@@ -385,8 +385,7 @@ async def volumes(args: argparse.Namespace) -> AsyncIterator[Callable[[str], Awa
         yield volume_of
 
 
-# --- screen -----------------------------------------------------------------------------------------------------------
-# Human-readable output: drawn with rich on a terminal if that is installed, otherwise plain text.
+# --- output -----------------------------------------------------------------------------------------------------------
 
 NODE_MATTERS = (errno.ENOTCONN, errno.EIO, errno.ENOSPC)
 """Errors that are printed with the node that raised them, so that the user knows where to look."""
@@ -491,8 +490,7 @@ def at_work(title: str, elsewhere: Callable[[str], None] = lambda text: None) ->
         yield lambda text: shown.update(task, description=printable(f"{title}: {text}"))
 
 
-# --- summaries --------------------------------------------------------------------------------------------------------
-# Summaries of many objects as counts per directory.
+# --- counts per directory ---------------------------------------------------------------------------------------------
 
 FOLDERS_SHOWN = 20
 """With more directories than this, the deepest are merged into their parents."""
@@ -519,8 +517,8 @@ class ByFolder:
             yield printable(f"{self._title:11}  {count:,} more in {folder}{about}")
 
 
-# --- missing_paths ----------------------------------------------------------------------------------------------------
-# Hints for a missing path: a similar one that exists, or the directory to create first.
+# --- hints for a missing path -----------------------------------------------------------------------------------------
+# A hint names a similar path that exists, or the directory to create first.
 
 NOT_MADE = "No such directory (mkdir makes it)"
 NOT_MADE_ABOVE = "The directory above it does not exist (mkdir -p makes it)"
@@ -592,8 +590,8 @@ def _plain(name: str) -> str:
     return "".join(char for char in normalize("NFKD", name) if not combining(char)).casefold()
 
 
-# --- new_mirror -------------------------------------------------------------------------------------------------------
-# A warning for a newly initialised mirror, since the disks of an existing one may just be unmounted.
+# --- warning about a newly initialised mirror -------------------------------------------------------------------------
+# The disks of an existing mirror may just be unmounted.
 
 
 async def warn_if_new(graph: Graph, spec: str) -> None:
@@ -617,8 +615,8 @@ async def warn_if_new(graph: Graph, spec: str) -> None:
         )
 
 
-# --- strange_owners ---------------------------------------------------------------------------------------------------
-# Hints for brick files that an unprivileged user cannot heal because another user, such as root, owns them.
+# --- hints for brick files of another user ----------------------------------------------------------------------------
+# An unprivileged user cannot heal files that another user, such as root, owns.
 
 REFUSED = (os.strerror(errno.EPERM), os.strerror(errno.EACCES))
 

@@ -48,8 +48,8 @@ from .common import (
 )
 from .files import is_directory, last_name
 
-# --- one_copy ---------------------------------------------------------------------------------------------------------
-# The source of `cp --copy`: one replica, read without the mirror that would refuse an incomplete file.
+# --- --copy: reading one replica --------------------------------------------------------------------------------------
+# The replica is read without its mirror, which would refuse an incomplete file.
 
 
 def marks_of_parts(graph: Graph, copy: str) -> list[str]:
@@ -92,7 +92,7 @@ class OneCopy(VolumeTree):
         return False
 
 
-# --- cp (main) --------------------------------------------------------------------------------------------------------
+# --- the command ------------------------------------------------------------------------------------------------------
 
 
 def register(commands: Any) -> None:

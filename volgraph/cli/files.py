@@ -102,7 +102,7 @@ async def at_each(args: argparse.Namespace, parse: Callable[[str], VolumePath], 
     return status
 
 
-# --- listing ---------------------------------------------------------------------------------------------------------
+# --- ls, tree ---------------------------------------------------------------------------------------------------------
 
 
 async def ls(args: argparse.Namespace, volume: Volume, where: VolumePath) -> None:
@@ -195,7 +195,7 @@ async def _entries(volume: Volume, path: str) -> tuple[list[DirEntry[str]], OSEr
     return found, None
 
 
-# --- one file --------------------------------------------------------------------------------------------------------
+# --- cat, stat --------------------------------------------------------------------------------------------------------
 
 
 async def cat(args: argparse.Namespace, volume: Volume, where: VolumePath) -> None:
@@ -225,7 +225,7 @@ def when(seconds: int) -> str:
         return f"@{seconds}"
 
 
-# --- making, moving, removing ----------------------------------------------------------------------------------------
+# --- mkdir, rm, mv ----------------------------------------------------------------------------------------------------
 
 
 async def mkdir(args: argparse.Namespace, volume: Volume, where: VolumePath) -> None:

@@ -79,8 +79,7 @@ if TYPE_CHECKING:
     from volgraph.translators.cluster.afr import HealItem, HealReport
     from volgraph.translators.cluster.unify.maintenance.fsck import Finding
 
-# --- heal_forget ------------------------------------------------------------------------------------------------------
-# `heal --forget`: permanently give up a mirror's replica or a unify's disk.
+# --- --forget: permanently remove a mirror's replica or a unify's disk ------------------------------------------------
 
 
 async def latest(graph: Graph) -> str:
@@ -145,8 +144,7 @@ def _refused(name: str, left: Remaining, spec: SpecWords) -> OSError:
     )
 
 
-# --- kept_versions ----------------------------------------------------------------------------------------------------
-# heal --versions: list the conflict copies that heals have saved, with commands to remove or restore them.
+# --- --versions: list conflict copies, with commands to remove or restore them ----------------------------------------
 
 WITHOUT_FILE = "without a file and perhaps the only copy"
 
@@ -293,8 +291,7 @@ async def _below(volume: Volume, path: str) -> Sequence[tuple[str, os.stat_resul
     return sorted(found, key=lambda each: each[0])
 
 
-# --- lost_files -------------------------------------------------------------------------------------------------------
-# heal --lost: list the files of a `cluster/unify` that no disk has any more, and remove their entries.
+# --- --lost: list or discard a unify's files that no disk has any more ------------------------------------------------
 
 
 async def lost_files(args: argparse.Namespace, where: VolumePath) -> int:
@@ -317,7 +314,7 @@ async def lost_files(args: argparse.Namespace, where: VolumePath) -> int:
     return int(bool(missing) or any(each.kind == "failed" for each in found))
 
 
-# --- heal (main) ------------------------------------------------------------------------------------------------------
+# --- the command ------------------------------------------------------------------------------------------------------
 
 ABOUT = (
     "The output has a line for each object. `healed`: all copies are equal now. `pending`: a copy is away; heal again"

@@ -1,4 +1,7 @@
-"""The text output of `volgraph heal`: one line per object, and the commands that resolve each conflict."""
+"""The output of `volgraph heal`: text, JSON and the progress line.
+
+The text has one line per object, or per finding of a `cluster/unify`, and the commands that resolve each problem.
+"""
 
 from __future__ import annotations
 
@@ -225,8 +228,7 @@ def _of_many(group: Sequence[ConflictAt]) -> str:
     return f"{'files' if kinds == {'file'} else 'names'} {OF_MANY[start]}{reason.removeprefix(start)}"
 
 
-# --- heal_json --------------------------------------------------------------------------------------------------------
-# The output of `volgraph heal --format json`.
+# --- --format json ----------------------------------------------------------------------------------------------------
 
 
 def report_as_json(
@@ -265,8 +267,8 @@ def _conflict(conflict: Conflict) -> dict[str, Any]:
     return {"reason": conflict.reason, "name": os.fsdecode(conflict.name), "versions": versions}
 
 
-# --- heal_progress ----------------------------------------------------------------------------------------------------
-# The progress line of a heal: `42 %, 1,234 of 2,900, 18.3 MiB/s, 3 min left`.
+# --- progress ---------------------------------------------------------------------------------------------------------
+# For example: `42 %, 1,234 of 2,900, 18.3 MiB/s, 3 min left`.
 
 LINE_SECONDS = 60.0
 LOOKED_BACK = 20
@@ -332,8 +334,7 @@ def progress_line(progress: HealProgress, speed: float) -> str:
     return ", ".join(words)
 
 
-# --- found_lines ------------------------------------------------------------------------------------------------------
-# The output of `volgraph heal` for a `cluster/unify`: one line per finding, and the commands that fix them.
+# --- findings of a cluster/unify --------------------------------------------------------------------------------------
 
 
 def found_lines(found: Sequence[Finding], spec: SpecWords, path: str = "/", limit: float = math.inf) -> Iterator[str]:

@@ -17,9 +17,7 @@ from ..fuse import CACHE_SECONDS
 from .common import add_command, add_spec_options, require_spec_first, run, seconds, spec_options_of
 from .parser import close_to
 
-# --- mount_options ----------------------------------------------------------------------------------------------------
-# `volgraph mount -o ro,cache=5`: mount options in the syntax of mount(8).
-#
+# --- -o: options in the syntax of mount(8), such as ro,cache=5 --------------------------------------------------------
 # Options accumulate over repeated `-o`, and the later of two opposites wins. An unknown option is refused, because a
 # misspelt `ro` would allow writes.
 
@@ -71,7 +69,7 @@ def apply_options(args: argparse.Namespace) -> None:
             print(f"warning: mount option {name} is not supported and has no effect", file=sys.stderr)
 
 
-# --- mount (main) -----------------------------------------------------------------------------------------------------
+# --- the command ------------------------------------------------------------------------------------------------------
 
 STAYS_SECONDS = 0.5
 """How long a background mount must survive before the command reports success.

@@ -1,6 +1,8 @@
-"""Markdown reference pages for translator types. To regenerate those of all built-in types:
+"""Descriptions of translator types, for `volgraph explain` and the Markdown reference pages.
 
-python -m volgraph.cli.pages docs/translators
+To regenerate the pages of all built-in types:
+
+    python -m volgraph.cli.pages docs/translators
 """
 
 from __future__ import annotations
@@ -17,8 +19,7 @@ import attrs
 
 from volgraph.graph import FOPS, Option, Translator, Types, options_of
 
-# --- type_facts -------------------------------------------------------------------------------------------------------
-# Descriptions of a translator type, for `volgraph explain` and the pages in docs/translators.
+# --- descriptions -----------------------------------------------------------------------------------------------------
 
 
 def summary_of(cls: type[Translator]) -> str:
@@ -68,7 +69,7 @@ def default_of(option: Option) -> str:
     return "" if value is None or value == {} else str(value)
 
 
-# --- pages (main) -----------------------------------------------------------------------------------------------------
+# --- the page of one type ---------------------------------------------------------------------------------------------
 
 EXAMPLE = re.compile(r"(?:^[ ]*volume \S+\n(?:.*\n)*?[ ]*end-volume[ ]*\n?)+", re.MULTILINE)
 INDEX = "README.md"

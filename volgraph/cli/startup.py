@@ -1,7 +1,9 @@
-"""Pausing the garbage collector for short commands.
+"""Process setup for the command line: the garbage collector and the standard streams.
 
-The collector scans new objects repeatedly during imports, and twice at exit. That takes a tenth of a short command's
-time and frees almost nothing.
+Keep the imports light: this module is also loaded for `--help`.
+
+The collector is paused for short commands. It would scan new objects repeatedly during imports, and twice at exit. That
+takes a tenth of a short command's time and frees almost nothing.
 """
 
 from __future__ import annotations
@@ -29,10 +31,6 @@ def resume() -> None:
     if not gc.isenabled():
         gc.freeze()
         gc.enable()
-
-
-# --- streams ----------------------------------------------------------------------------------------------------------
-# Setup of the standard streams. Keep the imports light: this module is also loaded for `--help`.
 
 
 def open_streams() -> None:

@@ -1,7 +1,7 @@
 """Copy files and trees into a volume, out of it, or between volumes, like `cp -a`.
 
-`Copy` implements the algorithm. `Tree` is the interface of a source or target, implemented by `LocalTree` for the local
-file system and by `VolumeTree` for a volume.
+    copy   `Copy`, the algorithm
+    trees  `Tree`, the interface of a source or target, implemented by `LocalTree` and `VolumeTree`
 
 The names are imported lazily: every `Volume` can copy trees, but few do.
 """

@@ -5,7 +5,7 @@ fifos, sockets and devices. When run as root, it also preserves owners.
 
 Copying a file may fail midway. A file that the copy created is then removed, because a partial file looks complete
 under its name. A file that already existed is left incomplete, and the error says so. It is not touched if the new
-contents are known not to fit (see `room`).
+contents are known not to fit (see `require_room`).
 
 If the source or target is remote, the new small files of a directory are copied concurrently. A file that replaces
 another is always copied on its own, as other files could otherwise use up the space that was checked for it.

@@ -1,8 +1,10 @@
-"""Check that there is enough free space to replace a file.
+"""The sources and targets of a copy: the `Tree` interface, for the local file system and for volumes.
 
-The old file is truncated and overwritten in place, so that its hard links and open descriptors see the new contents. If
-the disk then filled up, both versions would be lost. So a copy that cannot fit is refused in advance. If in doubt, it
-is attempted.
+Paths are str; names that are not text go through `os.fsdecode`.
+
+A file is replaced by truncating and overwriting it in place, so that its hard links and open descriptors see the new
+contents. If the disk then filled up, both versions would be lost. So a copy that cannot fit is refused in advance. If
+in doubt, it is attempted.
 """
 
 from __future__ import annotations
@@ -83,8 +85,7 @@ def no_room(name: str, lacking: float) -> OSError:
     return OSError(errno.ENOSPC, f"{os.strerror(errno.ENOSPC)} ({advice})", name)
 
 
-# --- trees ------------------------------------------------------------------------------------------------------------
-# The interface of a copy's source and target. Paths are str; names that are not text go through `os.fsdecode`.
+# --- the interface ----------------------------------------------------------------------------------------------------
 
 Identity = tuple[int, int]
 """The st_dev and st_ino of an object. st_dev is 0 in a volume, so a volume's object never matches a local one."""
@@ -184,8 +185,7 @@ class Tree(Protocol):
         ...
 
 
-# --- attributes -------------------------------------------------------------------------------------------------------
-# The owner, mode and xattrs that a copy preserves.
+# --- preserved owner, mode and xattrs ---------------------------------------------------------------------------------
 
 NO_HOLES = frozenset((errno.EINVAL, errno.EOPNOTSUPP, errno.ENOSYS))
 """Errors that mean the source cannot report the holes of a file."""
@@ -242,8 +242,7 @@ def ignoring_refused_xattrs() -> Iterator[None]:
             raise
 
 
-# --- local_tree -------------------------------------------------------------------------------------------------------
-# The local file system as the source or target of a copy.
+# --- the local file system --------------------------------------------------------------------------------------------
 
 
 @define
@@ -458,8 +457,7 @@ def naming(path: str) -> Iterator[None]:
         raise
 
 
-# --- volume_tree ------------------------------------------------------------------------------------------------------
-# A volume as the source or target of a copy.
+# --- volumes ----------------------------------------------------------------------------------------------------------
 
 READ, WRITE, NEW = Mode.parse("rb"), Mode.parse("wb"), Mode.parse("xb")
 OVER = Mode(readable=False, writable=True, create=True, exclusive=False, truncate=False, append=False)

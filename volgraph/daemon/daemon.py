@@ -1,4 +1,7 @@
-"""Healing and event reporting for an open graph."""
+"""The daemon tasks of an open graph: healing, state events, systemd notifications and idle shutdown.
+
+`kept` runs the tasks that a `Plan` selects. Mounts also use the state events.
+"""
 
 from __future__ import annotations
 
@@ -24,8 +27,7 @@ from .schedule import Scrubs, look_for_stale_copies
 if TYPE_CHECKING:
     from volgraph.translators.cluster.afr import Afr
 
-# --- states -----------------------------------------------------------------------------------------------------------
-# Events for a volume that goes down or comes back, and for quarantined replicas.
+# --- state events: volume down or up, replica quarantined -------------------------------------------------------------
 
 ACCEPTING_SECONDS = 1.0
 """The delay before reporting a quarantine. A new disk is quarantined briefly during `heal --accept`."""
@@ -74,8 +76,7 @@ def _ways_back(top: Translator) -> list[str]:
     return [f"{way} and start this program again" if way.endswith(IN_SPEC) else way for way in ways]
 
 
-# --- systemd ----------------------------------------------------------------------------------------------------------
-# Status notifications to the service manager; see sd_notify(3).
+# --- service manager notifications; see sd_notify(3) ------------------------------------------------------------------
 
 
 class ServiceManager:
@@ -106,7 +107,7 @@ class ServiceManager:
             sender.sendto(message.encode(errors="replace"), address)
 
 
-# --- keep (main) ------------------------------------------------------------------------------------------------------
+# --- running the tasks ------------------------------------------------------------------------------------------------
 
 log = logging.getLogger("volgraph")
 
@@ -193,8 +194,7 @@ def _status(graph: Graph, mirrors: Sequence[Afr]) -> str:
     return f"{graph.top.name} is {graph.top.state.value}" + (f", without {', '.join(missing)}" if missing else "")
 
 
-# --- idle -------------------------------------------------------------------------------------------------------------
-# Idle shutdown for a process that was started only to serve clients.
+# --- idle shutdown of a process that was started only to serve clients ------------------------------------------------
 
 LOOKS = 10
 """The number of checks for clients per idle period."""

@@ -1,5 +1,7 @@
 """Events: records of the `volgraph` logger that carry structured fields in `record.facts`.
 
+Each event is one record, so the terminal, a log file and `--on-event` all report the same.
+
 | event | facts |
 |---|---|
 | lost | mirror, copy, reason |
@@ -110,7 +112,7 @@ def logging_to_stderr() -> AbstractContextManager[None]:
     return heard_by(handler, logging.getLogger())
 
 
-# --- on_event ---------------------------------------------------------------------------------------------------------
+# --- --on-event -------------------------------------------------------------------------------------------------------
 # Runs the operator's command for each event, for example to send mail or show a desktop notification.
 #
 # The event's fields are passed as environment variables, so a file name never appears on a command line where a shell
@@ -174,8 +176,8 @@ class OnEvent(logging.Handler):
             log.warning("the command for events, %s, %s", self._command[0], trouble)
 
 
-# --- heals ------------------------------------------------------------------------------------------------------------
-# Events for what a graph's healers did and what they left for the operator. Each is reported once.
+# --- heal events ------------------------------------------------------------------------------------------------------
+# These report what a graph's healers did and what they left for the operator. Each is reported once.
 
 REST_SECONDS, TOGETHER_SECONDS = 1.0, 60.0
 """Heals are reported in a batch once the healer has been idle for the first duration, or busy for the second."""

@@ -1,7 +1,7 @@
-"""Periodic scrubs: byte-for-byte comparison of all replicas, since a disk can lose or corrupt data silently.
+"""When the daemon heals: periodic scrubs, and triggers for stale replicas.
 
-A scrub may take days. Its position and completion time are stored on the bricks, so a restarted process keeps to the
-same schedule.
+A scrub is a throttled byte-for-byte comparison of all replicas, since a disk can lose or corrupt data silently. It may
+take days. Its position and completion time are stored on the bricks, so a restarted process keeps to the same schedule.
 """
 
 from __future__ import annotations
@@ -90,9 +90,7 @@ class Scrubs:
             await self.afr.graph.next_change()
 
 
-# --- staleness --------------------------------------------------------------------------------------------------------
-# Triggers heals that nothing else would start.
-#
+# --- heal triggers ----------------------------------------------------------------------------------------------------
 # A healer wakes by itself when a child comes back, and when a child misses one of this client's changes. But other
 # clients may use the same bricks. If a replica misses one of their changes and they exit before healing it, the file
 # would stay under-replicated.
@@ -215,8 +213,7 @@ async def _free_bytes(brick: Translator) -> int:
     return 0
 
 
-# --- unhurried --------------------------------------------------------------------------------------------------------
-# Throttling for background scrubs.
+# --- scrub throttling -------------------------------------------------------------------------------------------------
 
 SHARE = 5
 """A scrub works 1/SHARE of the time, so that clients barely notice it."""

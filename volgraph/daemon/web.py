@@ -1,4 +1,7 @@
-"""A minimal HTTP server for read-only pages. It supports GET and HEAD, with one request per connection.
+"""The status page of a volume, its JSON and Prometheus forms, and the minimal HTTP server behind them.
+
+`/` serves `browser/index.html`, whose script polls `/health.json` and renders it. `/metrics` is for Prometheus. The
+server is read-only: it supports GET and HEAD, with one request per connection.
 
 To prevent DNS rebinding, the Host header must be an IP address, `localhost` or the name configured for this server. Any
 client that reaches the port may read, but another site's page must not. Such a site could point its own name at this
@@ -193,8 +196,7 @@ def _read(head: str) -> tuple[str, str, str]:
     return words[0], words[1].partition("?")[0], hosts[0]
 
 
-# --- latest -----------------------------------------------------------------------------------------------------------
-# A cache for an expensive result that many callers poll.
+# --- a cache for an expensive result that many callers poll -----------------------------------------------------------
 
 R = TypeVar("R")
 
@@ -249,8 +251,7 @@ class Latest(Generic[R]):
         self._old_at = min(self._old_at, now() + max(FRESH_SECONDS, SHARE * (now() - began)))
 
 
-# --- metrics ----------------------------------------------------------------------------------------------------------
-# A volume's status in the Prometheus text format.
+# --- metrics in the Prometheus text format ----------------------------------------------------------------------------
 
 OF_NODES: dict[str, tuple[str, Callable[[NodeStatus], float | None]]] = {
     "volgraph_up": (
@@ -299,10 +300,7 @@ def _escaped(text: str) -> str:
     return text.replace("\\", r"\\").replace('"', r"\"").replace("\n", r"\n")
 
 
-# --- page -------------------------------------------------------------------------------------------------------------
-# The status page of a volume, and its machine-readable forms.
-#
-# `/` serves `browser/index.html`, whose script polls `/health.json` and renders it. `/metrics` is for Prometheus.
+# --- the status page --------------------------------------------------------------------------------------------------
 
 Answers: TypeAlias = "tuple[dict[str, Waiting], dict[str, Probe]]"
 """The heal backlog and the probe results, by node name."""

@@ -1,4 +1,13 @@
-"""The fsspec protocols `volgraph://` and `gluster://`."""
+"""The fsspec protocols `volgraph://` and `gluster://`.
+
+filesystem   `VolumeFileSystem`
+names        its namespace operations, and dispatch to the volume's event loop
+files        open files
+transaction  `with fs.transaction:`
+urls         URLs, paths and storage options
+volumes      the open volume that file systems share
+workarounds  stack inspection for fsspec, dask and pyarrow; deferred signals
+"""
 
 from .filesystem import VolumeFileSystem
 

@@ -1,4 +1,7 @@
-"""The namespace operations of the fsspec file system: path expansion, mkdir, copy, move and remove."""
+"""The namespace operations of the fsspec file system: path expansion, mkdir, copy, move and remove.
+
+Calls from other event loops and from threads are dispatched to the volume's event loop.
+"""
 
 from __future__ import annotations
 
@@ -34,8 +37,7 @@ from .urls import copied_to, looks_like_a_pattern, only_stars, outermost, refuse
 if TYPE_CHECKING:
     from .filesystem import VolumeFileSystem
 
-# --- fsspec_calls -----------------------------------------------------------------------------------------------------
-# Dispatching file system calls to the volume's event loop, from other loops and from threads.
+# --- dispatch to the volume's event loop ------------------------------------------------------------------------------
 
 M = TypeVar("M", bound=Callable[..., Coroutine[Any, Any, Any]])
 C = TypeVar("C", bound=type[AbstractFileSystem])
@@ -98,7 +100,7 @@ def blocking_twin(name: str, usual: Callable[..., Any]) -> Callable[..., Any]:
     return call
 
 
-# --- fsspec_names (main) ----------------------------------------------------------------------------------------------
+# --- namespace operations ---------------------------------------------------------------------------------------------
 
 ONLY_A_STAR = "No such file or directory (only * makes a removal a pattern; else write fs.rm(fs.glob(pattern)))"
 
@@ -370,9 +372,7 @@ def _goes_into(source: str, target: str, is_directory: bool) -> bool:
     return (is_directory or target.endswith("/")) and not source.endswith("/")
 
 
-# --- fsspec_order -----------------------------------------------------------------------------------------------------
-# Ordering of copies that share a path.
-#
+# --- ordering of copies that share a path -----------------------------------------------------------------------------
 # fsspec runs the copies of a list concurrently. Without ordering, `cp(["1", "0"], ["2", "1"])` would truncate `1` while
 # it is being read, and two sources for one target would be interleaved.
 

@@ -32,8 +32,8 @@ from .files import Held, close_whole, hidden_beside
 from .volumes import SharedVolume
 from .workarounds import Owner, ctrl_c_put_off, stack_of, waiting_for_this_thread
 
-# --- fsspec_removed ---------------------------------------------------------------------------------------------------
-# Undo records for what a transaction removes or moves. A removed entry is hidden in its directory until the end.
+# --- undo records for removals and moves ------------------------------------------------------------------------------
+# A removed entry is hidden in its directory until the transaction ends.
 
 
 class Removed:
@@ -121,8 +121,7 @@ class Moved(Removed):
             super()._put_back(old, new)
 
 
-# --- fsspec_pending ---------------------------------------------------------------------------------------------------
-# The uncommitted changes of a transaction and its nested blocks, by path.
+# --- uncommitted changes of a transaction and its nested blocks, by path ----------------------------------------------
 
 
 class Pending:
@@ -192,8 +191,8 @@ def _is_below(path: str, top: str) -> bool:
     return path.startswith(os.path.join(top, ""))
 
 
-# --- fsspec_rollback --------------------------------------------------------------------------------------------------
-# Transaction rollback. Whatever cannot be undone is reported with a recovery command and retried later.
+# --- rollback ---------------------------------------------------------------------------------------------------------
+# Whatever cannot be undone is reported with a recovery command and retried later.
 
 Change: TypeAlias = Held | Removed
 
@@ -294,7 +293,7 @@ def _ways_back(removed: Removed) -> Iterator[str]:
         yield f"  {path} stays {state}; to get it back: {moving(removed.temp, path)}"
 
 
-# --- fsspec_transactions (main) ---------------------------------------------------------------------------------------
+# --- transactions -----------------------------------------------------------------------------------------------------
 
 TOO_LATE = (
     "Is changed for a transaction that has ended: wait for this work inside the block, or start it outside of the block"

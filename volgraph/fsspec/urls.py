@@ -1,4 +1,4 @@
-"""URLs and paths of the fsspec filesystem."""
+"""URLs, paths and storage options of the fsspec file system."""
 
 from __future__ import annotations
 
@@ -124,9 +124,7 @@ def refuse_loss(sources: list[str], targets: list[str]) -> None:
         taken.add(new)
 
 
-# --- fsspec_options ---------------------------------------------------------------------------------------------------
-# Type conversion for the storage options of the fsspec file system.
-#
+# --- storage options --------------------------------------------------------------------------------------------------
 # fsspec's configuration files give every option as a string, so strings are parsed where that is unambiguous.
 
 

@@ -1,6 +1,7 @@
-"""Arguments that fsspec and dask receive from the application, but do not pass on to the filesystem.
+"""Workarounds for what fsspec, dask and pyarrow do not pass on to a file system.
 
-They can only be read from the caller's stack frame.
+Some of the application's arguments, and the thread or task on whose behalf a call runs, can only be read from stack
+frames. This module also defers termination signals while a transaction ends.
 """
 
 from __future__ import annotations
@@ -25,8 +26,7 @@ from volgraph.graph.runtime.futures import running_loop
 from ..errors import TRIES_MAX
 from .urls import flag
 
-# --- fsspec_owners ----------------------------------------------------------------------------------------------------
-# The owner of a transaction: the thread or task that began it.
+# --- the thread or task that began a transaction ----------------------------------------------------------------------
 
 
 def stack_of(frame: FrameType | None) -> list[FrameType]:
@@ -70,7 +70,7 @@ class Owner:
         return self.runs_in(threading.get_ident(), sys._getframe(1))
 
 
-# --- fsspec_callers (main) --------------------------------------------------------------------------------------------
+# --- arguments given to fsspec and dask -------------------------------------------------------------------------------
 
 CALLERS = 3
 """The number of stack frames searched. Calls further up concern another file."""
@@ -136,9 +136,7 @@ def _arguments(function: Callable[..., Any]) -> dict[str, Any]:
     return {}
 
 
-# --- fsspec_pyarrow ---------------------------------------------------------------------------------------------------
-# pyarrow support: attributing its worker threads to a caller, and consistent listings.
-#
+# --- pyarrow: worker threads and consistent listings ------------------------------------------------------------------
 # pyarrow writes a dataset from native threads, which have no context variables. The only link to the thread that waits
 # for them is the handler object that pyarrow wraps around the file system.
 
@@ -188,8 +186,7 @@ def of_one_folder_for_pyarrow(find: Callable[..., Any]) -> Callable[..., Any]:
     return found
 
 
-# --- fsspec_interrupts ------------------------------------------------------------------------------------------------
-# Deferring Ctrl-C and other termination signals while a transaction ends.
+# --- deferred signals -------------------------------------------------------------------------------------------------
 
 ENDING = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 

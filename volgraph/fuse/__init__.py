@@ -2,18 +2,14 @@
 
 Suggested reading order:
 
-    mount                   mounts and unmounts a volume
-    usable_directory, mount_points, mount_calls, signs_of_life   helpers for mounting
-    background, users       helpers for the commands only
-    health                  `volgraph status DIR`: the mount process reports the volume's health
-    device                  reads the kernel's requests and writes the replies
-    lingering               busy polling for the next request
-    kernel                  the FUSE message layouts
-    requests                the handler table
-    names, attributes, files, directories, locks   the handlers, which call the volume's fops
-    shared_memory           files that only one mount at a time may open for writing
-    outdated                invalidation of the kernel's caches after changes by other clients
-    session, nodes, callers shared state: the volume, the inode table and the callers' credentials
+    mount       mounts a volume, invalidates the kernel's caches, daemonizes
+    mountpoint  the mount table, mount and unmount calls, validation of mount points
+    channel     the request loop on `/dev/fuse`, and the handler table
+    abi         the FUSE opcodes and message layouts
+    session     shared state: the volume, the inode table and the callers' credentials
+    entry_ops   handlers for directory entries, listings and attributes
+    file_ops    handlers for open files and locks
+    status      `volgraph status DIR`, and liveness sockets
 """
 
 CACHE_SECONDS = 1.0

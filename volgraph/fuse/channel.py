@@ -31,11 +31,10 @@ from .entry_ops import Attributes, Directories, Names
 from .file_ops import Files, Locks
 from .session import Caller, Node, Session, SharedMemory
 
-# --- lingering --------------------------------------------------------------------------------------------------------
-# Busy polling for the next request, which usually arrives within microseconds of a reply.
-#
-# A CPU that sleeps between two requests wakes up slowly and with cold caches, which takes longer than most replies. The
-# mount polls only while polling succeeds, so an application that sends occasional requests costs almost no CPU time.
+# --- busy polling -----------------------------------------------------------------------------------------------------
+# The next request usually arrives within microseconds of a reply. A CPU that sleeps in between wakes up slowly and with
+# cold caches, which takes longer than most replies. The mount polls only while polling succeeds, so an application that
+# sends occasional requests costs almost no CPU time.
 
 SECONDS = 100e-6
 """How long to poll for the next request."""
@@ -66,8 +65,7 @@ class Lingering:
         return False
 
 
-# --- requests ---------------------------------------------------------------------------------------------------------
-# The table that maps FUSE requests to their handlers.
+# --- the handler table ------------------------------------------------------------------------------------------------
 
 Answering: TypeAlias = Callable[[Caller, Node, Any], Awaitable[Buffer | int]]
 """A handler. It returns the reply body, or an errno that every new file encounters, because raising is slower."""
@@ -124,7 +122,7 @@ def answering(session: Session) -> dict[int, Answering]:
     }
 
 
-# --- device (main) ----------------------------------------------------------------------------------------------------
+# --- the request loop -------------------------------------------------------------------------------------------------
 
 log = logging.getLogger("volgraph.mount")
 

@@ -1,4 +1,4 @@
-"""Handlers for directory entry requests: lookup, create, remove and rename."""
+"""FUSE handlers for directory entries (lookup, create, remove, rename), open directories and attributes."""
 
 from __future__ import annotations
 
@@ -226,8 +226,7 @@ class Names:
         raise fail(errno.EEXIST, loc.name)
 
 
-# --- directories ------------------------------------------------------------------------------------------------------
-# Handlers for requests on open directories.
+# --- open directories -------------------------------------------------------------------------------------------------
 
 EMPTY_OFFSET = 1
 """The offset after `.` and `..` in an empty directory."""
@@ -339,9 +338,7 @@ class Shown:
         return b"".join(self._parts)
 
 
-# --- attributes -------------------------------------------------------------------------------------------------------
-# Handlers for attribute, xattr and statfs requests.
-#
+# --- attributes, xattrs and statfs ------------------------------------------------------------------------------------
 # An unlinked file is reachable only through an fd, so the handlers use an object's fd while it is open.
 
 KERNELS_KEYS = ("security.", "system.")

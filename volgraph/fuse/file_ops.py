@@ -1,4 +1,8 @@
-"""Handlers for requests on open files."""
+"""FUSE handlers for open files and application locks.
+
+The volume holds the locks, so they apply on every machine that uses it. As on NFS, both kinds become fcntl locks: a
+flock(2) lock covers the whole file and is owned by the open file.
+"""
 
 from __future__ import annotations
 
@@ -17,9 +21,6 @@ from . import abi
 from .session import Caller, Node, OpenFile, Session, SharedMemory
 
 # --- locks ------------------------------------------------------------------------------------------------------------
-# Handlers for application lock requests. The volume holds the locks, so they apply on every machine that uses it.
-#
-# As on NFS, both kinds become fcntl locks: a flock(2) lock covers the whole file and is owned by the open file.
 
 log = logging.getLogger("volgraph.mount")
 
@@ -109,7 +110,7 @@ class Locks:
         return self.session.nodes.file(number), call, Flock(type, start, length, pid, call.lk_owner)
 
 
-# --- files (main) -----------------------------------------------------------------------------------------------------
+# --- open files -------------------------------------------------------------------------------------------------------
 
 KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE = 1, 2, 16
 """Flags of fallocate(2)."""

@@ -1,6 +1,7 @@
 """Mounting a volume: `async with mounted(graph, "/mnt")`. This requires an asyncio event loop.
 
-The mounting process must not access the directory from its event loop's thread, or it would deadlock.
+The mounting process must not access the directory from its event loop's thread, or it would deadlock. When another
+client changes the volume, the mount invalidates the kernel's cached attributes, data and directory entries.
 """
 
 from __future__ import annotations
@@ -35,8 +36,7 @@ from .mountpoint import TYPE, MountPoint, mount, mounted_at, unmount, usable
 from .session import Place, Session
 from .status import sign_of_life
 
-# --- outdated ---------------------------------------------------------------------------------------------------------
-# Invalidation of the kernel's cached attributes, data and directory entries after changes by other clients.
+# --- kernel cache invalidation ----------------------------------------------------------------------------------------
 
 log = logging.getLogger("volgraph.mount")
 
@@ -162,7 +162,7 @@ class Outdated:
                 time.sleep(PAUSE_SECONDS)
 
 
-# --- mount (main) -----------------------------------------------------------------------------------------------------
+# --- mounting ---------------------------------------------------------------------------------------------------------
 
 FOR_EVER = 1e9
 """Upper bound on the cache timeout, in seconds. The kernel takes it as a 64-bit number."""
@@ -196,7 +196,7 @@ async def mounted(
 
     `source` is the spec's name, as `df` shows it, and `options` are the command-line options for reading that spec,
     such as `--set`. `cache` is the number of seconds for which the kernel may cache directory entries and attributes.
-    `allow_other` admits all users, each with their own permissions. `flags` are keys of `mount_calls.FLAGS`, such as
+    `allow_other` admits all users, each with their own permissions. `flags` are keys of `mountpoint.FLAGS`, such as
     `noexec`.
     """
     if not cache >= 0:  # also rejects NaN
@@ -252,8 +252,8 @@ async def _taken_away(device: Device, point: MountPoint) -> None:
         log.warning("%s: programs had files open: they were cut off", point.directory)
 
 
-# --- background -------------------------------------------------------------------------------------------------------
-# Daemonizing: like mount(8), the command returns once the mount is ready.
+# --- daemonizing ------------------------------------------------------------------------------------------------------
+# Like mount(8), the command returns once the mount is ready.
 
 SYSLOG = "/dev/log"
 

@@ -1,4 +1,8 @@
-"""Mounting and unmounting, by system call for root and through fusermount3 for ordinary users."""
+"""Mount points: finding, validating, mounting and unmounting them.
+
+Root mounts by system call, and ordinary users through fusermount3. Queries of the mount table never access a mount
+point, whose server may be dead or be this process.
+"""
 
 from __future__ import annotations
 
@@ -18,8 +22,7 @@ from volgraph.translators.storage.posix.disk.paths import unescaped
 
 from ..vfs.bricks import bricks_of
 
-# --- mount_points -----------------------------------------------------------------------------------------------------
-# Queries of the mount table. They never access a mount point, whose server may be dead or be this process.
+# --- the mount table --------------------------------------------------------------------------------------------------
 
 TYPE = "fuse.volgraph"
 
@@ -66,7 +69,7 @@ def real_path(directory: str) -> str:
     return path if mounted_at(path) else os.path.realpath(path)
 
 
-# --- mount_calls (main) -----------------------------------------------------------------------------------------------
+# --- mounting and unmounting ------------------------------------------------------------------------------------------
 
 log = logging.getLogger("volgraph.mount")
 
@@ -178,8 +181,7 @@ def _call(name: str, *args: object) -> None:
         raise OSError(code, os.strerror(code))
 
 
-# --- usable_directory -------------------------------------------------------------------------------------------------
-# Validation of mount points.
+# --- validation -------------------------------------------------------------------------------------------------------
 
 
 def usable(graph: Graph, directory: str) -> str:
@@ -212,8 +214,7 @@ def _refuse_overlap(place: str, directory: str, name: str, brick: str) -> None:
         raise OSError(errno.EINVAL, f"the mount would hide the brick '{name}': name another directory", directory)
 
 
-# --- users ------------------------------------------------------------------------------------------------------------
-# Discovery of the processes that use a directory.
+# --- processes that use a directory -----------------------------------------------------------------------------------
 
 
 def users_of(directory: str) -> Iterator[str]:

@@ -1,4 +1,4 @@
-"""The state that all requests of one mount share."""
+"""The state that all requests of one mount share: the volume, the inode table and the callers' credentials."""
 
 from __future__ import annotations
 
@@ -34,8 +34,8 @@ from volgraph.volspec.errors import printable
 from ..text import SpecWords
 from . import abi
 
-# --- callers ----------------------------------------------------------------------------------------------------------
-# The credentials of a request, which are those of the process that the kernel names.
+# --- credentials ------------------------------------------------------------------------------------------------------
+# A request has the credentials of the process that the kernel names.
 
 GROUPS_SECONDS = 1.0
 """How long a process's groups are cached. Processes rarely change them."""
@@ -90,7 +90,7 @@ def groups_of(pid: int) -> tuple[int, ...]:
     return ()
 
 
-# --- nodes ------------------------------------------------------------------------------------------------------------
+# --- the inode table --------------------------------------------------------------------------------------------------
 # The kernel's view of a mounted volume: objects by node ID, cached directory entries and open files.
 
 Place: TypeAlias = tuple[int, bytes]
@@ -133,7 +133,7 @@ class Node:
     """True if its data was modified since it was opened, so that a close must report write errors."""
 
     guard: Fd | None = None
-    """The fd through which this mount holds the `shared_memory` lock."""
+    """The fd through which this mount holds the `SharedMemory` lock."""
 
     no_acl_until: float = 0.0
     """The time until which the object is known to have no ACL."""
@@ -357,7 +357,7 @@ def _fds_of(node: Node) -> set[Fd]:
     return fds if node.guard is None else fds | {node.guard}
 
 
-# --- session (main) ---------------------------------------------------------------------------------------------------
+# --- the session ------------------------------------------------------------------------------------------------------
 
 NOT_CACHED = abi.Answers(0)
 
@@ -489,9 +489,7 @@ class Session:
         self.top.disconnect(self.callers.client)
 
 
-# --- shared_memory ----------------------------------------------------------------------------------------------------
-# Protection for files that are used as shared memory: only one mount at a time may open them for writing.
-#
+# --- files used as shared memory --------------------------------------------------------------------------------------
 # SQLite in WAL mode maps `NAME-shm` with mmap, and LMDB maps `lock.mdb`. Processes on one mount see each other's
 # changes immediately, but a process on another machine does not. It would overwrite committed rows or crash with
 # SIGBUS. So opening such a file for writing fails while another mount has it open for writing. A mount that only reads

@@ -1,6 +1,8 @@
-"""The health of a mounted volume, exposed as an xattr of the mount point.
+"""The status of a mount: whether it is being served, and the health of its volume.
 
-The mount process reports it because that process has the volume open and knows the state of its replicas.
+A liveness socket shows that a mount is being served, since querying the mount itself could block forever. The health is
+an xattr of the mount point. The mount process reports it because that process has the volume open and knows the state
+of its replicas.
 """
 
 from __future__ import annotations
@@ -25,8 +27,7 @@ from ..text import SpecWords
 from ..vfs.bricks import is_stopped
 from .mountpoint import MountPoint, mounted_at, real_path
 
-# --- signs_of_life ----------------------------------------------------------------------------------------------------
-# Liveness sockets, which show that a mount is being served. Querying the mount itself could block forever.
+# --- liveness sockets -------------------------------------------------------------------------------------------------
 
 
 def sign_of_life(point: MountPoint) -> socket.socket:
@@ -79,7 +80,7 @@ def _begin_of_signs(point: MountPoint) -> str:
     return f"volgraph-mount-{point.device}-"
 
 
-# --- health (main) ----------------------------------------------------------------------------------------------------
+# --- the health xattr -------------------------------------------------------------------------------------------------
 
 KEY = "volgraph.health"
 BYTES_MAX = 65536

@@ -1,20 +1,15 @@
 """Sharing one local volume between several processes.
 
-The first process to open the volume owns its bricks and listens on a control socket (the "door") beside each one. A
-later process finds the bricks locked, connects to that socket, and becomes a client of the owner's volume, with the
-permissions of its own user.
+The first process to open the volume owns its bricks and listens on a control socket beside each one. A later process
+finds the bricks locked, connects to that socket, and becomes a client of the owner's volume, with the permissions of
+its own user.
 
-    taking          acquire the bricks at startup, or attach to their owner
-    description     fingerprints that show whether two processes have the same volume
-                    (`plugin_code` and `plugin_settings` for third-party classes)
-    door            the owner's control sockets
-    attached        the client node, which replaces the whole graph
-    outliving       failover: calls wait for the next owner
-    next_owner      starting a successor, `volgraph keep`
-    owners_volume   control requests of an attached process: status, heal and so on
-    asking          the RPC client for those requests
-    answers         the owner's handlers for them
-    report_json     JSON encoding of heal and migration reports
+    acquire       acquiring the bricks or attaching to their owner; starting a successor
+    fingerprint   checking that two processes have the same volume
+    rpc           the control sockets, the RPC client and the JSON encoding of reports
+    server        the owner's server and its handlers for control requests
+    client        the client nodes that replace the whole graph, with failover between owners
+    remote_admin  control requests of an attached process: status, heal and so on
 """
 
 from .remote_admin import owner_of, state_of

@@ -1,4 +1,8 @@
-"""Acquiring a volume's bricks at startup, or attaching to the process that owns them."""
+"""Ownership of a volume's bricks: acquiring them, attaching to their owner, and handing them over.
+
+After the owner exits, a *successor*, which is a `volgraph keep` process, acquires the bricks. An existing client never
+takes over, because it might compute for a minute or exit immediately.
+"""
 
 from __future__ import annotations
 
@@ -209,12 +213,9 @@ def _what_helps(graph: Graph) -> str:
     return f", on another event loop: open both with `volgraph.connect_sync`, or let `{keep}` run beside this program"
 
 
-# --- next_owner -------------------------------------------------------------------------------------------------------
-# The successor: a `volgraph keep` process that acquires the bricks after their owner exits.
-#
-# An existing client never takes over, because it might compute for a minute or exit immediately. Instead one client,
-# chosen by a lock beside the first brick, starts the successor. The successor inherits the lock and holds it until it
-# exits.
+# --- the successor ----------------------------------------------------------------------------------------------------
+# One client, chosen by a lock beside the first brick, starts the successor. The successor inherits the lock and holds
+# it until it exits.
 
 LOCK_NAME = "volgraph.next"
 IDLE_SECONDS = 10
@@ -300,11 +301,10 @@ class Successor:
         threading.Thread(target=process.communicate, args=(text,), name="volgraph keep", daemon=True).start()
 
 
-# --- turn -------------------------------------------------------------------------------------------------------------
-# Waiting for ownership of the bricks, in a long-running process such as `volgraph keep`.
-#
-# The current owner heals the replicas in the meantime. The waiting process takes the successor's lock, so no client
-# starts another successor when the owner exits. A successor that is already running is asked to exit.
+# --- waiting for ownership --------------------------------------------------------------------------------------------
+# A long-running process such as `volgraph keep` waits for the bricks, while the current owner heals the replicas. The
+# waiting process takes the successor's lock, so no client starts another successor when the owner exits. A successor
+# that is already running is asked to exit.
 
 ASK_SECONDS = 3.0
 """The interval between requests that a running successor exit."""

@@ -1,4 +1,11 @@
-"""A client node that stands for the whole graph of another process on this machine."""
+"""The client nodes that replace a graph whose bricks another process on this machine owns.
+
+`Attached` is the connection to the owner. `Outliving`, its parent, fails over between owners: calls wait for the next
+owner and are retried where that is safe.
+
+An interrupted call may already have been executed, so it is retried only if it is idempotent. A retried namespace
+operation recognises its own first attempt, for example because the existing entry has the gfid that the call asked for.
+"""
 
 from __future__ import annotations
 
@@ -169,12 +176,7 @@ class Attached(Client):
         return calls
 
 
-# --- outliving --------------------------------------------------------------------------------------------------------
-# Failover between owners: calls wait for the next owner and are retried where that is safe.
-#
-# An interrupted call may already have been executed, so it is retried only if it is idempotent. A retried namespace
-# operation recognises its own first attempt, for example because the existing entry has the gfid that the call asked
-# for.
+# --- failover ---------------------------------------------------------------------------------------------------------
 
 R = TypeVar("R")
 P = ParamSpec("P")

@@ -1,4 +1,8 @@
-"""Volume fingerprints, by which two processes check that their specs describe the same volume."""
+"""Volume fingerprints, by which two processes check that their specs describe the same volume.
+
+A second process that opens a volume uses the translators of the first, so plugins must have the same code and settings
+in both. Any plugin setting may be a secret, so they are compared by hash and never appear in messages.
+"""
 
 from __future__ import annotations
 
@@ -22,8 +26,8 @@ from volgraph.graph.render import options_set
 
 from .rpc import read, waits_for_server
 
-# --- plugin_code ------------------------------------------------------------------------------------------------------
-# Fingerprints of plugin code. They hash source text, because bytecode differs between Python versions.
+# --- plugin code ------------------------------------------------------------------------------------------------------
+# The source text is hashed, because bytecode differs between Python versions.
 
 
 def code_of(cls: type) -> str:
@@ -77,11 +81,7 @@ def _first_line(statement: ast.stmt) -> int:
     return decorators[0].lineno if decorators else statement.lineno
 
 
-# --- plugin_settings --------------------------------------------------------------------------------------------------
-# Fingerprints of a plugin's settings: its options and the other arguments of its `__init__`.
-#
-# A second process that opens a volume uses the translators of the first, so both must have the same settings. Any
-# setting may be a secret, so they are compared by hash and never appear in messages.
+# --- plugin settings: options and the other arguments of __init__ -----------------------------------------------------
 
 log = logging.getLogger("volgraph")
 
@@ -215,7 +215,7 @@ def _parts(value: Any, closed: list[object]) -> list[object]:
         return []
 
 
-# --- description (main) -----------------------------------------------------------------------------------------------
+# --- whole volumes ----------------------------------------------------------------------------------------------------
 
 Description: TypeAlias = Sequence[Mapping[str, Any]]
 """One JSON object per node, children first."""

@@ -46,7 +46,7 @@ async def state_of(graph: Graph) -> NodeStatus:
 class OwnersVolume:
     """A proxy for the owner's volume.
 
-    Its methods mirror those of `Volume` and the functions of `healing`, which delegate here when the volume is
+    Its methods mirror those of `Volume` and the functions of `admin`, which delegate here when the volume is
     attached.
     """
 

@@ -1,6 +1,10 @@
-"""The owner's control sockets: one beside each brick, for other processes on this machine.
+"""Control sockets: the owner's listeners, the RPC client, and the JSON encoding of reports.
 
-A process without clients pays only for the sockets. The server code is imported when the first client connects.
+The owner listens beside each brick, for other processes on this machine. A process without clients pays only for the
+sockets: the server code is imported when the first client connects.
+
+Each control request uses its own connection and carries JSON, not fops. The owner sends any number of callbacks, then
+the reply. The client may close the connection at any time, which cancels the request.
 """
 
 from __future__ import annotations
@@ -206,11 +210,7 @@ def _inode(path: str) -> int:
         return 0
 
 
-# --- asking -----------------------------------------------------------------------------------------------------------
-# RPC client for control requests to the owner of the bricks.
-#
-# Each request uses its own connection and carries JSON, not fops. The owner sends any number of callbacks, then the
-# reply. The client may close the connection at any time, which cancels the request.
+# --- the RPC client ---------------------------------------------------------------------------------------------------
 
 T = TypeVar("T")
 
@@ -219,7 +219,7 @@ PROGRAM, VERSION, ASK = 0x766F6C67, 1, 1
 PROGRESS, PART = 1001, 1002
 """Callbacks: a progress report, and the next chunk of a reply that is too long for one message."""
 STALE = 1003
-"""Callback to an attached client: the stale replicas, as JSON (see `answers.stale_replicas`)."""
+"""Callback to an attached client: the stale replicas, as JSON (see `server.stale_replicas`)."""
 PART_BYTES = 1 << 20
 
 CONNECT_SECONDS = 5.0
@@ -346,8 +346,7 @@ class _Asker:
                 self.calls.end("broken off")
 
 
-# --- report_json ------------------------------------------------------------------------------------------------------
-# JSON encoding and decoding of `HealReport` and `Moved`.
+# --- JSON encoding of heal and migration reports ----------------------------------------------------------------------
 
 
 def report_as_json(report: HealReport) -> Any:

@@ -39,8 +39,8 @@ from .rpc import ASK, PART, PART_BYTES, PROGRAM, PROGRESS, STALE, Progress, move
 if TYPE_CHECKING:
     from volgraph.translators.cluster.unify.maintenance.migrate import Moved
 
-# --- answers ----------------------------------------------------------------------------------------------------------
-# The owner's handlers for the control requests that `OwnersVolume` sends. Each returns a JSON value.
+# --- control request handlers -----------------------------------------------------------------------------------------
+# `OwnersVolume` sends these requests. Each handler returns a JSON value.
 
 PROGRESS_SECONDS = 0.5
 
@@ -175,7 +175,7 @@ QUESTIONS: Mapping[str, Callable[[Volume, Mapping[str, Any], Progress], Awaitabl
 }
 
 
-# --- serving (main) ---------------------------------------------------------------------------------------------------
+# --- the server -------------------------------------------------------------------------------------------------------
 
 log = logging.getLogger("volgraph")
 

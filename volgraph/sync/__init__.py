@@ -1,1 +1,1 @@
-"""Blocking wrappers of `Volume` and `File`."""
+"""Blocking wrappers: `VolumeSync` in `volume`, and `FileSync` in `file`."""

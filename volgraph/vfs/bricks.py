@@ -1,4 +1,7 @@
-"""Detecting bricks that would share files: equal or nested directories, or two clients of one export."""
+"""Checks on a graph's bricks: overlaps, and why their owner does not respond.
+
+Bricks overlap if they would share files: equal or nested directories, or two clients of one export.
+"""
 
 from __future__ import annotations
 
@@ -62,8 +65,7 @@ def _identity(path: str) -> object:
     return st.st_dev, st.st_ino
 
 
-# --- owners_process ---------------------------------------------------------------------------------------------------
-# Diagnosis of an unresponsive owner from its process state.
+# --- diagnosing an unresponsive owner from its process state ----------------------------------------------------------
 
 
 def why_silent(pid: int) -> str:

@@ -240,8 +240,8 @@ def is_mode(mode: int) -> bool:
     return -(1 << 31) <= mode < 1 << 31
 
 
-# --- side_by_side -----------------------------------------------------------------------------------------------------
-# Bounded concurrency, to overlap network latency when working on many files of a served volume.
+# --- bounded concurrency ----------------------------------------------------------------------------------------------
+# This overlaps network latency when working on many files of a served volume.
 
 T = TypeVar("T")
 

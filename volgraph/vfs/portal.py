@@ -1,4 +1,4 @@
-"""An asyncio event loop in its own thread, on which other threads run coroutines and wait for them."""
+"""Calling async code from other threads: event loop threads, and descriptors that make methods blocking."""
 
 from __future__ import annotations
 
@@ -23,9 +23,7 @@ from volgraph.graph.runtime.futures import running_loop
 
 from ..errors import CLOSED, FORKED, OWN_CALLBACK
 
-# --- kept_locks -------------------------------------------------------------------------------------------------------
-# Releasing eager locks before an event loop blocks.
-#
+# --- releasing eager locks before an event loop blocks ----------------------------------------------------------------
 # A mirror of servers keeps a directory locked for a second after a change, and unlocks when another client asks. It
 # cannot do so while its event loop is blocked. A coroutine that writes a file and then lets pandas write one beside it
 # would therefore deadlock, so a blocking call releases these locks first.
@@ -51,7 +49,7 @@ def give_back_kept_locks(loop: AbstractEventLoop) -> None:
             client.send_now()
 
 
-# --- loop_thread (main) -----------------------------------------------------------------------------------------------
+# --- event loops in other threads -------------------------------------------------------------------------------------
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -200,8 +198,7 @@ class LoopThread(OtherLoop):
             self._thread.join()
 
 
-# --- blocking ---------------------------------------------------------------------------------------------------------
-# Descriptors that expose async methods to threads without an event loop.
+# --- blocking wrappers of async methods -------------------------------------------------------------------------------
 
 A = TypeVar("A", contravariant=True)
 

@@ -23,9 +23,7 @@ from volgraph.graph.features import Paths as PathBatch
 from ..errors import StrPath
 from .client import Caller
 
-# --- gathered_glances -------------------------------------------------------------------------------------------------
-# Batching of concurrent path resolutions into one message to the servers.
-#
+# --- batching concurrent resolutions into one message to the servers --------------------------------------------------
 # A lone caller sends its query immediately. If others are waiting too, it waits until the end of this event loop
 # iteration and includes the queries that arrive meanwhile. So no result is older than its query.
 
@@ -85,7 +83,7 @@ class GatheredGlances:
         return answers.result()
 
 
-# --- paths (main) -----------------------------------------------------------------------------------------------------
+# --- the resolver -----------------------------------------------------------------------------------------------------
 
 SYMLINKS_MAX = 40
 TARGET_BYTES_MAX = 4096
