@@ -25,8 +25,8 @@ class Deaf:
 
 async def test_both_ends_of_a_connection_are_kept_alive(monkeypatch: pytest.MonkeyPatch) -> None:
     seen: list[Any] = []
-    for module in ("sockets", "trio_sockets"):
-        monkeypatch.setattr(f"volgraph.graph.{module}.keep_alive", seen.append)
+    for module in ("asyncio", "trio"):
+        monkeypatch.setattr(f"volgraph.graph.net.{module}.keep_alive", seen.append)
     accepted: list[Any] = []
     taken = anyio.Event()
 
