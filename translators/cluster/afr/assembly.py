@@ -344,7 +344,7 @@ class Assembly(ReplicaSet):
         """Permanently remove a replica that is offline or not in the spec.
 
         Afterwards this graph must be closed and reopened without the replica. Raise EINVAL, EBUSY or ENOTCONN as
-        `forgetting.take_out` does.
+        `reconfigure.take_out` does.
         """
         await self.known.quiet()
         number = require_forgettable(self, self.known, copy)

@@ -1,7 +1,8 @@
-"""Access to the change journal, which lists the entries each replica missed and their pre-images.
+"""The change journal, which lists the entries each replica missed and their pre-images.
 
 The replicas that applied a change store the journal entries for those that missed it. A replica whose journal is being
-consulted is called a witness here. `volgraph.translators.common.missed_changes` defines the encoding.
+consulted is called a witness here. A heal compares a stale copy with its pre-image to distinguish a missed change from
+an out-of-band edit. `volgraph.translators.common.missed_changes` defines the encoding.
 """
 
 from __future__ import annotations
@@ -393,8 +394,8 @@ async def journal_from_above(afr: ReplicaSet, call: Call, child: int, gfid: Gfid
     return found
 
 
-# --- missing_names ----------------------------------------------------------------------------------------------------
-# Journaling of entries that only some replicas of a directory have, so that the next heal creates them on the rest.
+# --- entries that only some replicas have -----------------------------------------------------------------------------
+# They are journaled, so that the next heal creates them on the other replicas.
 
 LACKING = frozenset((errno.ENOENT, *DAMAGED))
 """The errors of a replica that needs to receive the entry. If it is damaged there, the heal reports that."""
@@ -431,8 +432,8 @@ async def owe_names(afr: ReplicaSet, gfid: Gfid, found: Mapping[int, bytes]) -> 
     afr.healer.wake()
 
 
-# --- forecast ---------------------------------------------------------------------------------------------------------
-# A forecast, for `status`, of what a heal will remove from a stale replica, so that the operator can save it first.
+# --- forecast of removals ---------------------------------------------------------------------------------------------
+# `status` reports what a heal will remove from a stale replica, so that the operator can save it first.
 #
 # Only what is cheap to find is counted: the entries themselves, not the trees below them.
 

@@ -1,4 +1,4 @@
-"""Complete listings of a directory on one child, and the name prefixes that healers reserve."""
+"""Directory listings of one child, a cache of recent ones, and the name prefixes that healers reserve."""
 
 from __future__ import annotations
 
@@ -89,7 +89,7 @@ async def entries_if_present(child: Translator, call: Call, gfid: Gfid) -> list[
         raise
 
 
-# --- names_beside -----------------------------------------------------------------------------------------------------
+# --- listing cache ----------------------------------------------------------------------------------------------------
 # A cache of the names that a replica has for an object in one directory.
 #
 # Finding them takes a listing, and after an outage every entry that the replica missed may need one. So recent listings

@@ -1,4 +1,4 @@
-"""The options of afr, and their validation against its children."""
+"""The options of afr, including per-file replica counts, and their validation against its children."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ from .changelog import NOBODY, Field, parse_key
 from .quorum import Quorum, quorum_of, risks_of
 from .reconcile.policy import FORMS, Policy
 
-# --- wanted_copies ----------------------------------------------------------------------------------------------------
-# Per-file replica counts: the patterns of `option replicate *.pdf:3,*:2`.
+# --- per-file replica counts ------------------------------------------------------------------------------------------
+# The patterns of `option replicate *.pdf:3,*:2`.
 #
 # Every replica has every directory entry, but only the first N children hold a file's data, where N comes from the
 # matching pattern. The others are the file's arbiters (`stand_ins`): they store an empty file with the right owner,
@@ -84,7 +84,7 @@ class WantedCopies:
         return frozenset(range(number, self.children)) if any(child < number for child in up) else NOBODY
 
 
-# --- settings (main) --------------------------------------------------------------------------------------------------
+# --- options ----------------------------------------------------------------------------------------------------------
 
 SERVER_EACH = "give each copy a server of its own, or another volume of this one"
 

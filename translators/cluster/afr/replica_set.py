@@ -1,4 +1,7 @@
-"""The replica set: the state and component interfaces that all parts of afr share."""
+"""The replica set: the state and component interfaces that all parts of afr share, and read replica selection.
+
+`ReplicaSet` refers to the higher components through protocols, so that it does not have to import them.
+"""
 
 from __future__ import annotations
 
@@ -23,8 +26,7 @@ from .membership.state import Behind, Clocks, Copies, Suspects
 from .options import AfrSettings
 from .report import HealReport
 
-# --- choice -----------------------------------------------------------------------------------------------------------
-# Read replica selection: which of several good copies serves a read.
+# --- read replica selection -------------------------------------------------------------------------------------------
 
 
 class HashMode(IntEnum):
@@ -100,7 +102,7 @@ class ReadChoice:
         return min(candidates)
 
 
-# --- replica_set (main) -----------------------------------------------------------------------------------------------
+# --- component interfaces and shared state ----------------------------------------------------------------------------
 
 
 class Transactions(Protocol):

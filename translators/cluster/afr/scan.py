@@ -1,9 +1,4 @@
-"""Heal indices: reading those of a child, and serving their union to a mirror above.
-
-A mirror in the same graph reads the bricks below an afr directly. One that reaches the afr through a server, or through
-a translator such as a cipher, reads the afr's joined index. Without it, that mirror would walk the whole tree for every
-heal and every `status`.
-"""
+"""Finding objects on a child: its heal indices, and gfid-to-path search."""
 
 from __future__ import annotations
 
@@ -23,6 +18,11 @@ from volgraph.translators.storage.changelog import DIRTY_KEY, INDEX_GFID_OF_KEY,
 from .listing import entries_of, list_directory
 from .read.inspection import ABSENT
 from .replica_set import ReplicaSet
+
+# --- heal indices -----------------------------------------------------------------------------------------------------
+# A mirror in the same graph reads the indices of the bricks below an afr directly. One that reaches the afr through a
+# server, or through a translator such as a cipher, reads their union (`JoinedIndices`). Without it, that mirror would
+# walk the whole tree for every heal and every `status`.
 
 MISSED, UNDER_CHANGE = XATTROP_KEY, DIRTY_KEY
 INDICES = (MISSED, UNDER_CHANGE)
@@ -101,8 +101,8 @@ class JoinedIndices:
         return Entries(entries, end >= len(marked))
 
 
-# --- whereabouts ------------------------------------------------------------------------------------------------------
-# Gfid-to-path search on one child. An object does not record its names, so the tree has to be walked.
+# --- gfid-to-path search ----------------------------------------------------------------------------------------------
+# An object does not record its names, so the tree has to be walked.
 
 SOON_NAMES = 100_000
 """The number of names that `find_soon` reads per child and heal. That takes a few seconds."""

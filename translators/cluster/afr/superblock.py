@@ -1,4 +1,11 @@
-"""Protection of afr's reserved xattrs (changelog and replica UUIDs), which callers can neither read nor change."""
+"""The records that afr stores in xattrs of each brick root, and the protection of its reserved xattrs.
+
+The records are the tombstones, the UUIDs of replaced disks, the solo runs, the member list, the heal history and the
+scrub cursor. A missing or malformed value decodes as empty. `Keys` names the xattrs. The replica UUIDs, generation
+numbers and resync marker, which are also on the root, belong to `membership`.
+
+Callers can neither read nor change a reserved xattr, on the root or on any other object.
+"""
 
 from __future__ import annotations
 
@@ -17,6 +24,8 @@ from volgraph.translators.common.baseline import LAST_EQUAL_KEY
 from .changelog import Keys
 from .membership.identity import ID_BYTES, NO_ID, REPLACED, Identities, Identity
 from .replica_set import ReplicaSet
+
+# --- reserved xattrs --------------------------------------------------------------------------------------------------
 
 
 def without_own(keys: Keys, xdata: Xdata | None) -> Xdata | None:
@@ -52,9 +61,7 @@ def refuse_own(afr: ReplicaSet, names: Collection[str], code: int) -> None:
             raise error
 
 
-# --- farewells --------------------------------------------------------------------------------------------------------
-# Tombstones for removed and replaced replicas, stored on every brick root.
-#
+# --- tombstones of removed and replaced replicas ----------------------------------------------------------------------
 # A tombstone maps a replica UUID to the last generation seen from it. If such a disk returns, its files are normally
 # treated as earlier states of the volume and overwritten. But the surviving replica may itself have been restored from
 # a backup, in which case the disk has writes that the volume never saw. A generation higher than the tombstone's
@@ -111,9 +118,7 @@ def with_those_of(afr: ReplicaSet, farewells: Farewells, leaving: Mapping[bytes,
     return {afr.copies.keys.farewells: b"".join(_FAREWELL.pack(*each) for each in kept)} if kept else {}
 
 
-# --- predecessors -----------------------------------------------------------------------------------------------------
-# The UUIDs of replaced disks, stored on every brick root.
-#
+# --- UUIDs of replaced disks ------------------------------------------------------------------------------------------
 # Two disks are known to belong together by the member lists of their time. Once every replica of a mirror has been
 # replaced, the original disks share no UUID with the current ones. Without this list, an original disk that reappears
 # would look like that of another mirror, and its old files might be taken for the right ones.
@@ -160,8 +165,8 @@ def replaced_before(
     }
 
 
-# --- passed_without ---------------------------------------------------------------------------------------------------
-# Solo runs: the latest range of generations that a replica passed while another was offline, stored on its root.
+# --- solo runs --------------------------------------------------------------------------------------------------------
+# A solo run is the latest range of generations that a replica passed while another was offline.
 #
 # With three replicas, a restored one may run alongside a peer that cannot detect the rollback, until its generation is
 # as high as before. When the third replica returns, it has recorded a generation that the restored one passed without
@@ -202,7 +207,7 @@ def with_one_more(runs: Runs, away: Collection[bytes], milestone: int) -> bytes:
     return value
 
 
-# --- left_out ---------------------------------------------------------------------------------------------------------
+# --- member list ------------------------------------------------------------------------------------------------------
 # Mapping between a spec's children and the stored member list, which a spec may reorder, extend or shorten.
 #
 # A replica missing from the spec misses every change, like an offline one, so the replicas in use must blame it. For
@@ -301,10 +306,9 @@ class Places:
         return [each[number] for number in sorted(range(len(each)), key=lambda number: self.order[number])]
 
 
-# --- history ----------------------------------------------------------------------------------------------------------
-# Heal history: when the last volume-wide heal and the last scrub ended, and which conflicts the scrub left.
-#
-# It is stored on the root of each replica, so that any process can report it.
+# --- heal history -----------------------------------------------------------------------------------------------------
+# When the last volume-wide heal and the last scrub ended, and which conflicts the scrub left. Each replica stores this,
+# so that any process can report it.
 
 TIMES = struct.Struct(">QQ")
 GFID_BYTES = 16
@@ -366,9 +370,7 @@ async def _write(afr: ReplicaSet, history: History) -> None:
             await child.setxattr(afr.copies.own_call(), ROOT_LOC, {afr.copies.keys.history: value})
 
 
-# --- progress ---------------------------------------------------------------------------------------------------------
-# The scrub cursor, which records how far a scrub has got.
-#
+# --- scrub cursor -----------------------------------------------------------------------------------------------------
 # A scrub may take days and be interrupted. The next one resumes at the cursor and then wraps around, so every file is
 # eventually compared even if no scrub ever finishes.
 

@@ -1,1 +1,13 @@
-"""Membership: which replicas may serve, given wrong or rolled-back disks, stragglers and unclean shutdowns."""
+"""Membership: which replicas may serve, given wrong or rolled-back disks, stragglers and unclean shutdowns.
+
+Modules:
+
+    state          online replicas, cached object state, unclean and outdated replicas, clock skew
+    identity       replica UUIDs and the admission decision, as pure functions
+    monitor        probes each child's root and applies that decision
+    generations    generation numbers, which detect rolled-back replicas
+    outdated       the resync marker, and the files on a disk with an earlier state
+    clients        coordination with other clients of the same servers
+    fencing        fencing of stragglers
+    reconfigure    accepting and removing replicas; operator hints
+"""

@@ -1,11 +1,12 @@
-"""Degraded-client locks, which tell `status` on any host which replicas a running client is not using.
+"""Coordination with other clients that use the same servers.
 
-A restarted server may be healed and look healthy while a client still does not use it, because the client has not
-reconnected or has not learned of the heal. If the operator then stopped the next server, that client would lose the
-volume. It could never learn of the heal either, since only the newer replica can prove it.
+Clients may differ in which replicas they know and use. Three mechanisms make that visible:
 
-For each unused replica, the client holds a shared lock on the root of every server it is using. These locks block
-nobody; `status` only counts them. They end with the client and leave nothing on disk.
+- Each client registers the replicas of its spec with every server.
+- It holds a degraded-client lock on the servers for each replica that it is not using.
+- It keeps a host-local stale marker for each replica that missed its changes.
+
+None of them has any effect after the client has exited.
 """
 
 from __future__ import annotations
@@ -30,15 +31,13 @@ from ..locks.internal import InodeLock
 from ..replica_set import ReplicaSet
 from .identity import NO_ID, Identity
 
-# --- new_copies -------------------------------------------------------------------------------------------------------
-# Guards against clients whose specs list different replicas.
+# --- replica registration ---------------------------------------------------------------------------------------------
+# Registration protects two operations from clients whose specs list different replicas:
 #
-# Every client registers the replicas it knows with each server. This protects two operations:
-#
-# - Adding a replica. Changes by a client that does not know the new replica would not be recorded as missed there, so it
-#   would serve stale files. It is accepted only once all clients have registered it.
-# - Removing a replica. One that an old spec omits looks lost. If it were removed while other clients use it, it would be
-#   rejected along with their latest changes. Removal is refused while another client knows it.
+# - Adding a replica. Changes by a client that does not know the new replica would not be recorded as missed there, so
+#   it would serve stale files. It is accepted only once all clients have registered it.
+# - Removing a replica. One that an old spec omits looks lost. If it were removed while other clients use it, it would
+#   be rejected along with their latest changes. Removal is refused while another client knows it.
 
 log = logging.getLogger("volgraph.afr")
 
@@ -106,7 +105,15 @@ async def _number(afr: ReplicaSet, node: Translator, key: str) -> int | None:
     return int(told[:9]) if told.isdigit() else None
 
 
-# --- doing_without (main) ---------------------------------------------------------------------------------------------
+# --- degraded-client locks --------------------------------------------------------------------------------------------
+# These locks tell `status` on any host which replicas a running client is not using.
+#
+# A restarted server may be healed and look healthy while a client still does not use it, because the client has not
+# reconnected or has not learned of the heal. If the operator then stopped the next server, that client would lose the
+# volume. It could never learn of the heal either, since only the newer replica can prove it.
+#
+# For each unused replica, the client holds a shared lock on the root of every server it is using. These locks block
+# nobody; `status` only counts them. They end with the client and leave nothing on disk.
 
 SHARED = InodeLock(ROOT_LOC, Flock(LockType.READ))
 ASKED_MAX = 10
@@ -207,8 +214,8 @@ def _domain(afr: ReplicaSet, copy: int) -> str:
     return f"{afr.copies.keys.pending[copy]}.volgraph-unused"
 
 
-# --- told_behind ------------------------------------------------------------------------------------------------------
-# Host-local stale markers, by which one user's processes tell each other that a remote replica is outdated.
+# --- host-local stale markers -----------------------------------------------------------------------------------------
+# With these markers, one user's processes tell each other that a remote replica is outdated.
 #
 # A client that wrote while a replica was offline knows not to use that replica alone. A newly started client cannot
 # know this, and would read stale data while reporting the volume as available. So from the first missed change on, the

@@ -1,4 +1,4 @@
-"""Generation numbers (milestones), which detect replicas that have been rolled back.
+"""Generation numbers, which detect replicas that have been rolled back.
 
 A disk that was restored from a backup, reverted to a snapshot or replaced by an old clone has valid UUIDs and a
 consistent changelog. Only its generation number, a counter on its root, shows that it is old.
@@ -14,7 +14,7 @@ member list. When a replica is removed, later ones move up one position and keep
 
 A replica that reports 41 where another has recorded 57 has been rolled back. A replica's number does not advance while
 all others are offline, because nobody could record it and a restored disk would catch up. One that catches up alongside
-a third replica is detected by its solo runs (`passed_without`).
+a third replica is detected by its solo runs (see `superblock`).
 
 The generation advances after the changes it covers. Otherwise a backup taken in between would have the new number
 without the changes, and would go undetected.

@@ -260,8 +260,8 @@ def _why_not(names: Sequence[str], child: int, identities: Identities, admitted:
     return STRANGERS[1]
 
 
-# --- rivals -----------------------------------------------------------------------------------------------------------
-# Duplicate slots: two disks that were successively the same replica and are now both present.
+# --- duplicate slots --------------------------------------------------------------------------------------------------
+# Two disks that were successively the same replica may both be present.
 #
 # A disk replaced years ago may be reinserted, at its own position or at that of a dead replica. Its UUIDs are valid and
 # match the replicas of its time. If it were admitted alongside or instead of its successor, its old files would
@@ -315,8 +315,8 @@ def _is_later(child: int, rival: int, known: Mapping[int, Identity], notes: Note
     return sum(mine - its for mine, its, in_both in noted if in_both) > 0
 
 
-# --- next_step --------------------------------------------------------------------------------------------------------
-# Operator hints for rejected replicas. No hint may lead to abandoning the replica that has the files.
+# --- operator hints for rejected replicas -----------------------------------------------------------------------------
+# No hint may lead to abandoning the replica that has the files.
 
 BUG = "there is a bug: "
 """In a rejection reason, the prefix of the description of a translator bug."""

@@ -1,13 +1,8 @@
-"""Detection of outdated local replicas, which get a marker on their own root until they are healed.
+"""Replicas that are incomplete or hold an earlier state of the volume.
 
-Only the other replicas record what a returning replica missed. If they went offline before the heal, a newly started
-client would take it for complete, read stale files and see removed ones. Its root therefore gets the resync marker,
-which keeps it from serving alone. This is unnecessary if any two quorums overlap. Remote replicas get no marker,
-because GlusterFS's healer would not clear it.
-
-The client that made the changes already knows which replica is outdated (see `Behind`). Other clients see at startup
-that one of two replicas blames the other. If they blame each other, the objects with pending counters show which one is
-outdated. Split-brain does not count: no heal resolves it, and it must not make the other files unavailable.
+Only the other replicas record what such a replica lacks, so on its own it would look complete. The resync marker on its
+root therefore keeps it from serving alone until it is healed. A disk with an earlier state may also have files that
+exist nowhere else, and a heal must not overwrite those.
 """
 
 from __future__ import annotations
@@ -50,6 +45,15 @@ from ..reconcile.votes import disagree
 from ..replica_set import ReplicaSet
 from ..report import HealReport
 from ..superblock import history_of
+
+# --- detection of outdated local replicas -----------------------------------------------------------------------------
+# If the other replicas went offline before a returning replica is healed, a newly started client would take it for
+# complete, read stale files and see removed ones. It therefore gets the resync marker. This is unnecessary if any two
+# quorums overlap. Remote replicas get no marker, because GlusterFS's healer would not clear it.
+#
+# The client that made the changes already knows which replica is outdated (see `Behind`). Other clients see at startup
+# that one of two replicas blames the other. If they blame each other, the objects with pending counters show which one
+# is outdated. Split-brain does not count: no heal resolves it, and it must not make the other files unavailable.
 
 Blaming: TypeAlias = Mapping[int, bool]
 """Whether each child's root reports any object that needs a heal on another replica."""
@@ -136,9 +140,7 @@ async def _behind_in_names(afr: ReplicaSet, directory: Gfid) -> set[int]:
     return behind
 
 
-# --- filling ----------------------------------------------------------------------------------------------------------
-# The resync marker, which keeps an incomplete replica from serving on its own.
-#
+# --- resync marker ----------------------------------------------------------------------------------------------------
 # After the operator accepts a new, emptied or restored disk, it lacks entries and has empty or partial files until it
 # is resynced. Only the other replicas blame it for this, so without them it would look like a complete replica whose
 # files had been removed. Its own root is therefore marked, under `trusted.afr.<afr>.filling.volgraph-id`. A marked
@@ -381,9 +383,7 @@ class Filling:
             self._know(child, None)
 
 
-# --- older_disks ------------------------------------------------------------------------------------------------------
-# Classification of the files on a disk that holds an earlier state of the volume.
-#
+# --- files on a disk with an earlier state ----------------------------------------------------------------------------
 # Such a disk was restored from a backup, or has returned after being replaced or removed. Most of its files are earlier
 # versions of the volume's files, which a heal overwrites without saving a conflict copy. But some may have been edited
 # since, and exist nowhere else. So before the heal, each file is journaled as one or the other. A file counts as an
@@ -637,8 +637,8 @@ class OlderDisk:
         return {name: iatt for name, iatt in found if iatt.is_file}
 
 
-# --- used_alone -------------------------------------------------------------------------------------------------------
-# Evidence for the operator on whether two replicas may have diverged.
+# --- evidence of divergence -------------------------------------------------------------------------------------------
+# The operator needs to know whether two replicas may have diverged.
 #
 # Without overlapping quorums, each replica of a pair can be used alone, and the other cannot know of the changes made
 # then. But a replica does know until when both were identical: if it has never blamed the other, both received every
@@ -663,12 +663,10 @@ async def has_missed_something(afr: ReplicaSet, child: int, marked: Collection[G
     return False
 
 
-# --- healed_by_others -------------------------------------------------------------------------------------------------
-# Polling to detect that another client has healed an outdated replica.
-#
-# Until this client knows of the heal, it does not use that replica alone. If the newer replica went offline, calls
-# would fail and locks would be lost even though a complete replica is available. So the replicas are polled every
-# second until none has changelog counters set.
+# --- polling for heals by other clients -------------------------------------------------------------------------------
+# Until this client knows that an outdated replica was healed, it does not use that replica alone. If the newer replica
+# went offline, calls would fail and locks would be lost even though a complete replica is available. So the replicas
+# are polled every second until none has changelog counters set.
 
 ASK_SECONDS = 1.0
 

@@ -1,6 +1,10 @@
-"""Accepting a replica: the others blame it for everything, so that a full heal resyncs it.
+"""Membership changes by the operator: accepting and removing replicas, and the hints that suggest them.
 
-The operator accepts a child whose disk is empty, wrong or unreliable.
+The operator accepts a child whose disk is empty, wrong or unreliable: the other replicas blame it for everything, so
+that a full heal resyncs it. The operator removes a replica whose disk is dead or has been repurposed.
+
+Both operations hold the root's lock in the domain `<afr>:accept` and write the member lists last. If the process is
+killed partway, the command must be run again.
 """
 
 from __future__ import annotations
@@ -41,8 +45,8 @@ from .monitor import KnownChildren
 from .outdated import OlderDisk, last_use
 from .state import Copies
 
-# --- advice -----------------------------------------------------------------------------------------------------------
-# Operator hints for conditions that afr does not heal automatically.
+# --- operator hints for empty and differing replicas ------------------------------------------------------------------
+# afr does not heal these conditions automatically:
 #
 # - All online replicas are empty and one is offline. It may have all the files, and nobody would look for them there.
 # - The replicas have different entries without any pending counter. This happens when directories that were already in
@@ -138,8 +142,8 @@ async def advice(afr: ReplicaSet) -> str:
     return ""
 
 
-# --- foreign ----------------------------------------------------------------------------------------------------------
-# Detection of foreign disks: those of another mirror, or of another position in a cluster/unify.
+# --- foreign disks ----------------------------------------------------------------------------------------------------
+# A foreign disk belongs to another mirror, or to another position in a cluster/unify.
 #
 # Accepting one by mistake would merge its files into every replica. Each root stores the UUIDs of its mirror's
 # replicas, under a key that contains the mirror's name. A disk is foreign if it has such UUIDs and shares none with the
@@ -252,9 +256,7 @@ async def count_files(afr: ReplicaSet, child: int) -> int | None:
     return min(count, COUNTED_MAX + 1) if names else None
 
 
-# --- returning --------------------------------------------------------------------------------------------------------
-# Reconciliation of a removed replica that the operator accepts again.
-#
+# --- reconciliation of a removed replica that is accepted again -------------------------------------------------------
 # It may have changes that no other replica saw, and the others have continued without it, so no changelog shows which
 # version is newer.
 #
@@ -337,15 +339,14 @@ async def _leave_names_open(afr: ReplicaSet, child: int, copies: Collection[int]
     await forget(afr, call, gfid, [other for other in members if other != child], [child])
 
 
-# --- same_brick -------------------------------------------------------------------------------------------------------
-# Detection of two children that reach one brick, as after a mistyped port. One disk would count as two replicas.
+# --- accepting a replica ----------------------------------------------------------------------------------------------
 
 
 async def same_brick(afr: ReplicaSet, child: int) -> str:
     """Return the name of another child that reaches the same brick, or "".
 
-    A lock held through one such child is refused through the other. This test writes nothing, and distinguishes a disk
-    from its clone.
+    After a mistyped port, for example, one disk would count as two replicas. A lock held through one such child is
+    refused through the other. This test writes nothing, and distinguishes a disk from its clone.
     """
     lock, domain = InodeLock.for_metadata(ROOT_LOC), f"{afr.name}:{afr.seams.new_gfid().text}"
     with suppress(OSError):  # a child that cannot lock cannot be tested
@@ -359,9 +360,6 @@ async def same_brick(afr: ReplicaSet, child: int) -> str:
                     if error.errno == errno.EAGAIN:
                         return node.name
     return ""
-
-
-# --- accepting (main) -------------------------------------------------------------------------------------------------
 
 
 async def accept(afr: ReplicaSet, known: KnownChildren, name: str, join: bool = False) -> None:
@@ -678,11 +676,9 @@ async def _add_marks(node: Translator, call: Call, loc: Loc, values: dict[str, b
             raise
 
 
-# --- forgetting -------------------------------------------------------------------------------------------------------
-# Permanent removal of a replica whose disk is dead or has been repurposed.
-#
-# The remaining replicas clear their blame of it and drop its UUID from their member lists. If the process is killed
-# partway, the command must be run again; until then the remaining blame still says what the replica missed.
+# --- removing a replica -----------------------------------------------------------------------------------------------
+# The remaining replicas clear their blame of it and drop its UUID from their member lists. After an interrupted
+# removal, the remaining blame still records what the replica missed.
 #
 # The removed replica may be the last complete one. The replicas that were resyncing from it are then all that is left,
 # and are used as they are.
@@ -795,12 +791,8 @@ async def _remove_from_lists(afr: ReplicaSet, known: KnownChildren, copy: int, o
         known.ask(child)
 
 
-# --- old_blame --------------------------------------------------------------------------------------------------------
-# Clearing of stale blame on an old disk that is only part of a replica, such as one disk of a cluster/unify.
-
-
 async def take_back_blame(copies: Copies, disk: Translator) -> None:
-    """Clear the pending counters of every file on this disk."""
+    """Clear the pending counters of all files on an old disk that is part of a replica, as in a cluster/unify."""
     keys, call, directories = copies.keys, copies.own_call(), [ROOT_GFID]
     while directories:
         await anyio.lowlevel.checkpoint()  # yield to other tasks even if the brick replies immediately
@@ -813,17 +805,15 @@ async def take_back_blame(copies: Copies, disk: Translator) -> None:
                     await disk.xattrop(call, Loc(entry.iatt.gfid), XattropKind.ADD_ARRAY, values)
 
 
-# --- strangers --------------------------------------------------------------------------------------------------------
-# Operator hints for a mirror whose disks do not belong together.
-#
+# --- operator hints for disks that do not belong together -------------------------------------------------------------
 # Only the operator knows which disk is right, so this reports the facts and the command that keeps all files. There are
 # two cases:
 #
 # - The mirror was used while its disks were unmounted, so the empty mount points became a new mirror. Once one disk is
 #   mounted, it has all the files and the other mount point has almost none. The disk with more files is right.
-# - An old disk was reinserted, and its successors no longer list it among the replaced disks. It has files in common with
-#   them. File counts mean nothing here, since deletions leave the current disk with fewer. The disk with the higher
-#   generations is right.
+# - An old disk was reinserted, and its successors no longer list it among the replaced disks. It has files in common
+#   with them. File counts mean nothing here, since deletions leave the current disk with fewer. The disk with the
+#   higher generations is right.
 
 
 async def which_to_keep(afr: ReplicaSet, known: KnownChildren) -> str:

@@ -1,6 +1,11 @@
-"""Shared replica state: which replicas are online, the quorum, and the cache of each object's good copies.
+"""What this client knows about its replicas. All other components of afr build on this state.
 
-All other components of afr build on this state.
+- `Copies`: which replicas are online, the quorum, and the cache of each object's good copies. A cached result is valid
+  for one membership epoch.
+- `Absences`: logs replicas that go offline and return.
+- `Suspects`: replicas that may have lost data in an unclean shutdown.
+- `Behind`: replicas that missed changes made by this client.
+- `Clocks`: clock skew between replicas.
 """
 
 from __future__ import annotations
@@ -332,8 +337,8 @@ class Copies:
         return Call(pid=HEALER_PID, lk_owner=self.new_lock_owner())
 
 
-# --- absences ---------------------------------------------------------------------------------------------------------
-# Logging of replicas that go offline and return, one line per transition.
+# --- logging of offline replicas --------------------------------------------------------------------------------------
+# One line is logged each time a replica goes offline or returns.
 #
 # A process that keeps a mirror open continues on the remaining replicas and would otherwise not notice. Replicas that
 # are already offline when the mirror is opened are reported by the code that opens it. Each log record carries
@@ -388,19 +393,19 @@ class Absences:
         self._told.add(child)
 
 
-# --- suspects ---------------------------------------------------------------------------------------------------------
-# Unclean replicas (suspects): bricks that were in use when their host lost power.
+# --- unclean replicas -------------------------------------------------------------------------------------------------
+# A replica is unclean if its brick was in use when the host lost power.
 #
 # Anything not fsynced may be lost there, including changelog counters. A brick reports that it is unclean when its root
 # is looked up. There are three cases:
 #
-# - Another replica is trusted. Reads and heals use only trusted replicas. A full heal copies everything from them to the
-#   unclean ones without comparing, and then tells those bricks that they are trusted again.
+# - Another replica is trusted. Reads and heals use only trusted replicas. A full heal copies everything from them to
+#   the unclean ones without comparing, and then tells those bricks that they are trusted again.
 # - All online replicas are unclean. The changelog alone decides which copies are good. A full heal first compares the
 #   copies and records blame for what differs.
-# - Unclean replicas may have acknowledged a change without any trusted one. This afr then reports itself as unclean to an
-#   afr above (`decisive`). An afr behind a server cannot know when that one will connect, so it trusts its bricks once
-#   they are equal, and stays unclean to the afr above through a key on their roots (`Keys.suspect`).
+# - Unclean replicas may have acknowledged a change without any trusted one. This afr then reports itself as unclean to
+#   an afr above (`decisive`). An afr behind a server cannot know when that one will connect, so it trusts its bricks
+#   once they are equal, and stays unclean to the afr above through a key on their roots (`Keys.suspect`).
 #
 # The same key is set when the operator abandons a replica that may have acknowledged a change without the remaining
 # ones.
@@ -534,9 +539,7 @@ def _blames_all(copy: Copy, others: Collection[int], kinds: Sequence[Kind]) -> b
     return all(copy.record.blames(other, kinds) for other in others)
 
 
-# --- behind -----------------------------------------------------------------------------------------------------------
-# In-memory tracking of outdated replicas: those that missed changes made by this client.
-#
+# --- outdated replicas ------------------------------------------------------------------------------------------------
 # What a replica missed while offline is recorded only on the others. If they go offline and the outdated replica
 # returns, it cannot know that it is stale. The client would read old contents of a file it has just written, and its
 # next write would cause split-brain.
@@ -621,9 +624,7 @@ class Behind:
         return self._debts[debt], *(self._copies.departures[child] for child in (debt[0], *sorted(debt[1])))
 
 
-# --- clocks -----------------------------------------------------------------------------------------------------------
-# Clock skew between replicas.
-#
+# --- clock skew -------------------------------------------------------------------------------------------------------
 # Each replica timestamps writes with its own clock. Without a correction, a wrong clock would make every file look
 # edited out of band.
 

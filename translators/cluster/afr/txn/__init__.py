@@ -1,1 +1,11 @@
-"""Write transactions: lock, pre-op, change, post-op with blame for replicas that missed it, and unlock."""
+"""Write transactions: lock, pre-op, change, post-op with blame for replicas that missed it, and unlock.
+
+Modules:
+
+    runner         runs the phases, and completes them if the caller is cancelled
+    transaction    the phases of a transaction; compound calls and deferred locking
+    change         one fop within a transaction, and its verdict
+    eager_lock     transactions that stay open for further changes
+    inode_write    data writes, metadata changes and xattrops
+    dir_write      entry operations
+"""

@@ -1,4 +1,8 @@
-"""A single change within a transaction: send the fop to all replicas, evaluate the replies and assign blame."""
+"""A single change within a transaction: send the fop to all replicas, evaluate the replies and assign blame.
+
+A change succeeds if a quorum that includes a good replica applied it (see `judge`). `plain_reply` skips the evaluation
+for entry operations with unanimous replies.
+"""
 
 from __future__ import annotations
 
@@ -292,10 +296,9 @@ def _alone(change: Change[Any]) -> Phases[None]:
             yield from change.transaction.end()
 
 
-# --- plain_reply ------------------------------------------------------------------------------------------------------
-# The fast path for entry operations in which every replica was good and replied immediately and identically.
-#
-# This is nearly always the case on local disks, and leaves nothing to evaluate.
+# --- fast path for entry operations -----------------------------------------------------------------------------------
+# On local disks, nearly always every replica is good and replies immediately and identically. That leaves nothing to
+# evaluate.
 
 
 def plain_reply(transaction: Transaction, call: Call, generation: int, replies: Sequence[Any]) -> Any | None:

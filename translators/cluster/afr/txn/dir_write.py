@@ -68,9 +68,7 @@ from .eager_lock import Claim, OpenTransaction, OpenTransactions
 from .runner import Outcomes, Phase, Phases
 from .transaction import Transaction, may_lock_and_mark
 
-# --- last_names -------------------------------------------------------------------------------------------------------
-# Protection of a file's last name on a replica that missed a hard link.
-#
+# --- protection of a file's last name on a replica that missed a hard link --------------------------------------------
 # Applications, including `mv` in a mount, may move a file by linking a new name and unlinking the old one. A full
 # replica may miss the link. If it applied the unlink, it would lose a complete file and other files would take the
 # space. It therefore keeps the old name and is blamed, and the heal moves the file.
@@ -93,7 +91,7 @@ async def would_lose_it(afr: ReplicaSet, call: Call, directory: Gfid, gfid: Gfid
     return NOBODY if others.isdisjoint(await readable_for(afr, call, Loc(directory))) else losing
 
 
-# --- names (main) -----------------------------------------------------------------------------------------------------
+# --- entry operations -------------------------------------------------------------------------------------------------
 
 R = TypeVar("R")
 M = TypeVar("M", Made, Renamed)

@@ -8,6 +8,8 @@ and cost one round trip. After the last change the transaction stays open for be
 - when another client wants the lock,
 - when a child comes or goes,
 - after `RENEWALS_MAX` delays, even if it is in use.
+
+Changes that overlap run one after another, so that all replicas apply them in the same order.
 """
 
 from __future__ import annotations
@@ -30,8 +32,7 @@ from .change import Change
 from .runner import Phases, sent
 from .transaction import Transaction, announce, settle, take_lock
 
-# --- open_transaction -------------------------------------------------------------------------------------------------
-# An open transaction (eager lock) on one object, shared by several changes and serializing those that overlap.
+# --- the open transaction of one object -------------------------------------------------------------------------------
 
 
 class Claim(Protocol):
@@ -129,7 +130,7 @@ class OpenTransaction(Transaction):
             waits.reject(fail(errno.ENOTCONN, f"{name}: the graph was closed"))
 
 
-# --- open_transactions (main) -----------------------------------------------------------------------------------------
+# --- the table of open transactions -----------------------------------------------------------------------------------
 
 OPEN_MAX = 1024
 """The maximum number of eager locks. Beyond that, the one opened or renewed longest ago is released."""

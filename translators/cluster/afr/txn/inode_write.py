@@ -1,4 +1,9 @@
-"""Data writes. The changes to one file share an open transaction (eager lock), so each costs one round trip."""
+"""Changes to an inode: data writes, metadata changes and xattrops.
+
+- The data writes to one file share an open transaction (eager lock), so each costs one round trip.
+- Each metadata change, including one of an xattr, runs in a transaction of its own.
+- An xattrop that changes only the dirty flags of a mirror above normally needs no transaction.
+"""
 
 from __future__ import annotations
 
@@ -50,6 +55,8 @@ from .transaction import Transaction, may_lock_and_mark, may_put_off_lock
 R = TypeVar("R")
 P = ParamSpec("P")
 T = TypeVar("T", Loc, Fd)
+
+# --- data writes ------------------------------------------------------------------------------------------------------
 
 ASKS_WHETHER_IT_APPENDS = {APPEND_KEY: 1}
 """Xdata that asks the replicas whether a write went beyond the previous end of the file."""
@@ -274,8 +281,7 @@ class ContentChanges:
         raise last
 
 
-# --- attributes -------------------------------------------------------------------------------------------------------
-# Metadata changes, including xattrs. Each runs in a transaction of its own.
+# --- metadata changes -------------------------------------------------------------------------------------------------
 
 
 @define(eq=False)
@@ -327,8 +333,8 @@ def dated(afr: ReplicaSet, new: NewAttributes) -> NewAttributes:
     return attrs.evolve(new, **now) if now else new
 
 
-# --- counters ---------------------------------------------------------------------------------------------------------
-# xattrop from a mirror above. Its dirty flags are changed without a transaction; all other counters need one.
+# --- xattrops from a mirror above -------------------------------------------------------------------------------------
+# That mirror's dirty flags are changed without a transaction; all other counters need one.
 #
 # A transaction here sends three xattrops of its own, so each level of a tree would triple the work at the bricks. A
 # dirty flag needs no lock and no pre-op, because it need not be equal on all replicas. The invariant is:
@@ -337,7 +343,8 @@ def dated(afr: ReplicaSet, new: NewAttributes) -> NewAttributes:
 #
 # A surplus only costs a comparison. These rules keep the invariant:
 #
-# - The shortcut is taken only while all replicas are online, good, and bricks of volgraph, which never count below zero.
+# - The shortcut is taken only while all replicas are online, good, and bricks of volgraph, which never count below
+#   zero.
 # - A replica that misses the change is blamed, and a heal copies the flag to it like any attribute.
 # - A lookup returns the highest flag of all good replicas, so the healer above finds and removes every surplus.
 # - Replicas that differ only in such flags are not in conflict.

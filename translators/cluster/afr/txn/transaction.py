@@ -60,8 +60,8 @@ from ..read.inspection import only_a_part
 from ..replica_set import ReplicaSet
 from .runner import Outcomes, Phase, Phases, Steps, sent
 
-# --- one_message ------------------------------------------------------------------------------------------------------
-# Compound calls: lock with pre-op, and post-op with unlock, each in one message, which saves a round trip.
+# --- compound calls ---------------------------------------------------------------------------------------------------
+# The lock is sent in one message with the pre-op, and the post-op with the unlock. Each saves a round trip.
 #
 # The first message is used only while all replicas are online and, as far as this client knows, good. If another client
 # holds a lock or a replica lacks the object, the completed steps are undone and the transaction starts again stepwise.
@@ -183,9 +183,7 @@ def _error(outcome: Outcome[Sequence[Outcome[Any]]]) -> int:
     return outcome.errno or (outcome.value[-1].errno if outcome.value else 0)
 
 
-# --- returned_copies --------------------------------------------------------------------------------------------------
-# Writes to stale copies on replicas that are back online but not yet healed.
-#
+# --- writes to stale copies on replicas that are back online but not yet healed ---------------------------------------
 # Such a copy takes new writes, but it may have been edited out of band while the replica was offline. Before its first
 # new write it is therefore compared with its journaled pre-image:
 #
@@ -286,7 +284,7 @@ def _record_as_ours(transaction: Announced, witnesses: Collection[int], tags: Se
     return (yield transaction.phase("pre-op", witnesses, partial(transaction.xattrop, target=target, values=values)))
 
 
-# --- transaction (main) -----------------------------------------------------------------------------------------------
+# --- the transaction --------------------------------------------------------------------------------------------------
 
 LATE_OBJECTS_MAX = 3
 """How many times a transaction retakes its locks because the object has only just appeared on a replica."""
@@ -943,8 +941,8 @@ class Transaction:
         return False
 
 
-# --- unlocked ---------------------------------------------------------------------------------------------------------
-# Deferred locking for transactions on an open file on local bricks. The lock is usually never taken.
+# --- deferred locking -------------------------------------------------------------------------------------------------
+# A transaction on an open file on local bricks defers its lock, and usually never takes it.
 #
 # The lock excludes other clients and healers. Bricks with `locks_at_once` have no client other than this afr, whose own
 # healers and strict reads announce themselves through `OpenTransactions.released`. The lock is taken only then, before
