@@ -1,37 +1,25 @@
-"""The graph: translators, their fops, and how they are linked, started and stopped.
+"""The translator API: nodes, their fops, and how a graph of them is linked, started and stopped.
 
-To be read in this order:
+In reading order:
 
-    fops, translator            the fop table; a node, which has these fops, and the events between nodes
+    fops, translator            the fop table; the base class of nodes, capabilities and events
     types, replies, errors      the arguments, results and errors of fops
-    futures, tasks, answers     how a reply is awaited, and how one fop is wound to many children
-    chains                      several fops for one child in one message
-    options, capabilities       what a type declares of itself
-    class_mistakes              what a type must not declare
-    misspelt_fops               a method that was meant as a fop
-    missing_replies             a fop whose author forgot a `return`, an `await` or an `async`, or gave a wrong type
-    faults                      a bug in a translator, in words that name its class
-    stray_locks                 a lock that such a bug would leave behind
-    origins                     which classes are plugins, and the text that they were made from
-    built_in, registry          the class of each type name
-    link, checks, graph         from a spec to nodes that are started and stopped together
-    branch                      a part of a graph that can be taken out while the rest goes on
-    seams                       time, randomness, disk and network: a graph reaches them only here
-    disk, pool, network, sockets, trio_sockets, keepalive   the seams in production
-    ways                        a whole path in one lookup
-    glances                     what stands at several paths, if nothing is unusual
-    disk_clocks                 how far the clocks of the disks below a node differ
-    keys, missed                xdata keys that several translators use; the record of changes that a copy missed
-    hearing                     what a client hears of the changes of others
-    inodes                      the state that a translator keeps for each object
-    render                      pictures of a graph
-    lazy_attrs, first_objects   classes of plain fields, which cost little to import
+    options                     option declarations and value types
+    fanout                      one fop on several children; compound requests
+    helpers                     complete reads, writes and listings; inode contexts; invalidation; clock skew
+    features, xdata             optional fast paths; xdata keys that several translators use
+    registry, link, graph       type names; from a spec to nodes; the lifecycle
+    class_checks, reply_checks  diagnostics for plugin authors
+    status, render, redaction   node status; diagrams; hiding secrets
+    runtime, net                futures, tasks and the seams for time, randomness, disk and network
+    in_full                     a released import path for two of the helpers
+    _attrs                      attrs classes that are cheap to import
 """
 
 import errno
 import sys
 
-# Everything that opens a volume imports this package first. The modules below need Linux's errnos and system calls.
+# Everything that opens a volume imports this package first. Its modules need Linux's errnos and system calls.
 if sys.platform not in ("linux", "android") or not hasattr(errno, "EUCLEAN"):
     raise OSError(errno.ENOSYS, "volgraph requires Linux")
 
@@ -105,7 +93,7 @@ from .types import (
     Xdata,
 )
 
-# Older names of the same, for programs that use them.
+# Older names, kept for compatibility.
 Coming = ReplyFuture
 Done = ReadyReply
 in_doubt = outcome_unknown

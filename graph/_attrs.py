@@ -1,9 +1,10 @@
-"""`define`, `frozen` and `field`: those of attrs, with their work put off until a class is used.
+"""Lazy versions of attrs' `define`, `frozen` and `field`, which reduce import time.
 
-attrs writes the methods of a class as source and compiles them, which takes half a millisecond for each class. A
-command imports 160 classes, and uses half of them. So here a class gets the methods of attrs when one of them is first
-needed, and its first objects do without them (`first_objects`). It differs in nothing else.
-Options of translators are declared with attrs itself.
+attrs generates and compiles the methods of a class, at about half a millisecond per class. A command imports 160
+classes and uses half of them. Here the methods are generated on first use, and the first instances are initialized
+without them. The classes otherwise behave the same.
+
+Translator options are declared with attrs itself.
 """
 
 from __future__ import annotations
@@ -19,14 +20,12 @@ if TYPE_CHECKING:
     from attrs import field as field
     from attrs import frozen as frozen
 
-# --- first_objects ----------------------------------------------------------------------------------------------------
-# Filling the first objects of a class of `lazy_attrs`, for which attrs has not written an `__init__` yet.
-#
-# A command makes one or two objects of most classes. To go through the fields for these takes a hundredth of the time
-# in which attrs compiles an `__init__`.
+# --- initialization without a generated `__init__` --------------------------------------------------------------------
+# A command creates one or two instances of most classes. Looping over their fields takes a hundredth of the time that
+# attrs needs to compile an `__init__`.
 
 UNDERSTOOD = frozenset(("default", "factory", "init", "kw_only", "repr", "eq"))
-"""The arguments of `attrs.field` that `fill` follows, or that mean nothing for it."""
+"""The arguments of `attrs.field` that `fill` implements or can ignore."""
 _OF_ATTRS: tuple[type, ...] = (type(attrs.field()), type(attrs.Factory(list)))
 
 
@@ -35,7 +34,7 @@ class Field(dict[str, Any]):
 
 
 def can_fill(cls: type, fields: Mapping[str, Field]) -> bool:
-    """Would the `__init__` of attrs do nothing but what `fill` does?"""
+    """Return whether `fill` is equivalent to the `__init__` that attrs would generate."""
     return (
         not any("__attrs_attrs__" in vars(base) for base in cls.__mro__[1:])
         and not hasattr(cls, "__attrs_pre_init__")
@@ -46,7 +45,7 @@ def can_fill(cls: type, fields: Mapping[str, Field]) -> bool:
 
 
 def fill(instance: object, fields: Mapping[str, Field], args: Sequence[object], named: Mapping[str, object]) -> bool:
-    """Do what `__init__(*args, **named)` would. False, and nothing is done, if the arguments do not fit."""
+    """Emulate `__init__(*args, **named)`. Return False, with no effect, if the arguments do not match."""
     arguments = {name.lstrip("_"): each for name, each in fields.items() if each.get("init", True)}
     positions = [name for name, each in arguments.items() if not each.get("kw_only")]
     given = {**dict(zip(positions, args, strict=False)), **named}
@@ -65,18 +64,18 @@ def fill(instance: object, fields: Mapping[str, Field], args: Sequence[object], 
     return True
 
 
-# --- lazy_attrs (main) ------------------------------------------------------------------------------------------------
+# --- lazy classes -----------------------------------------------------------------------------------------------------
 
 FIRST = ("__attrs_attrs__", "__match_args__", "__getstate__", "__setstate__")
 APART = ("__repr__", "__eq__", "__hash__")
-"""Made only when one of them is needed: few classes are printed or compared, and these take longest to compile."""
+"""Generated separately, on demand: few classes are printed or compared, and these take longest to compile."""
 OF_FROZEN = ("__setattr__", "__delattr__")
 FIRST_OBJECTS = 30
-"""So many objects are filled field by field. That takes less time than to compile an `__init__`."""
+"""The number of instances to initialize with `fill`. Up to here that is faster than compiling an `__init__`."""
 
 
 class _Later:
-    """Stands in a class for something that attrs will put there."""
+    """A placeholder for a class attribute that attrs generates on first access."""
 
     __slots__ = ("cls", "how", "name", "written")
 
@@ -100,7 +99,7 @@ class _Later:
 
 
 class _LaterInit(_Later):
-    """Stands for `__init__`, and fills the first objects itself."""
+    """The placeholder for `__init__`. It initializes the first instances itself."""
 
     __slots__ = ("fields", "left")
 
@@ -117,11 +116,11 @@ class _LaterInit(_Later):
 
     def _fill(self, instance: object, /, *args: object, **named: object) -> None:
         if not fill(instance, self.fields, args, named):
-            super().__get__(instance)(*args, **named)  # which says what is wrong
+            super().__get__(instance)(*args, **named)  # raises the proper TypeError
 
 
 def _define(cls: type | None = None, *, frozen: bool = False, eq: bool = True, repr: bool = True) -> Any:
-    """A class with the fields of `cls` as slots, which gets its methods later."""
+    """Return a slotted copy of `cls` whose attrs methods are generated lazily."""
     how: dict[str, Any] = {"frozen": frozen, "eq": eq, "repr": repr}
     if cls is None:
         return partial(_define, **how)
@@ -141,7 +140,7 @@ def _define(cls: type | None = None, *, frozen: bool = False, eq: bool = True, r
     for value in body.values():
         function = getattr(value, "fget", None) or getattr(value, "__func__", value)
         for cell in getattr(function, "__closure__", None) or ():
-            if cell.cell_contents is cls:  # where `super()` finds the class of its method
+            if cell.cell_contents is cls:  # the `__class__` cell that `super()` uses
                 cell.cell_contents = made
     return made
 

@@ -1,5 +1,8 @@
-"""Mistakes in the class of a translator that would show only later, as something else: a node without state, or one
-whose parents never hear of it."""
+"""Early checks of translator classes, and identification of plugin classes and their source.
+
+A missing decorator, a shadowed attribute or a misspelled fop would otherwise surface later as an unrelated symptom,
+such as a node without state or one whose events never reach its parents.
+"""
 
 from __future__ import annotations
 
@@ -17,11 +20,11 @@ from .fops import FOPS, Fops
 
 
 class ClassMistake(TypeError):
-    """The message names the class, and says what to write."""
+    """A mistake in a translator class. The message names the class and the fix."""
 
 
 def refuse_hidden_names(cls: type, base: type) -> None:
-    """A field must not have the name of something that `base` has. Called when attrs has made the class."""
+    """Reject a field that shadows an attribute of `base`. Called after attrs has built the class."""
     for field in attrs.fields(cls):
         if not field.inherited and (hasattr(base, field.name) or field.name in attrs.fields_dict(base)):
             raise ClassMistake(
@@ -31,11 +34,11 @@ def refuse_hidden_names(cls: type, base: type) -> None:
 
 
 _DECORATED: set[type] = set()
-"""Classes without such a mistake. This is asked whenever a translator is made."""
+"""Classes that passed the check, cached because it runs for every new translator."""
 
 
 def refuse_undecorated(cls: type) -> None:
-    """Options and other fields are nothing without attrs."""
+    """Reject a class that declares options or fields but lacks the attrs decorator."""
     if cls in _DECORATED:
         return
     kind = type(attrs.field())
@@ -47,18 +50,18 @@ def refuse_undecorated(cls: type) -> None:
     _DECORATED.add(cls)
 
 
-# --- misspelt_fops ----------------------------------------------------------------------------------------------------
-# A misspelt fop, such as `wirtev`: nothing ever calls it, and the translator does nothing of what its author wants.
+# --- misspelled fops --------------------------------------------------------------------------------------------------
+# A method such as `wirtev` is never called, so the translator silently does nothing.
 
 LIKENESS_MIN = 0.75
-"""`opne` is so like `open`."""
+"""The similarity of `opne` to `open`."""
 
 
 _LOOKED_AT: set[type[Fops]] = set()
 
 
 def warn_of_misspelt_fops(cls: type[Fops]) -> None:
-    """Called whenever a translator is made; looks at each class once. No error, as the class may have worked so far."""
+    """Warn once per class about misspelled fops. This is not an error, because the class may have worked so far."""
     if cls in _LOOKED_AT:
         return
     _LOOKED_AT.add(cls)
@@ -67,8 +70,7 @@ def warn_of_misspelt_fops(cls: type[Fops]) -> None:
 
 
 def misspelt_fops(cls: type[Fops]) -> Iterator[tuple[FunctionType, str]]:
-    """Each public coroutine method with almost the name of a fop, and what to say of it. A method that the class itself
-    uses is none."""
+    """Yield each public coroutine method whose name resembles a fop, with a message. Skip those the class calls."""
     own = [each for each in cls.__mro__ if not each.__module__.startswith(("volgraph.", "builtins"))]
     methods = {name: value for each in own for name, value in vars(each).items() if isinstance(value, FunctionType)}
     called = {name for method in methods.values() for name in method.__code__.co_names}
@@ -76,30 +78,29 @@ def misspelt_fops(cls: type[Fops]) -> Iterator[tuple[FunctionType, str]]:
     for name, method in methods.items():
         if name.startswith("_") or name in called or not iscoroutinefunction(method):
             continue
-        from difflib import get_close_matches  # here: few programs have classes of their own
+        from difflib import get_close_matches  # deferred: few applications have plugins
 
         for fop in get_close_matches(name, FOPS, n=1, cutoff=LIKENESS_MIN):
             yield method, f"{cls.__name__}.{name} is no fop: did you mean {fop}?"
 
 
-# --- origins ----------------------------------------------------------------------------------------------------------
-# Which classes were written outside volgraph, and the text that each was made from.
+# --- plugin classes and their source ----------------------------------------------------------------------------------
 
 _lines: WeakKeyDictionary[type, list[str]] = WeakKeyDictionary()
 
 
 def is_plugin(module: str) -> bool:
-    """False for the modules of volgraph, and for those of `object`, `ABC` and `Generic`."""
+    """Return False for volgraph's modules and for those of `object`, `ABC` and `Generic`."""
     return not module.startswith("volgraph.") and module not in ("builtins", "abc", "typing")
 
 
 def plugin_classes(cls: type) -> list[type]:
-    """The class and its bases, as far as they were written outside volgraph."""
+    """Return the class and those of its bases that are defined outside volgraph."""
     return [each for each in cls.__mro__ if is_plugin(each.__module__)]
 
 
 def remember_source(cls: type) -> None:
-    """Called when a class is made. Its file may be edited later, while the program goes on with the old code."""
+    """Save the source of a new class, since its file may be edited while the process still runs the old code."""
     for each in plugin_classes(cls):
         if each not in _lines:
             module = getattr(sys.modules.get(each.__module__), "__dict__", {})
@@ -109,5 +110,5 @@ def remember_source(cls: type) -> None:
 
 
 def source_of(cls: type) -> list[str]:
-    """The lines of the module of a class, as they were when the class was made. Empty if it was typed at a prompt."""
+    """Return the lines of a class's module as they were at class creation. Empty for an interactive definition."""
     return _lines.get(cls, [])

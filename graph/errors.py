@@ -1,4 +1,4 @@
-"""Errors are `OSError` with an errno: callers write `except FileNotFoundError`, or test `error.errno`."""
+"""Errors of fops. They are `OSError` with an errno, so callers catch `FileNotFoundError` or test `error.errno`."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from io import UnsupportedOperation
 
 
 class ProtocolError(Exception):
-    """A peer broke the protocol. The connection is closed. No errno stands for this."""
+    """A peer violated the protocol, and the connection is closed. This has no errno."""
 
 
 def fail(code: int, subject: object = None) -> OSError:
-    """The OSError of an errno, to be raised: `raise fail(errno.ENOENT, name)`."""
+    """Return the OSError for an errno: `raise fail(errno.ENOENT, name)`."""
     if subject is None:
         return OSError(code, os.strerror(code))
     return OSError(code, os.strerror(code), subject)
@@ -39,8 +39,10 @@ ERRNO_OF_CLASS: Mapping[type[BaseException], int] = {
 
 
 DAMAGED = frozenset((errno.EUCLEAN, errno.EBADMSG))
-"""The errors of a file system that has found one object of its own damaged. The object cannot be read, replaced or
-removed until a person repairs the file system. It is neither missing nor good."""
+"""The errors by which a file system reports a corrupt object.
+
+The object cannot be read, replaced or removed until the file system is repaired. It is neither missing nor good.
+"""
 
 UNUSABLE: Mapping[int | None, str] = {
     errno.EXDEV: "it is a mount point or a Btrfs subvolume, which a brick does not enter",
@@ -52,14 +54,14 @@ entry and continues. It must not treat the entry as missing."""
 
 
 def errno_of(error: OSError) -> int:
-    """The errno of an error. One that was raised with a text alone has that of its class; a plain OSError, EIO."""
+    """Return the errno of an error. If it has none, return that of its class, or EIO for a plain OSError."""
     if error.errno is not None:
         return error.errno
     return next((ERRNO_OF_CLASS[cls] for cls in type(error).__mro__ if cls in ERRNO_OF_CLASS), errno.EIO)
 
 
 def with_errno(error: OSError) -> OSError:
-    """The same error, with an errno also if it was raised with a text alone: `PermissionError("use /scratch")`."""
+    """Fill in the errno of an error raised without one, such as `PermissionError("use /scratch")`, and return it."""
     if error.errno is None:
         text = str(error)
         error.errno = errno_of(error)
@@ -68,25 +70,29 @@ def with_errno(error: OSError) -> OSError:
 
 
 class CopiesDiffer(OSError):
-    """EIO: no copy of an object is known to be good. `volgraph heal --info` shows what a person can do. `why`: what the
-    program is told. The subject names the object for those who look closer."""
+    """EIO: no replica of an object is known to be good. `volgraph heal --info` shows the remedies.
+
+    `why` is the explanation for the application, and `subject` identifies the object.
+    """
 
     def __init__(self, subject: str, why: str = "the copies differ") -> None:
         super().__init__(errno.EIO, os.strerror(errno.EIO), subject)
         self.why = why
 
     def __reduce__(self) -> tuple[type[OSError], tuple[object, ...]]:
-        """Worker processes send their errors to the program that waits for them."""
+        """Pickle as a plain OSError, so that worker processes can send it to their parent."""
         return OSError, (self.errno, self.strerror, self.filename)
 
 
 def outcome_unknown(error: OSError) -> OSError:
-    """Mark an error: the change may have happened on some copy, though the fop failed. Errors with this mark never
-    count as the same error of several copies, not even with the same errno."""
+    """Mark an error to say that the failed change may have been applied on some replica, and return it.
+
+    Marked errors never count as the same failure on several replicas, even if their errnos match.
+    """
     error.outcome_unknown = True  # type: ignore[attr-defined]
     return error
 
 
 def is_outcome_unknown(error: OSError) -> bool:
-    """True for a marked error, and for ENOTCONN: the brick may have made the change before the reply was lost."""
+    """Return True for a marked error, and for ENOTCONN: the reply may have been lost after the change was applied."""
     return error.errno == errno.ENOTCONN or getattr(error, "outcome_unknown", False)

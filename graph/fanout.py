@@ -1,4 +1,7 @@
-"""One fop wound to many children: all of them are called before the first reply is awaited."""
+"""Fan-out of one fop to several children, and compound requests of several fops to one child.
+
+A fan-out calls every child before it awaits the first reply.
+"""
 
 from __future__ import annotations
 
@@ -17,12 +20,12 @@ P = ParamSpec("P")
 Fop = Callable[Concatenate[Any, P], Awaitable[R]]
 
 _NO_ROOM = frozenset((errno.ENOSPC, errno.EDQUOT))
-"""The disk is full, or this user's quota."""
+"""The disk or the user's quota is full."""
 
 
 @define(eq=False)
 class Outcome(Generic[R]):
-    """How a fop ended on one child: with a reply, or with an OSError."""
+    """The result of a fop on one child: a reply or an OSError."""
 
     child: Translator
     value: R | None = None
@@ -41,15 +44,15 @@ class Outcome(Generic[R]):
 
     @property
     def errno(self) -> int:
-        """0 if the fop succeeded."""
+        """The errno, or 0 if the fop succeeded."""
         return 0 if self.error is None else self.error.errno or 0
 
 
 class Answers(Generic[R]):
-    """The outcomes of one fop that was wound to several children. Some may still be on their way.
+    """The outcomes of one fop wound to several children. Some may still be in flight.
 
-    Every child has been called already. So a task that waits in `all()` may be cancelled, and another one may call
-    `all()` again: no reply is lost.
+    Every child has already been called. A task waiting in `all()` may therefore be cancelled, and another may call
+    `all()` again without losing a reply.
     """
 
     __slots__ = ("_bug", "_on_the_way", "flawless", "outcomes")
@@ -59,20 +62,20 @@ class Answers(Generic[R]):
         self._on_the_way: list[tuple[Outcome[R], Awaitable[R]]] = []
         self._bug: Exception | None = None
         self.flawless = True
-        """Every child has succeeded, and none has made its caller wait."""
+        """True if every child succeeded synchronously."""
 
     @property
     def complete(self) -> bool:
-        """True once `all` or `missing` has taken in the outcome of every child."""
+        """True once `all` or `missing` has collected the outcome of every child."""
         return not self._on_the_way
 
     @property
     def ready(self) -> bool:
-        """Complete, and no child has raised anything but an OSError: `all` would neither wait nor raise."""
+        """True if `all` would neither wait nor raise."""
         return not self._on_the_way and self._bug is None
 
     def wind(self, children: Sequence[Translator], fop: Fop[P, R], *args: P.args, **kwargs: P.kwargs) -> None:
-        """Call the fop on these children, too. Nothing is awaited."""
+        """Call the fop on these children too, without awaiting."""
         name, outcomes = fop.__name__, self.outcomes
         for child in children:
             outcome: Outcome[R] = Outcome(child)
@@ -93,7 +96,7 @@ class Answers(Generic[R]):
         self._on_the_way.append((outcome, coming))
 
     def expect(self, child: Translator, answer: Awaitable[R]) -> None:
-        """Add a child whose fop was called elsewhere; `answer` is what the fop returned."""
+        """Add a child whose fop was called elsewhere and returned `answer`."""
         outcome: Outcome[R] = Outcome(child)
         self.outcomes.append(outcome)
         if isinstance(answer, ReadyReply):
@@ -102,7 +105,7 @@ class Answers(Generic[R]):
             self._await(outcome, answer)
 
     def missing(self) -> list[tuple[Outcome[R], ReplyFuture[R]]]:
-        """Take in the replies that have come, without waiting. Returns those that have not, with their futures."""
+        """Collect the replies that have arrived, without waiting. Return the pending outcomes with their futures."""
         on_the_way, self._on_the_way = self._on_the_way, []
         missing: list[tuple[Outcome[R], ReplyFuture[R]]] = []
         for outcome, answer in on_the_way:
@@ -120,10 +123,10 @@ class Answers(Generic[R]):
         return missing
 
     async def all(self) -> list[Outcome[R]]:
-        """Wait for every child. Returns the outcomes in the order of the children.
+        """Wait for every child, and return the outcomes in the order of the children.
 
-        An OSError is an outcome. Any other exception is a bug of the child: it is raised after all have answered, and
-        counts as EIO in `outcomes`.
+        An OSError is an outcome. Any other exception is a bug in the child: it is raised after all have replied, and
+        appears as EIO in `outcomes`.
         """
         while self._on_the_way:
             outcome, answer = self._on_the_way[0]
@@ -134,7 +137,7 @@ class Answers(Generic[R]):
                     self._failed(outcome, error)
             elif answer.settled:
                 self._take(outcome, answer)
-            else:  # a task that woke for each child would pass through all its coroutines each time
+            else:  # wake once: each wake-up resumes the task's whole coroutine stack
                 await all_settled([each for _, each in self._on_the_way if isinstance(each, ReplyFuture)])
                 continue
             del self._on_the_way[0]
@@ -143,7 +146,7 @@ class Answers(Generic[R]):
         return self.outcomes
 
     def _take(self, outcome: Outcome[R], future: ReplyFuture[R]) -> None:
-        """An error is not raised here: its traceback would refer to the outcome, and only the collector frees both."""
+        """Record a settled future. Raising its error would create a reference cycle through the traceback."""
         if isinstance(error := future.error, Exception):
             self._failed(outcome, error)
         else:
@@ -161,20 +164,20 @@ class Answers(Generic[R]):
 
 
 def _name_child(error: OSError, child: Translator) -> None:
-    """Put the child's name into the error: the reader must know which of several disks is full."""
+    """Add the child's name to the error, so that the user knows which disk is full."""
     subject = error.filename
     error.filename = f"{child.name}: {subject}" if isinstance(subject, str) and subject != child.name else child.name
 
 
 def wind(children: Sequence[Translator], fop: Fop[P, R], *args: P.args, **kwargs: P.kwargs) -> Answers[R]:
-    """Call one fop on every child, with the same arguments. Nothing is awaited."""
+    """Call one fop on every child with the same arguments, without awaiting."""
     answers: Answers[R] = Answers()
     answers.wind(children, fop, *args, **kwargs)
     return answers
 
 
 def replies_at_once(children: Sequence[Translator], name: str, args: Sequence[Any]) -> list[Any] | Answers[Any]:
-    """As `wind`, for the fop of this name. If every child succeeds at once, the result is only their replies."""
+    """Like `wind`, by fop name, but return a plain list of replies if every child succeeds synchronously."""
     replies: list[Any] = []
     for child in children:
         try:
@@ -196,12 +199,12 @@ def replies_at_once(children: Sequence[Translator], name: str, args: Sequence[An
 
 
 def answers_of(children: Sequence[Translator], replies: list[Any] | Answers[Any]) -> Answers[Any]:
-    """What `replies_at_once` has returned, as `wind` returns it."""
+    """Convert the result of `replies_at_once` to `Answers`."""
     return replies if isinstance(replies, Answers) else _begun(children, replies)
 
 
 def _begun(children: Sequence[Translator], replies: list[Any]) -> Answers[Any]:
-    """The first children have given these replies."""
+    """Return `Answers` in which the first children have given these replies."""
     answers: Answers[Any] = Answers()
     answers.outcomes += map(Outcome, children, replies)
     return answers
@@ -210,36 +213,36 @@ def _begun(children: Sequence[Translator], replies: list[Any]) -> Answers[Any]:
 async def fan_out(
     children: Sequence[Translator], fop: Fop[P, R], *args: P.args, **kwargs: P.kwargs
 ) -> list[Outcome[R]]:
-    """Call one fop on every child at once. Returns after the last has answered, in the order of the children."""
+    """Call one fop on every child concurrently. Wait for all, and return the outcomes in the order of the children."""
     return await wind(children, fop, *args, **kwargs).all()
 
 
-# --- chains -----------------------------------------------------------------------------------------------------------
-# Several fops for one child in one message. Only protocol/client can send one, to a server that takes it.
+# --- compound requests ------------------------------------------------------------------------------------------------
+# Several fops for one child in one message. Only protocol/client sends them, to a server that supports them.
 
 Step: TypeAlias = tuple[str, tuple[Any, ...]]
-"""A fop by its name, and its arguments. The first of them is the call."""
+"""The name of a fop and its arguments, starting with the call."""
 
 
 @runtime_checkable
 class Chaining(Protocol):
-    """A node that may be able to send a chain of fops."""
+    """A node that may support compound requests."""
 
     @property
     def chains(self) -> bool:
-        """True if the server takes a chain now."""
+        """True if the server currently accepts compound requests."""
         ...
 
     def chain(self, steps: Sequence[Step]) -> Awaitable[Sequence[Outcome[Any]]]:
-        """Carry out the fops one after the other, until one fails. All are for the same caller and lock owner.
+        """Run the fops in order until one fails. All must have the same caller and lock owner.
 
-        Returns the outcomes so far: only the last one can be an error. ENOTCONN: it is unknown how far the server came.
+        Return the outcomes so far, of which only the last can be an error. After ENOTCONN it is unknown how many ran.
         """
         ...
 
 
 class Chain(Answers[Any]):
-    """Collects fops for one child in place of sending them. What winds a fop to children can wind it to this, too."""
+    """A substitute for `Answers` that collects the fops wound to it as steps of a compound request."""
 
     __slots__ = ("steps",)
 

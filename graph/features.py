@@ -1,5 +1,8 @@
-"""A class may offer shortcuts: ways to a result that pass some of its fops by. A subclass with such a fop of its own
-wants to see each call of it, so it inherits no such shortcut. Otherwise a cipher would miss a small file."""
+"""Optional fast paths: batched path resolution, path hints, checked creates and inline file contents.
+
+A fast path produces a result while bypassing some fops. A subclass that overrides one of those fops must see every call
+of it, so it does not inherit the fast path. Otherwise an encrypting translator would miss small files.
+"""
 
 from __future__ import annotations
 
@@ -18,9 +21,9 @@ from .runtime.tasks import Tasks
 from .types import NULL_GFID, ROOT_GFID, Buffer, Call, Gfid, Iatt, Loc, NewAttributes, Stat, Xdata
 
 PASSING_BY = frozenset(("glance", "glances", "lookup_along"))
-"""The methods that tell what a lookup would find, without a lookup of each name."""
+"""The methods that resolve a path without a lookup per component."""
 FOPS_ON_FILES = ("create", "open", "readv", "writev", "flush", "setattr", "fsetattr", "setxattr", "fsetxattr")
-"""The fops that are saved, or come without an open before, where `whole_files` is true."""
+"""The fops that are skipped, or arrive without a preceding open, where `whole_files` is true."""
 
 RELIES_ON: Mapping[str, Collection[str]] = {
     **dict.fromkeys(PASSING_BY, ("lookup",)),
@@ -33,12 +36,14 @@ RELIES_ON: Mapping[str, Collection[str]] = {
     "locks_at_once": ("inodelk", "finodelk"),
     "waits_in_any_task": FOPS,
 }
-"""By each attribute of `Translator` that offers a shortcut, the methods that its author has to know."""
+"""For each fast-path attribute of `Translator`, the methods whose behaviour it depends on."""
 
 
 def withdraw_shortcuts(cls: type, base: type) -> None:
-    """Put back what `base` says, wherever a method comes before the offer: from the class itself, from a mixin, or from
-    a decorator."""
+    """Reset each fast path to the default of `base` if a method that it depends on is overridden later.
+
+    The override may come from the class itself, a mixin or a decorator.
+    """
     for offer, methods in RELIES_ON.items():
         for each in cls.__mro__:
             if offer in vars(each):
@@ -48,40 +53,38 @@ def withdraw_shortcuts(cls: type, base: type) -> None:
                 break
 
 
-# --- glances ----------------------------------------------------------------------------------------------------------
-# Glances: what stands at several paths, asked in one call that may go to a server.
+# --- batched path resolution ------------------------------------------------------------------------------------------
+# `Translator.glances` resolves several paths in one call, which may go to a server. It covers only the common case. The
+# result for each path is one of:
 #
-# The answer is short, because it is given only where nothing is unusual. For each path it is one of three:
+#     attributes    the object exists, and has none of the xattrs that the caller named
+#     NO_OBJECT     the name does not exist
+#     None          anything else, including any error: the caller falls back to lookups
 #
-#     attributes    the object is there, and bears none of the marks that the caller has named
-#     NO_OBJECT     the name is free
-#     None          anything else, also each error: the caller looks the path up
-#
-# The marks are the keys of the call's xdata, as in a lookup. One that is all zeros counts as none.
+# The caller names the xattrs as keys of the call's xdata, as in a lookup. An all-zero value counts as absent.
 
 NO_OBJECT = Iatt(NULL_GFID, Stat())
-"""The answer of a glance for a name that is free."""
+"""The result of `glance` for a name that does not exist."""
 PATHS_MAX = 32
-"""How many paths one call may have."""
+"""The maximum number of paths per call."""
 NAMES_MAX, PATH_BYTES_MAX = 64, 4096
-"""How many names and bytes one path may have."""
+"""The maximum number of components and bytes per path."""
 
 Paths: TypeAlias = Sequence[tuple[Gfid, bytes]]
-"""Each path with the directory in which the caller expects its last name. A path begins below the root, and has nothing
-but names in it."""
+"""Pairs of the expected parent directory and a path. Paths are relative to the root and contain only plain names."""
 Seen: TypeAlias = Sequence[Iatt | None]
-"""The answers, in the order of the paths."""
+"""The results, in the order of the paths."""
 Lookup = Callable[[Call, Loc], Awaitable[LookedUp]]
-"""The lookup of a brick that answers at once."""
+"""The lookup of a brick that replies synchronously."""
 
 
 def is_short(path: bytes) -> bool:
-    """May this path be asked for?"""
+    """Return whether a path is within the limits for `glances`."""
     return len(path) <= PATH_BYTES_MAX and path.count(b"/") < NAMES_MAX
 
 
 def by_lookups(lookup: Lookup, call: Call, paths: Paths) -> ReadyReply[Seen]:
-    """The answers of a brick that knows no quicker way."""
+    """Implement `glances` by per-component lookups, for a brick that has no faster method."""
     seen: list[Iatt | None] = []
     for parent, path in paths:
         above, _, name = path.rpartition(b"/")
@@ -90,7 +93,7 @@ def by_lookups(lookup: Lookup, call: Call, paths: Paths) -> ReadyReply[Seen]:
 
 
 def directory_at(lookup: Lookup, call: Call, path: bytes) -> Gfid | None:
-    """The object to which a path leads this caller; the root for an empty one. None: it leads nowhere."""
+    """Return the gfid that a path resolves to for this caller, or None. The empty path is the root."""
     gfid, plain = ROOT_GFID, call.with_xdata(None)
     try:
         for name in path.split(b"/") if path else ():
@@ -101,7 +104,7 @@ def directory_at(lookup: Lookup, call: Call, path: bytes) -> Gfid | None:
 
 
 def by_lookup(lookup: Lookup, call: Call, parent: Gfid, name: bytes) -> Iatt | None:
-    """The answer for one name, in a directory that stands where the caller expects it."""
+    """Return the `glances` result for one name in a directory whose location has been verified."""
     try:
         reply = _at_once(lookup(call, Loc(NULL_GFID, parent, name)))
     except OSError as error:
@@ -119,19 +122,19 @@ def _at_once(answer: Awaitable[LookedUp]) -> LookedUp:
     return reply
 
 
-# --- ways -------------------------------------------------------------------------------------------------------------
-# A way: the places that lead from the root to a name. A whole way is looked up at once, so a path costs one round to a
-# server, however deep it is.
+# --- path hints -------------------------------------------------------------------------------------------------------
+# A `Way` lists the entries from the root to a name. All are looked up concurrently, so a path of any depth costs one
+# round trip.
 #
-# The directories on it are remembered from earlier lookups. Other clients may have moved them since. So an answer
-# counts only if each directory still stands at its place.
+# Its directories are cached from earlier lookups, and other clients may have moved them since. A result is valid only
+# if every directory is still in place.
 
 Way: TypeAlias = Sequence[Loc]
-"""Each place but the last one is a directory, with the gfid that was found there. The first one stands in the root."""
+"""A path hint. Each `Loc` but the last is a directory, with the gfid last found there. The first is in the root."""
 
 
 class Node(Protocol):
-    """What is used of a `Translator` here."""
+    """The part of `Translator` that `look_along` uses."""
 
     @property
     def tasks(self) -> Tasks: ...
@@ -140,7 +143,7 @@ class Node(Protocol):
 
 
 def look_along(node: Node, call: Call, way: Way) -> Awaitable[LookedUp]:
-    """What `Translator.lookup_along` does unless a type knows a quicker way."""
+    """The default implementation of `Translator.lookup_along`."""
     *above, last = way
     if not above:
         return node.lookup(call, last)
@@ -153,12 +156,15 @@ def look_along(node: Node, call: Call, way: Way) -> Awaitable[LookedUp]:
 
 
 def at_the_end_of(way: Way, coming: Sequence[ReplyFuture[LookedUp]]) -> ReplyFuture[LookedUp]:
-    """The last answer, out of one for each place. No task waits for the answers: it would cost more than they do."""
+    """Return the last of the lookups for `way`, after verifying the others.
+
+    It uses callbacks, because a task would cost more than the lookups.
+    """
     last = len(way) - 1
     answer: ReplyFuture[LookedUp] = ReplyFuture()
 
     def go_on(at: int) -> None:
-        """Take the answers in their order, as far as they have come."""
+        """Process the replies that have arrived, in order."""
         try:
             while at < last and coming[at].settled:
                 if _found(coming[at]) != way[at].gfid:
@@ -176,7 +182,7 @@ def at_the_end_of(way: Way, coming: Sequence[ReplyFuture[LookedUp]]) -> ReplyFut
 
 
 def _asked(node: Node, call: Call, loc: Loc) -> ReplyFuture[LookedUp]:
-    """The answer to a lookup that has begun."""
+    """Start a lookup and return its future."""
     known: ReplyFuture[LookedUp] = ReplyFuture()
     try:
         answer = node.lookup(call, loc)
@@ -190,7 +196,7 @@ def _asked(node: Node, call: Call, loc: Loc) -> ReplyFuture[LookedUp]:
 
 
 def _found(answer: ReplyFuture[LookedUp]) -> Gfid:
-    """The object that a lookup has found; NULL_GFID if there is none. ENOTCONN: the node is gone."""
+    """Return the gfid that a lookup found, or NULL_GFID if it failed. ENOTCONN propagates."""
     try:
         return answer.result().iatt.gfid
     except OSError as error:
@@ -199,35 +205,38 @@ def _found(answer: ReplyFuture[LookedUp]) -> Gfid:
         return NULL_GFID
 
 
-# --- free_paths -------------------------------------------------------------------------------------------------------
-# Making a file without a look at its path first. Over the wire that look costs a round.
+# --- checked creates --------------------------------------------------------------------------------------------------
+# Create a file without resolving its path first, which saves a round trip.
 #
-# A `create` or `mknod` may bring its path under `FREE_PATH_KEY`, written as for `glances`. The server then takes the
-# look itself. It answers EOPNOTSUPP, and makes nothing, unless the path still leads to the directory of the call and
-# the name is free. A mirror takes the file back on its other copies then. After that answer the caller looks, and calls
-# again without the key.
+# A `create` or `mknod` may carry its path under `FREE_PATH_KEY`, in the form used by `glances`. The server then checks
+# the path itself. Unless it still leads to the call's directory and the name is free, the server creates nothing and
+# replies EOPNOTSUPP. A mirror then rolls the create back on its other replicas, and the caller resolves the path and
+# retries without the key.
 #
-# Only a node whose `checks_free_paths` is true may get the key: any other one would make the file unchecked.
+# Send the key only to a node whose `checks_free_paths` is true. Any other would create the file unchecked.
 
 FREE_PATH_KEY = "volgraph.free-path"
 
 
-# --- whole_files ------------------------------------------------------------------------------------------------------
-# Small files that are made with their contents, by one `mknod`, and read without an open.
+# --- inline contents --------------------------------------------------------------------------------------------------
+# Small files are created with their contents by one `mknod`, and read without an open.
 #
-# A new file gets its name when it is complete. So nobody ever sees a part of it, and replication carries out one change
-# in place of four: the name, the contents, the attributes, and the end of the writes. The contents travel in the xdata
-# of the call. A translator that does not know them would make an empty file. So they are sent only where all nodes on
-# the way take them (`Translator.whole_files`).
+# The new file gets its name only when it is complete, so no partial file is ever visible. Replication runs one
+# transaction instead of four (entry, data, attributes, end of writes). The contents travel in the call's xdata. A
+# translator that ignored them would create an empty file, so they are sent only if every node supports them
+# (`Translator.whole_files`).
 
 CONTENTS_KEY = "volgraph.contents"
-"""The contents of the file. EOPNOTSUPP: the brick cannot make it whole in this directory; ENOSYS: nor anywhere together
-with marks of replication. Nothing was made then."""
+"""The contents of the file.
+
+EOPNOTSUPP means that the brick cannot create it atomically in this directory, and ENOSYS that it cannot do so anywhere
+together with replication's xattrs. In both cases nothing was created.
+"""
 ATTRIBUTES_KEY = "volgraph.attributes"
-"""Its owner, group, atime and mtime, packed. Only root may give a file to others."""
+"""The packed owner, group, atime and mtime. Only root may set another owner."""
 
 WHOLE_MAX = 256 * 1024
-"""Longer files are made first and then written: one call with more would keep the brick's other callers waiting."""
+"""The size limit for inline contents. A larger call would delay the brick's other callers."""
 
 _PACKED = struct.Struct(">qqqq")
 _NONE = -(1 << 63)
@@ -235,7 +244,7 @@ _NONE = -(1 << 63)
 
 @frozen
 class WholeFile:
-    """What a `mknod` brings for a new file. An attribute that is None is what every new file gets."""
+    """The inline contents and attributes of a `mknod`. An attribute that is None gets the usual default."""
 
     contents: Buffer
     uid: int | None = None
@@ -245,7 +254,7 @@ class WholeFile:
 
     @classmethod
     def of(cls, call: Call) -> WholeFile | None:
-        """What the call brings; None for an ordinary `mknod`. EINVAL."""
+        """Decode the call's xdata. Return None for an ordinary `mknod`, and raise EINVAL if it is malformed."""
         contents = call.asked(CONTENTS_KEY)
         if contents is None:
             return None
@@ -264,7 +273,7 @@ class WholeFile:
 
     @property
     def xdata(self) -> Xdata:
-        """For the `mknod` that makes the file. EOPNOTSUPP: a time that does not fit 64 bits, as of the year 2300."""
+        """The xdata for the `mknod`. Raises EOPNOTSUPP for a time beyond 64 bits, such as one in the year 2300."""
         values = self.uid, self.gid, self.atime_ns, self.mtime_ns
         if values == (None,) * 4:
             return {CONTENTS_KEY: bytes(self.contents)}

@@ -1,4 +1,8 @@
-"""A graph: linked translators that are started, used and stopped together."""
+"""`Graph`: linked translators that are started, used and stopped together.
+
+Nodes start children first and stop in reverse order. Nothing outside the process is touched before the graph is
+entered. A `Branch` is a subtree that can be replaced while the rest keeps running.
+"""
 
 from __future__ import annotations
 
@@ -24,15 +28,14 @@ from .translator import GraphServices, ParentDown, ParentUp, State, Translator
 if TYPE_CHECKING:
     from volgraph.volspec import Spec
 
-# --- branch -----------------------------------------------------------------------------------------------------------
-# A part of a graph that can be taken out while the rest goes on.
+# --- replaceable subtrees ---------------------------------------------------------------------------------------------
 
 R = TypeVar("R")
 
 
 @define(eq=False)
 class Branch:
-    """What the graph is for the nodes of this part. Only their daemons are apart."""
+    """The `GraphServices` of a replaceable subtree. It shares everything with the graph except its daemons."""
 
     whole: GraphServices
     nodes: list[Translator]
@@ -67,7 +70,7 @@ class Branch:
 
 
 class TasksOfBranch(Tasks):
-    """Work runs with that of the whole graph. Daemons do, too, but can be ended alone."""
+    """Runs tasks and daemons in the graph's `Tasks`, but can cancel its own daemons separately."""
 
     def __init__(self, whole: Tasks) -> None:
         super().__init__()
@@ -99,19 +102,22 @@ class TasksOfBranch(Tasks):
             self._whole.end_daemon(work)
 
 
-# --- graph (main) -----------------------------------------------------------------------------------------------------
+# --- the graph --------------------------------------------------------------------------------------------------------
 
 T = TypeVar("T", bound=Translator)
 
 DEPTH_MAX = 200
-"""Levels of a graph. Fops and events pass through them by calls inside calls, and Python limits how deep these go."""
+"""The maximum depth of a graph. Fops and events pass through it as nested calls, which Python limits."""
 
 PATHS_MAX = 10_000
-"""Paths from the top to the leaves. A fop or event may take every one; nodes with several parents multiply them."""
+"""The maximum number of paths from the top to the leaves.
+
+A fop or event may take every path, and nodes with several parents multiply them.
+"""
 
 
 def children_first(top: Translator) -> list[Translator]:
-    """Every node at or below `top` once, each after all nodes below it. Not recursive: specs may be deep."""
+    """Return each node at or below `top` once, in post-order. Iterative, because specs may be deep."""
     ordered: list[Translator] = []
     entered = {top}
     stack: list[tuple[Translator, Iterator[Translator]]] = [(top, iter(top.below))]
@@ -128,8 +134,10 @@ def children_first(top: Translator) -> list[Translator]:
 
 
 def own_nodes(top: Translator) -> list[Translator]:
-    """As `children_first`, without what stands below a node that `has_other_users`. glusterd chooses those nodes, and
-    replaces them when the cluster changes."""
+    """Like `children_first`, but omit everything below a node that `has_other_users`.
+
+    glusterd chooses those nodes, and replaces them when the cluster changes.
+    """
     nodes = children_first(top)
     theirs = {each for node in nodes if node.has_other_users for each in children_first(node) if each is not node}
     return [node for node in nodes if node not in theirs]
@@ -151,18 +159,18 @@ def exported_volume(top: Translator) -> Translator:
 
 
 def copies_below(node: Translator) -> list[Translator]:
-    """The nodes below the lowest clusters: each holds one copy, or one part, of the volume."""
+    """Return the children of the lowest clusters. Each holds one replica or one part of the volume."""
     parts = [part for below in node.below for part in copies_below(below)]
     return parts if len(parts) > 1 else [node]
 
 
 def reached_only_through(top: Translator) -> bool:
-    """Does every call to the nodes below `top` go through it? Otherwise they can be changed without its knowledge."""
+    """Return whether every call to the nodes below `top` passes through it, so that it sees all changes."""
     return all(len(node.parents) == 1 for node in children_first(top) if node is not top)
 
 
 def depth_of(nodes: list[Translator]) -> int:
-    """How many levels a graph has. Its nodes are given children first."""
+    """Return the number of levels of a graph, given its nodes children first."""
     depth: dict[Translator, int] = {}
     for node in nodes:
         depth[node] = 1 + max((depth[child] for child in node.below), default=0)
@@ -170,7 +178,7 @@ def depth_of(nodes: list[Translator]) -> int:
 
 
 def paths_of(nodes: list[Translator]) -> int:
-    """How many paths lead from the top of a graph to its leaves. Its nodes are given children first."""
+    """Return the number of paths from the top of a graph to its leaves, given its nodes children first."""
     paths: dict[Translator, int] = {}
     for node in nodes:
         paths[node] = sum(paths[child] for child in node.below) or 1
@@ -182,7 +190,7 @@ _INHERITED: dict[type[Translator], tuple[str, ...]] = {}
 
 
 def inherited_fops(cls: type[Translator]) -> tuple[str, ...]:
-    """The fops that a class hands on unseen: it overrides neither the fop nor `relay`."""
+    """Return the fops that a class forwards unchanged, because it overrides neither them nor `relay`."""
     known = _INHERITED.get(cls)
     if known is None:
         sees_all = cls.relay is not Translator.relay
@@ -192,9 +200,9 @@ def inherited_fops(cls: type[Translator]) -> tuple[str, ...]:
 
 
 def bind(node: Translator, entered: bool) -> None:
-    """Bind each inherited fop to the method of the only child, so that this layer costs nothing for it.
+    """Bind each inherited fop to the method of the only child, so that this layer adds no overhead.
 
-    The node's detours are bound only once the graph is entered: to know them, a node may have to look at its disk.
+    `detours` are bound only once the graph is entered, because a node may have to inspect its disk to choose them.
     """
     for name in _BOUND & node.__dict__.keys():
         del node.__dict__[name]
@@ -211,9 +219,10 @@ def bind(node: Translator, entered: bool) -> None:
 
 @define(eq=False)
 class Graph:
-    """Entered as an async context manager: nodes start children first, and stop in reverse, after a failed start too.
+    """Linked translators, used as an async context manager.
 
-    A translator belongs to one graph for good: link a Spec again to open it again.
+    Nodes start children first and stop in reverse order, also after a failed start. A translator belongs to one graph
+    permanently: link the `Spec` again to reopen it.
     """
 
     top: Translator
@@ -222,17 +231,17 @@ class Graph:
     tasks: Tasks = field(factory=Tasks, init=False)
     nodes: list[Translator] = field(init=False)
     entered: bool = field(default=False, init=False)
-    """Before, nothing outside the program is touched: a spec can be linked, and checked, on any machine."""
+    """Until this is true nothing outside the process is touched, so a spec can be linked and checked on any machine."""
     has_door: bool = field(default=False, init=False)
-    """Other programs may use this graph. Set before the graph is entered: the locks of its disks say so."""
+    """Other processes may use this graph through a control socket. Set it before entering: the disk locks record it."""
     brief: bool = field(default=False, init=False)
-    """The program ends as soon as its one command is done."""
+    """The process exits after one command."""
     patient: bool = field(default=False, init=False)
-    """The program has said how long it waits, and has not heard from all yet: servers may still start."""
+    """The caller gave an explicit timeout and not all nodes have reported yet, so wait for servers to start."""
     serves: bool = field(default=True, init=False)
-    """False: nodes that `listen` bind no port. The process only uses the volume, and a server may run beside it."""
+    """If false, nodes with `listens` bind no port. The process only uses the volume, and a server may run beside it."""
     spec: Spec | None = field(default=None, init=False)
-    """What another process needs to open the same volume. None: the graph has classes that only this program knows."""
+    """The spec with which another process can open the same volume. None if it uses classes local to this process."""
     _started: list[Translator] = field(factory=list, init=False)
     _top_spoke: ReplyFuture[None] = field(factory=ReplyFuture, init=False)
     _watchers: list[ReplyFuture[None]] = field(factory=list, init=False)
@@ -245,7 +254,7 @@ class Graph:
         self._connect()
 
     def _connect(self) -> None:
-        """Tell each node its graph and its parents, and bind its fops; children first, as a parent takes theirs."""
+        """Set each node's graph and parents, and bind its fops. Children come first, as parents reuse their methods."""
         for node in self.nodes:
             node._graph = self
             for child in node.below:
@@ -266,7 +275,7 @@ class Graph:
         try:
             self.claim()
             for node in self.nodes:
-                self._started.append(node)  # before its start: `stop` also undoes half a start
+                self._started.append(node)  # before `start`, because `stop` also undoes a partial start
                 try:
                     await node.start()
                 except FileNotFoundError as error:
@@ -281,8 +290,10 @@ class Graph:
         return self
 
     def claim(self) -> None:
-        """Lock all local disks, in the order of the spec, or none of them. EBUSY: another program has one; this may be
-        called again later. A caller that claims a graph enters it, or calls `unclaim`. ELOOP: it is too large."""
+        """Lock all local disks in spec order, or none. The caller must then enter the graph or call `unclaim`.
+
+        Raise EBUSY if another process holds a disk; the call may be retried. Raise ELOOP if the graph is too large.
+        """
         if self.entered:
             return
         if depth_of(self.nodes) > DEPTH_MAX:
@@ -330,7 +341,7 @@ class Graph:
                 await self.tasks.__aexit__(kind, error, trace)
 
     async def _stop(self) -> None:
-        """Stop the nodes that were started, parents first. The first error is raised after all have been stopped."""
+        """Stop the started nodes, parents first. Raise the first error after all have stopped."""
         failed: Exception | None = None
         while self._started:
             try:
@@ -341,7 +352,7 @@ class Graph:
             raise failed
 
     async def heard_from_top(self, wait: float) -> None:
-        """Return once the top has said up or down, or after `wait` seconds."""
+        """Wait until the top has reported up or down, for at most `wait` seconds."""
         with anyio.move_on_after(wait):
             await self._top_spoke
 
@@ -353,8 +364,10 @@ class Graph:
         return self.top.state is State.UP
 
     async def heard_from_all(self, wait: float) -> None:
-        """Return once every node has said up or down, or after `wait` seconds. If a `patient` graph is down, it also
-        waits for servers that may start."""
+        """Wait until every node has reported up or down, for at most `wait` seconds.
+
+        A `patient` graph that is down also waits for servers that may still start.
+        """
         with anyio.move_on_after(wait):
             while any(node.state is State.UNKNOWN or not node.settled for node in self.nodes) or self._may_come_up():
                 await self.next_change()
@@ -364,13 +377,13 @@ class Graph:
         return self.patient and self.top.state is not State.UP and any(node.may_start for node in self.nodes)
 
     async def next_change(self) -> None:
-        """Return at the next call of `node_changed`."""
+        """Wait for the next call of `node_changed`."""
         changed: ReplyFuture[None] = ReplyFuture()
         self._watchers.append(changed)
         await changed
 
     def node_changed(self) -> None:
-        """Wake all that wait in `next_change`: the state of a node, or of something below it, has changed."""
+        """Wake all tasks in `next_change`: the state of a node, or of something below it, has changed."""
         if self.top.state is not State.UNKNOWN:
             self._top_spoke.resolve(None)
         watchers = self._watchers.copy()
@@ -379,8 +392,10 @@ class Graph:
             watcher.resolve(None)
 
     def put_above(self, node: Translator) -> None:
-        """Let one more node use the top, beside the application. The volume does not change: `top` and `nodes` stay.
-        The node hears the events of the top, and is the first one to be stopped."""
+        """Attach an extra parent to the top, without changing `top` or `nodes`.
+
+        The node receives the top's events, and is stopped first.
+        """
         node._graph = self
         self.top.parents.append(node)
         self._started.append(node)
@@ -392,26 +407,28 @@ class Graph:
         return view
 
     def find(self, kind: type[T]) -> list[T]:
-        """Every node of a class, children first: `graph.find(Afr)`."""
+        """Return every node of a class, children first: `graph.find(Afr)`."""
         return [node for node in self.nodes if isinstance(node, kind)]
 
     def node(self, name: str) -> Translator:
-        """The node of that name. KeyError."""
+        """Return the node with that name, or raise KeyError."""
         for node in self.nodes:
             if node.name == name:
                 return node
         raise KeyError(name)
 
-    # --- a node that `exchanges_child` -----------------------------------------------------------------------------
+    # --- replacing the child of a node that `exchanges_child` ---------------------------------------------------------
 
     async def start_beside(self, node: Translator, other: Graph) -> None:
-        """Start the nodes of another graph, which has not been entered. `node` may then use its top. After an error
-        they are stopped again."""
+        """Start the nodes of a graph that has not been entered, so that `node` can switch to its top.
+
+        On an error they are stopped again.
+        """
         other.claim()
         branch = self._make_branch(other.top)
         try:
             for each in branch.nodes:
-                self._started.insert(self._started.index(node), each)  # it is stopped after `node`
+                self._started.insert(self._started.index(node), each)  # so that it stops after `node`
                 await each.start()
         except BaseException:
             await self._stop_branch(branch)
@@ -419,7 +436,7 @@ class Graph:
         other.top.notify(ParentUp(other.top))
 
     def exchange_child(self, node: Translator, new: Translator) -> None:
-        """From now on `node` uses the other top. The old one goes on until `stop_below`."""
+        """Make `new` the child of `node`. The old child keeps running until `stop_below`."""
         node.child.parents.remove(node)
         node.children = (new,)
         new.parents.append(node)
@@ -427,7 +444,7 @@ class Graph:
         self.node_changed()
 
     async def stop_below(self, top: Translator) -> None:
-        """Stop a top that no node uses any more, and all below it."""
+        """Stop a replaced child and everything below it."""
         branch = top._graph
         assert isinstance(branch, Branch)
         top.notify(ParentDown(top))
@@ -442,7 +459,7 @@ class Graph:
                     await each.stop()
 
     def relink(self) -> None:
-        """Connect the nodes anew after some were put in or taken out. No fop may be under way."""
+        """Reconnect the nodes after some were inserted or removed. No fop may be in flight."""
         self.nodes = children_first(self.top)
         for node in self.nodes:
             node.parents.clear()

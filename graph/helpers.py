@@ -1,4 +1,8 @@
-"""Reading and writing a whole range. One `readv` or `writev` may do only a part of it, and says so."""
+"""Helpers for translators and clients: complete I/O, request sizes, inode contexts, invalidation and clock skew.
+
+One `readv`, `writev` or `readdir` may do only part of the work. `read_in_full`, `write_in_full` and `entries_of` repeat
+the call until it is complete.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +28,7 @@ from .xdata import CLOCKS_KEY
 
 
 async def read_in_full(node: Translator, call: Call, fd: Fd, size: int, offset: int) -> Buffer:
-    """`size` bytes from `offset` on. Fewer only where the file ends."""
+    """Read `size` bytes at `offset`. The result is shorter only at the end of the file."""
     reply = await node.readv(call, fd, size, offset)
     if len(reply.data) >= size or reply.end:
         return reply.data
@@ -36,8 +40,11 @@ async def read_in_full(node: Translator, call: Call, fd: Fd, size: int, offset: 
 
 
 async def write_in_full(node: Translator, call: Call, fd: Fd, data: Buffer, offset: int, flags: int = 0) -> Written:
-    """Write all of `data`, or raise. A disk that fills up takes a part first, and tells its error with the rest. EIO:
-    the node takes no byte and names no error."""
+    """Write all of `data`, or raise.
+
+    A disk that fills up accepts a part first, and reports the error for the rest. Raise EIO if the node accepts nothing
+    without reporting an error.
+    """
     first = last = await node.writev(call, fd, data, offset, flags)
     done = first.count
     if done >= len(data):
@@ -50,20 +57,21 @@ async def write_in_full(node: Translator, call: Call, fd: Fd, data: Buffer, offs
     return Written(done, first.pre, last.post, first.xdata)
 
 
-# --- whole_listing ----------------------------------------------------------------------------------------------------
-# All names of a directory, as one node has it.
+# --- directory listings -----------------------------------------------------------------------------------------------
 
 LISTING_BYTES = 128 * 1024
 
 NO_FILES = frozenset((b".", b"..", b"lost+found"))
-"""Names in the root of a disk that say nothing about its files: each new ext4 disk has the last one."""
+"""Root entries that do not make a disk non-empty. Every new ext4 file system has `lost+found`."""
 
 
 async def entries_of(
     child: Translator, call: Call, gfid: Gfid, attributes: bool = False, into: list[Entry] | None = None
 ) -> list[Entry]:
-    """All names of a directory. With `attributes`, those come along where the child can tell them. If the listing
-    fails, a list given as `into` has the names up to there."""
+    """Return all entries of a directory. With `attributes`, include their iatts where the child provides them.
+
+    If the listing fails, the list passed as `into` holds the entries read so far.
+    """
     fd = Fd(gfid, is_dir=True)
     await child.opendir(call, Loc(gfid), fd)
     entries = [] if into is None else into
@@ -75,21 +83,23 @@ async def entries_of(
             if reply.end or not reply.entries:
                 return entries
             offset = reply.entries[-1].offset
-            await anyio.lowlevel.checkpoint()  # a brick that answers at once would keep all other tasks waiting
+            await anyio.lowlevel.checkpoint()  # a synchronous brick would otherwise starve other tasks
     finally:
         child.release(fd)
 
 
-# --- at_once ----------------------------------------------------------------------------------------------------------
-# How much callers write with one writev, and list with one readdirp.
+# --- request sizes ----------------------------------------------------------------------------------------------------
 
 MESSAGE_BYTES = 1 << 20
-"""What every node and every server takes."""
+"""The write size that every node and server accepts."""
 
 
 def bytes_at_once(top: Translator) -> int:
-    """As much as every way down to the bricks takes. A node that spreads a write over several files takes more than
-    those below it; the others hand on what they get."""
+    """Return the largest writev that every path down to the bricks accepts.
+
+    A node that spreads a write over several files accepts more than its children. Other nodes forward writes as they
+    are.
+    """
     most = dict[Translator, int]()
     for node in children_first(top):
         most[node] = node.bytes_at_once or min((most[child] for child in node.below), default=MESSAGE_BYTES)
@@ -97,26 +107,32 @@ def bytes_at_once(top: Translator) -> int:
 
 
 def listed_at_once(top: Translator) -> int:
-    """The size of a page, for a caller that wants all names of a directory. It is large only for a node that asks
-    several bricks at the same time for it. A local brick would keep all other tasks waiting meanwhile."""
+    """Return the readdirp size for listing a whole directory.
+
+    It is large only for a node that queries several bricks concurrently. A large page from one local brick would block
+    all other tasks.
+    """
     while len(top.below) == 1:
         top = top.below[0]
     return top.listed_at_once or LISTING_BYTES
 
 
-# --- inodes -----------------------------------------------------------------------------------------------------------
-# The state that a translator keeps for each object, for a limited number of objects.
+# --- inode contexts ---------------------------------------------------------------------------------------------------
 
 C = TypeVar("C")
 
 CONTEXTS_MAX = 1 << 17
-"""As many files may be in use, or in one directory, without a further question about each. A context takes some 250
-bytes."""
+"""The default number of cached contexts, each of about 250 bytes.
+
+Up to this number of files can be in use, or in one directory, without being looked up again.
+"""
 
 
 class Inodes(Generic[C]):
-    """Contexts by gfid. Beyond the limit the least recently used one is dropped, but never one that is pinned.
-    Transactions, locks and open fds pin the contexts that they use."""
+    """A translator's per-object contexts, by gfid, with LRU eviction beyond `limit`.
+
+    A pinned context is never evicted. Transactions, locks and open fds pin the contexts that they use.
+    """
 
     def __init__(self, make: Callable[[], C], limit: int = CONTEXTS_MAX) -> None:
         self._make = make
@@ -124,13 +140,13 @@ class Inodes(Generic[C]):
         self._contexts: OrderedDict[Gfid, C] = OrderedDict()
         self._pins: dict[Gfid, int] = {}
         if type(self).known is Inodes.known:
-            self.known = self._contexts.get  # type: ignore[assignment, method-assign]  # most fops ask several times
+            self.known = self._contexts.get  # type: ignore[assignment,  # hot path
 
     def __len__(self) -> int:
         return len(self._contexts)
 
     def __getitem__(self, gfid: Gfid) -> C:
-        """The context of an object, made on first use."""
+        """Return the context of an object, creating it on first use."""
         context = self._contexts.get(gfid)
         if context is None:
             context = self._contexts[gfid] = self._make()
@@ -144,7 +160,7 @@ class Inodes(Generic[C]):
         return iter(self._contexts)
 
     def known(self, gfid: Gfid) -> C | None:
-        """The context if there is one already."""
+        """Return the context of an object, or None if it has none."""
         return self._contexts.get(gfid)
 
     def forget(self, gfid: Gfid) -> None:
@@ -176,7 +192,7 @@ class Inodes(Generic[C]):
         self._pins.clear()
 
     def _evict(self) -> None:
-        """Drop the oldest context that is not pinned. The newest stays: its caller is about to use it."""
+        """Evict the oldest unpinned context, but never the newest, which its caller is about to use."""
         newest = next(reversed(self._contexts))
         for gfid in self._contexts:
             if gfid not in self._pins and gfid != newest:
@@ -184,11 +200,11 @@ class Inodes(Generic[C]):
                 return
 
 
-# --- hearing ----------------------------------------------------------------------------------------------------------
-# How one client of a volume hears of what the others change, so that it can drop what it has cached.
+# --- cache invalidation -----------------------------------------------------------------------------------------------
+# Notify a client of the changes that other clients make, so that it can drop cached data.
 #
-# A node whose changes are wanted tells of each one that is made through it. A change by another machine is told by its
-# server, and rises as an event. Where no client wants to hear, this costs nothing.
+# A node with subscribers reports each change made through it. A change from another machine is reported by the server,
+# and rises as an event. Without subscribers there is no overhead.
 
 R = TypeVar("R")
 
@@ -196,11 +212,11 @@ KINDS = (FopKind.DATA, FopKind.METADATA, FopKind.ENTRY)
 CHANGING = frozenset(name for name, kind in FOPS.items() if kind in KINDS) - {"fsync", "xattrop", "fxattrop"}
 """The fops that change what applications see."""
 BLAMING = frozenset(("xattrop", "fxattrop"))
-"""These do so if they say that a copy has missed a change: a reader may have taken its old bytes until then."""
+"""These count as changes if they record that a replica missed one: a reader may have cached its stale data."""
 
 
 def hear_changes(node: Translator, heard: Callable[[ObjectsChanged], None], client: str = "") -> None:
-    """From now on, call `heard` with each change of the volume, but for those of this `client`."""
+    """Subscribe `heard` to every change of the volume, except those made by `client`."""
     if not node.hearers:
         for name in CHANGING | BLAMING:
             node.__dict__[name] = _telling(node, getattr(node, name), name in BLAMING)
@@ -220,7 +236,7 @@ def _telling(node: Translator, fop: Callable[..., Awaitable[R]], only_blame: boo
 
     def telling(call: Any, *args: Any, **kwargs: Any) -> Awaitable[R]:
         if call.client and len(hearers) == 1 and not node.parents and call.client in hearers.values():
-            return fop(call, *args, **kwargs)  # no other client is there to hear of it
+            return fop(call, *args, **kwargs)  # there is no other client to notify
         answer = fop(call, *args, **kwargs)
         if only_blame and call.asked(MISSED_KEY) is None:
             return answer
@@ -237,7 +253,7 @@ def _telling(node: Translator, fop: Callable[..., Awaitable[R]], only_blame: boo
 
 
 async def _followed(node: Translator, client: str, args: tuple[Any, ...], answer: Awaitable[R]) -> R:
-    """A fop that fails may have changed something, too."""
+    """Await a fop and report the change even if it fails, since it may have been partly applied."""
     try:
         return await answer
     finally:
@@ -252,26 +268,23 @@ def _tell(node: Translator, client: str, args: tuple[Any, ...]) -> None:
                 objects.append((each.parent, each.name))
             if each.gfid != NULL_GFID:
                 objects.append((each.gfid, b""))
-        elif isinstance(each, Fd) and each.gfid != NULL_GFID:  # that of a `create` is told by its name
+        elif isinstance(each, Fd) and each.gfid != NULL_GFID:  # a `create` is reported by its name
             objects.append((each.gfid, b""))
     node.rise(ObjectsChanged(node, tuple(objects), client))
 
 
-# --- disk_clocks ------------------------------------------------------------------------------------------------------
-# The clocks of the disks below a node.
-#
-# Each disk dates what is written there by its own clock. The times of two copies can be compared only if it is known
-# how far their clocks differ. A node may have several disks below it, which are asked one by one; a server tells of its
-# own.
+# --- clock skew -------------------------------------------------------------------------------------------------------
+# Each disk timestamps writes by its own clock, so the times of two replicas are comparable only if the skew is known.
+# The disks below a node are queried one by one; a server reports for its own disks.
 
 TIME = struct.Struct(">q")
 INTERNAL_PID = -1
 STEP_NS = 20_000_000
-"""The kernel counts time in steps of up to 10 ms."""
+"""Tolerance for the kernel's timestamp granularity of up to 10 ms."""
 
 
 async def clocks_below(node: Translator) -> frozenset[int]:
-    """By how many ns the clocks of the disks are ahead of ours. A disk that cannot be asked is left out."""
+    """Return how far each disk's clock is ahead of ours, in nanoseconds. Disks that fail to reply are omitted."""
     found = set[int]()
     for disk in copies_below(node):
         before = node.seams.clock.time_ns()
@@ -285,24 +298,24 @@ async def clocks_below(node: Translator) -> frozenset[int]:
 async def _times_on(disk: Translator) -> list[int]:
     call = Call(pid=INTERNAL_PID)
     if any(each.remote for each in children_first(disk)):
-        with suppress(OSError):  # the server does not know the question
+        with suppress(OSError):  # the server may not support the key
             value = bytes((await disk.getxattr(call, ROOT_LOC, CLOCKS_KEY)).values[CLOCKS_KEY])
             return [time_ns for (time_ns,) in TIME.iter_unpack(value[: len(value) // TIME.size * TIME.size])]
-    # Set an attribute to the value that it has. The reply tells the time of that as ctime.
+    # Set an attribute to its current value. The ctime in the reply is the disk's current time.
     same = NewAttributes(atime_ns=(await disk.lookup(call, ROOT_LOC)).iatt.atime_ns)
     told = (await disk.setattr(call, ROOT_LOC, same)).post
     return [] if told is None else [told.ctime_ns]
 
 
 def _ahead(time_ns: int, before: int, after: int) -> int:
-    """0 if the disk may have the same time as we: it has answered between `before` and `after`."""
+    """Return the skew of a time read between `before` and `after`, or 0 if it is consistent with our clock."""
     if before - STEP_NS <= time_ns <= after:
         return 0
     return time_ns - (before if time_ns < before else after)
 
 
 async def times_below(node: Translator) -> bytes:
-    """The value of `CLOCKS_KEY`."""
+    """Return the value of `CLOCKS_KEY`."""
     ahead = await clocks_below(node)
     now = node.seams.clock.time_ns()
     return b"".join(TIME.pack(now + each) for each in sorted(ahead))

@@ -1,4 +1,7 @@
-"""From a spec to a graph: look up the types, read the options, connect the nodes. Problems are reported together."""
+"""Build a graph from a spec: look up types, parse options, connect nodes and validate the result.
+
+All problems are reported together in one `SpecError`. `check` validates a graph built in Python by the same rules.
+"""
 
 from __future__ import annotations
 
@@ -16,14 +19,13 @@ from .registry import KEEPERS_OF_DATA, KNOWN_TO_GLUSTERFS, USE_GLUSTERFS, Types
 from .runtime.seams import Seams
 from .translator import EVERYTHING, Capability, Translator
 
-# --- checks -----------------------------------------------------------------------------------------------------------
-# What must hold between nodes, whether a spec or a program made them.
+# --- validation -------------------------------------------------------------------------------------------------------
 
 Capabilities = frozenset[Capability]
 
 
 def capabilities(node: Translator, known: Mapping[Translator, Capabilities]) -> Capabilities:
-    """What a node can do: what all nodes below it can, less what it loses. `known` has the nodes below."""
+    """Return the capabilities common to the nodes below, minus those the node loses. `known` covers the nodes below."""
     able = EVERYTHING if node.below else node.leaf_capabilities
     for child in node.below:
         able &= known[child]
@@ -31,7 +33,7 @@ def capabilities(node: Translator, known: Mapping[Translator, Capabilities]) -> 
 
 
 def all_capabilities(nodes: Iterable[Translator]) -> dict[Translator, Capabilities]:
-    """What each node can do. `nodes` come children first, as a graph has them."""
+    """Return the capabilities of each node. `nodes` must be ordered children first."""
     known: dict[Translator, Capabilities] = {}
     for node in nodes:
         known[node] = capabilities(node, known)
@@ -39,7 +41,7 @@ def all_capabilities(nodes: Iterable[Translator]) -> dict[Translator, Capabiliti
 
 
 def problems_of(node: Translator, known: Mapping[Translator, Capabilities]) -> Iterator[tuple[str | None, str, str]]:
-    """What is wrong with a node: the option at fault (or None), a message and a hint for each problem."""
+    """Yield a node's problems, each as (offending option or None, message, hint)."""
     yield from node.problems()
     for child in node.below:
         if lacking := node.needs - known[child]:
@@ -73,7 +75,7 @@ def shared_volumes(nodes: Sequence[Translator]) -> Iterator[tuple[Translator, Tr
 
 
 def children_allowed(cls: type[Translator]) -> str:
-    """How many children a type takes, in words."""
+    """Describe in words how many children a type takes."""
     low, high = cls.children_allowed
     if high == 0:
         return "no subvolumes"
@@ -83,9 +85,9 @@ def children_allowed(cls: type[Translator]) -> str:
 
 
 def check(graph: Graph) -> None:
-    """Check a graph that was made in Python as `link` checks one of a spec. SpecError lists all problems.
+    """Validate a graph built in Python as `link` validates a spec. Raise a SpecError that lists all problems.
 
-    Two checks stand only here: that names differ, and that no child is given twice. In a spec, volspec makes them.
+    It also checks that names are unique and that no child is repeated, which volspec does for specs.
     """
     found: list[tuple[Translator, str, str]] = []
     known = all_capabilities(graph.nodes)
@@ -106,7 +108,7 @@ def check(graph: Graph) -> None:
         raise SpecError(Problem(message, "<python>", None, node.name, hint) for node, message, hint in found)
 
 
-# --- link (main) ------------------------------------------------------------------------------------------------------
+# --- linking ----------------------------------------------------------------------------------------------------------
 
 OWN_TYPE = (
     "one of your own needs --plugin MODULE:CLASS, in Python types={TYPE: CLASS}, and for pandas an entry point, as"
@@ -122,12 +124,13 @@ def link(
     *,
     serve: bool = True,
 ) -> Graph:
-    """Build the graph of a spec. Nothing is started, and no disk is touched.
+    """Build the graph of a spec, without starting it or touching a disk.
 
-    `types`: classes of your own by type name; they come before the installed ones. `top`: the volume to use as the top,
-    if not the last of the spec. SpecError lists every problem with its position.
+    `types` maps type names to your own classes, which take precedence over installed ones. `top` names the top volume;
+    the default is the last in the spec. With `serve=False` the graph binds no port, and its top is the volume that a
+    server at the top would export.
 
-    `serve=False`: the graph binds no port, and its top is the volume that a server at the top would export.
+    Raise a SpecError that lists every problem with its position.
     """
     if not isinstance(spec, Spec):
         raise TypeError(f"link takes what `parse` or `load` has read, not {spec!r:.80}")
@@ -155,7 +158,7 @@ def link(
 
 
 def all_that_is_wrong(error: SpecError, types: Mapping[str, type[Translator]] | None = None) -> SpecError:
-    """Add to the problems of a text those that `link` finds in the volumes that could be read."""
+    """Extend a parse error with the problems that `link` finds in the volumes that could be parsed."""
     if error.partial is None:
         return error
     linker = _Linker(error.partial, Types(types), error.flawed)
@@ -172,18 +175,19 @@ class _Linker:
     spec: Spec
     types: Types
     flawed: frozenset[str] = frozenset()
-    """Volumes that could be read in part only: an option that seems absent there may have been written."""
+    """Volumes that were only partly parsed. An option that seems to be missing there may have been given."""
     nodes: dict[str, Translator] = field(factory=dict)
     known: dict[Translator, Capabilities] = field(factory=dict)
-    """What each node can do."""
     problems: list[Problem] = field(factory=list)
     warnings: list[str] = field(factory=list)
     without_effect: list[tuple[str, str]] = field(factory=list)
-    """The name of a volume, and a warning for the person who wrote it. A program that hands out specs, as glusterd
-    does, writes dozens of such options, and nobody could do anything about them."""
+    """Warnings about settings without effect, each with its volume's name.
+
+    They are dropped for fetched specs: glusterd writes dozens of such options, and the user cannot change them.
+    """
 
     def link(self, volumes: Iterable[Volume]) -> None:
-        """Make the nodes, in order. Problems are noted, up to a limit."""
+        """Build the nodes in order, recording up to `PROBLEMS_MAX` problems."""
         for volume in volumes:
             if len(self.problems) >= PROBLEMS_MAX:
                 self._problem(volume, volume.name, f"there are more errors; the first {PROBLEMS_MAX} are shown", None)
@@ -206,9 +210,9 @@ class _Linker:
             self._problem(volume, word, message, hint)
 
     def _volume(self, volume: Volume) -> None:
-        """Make the node of one volume, or note why it cannot be made.
+        """Build the node of one volume, or record why that fails.
 
-        A volume above a broken one gets no node, but is checked as far as it can be: one mistake is reported once.
+        A volume above a broken one gets no node but is still checked where possible. Each mistake is reported once.
         """
         cls = self._class(volume)
         if cls is None:
@@ -223,7 +227,7 @@ class _Linker:
             self._has_no_effect(volume, f"{what.format(', '.join(ignored))} no effect here")
         if cls.warning:
             self._has_no_effect(volume, f"{volume.type.text}: {cls.warning}")
-        reported = bad or volume.name.text in self.flawed  # what is absent may be what could not be read
+        reported = bad or volume.name.text in self.flawed  # a missing option may be one that failed to parse
         absent = [] if reported else list(self._absent(volume, cls))
         for message, hint in absent:
             self._problem(volume, volume.name, message, hint)
@@ -266,14 +270,14 @@ class _Linker:
         return None
 
     def _like(self, name: str) -> str | None:
-        """The installed type that was probably meant. To have the same category is not enough."""
+        """Return the installed type that was probably meant. A matching category alone is not enough."""
         close = options.nearest(name, list(self.types))
         if close is None or options.nearest(name.rpartition("/")[2], [close.rpartition("/")[2]]) is None:
             return None
         return close
 
     def _absent(self, volume: Volume, cls: type[Translator]) -> Iterator[tuple[str, str]]:
-        """A message and a hint for each required option that is not given, and for a wrong number of subvolumes."""
+        """Yield a message and a hint for each missing required option, and for a wrong number of subvolumes."""
         name, source = volume.type.text, self.spec.source
         for option in options.missing(cls, volume.option_map):
             wanted = f"{option.key}: <{option.type.name}>", f"option {option.key} <{option.type.name}>"
@@ -289,8 +293,7 @@ class _Linker:
     def _fill_in_nodes(
         self, volume: Volume, cls: type[Translator], fields: dict[str, Any], written: Mapping[str, Option]
     ) -> None:
-        """Replace the name in an option that names a volume by that volume's node. None stands for a volume with
-        problems, which are reported already."""
+        """Replace volume names in options with their nodes, or with None if that volume's problems were reported."""
         for declared in options.options_of(cls):
             if declared.type is not options.volume or declared.field not in fields:
                 continue

@@ -1,10 +1,9 @@
-"""The options of translators are attrs fields: typed for Python callers, read from the text of a spec, and listed by
-`volgraph explain`.
+"""Translator options: attrs fields that are typed for Python callers, parsed from specs and listed by `explain`.
 
     delay_ms: int = option(integer(low=0), default=0, help="milliseconds added to each read")
 
-A spec has `option delay-ms 5`. A Python caller passes `delay_ms=5`, or the text of a spec (`delay_ms="5"`). The value
-types and their text forms are GlusterFS's.
+A spec writes `option delay-ms 5`. A Python caller passes `delay_ms=5`, or the spec's text (`delay_ms="5"`). The value
+types and their text forms are those of GlusterFS.
 """
 
 from __future__ import annotations
@@ -29,8 +28,10 @@ REDACTED = "***"
 
 @frozen
 class OptionType:
-    """A type of values. `read` takes the text of a spec, `check` a value from Python. Both raise ValueError with a
-    sentence that says what to write instead."""
+    """The type of an option's value. `read` parses spec text, and `check` validates a Python value.
+
+    Both return the value to store, or raise ValueError with a message that says what to write instead.
+    """
 
     name: str
     read: Callable[[str], Any]
@@ -39,7 +40,7 @@ class OptionType:
 
 @frozen
 class Option:
-    """One declared option. `key` is its name in a spec; a `*` in it stands for any text. `aliases` are other names."""
+    """A declared option. `key` is its name in a spec, where `*` matches any text. `aliases` are alternative keys."""
 
     field: str
     key: str
@@ -62,11 +63,11 @@ class Option:
 
     @property
     def is_family(self) -> bool:
-        """True for keys such as `auth.addr.*.allow`. Then the field is a dict by the text in place of the star."""
+        """True for a wildcard key such as `auth.addr.*.allow`. The field is then a dict keyed by the matched text."""
         return "*" in self.key
 
     def member(self, key: str) -> str:
-        """The text in place of the star, for a key of a family."""
+        """Return the part of `key` that the wildcard matches, or "" if there is no match."""
         for known in self.keys:
             if "*" in known and fnmatch.fnmatchcase(key, known):
                 before, after = known.split("*", 1)
@@ -83,7 +84,10 @@ def option(
     help: str = "",
     secret: bool = False,
 ) -> Any:
-    """Declare an option of a translator. Without a default it is required. The default `None` means: not set.
+    """Declare an option of a translator. It is required unless it has a default; `None` means "not set".
+
+    `key` defaults to the field name with hyphens for underscores. A key with `*` declares a family of options, which
+    defaults to an empty dict.
 
     The value of a `secret` option is redacted in all output, except where a spec is converted to another format. An
     option with `password` in its key is always secret.
@@ -104,7 +108,7 @@ def option(
 
     return attrs.field(
         default=attrs.Factory(dict) if family and default is attrs.NOTHING else default,
-        converter=attrs.Converter(convert),  # else attrs inspects the function again for each class below
+        converter=attrs.Converter(convert),  # otherwise attrs inspects the function again for each subclass
         kw_only=True,
         repr=not secret,
         metadata={METADATA_KEY: (type, key, tuple(aliases), default, help, secret)},
@@ -115,7 +119,7 @@ _OPTIONS: dict[type[Translator], tuple[Option, ...]] = {}
 
 
 def options_of(cls: type[Translator]) -> tuple[Option, ...]:
-    """The options of a type, in the order of their declaration."""
+    """Return the options of a translator class, in declaration order."""
     known = _OPTIONS.get(cls)
     if known is None:
         known = _OPTIONS[cls] = tuple(_declared(cls))
@@ -135,13 +139,13 @@ def _declared(cls: type[Translator]) -> Iterator[Option]:
 
 
 def is_secret(cls: type[Translator], key: str) -> bool:
-    """True if this key of a spec holds a secret. A key that the type does not declare is judged by its name."""
+    """Return whether a spec key holds a secret. An undeclared key does if it contains `password`."""
     return next((each.secret for each in options_of(cls) if each.matches(key)), "password" in key)
 
 
 def nearest(word: str, known: Sequence[str]) -> str | None:
-    """The known word that is most like `word`, for hints; None if none is similar."""
-    import difflib  # here: only a mistake needs it
+    """Return the known word most similar to `word`, for hints, or None if none is close."""
+    import difflib  # deferred: needed only for errors
 
     found = difflib.get_close_matches(word[:64], known, n=1, cutoff=0.6)
     return found[0] if found else None
@@ -209,7 +213,7 @@ def _size(value: str) -> int:
 
 
 def size(low: int | None = None, high: int | None = None) -> OptionType:
-    """Bytes."""
+    """Return the type of a size in bytes. Spec text may use the units B to PB, in powers of 1024."""
     return OptionType(
         "size", lambda value: _in_range(_size(value), low, high), lambda value: _in_range(value, low, high)
     )
@@ -230,7 +234,7 @@ percent = OptionType("percent", _percent, lambda value: _in_range(value, 0, 100)
 
 @frozen
 class Share:
-    """A part of a whole: a percentage of it, or a number of bytes."""
+    """A part of a total, given as a percentage or as a number of bytes."""
 
     percent: float | None = None
     bytes: int | None = None
@@ -239,7 +243,7 @@ class Share:
         return self.bytes if self.bytes is not None else int(whole * (self.percent or 0) / 100)
 
     def __str__(self) -> str:
-        """The text of a spec for it."""
+        """Return the value as spec text."""
         return f"{self.percent or 0:g}%" if self.bytes is None else str(self.bytes)
 
 
@@ -265,7 +269,7 @@ _TIME_UNITS |= {"hrs": 3600, "days": 86400, "w": 604800, "wk": 604800, "ms": 0.0
 
 
 def duration(low: float | None = None, high: float | None = None) -> OptionType:
-    """Seconds."""
+    """Return the type of a duration in seconds. Spec text may have a unit such as ms, min, hr or days."""
 
     def read(value: str) -> float:
         match = re.fullmatch(rf"({_NUMBER})([a-z]*)", value)
@@ -284,16 +288,16 @@ def _path(value: str) -> str:
 
 
 path = OptionType("path", _path, lambda value: _path(str(value)))
-"""A Python caller gives an absolute path. In the file of a spec it may be relative, too: see `read_text`."""
+"""An absolute path. In a spec file it may also be relative; see `read_text`."""
 
 
 NO_FOLDER = "only the file of a spec has a folder where a relative path can begin: in a text write it from / on"
 
 
 def _from_folder(value: str, folder: str | None) -> str:
-    """The absolute path for one in a spec that lies in `folder`. `~` is the home directory.
+    """Resolve a path relative to `folder`, the spec's directory, and expand `~`.
 
-    `..` can only begin a path: behind a symlink it would lead elsewhere than it seems to.
+    `..` is accepted only at the start, because after a symlink it would not lead where it appears to.
     """
     if value.startswith("~"):
         return os.path.expanduser(value)
@@ -323,20 +327,20 @@ address = OptionType("address", _address)
 
 
 def words(separator: str = ",") -> OptionType:
-    """A list of words."""
+    """Return the type of a list of words, which is stored as a tuple."""
     return OptionType(
         "list", lambda value: tuple(word.strip() for word in value.split(separator) if word.strip()), tuple
     )
 
 
 volume = OptionType("volume", _text, as_node)
-"""A spec has the name of the volume, and a Python caller passes the translator itself."""
-"""The name of a volume that is defined earlier. `link` gives the translator its node."""
+"""Another volume. A Python caller passes the translator itself."""
+"""A spec names a volume that is defined earlier, and `link` substitutes its node."""
 
 
 @frozen
 class Wrong:
-    """The problem of one option in a spec. `in_value`: its value is wrong, not its key."""
+    """An error in one option of a spec. `in_value` is true if the value is at fault rather than the key."""
 
     message: str
     hint: str
@@ -346,8 +350,10 @@ class Wrong:
 def read_text(
     cls: type[Translator], given: Mapping[str, str], folder: str | None = None
 ) -> tuple[dict[str, Any], dict[str, Wrong]]:
-    """From the options of a spec to the fields of the translator, and to the problems by the key as written. `folder`
-    is that of the spec: relative paths begin there. None: they are refused."""
+    """Parse the options of a volume. Return the translator's fields, and the errors by key as written.
+
+    Relative paths start at `folder`, the spec's directory. If that is None, they are rejected.
+    """
     declared = options_of(cls)
     fields: dict[str, Any] = {}
     wrong: dict[str, Wrong] = {}
@@ -377,7 +383,7 @@ def read_text(
 
 
 def ignored(cls: type[Translator], given: Mapping[str, str]) -> list[str]:
-    """The given keys that are accepted without effect, including family members that a later alias overrides."""
+    """Return the given keys that have no effect, including family members that a later alias overrides."""
     declared = options_of(cls)
     found = [key for key in given if not any(each.matches(key) for each in declared) and _is_ignored(cls, key)]
     for family in (each for each in declared if each.is_family and each.aliases):
@@ -388,7 +394,7 @@ def ignored(cls: type[Translator], given: Mapping[str, str]) -> list[str]:
 
 
 def missing(cls: type[Translator], given: Mapping[str, str]) -> list[Option]:
-    """The required options that are not given."""
+    """Return the required options that are not given."""
     return [each for each in options_of(cls) if each.required and not any(each.matches(key) for key in given)]
 
 

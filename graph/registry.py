@@ -1,7 +1,6 @@
-"""The class of each type name, imported on first use: the built-in ones, and those that other packages declare as entry
-points of the group `volgraph.translators`.
+"""The registry of translator types: built-in ones, and entry points of the group `volgraph.translators`.
 
-A spec can name types only, never a module.
+Classes are imported on first use. A spec can name only types, never modules.
 """
 
 from __future__ import annotations
@@ -18,11 +17,9 @@ from .translator import Translator
 if TYPE_CHECKING:
     from importlib.metadata import EntryPoint
 
-# --- built_in ---------------------------------------------------------------------------------------------------------
-# The built-in types, and where their classes are.
-#
-# `pyproject.toml` declares the same as entry points, for other programs. volgraph itself does not read them there: it
-# would have to look through all installed packages, which takes longer than to import a translator.
+# --- built-in types ---------------------------------------------------------------------------------------------------
+# `pyproject.toml` also declares these as entry points, for other tools. volgraph does not read them there, because
+# scanning all installed packages takes longer than importing a translator.
 
 BUILT_IN = {
     "cluster/afr": "cluster.afr:Afr",
@@ -58,10 +55,10 @@ BUILT_IN = {
     "storage/memory": "storage.memory:Memory",
     "storage/posix": "storage.posix:Posix",
 }
-"""By type name: `module:Class`, below `volgraph.translators`."""
+"""Maps a type name to `module:Class`, relative to `volgraph.translators`."""
 
 
-# --- registry (main) --------------------------------------------------------------------------------------------------
+# --- type lookup ------------------------------------------------------------------------------------------------------
 
 GROUP = "volgraph.translators"
 
@@ -75,7 +72,7 @@ KNOWN_TO_GLUSTERFS = frozenset(
         *("mgmt/glusterd", "mount/fuse", "nfs/server", "storage/bd", "storage/bdb", "system/posix-acl"),
     )
 )
-"""Types of GlusterFS that volgraph does not have. A plugin may register one: then that is used."""
+"""GlusterFS types that volgraph does not implement. A plugin may provide one."""
 
 SPREAD = "each file is on some of its subvolumes only"
 NO_CONTENTS = "its brick has names without contents"
@@ -90,12 +87,12 @@ KEEPERS_OF_DATA: Mapping[str, str] = {
     "features/cdc": "the bricks send compressed bytes (network.compression)",
     **dict.fromkeys(("encryption/crypt", "encryption/rot-13"), CODED),
 }
-"""The same, of which none may be left out of a spec: files would look empty or damaged without it. And why."""
+"""Unimplemented types that must not be omitted from a spec, with reasons: files would look empty or corrupt."""
 USE_GLUSTERFS = "mount the volume with GlusterFS; a spec without this part would show files empty or damaged"
 
 
 class Types(Mapping[str, type[Translator]]):
-    """The installed types by name. Classes that the caller gives come first, then the built-in ones."""
+    """Translator classes by type name. The caller's classes take precedence, then built-in ones, then entry points."""
 
     def __init__(self, own: Mapping[str, type[Translator]] | None = None) -> None:
         try:
@@ -126,7 +123,7 @@ class Types(Mapping[str, type[Translator]]):
 
 
 def load_class(reference: str) -> type[Translator]:
-    """The class that `module:Class` refers to, for `--plugin`. ValueError if there is none, with the reason."""
+    """Load the class `module:Class`, for `--plugin`. Raise ValueError with the reason if that fails."""
     module, _, name = reference.partition(":")
     if not module or not name:
         raise ValueError(f"'{reference}' names no class: write module:Class")
@@ -136,7 +133,7 @@ def load_class(reference: str) -> type[Translator]:
 
 
 def also_declared(name: str) -> list[str]:
-    """The classes of other packages that stay unused, as their type has the name of a built-in one."""
+    """Return the classes of other packages that a built-in type of the same name shadows."""
     if name not in BUILT_IN:
         return []
     return [entry.value for entry in _entry_points().get(name, ()) if not entry.value.endswith(f".{BUILT_IN[name]}")]
@@ -144,7 +141,7 @@ def also_declared(name: str) -> list[str]:
 
 @cache
 def _entry_points() -> dict[str, tuple[EntryPoint, ...]]:
-    """The entry points by type. That several packages declare one type is an error only for specs that use it."""
+    """Return the entry points by type name. A duplicate is an error only for specs that use that type."""
     from importlib.metadata import entry_points
 
     found: dict[str, tuple[EntryPoint, ...]] = {}
@@ -181,7 +178,7 @@ def _checked(cls: type[Translator]) -> type[Translator]:
 
 
 def _in_one_line(error: Exception) -> str:
-    """The error of a plugin, and where in the plugin it was raised."""
+    """Describe a plugin's exception in one line, with the place where it was raised."""
     said = (str(error) or type(error).__name__).splitlines()[0]
     if isinstance(error, ImportError | AttributeError | SyntaxError | ClassMistake):  # their messages name the place
         return said

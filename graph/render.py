@@ -1,6 +1,6 @@
-"""Pictures of linked nodes: a tree for people, mermaid and dot for documents, JSON for programs.
+"""Render a graph as a text tree, a Mermaid or Graphviz diagram, or JSON.
 
-No function here is recursive: specs may be deep.
+No traversal of the graph is recursive, because specs may be deep.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ T = TypeVar("T")
 
 @frozen
 class Strokes:
-    """The lines that a tree is drawn with."""
+    """The line-drawing strings of a tree."""
 
     fork: str = "├── "
     end: str = "└── "
@@ -36,7 +36,7 @@ def label(node: Translator) -> str:
 
 
 def tree(top: Translator, describe: Callable[[Translator], str] = label, strokes: Strokes | None = None) -> str:
-    """One line for each node, children indented below it. Below a node with several parents, they are drawn once."""
+    """Return a text tree with one line per node. The children of a node with several parents appear once."""
     return drawn(top, describe, lambda node: node.below, lambda node: node, strokes or Strokes())
 
 
@@ -47,7 +47,7 @@ def drawn(
     key: Callable[[T], object],
     strokes: Strokes,
 ) -> str:
-    """The same for a tree of anything. Nodes with the same `key` are one node."""
+    """Like `tree`, for nodes of any type. Nodes with the same `key` count as one."""
     lines = []
     seen: set[object] = set()
     todo = [(top, "", "")]
@@ -66,7 +66,7 @@ def drawn(
 
 
 def mermaid(top: Translator) -> str:
-    """A mermaid flow chart. A dashed arrow leads to a node that only an option names."""
+    """Return a Mermaid flowchart. A dashed arrow leads to a node that only an option names."""
     lines = ["graph TD"]
     numbers = _numbers(top)
     for node, number in numbers.items():
@@ -79,7 +79,7 @@ def mermaid(top: Translator) -> str:
 
 
 def dot(top: Translator) -> str:
-    """A Graphviz digraph. A dashed arrow leads to a node that only an option names."""
+    """Return a Graphviz digraph. A dashed arrow leads to a node that only an option names."""
     lines = ["digraph volume {", "  node [shape=box];"]
     numbers = _numbers(top)
     for node, number in numbers.items():
@@ -92,8 +92,8 @@ def dot(top: Translator) -> str:
 
 
 def as_json(top: Translator) -> str:
-    """The top's name and every node, children first: name, type, options that are not at their default, children."""
-    import json  # here: every command imports this module, and few need that one
+    """Return JSON with the top's name and every node, children first: name, type, non-default options, children."""
+    import json  # deferred: every command imports this module, and few need json
 
     nodes = [
         {
@@ -108,7 +108,7 @@ def as_json(top: Translator) -> str:
 
 
 def options_set(node: Translator) -> dict[str, Any]:
-    """The options of a node that are not at their default, as JSON values. Secrets are redacted."""
+    """Return a node's non-default options as JSON values, with secrets redacted."""
     shown = {}
     for declared in options_of(type(node)):
         value = getattr(node, declared.field)
@@ -129,7 +129,7 @@ def _plain(value: Any) -> Any:
 
 
 def _numbers(top: Translator) -> dict[Translator, int]:
-    """The nodes from the top down, numbered. Numbers are safe identifiers; names may hold any character."""
+    """Number the nodes from the top down. Numbers are safe identifiers, whereas names may contain any character."""
     return {node: number for number, node in enumerate(reversed(children_first(top)))}
 
 

@@ -1,4 +1,4 @@
-"""The replies of fops. Each may carry xdata. `pre` and `post` are the attributes before and after the fop."""
+"""The reply types of fops. Each may carry xdata. `pre` and `post` are the attributes before and after the fop."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ class Acknowledged:
 
 @define
 class LookedUp:
-    """The object, and the present attributes of its parent (None after a lookup by gfid)."""
+    """The attributes of the object found, and the current ones of its parent (None after a lookup by gfid)."""
 
     iatt: Iatt
     postparent: Iatt | None = None
@@ -30,7 +30,7 @@ class Attributes:
 
 @define
 class Changed:
-    """`pre` and `post` are None if the caller wanted no attributes."""
+    """The attributes before and after a change. Both may be None if `Call.attributes` was false."""
 
     pre: Iatt | None = None
     post: Iatt | None = None
@@ -39,7 +39,7 @@ class Changed:
 
 @define
 class Made:
-    """The object at a new name, and the directory that the name was put into."""
+    """The attributes of the object at a new entry, and those of its parent before and after."""
 
     iatt: Iatt
     preparent: Iatt | None = None
@@ -66,7 +66,7 @@ class Renamed:
 
 @define
 class Target:
-    """The text of a symlink."""
+    """The target of a symlink."""
 
     target: bytes
     iatt: Iatt | None = None
@@ -75,7 +75,7 @@ class Target:
 
 @define
 class Data:
-    """Bytes read. `end`: they reach the end of the file. `iatt` is None if the caller wanted no attributes."""
+    """The data read. `end` is true if it reaches the end of the file. `iatt` may be None (`Call.attributes`)."""
 
     data: Buffer
     iatt: Iatt | None = None
@@ -83,7 +83,7 @@ class Data:
     xdata: Xdata | None = None
 
     def with_data(self, data: Buffer) -> Data:
-        """The same reply with other bytes. For translators that change contents."""
+        """Return a copy of this reply with other data, for translators that transform file contents."""
         return Data(data, self.iatt, self.end, self.xdata)
 
 
@@ -96,14 +96,14 @@ class Written:
 
 
 DIRECTORY, FILE = 4, 8
-"""The `kind` of an `Entry`."""
+"""Values of `Entry.kind`."""
 
 
 @define
 class Entry:
-    """One name of a listing. To go on behind this entry, pass its `offset` to the next readdir.
+    """One directory entry. To continue the listing after it, pass its `offset` to the next readdir.
 
-    `kind` is the dirent type (4 directory, 8 file, 10 symlink, 0 unknown). Only readdirp gives `iatt` and `xdata`.
+    `kind` is the dirent type (4 directory, 8 file, 10 symlink, 0 unknown). Only readdirp sets `iatt` and `xdata`.
     """
 
     name: bytes
@@ -116,7 +116,7 @@ class Entry:
 
 @define
 class Entries:
-    """A part of a listing, without `.` and `..`. `end`: no entry follows."""
+    """One page of a listing, without `.` and `..`. `end` is true if no entry follows."""
 
     entries: list[Entry]
     end: bool = False
@@ -135,7 +135,7 @@ class Xattrs:
 
 @define
 class Space:
-    """statvfs; `blocks`, `bfree`, `bavail` in units of `frsize` bytes."""
+    """A statvfs result. `blocks`, `bfree` and `bavail` are in units of `frsize` bytes."""
 
     bsize: int = 4096
     frsize: int = 4096
@@ -152,13 +152,13 @@ class Space:
 
     @property
     def room(self) -> int:
-        """How many bytes new files may have: none without inodes. A brick needs up to three for one file."""
+        """The bytes available for new files, or 0 if inodes have run out. A brick needs up to three per file."""
         return 0 if self.files > 0 and self.ffree < 3 else self.bavail * self.frsize
 
 
 @define
 class Locked:
-    """The lock that was asked for. For GET: the lock that is in the way, or type UNLOCK if there is none."""
+    """The requested lock. For GET: the conflicting lock, or one of type UNLOCK if there is none."""
 
     flock: Flock
     xdata: Xdata | None = None
@@ -166,8 +166,10 @@ class Locked:
 
 @define
 class Checksums:
-    """Checksums of one block, as in GlusterFS: `weak` is adler32 started at 0, `strong` is MD5. Some
-    bricks of GlusterFS give SHA-256 (see `cluster/checksums.py`)."""
+    """The checksums of one range, as in GlusterFS: `weak` is Adler-32 with initial value 0, and `strong` is MD5.
+
+    Some GlusterFS bricks return SHA-256 instead; `range_checksums` handles both.
+    """
 
     weak: int
     strong: bytes
@@ -191,7 +193,7 @@ class Copied:
 
 @define
 class Volfile:
-    """The spec of a volume, as a server hands it out."""
+    """The spec of a volume, as published by a server."""
 
     text: str
     xdata: Xdata | None = None

@@ -1,7 +1,9 @@
-"""An author forgot a `return`, an `await` or an `async`, or returned something of the wrong type, so a fop gives no
-reply. The caller that uses the reply gets an error that says so.
+"""Runtime checks of plugin fops, with errors that point the author to the bug.
 
-Only classes from outside volgraph are watched: mypy has looked at the others.
+If a fop lacks a `return`, an `await` or an `async`, or returns the wrong type, the caller gets a descriptive error when
+it uses the reply. If a lock fop raises anything but an OSError, the lock is released.
+
+Only classes from outside volgraph are wrapped; mypy checks the others.
 """
 
 from __future__ import annotations
@@ -24,17 +26,15 @@ from .runtime.futures import ReadyReply
 from .translator import Translator
 from .types import EntryLockCommand, Iatt, LockCommand, LockType, as_buffer
 
-# --- faults -----------------------------------------------------------------------------------------------------------
-# Bugs in translators, told so that the author knows where to look.
+# --- error messages ---------------------------------------------------------------------------------------------------
 
 
 class WrongReply(AttributeError, TypeError):
-    """The reply of a fop was used, and is none. The message names the node, the fop and the class."""
+    """A fop returned an invalid reply, and the caller used it. The message names the node, the fop and the class."""
 
 
 def fault_in_words(bug: BaseException) -> str:
-    """One line for an exception that is no OSError. It names the lowest method of a plugin that the exception has
-    passed, if there is one."""
+    """Describe an unexpected exception in one line, naming the innermost plugin method in its traceback, if any."""
     if isinstance(bug, WrongReply):
         return str(bug)
     what = said = f"{type(bug).__name__}: {bug}"
@@ -47,12 +47,12 @@ def fault_in_words(bug: BaseException) -> str:
     return said
 
 
-# --- stray_locks ------------------------------------------------------------------------------------------------------
-# A lock call that ends in a bug of a plugin has an unknown outcome. Its caller takes it for a failure, and never gives
-# the lock back. If the child has granted it all the same, or has missed an unlock, everybody else would wait for ever.
+# --- leaked locks -----------------------------------------------------------------------------------------------------
+# A lock call that hits a plugin bug has an unknown outcome. The caller treats it as failed and never unlocks. If the
+# child granted the lock anyway, or missed an unlock, all other clients would wait forever.
 
 LOCKS_OF_TRANSLATORS = frozenset(("inodelk", "finodelk", "entrylk", "fentrylk"))
-"""Not `lk`: its unlock would also take what the application held before. Those locks end when the file is closed."""
+"""Excludes `lk`, whose unlock would also drop what the application held before. Closing the file releases those."""
 
 
 def may_leave_lock(name: str, error: Exception) -> bool:
@@ -62,8 +62,11 @@ def may_leave_lock(name: str, error: Exception) -> bool:
 async def give_back(
     node: Translator, name: str, method: Callable[..., Awaitable[Any]], args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> None:
-    """Unlock what a call of `method` was about. The node is asked first, as it may lock something else below. If it has
-    a bug there, too, its children are. Raises nothing: the caller is about to get the first bug."""
+    """Release the lock that a failed call of `method` may have left.
+
+    Try the node first, since it may lock something else below, and its children if that hits a bug too. Never raise:
+    the caller is about to get the original exception.
+    """
     with suppress(Exception):
         unlock = _unlock(name, args, kwargs)
         try:
@@ -77,7 +80,7 @@ async def give_back(
 
 
 def _unlock(name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[Any]:
-    """The arguments of the unlock that belongs to a call."""
+    """Return the arguments of the unlock that matches a lock call."""
     given = inspect.signature(getattr(Translator, name)).bind(None, *args, **kwargs).arguments
     if "flock" in given:
         given |= {"command": LockCommand.SET, "flock": attrs.evolve(given["flock"], type=LockType.UNLOCK)}
@@ -86,12 +89,15 @@ def _unlock(name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[A
     return list(given.values())[1:]
 
 
-# --- missing_replies (main) -------------------------------------------------------------------------------------------
+# --- reply validation -------------------------------------------------------------------------------------------------
 
 
 class NoReply:
-    """Stands where a reply belongs, or where something belongs that can be awaited. Most callers ignore the reply of a
-    `flush`: they get along with this one. So do those who read only what the reply of another fop, `instead`, has."""
+    """A placeholder for a missing reply or awaitable, which raises `WrongReply` when used.
+
+    Callers that ignore the reply, as most do for `flush`, are unaffected. So are callers that read only attributes of
+    `instead`, the reply of another fop that was returned by mistake.
+    """
 
     def __init__(self, why: str, instead: object = None) -> None:
         self._why, self._instead = why, instead
@@ -109,14 +115,16 @@ Fop = Callable[..., Any]
 
 
 def watched(node: Translator) -> dict[str, Callable[..., Awaitable[Any]]]:
-    """By name, the methods that the author of the node's class has written as fops, each with a look at what it
-    returns. Searches make thousands of graphs, so each look is one small object."""
+    """Return checking wrappers, by fop name, for the fops that plugin code implements.
+
+    Each wrapper is one small object, because searches build thousands of graphs.
+    """
     looks: dict[str, Callable[..., Awaitable[Any]]] = {}
     cls = type(node)
     for name in FOPS if plugin_classes(cls) else ():
         method = getattr(cls, name)
         if method is getattr(Translator, name):
-            method = cls.relay  # it receives each fop that the class does not have
+            method = cls.relay  # it receives every fop that the class does not override
         if isinstance(method, FunctionType) and (watch := _watch_for(method)):
             looks[name] = partial(watch, node, name, getattr(node, name))
     return looks
@@ -140,7 +148,7 @@ async def _watched(node: Translator, name: str, method: Fop, /, *args: Any, **kw
 
 
 def _plain(node: Translator, name: str, method: Fop, /, *args: Any, **kwargs: Any) -> Any:
-    """For a `def` without `async`, which may return what a child has answered."""
+    """Check a fop written as a plain `def`, which may return a child's awaitable."""
     try:
         answer = method(*args, **kwargs)
     except Exception as error:
@@ -186,7 +194,7 @@ def _reply_class(name: str) -> type[Any]:
     return getattr(replies, written)  # type: ignore[no-any-return]
 
 
-# --- what a reply holds ----------------------------------------------------------------------------------------------
+# --- reply contents ---------------------------------------------------------------------------------------------------
 
 
 def _is_listing(entries: Any) -> bool:
@@ -211,7 +219,7 @@ _IS_RIGHT: Mapping[type[Any], Callable[[Any], bool]] = {
     replies.Entries: lambda reply: _is_listing(reply.entries),
     replies.Xattrs: lambda reply: _are_xattrs(reply.values),
 }
-"""By the class of a reply, a test of its first field, which is what the caller has asked for."""
+"""For each reply class, a check of its first field, which holds the result."""
 _EXPECTED = {name: (_reply_class(name), _IS_RIGHT.get(_reply_class(name))) for name in FOPS}
 _IN_WORDS = {
     "data": "bytes",
@@ -229,8 +237,8 @@ def _is_flat(data: object) -> bool:
 
 
 def _unusual(node: Translator, name: str, reply: Any) -> Any:
-    """What the caller gets in place of something that is not plainly the reply of this fop."""
-    if isinstance(reply, NoReply):  # of a node below, which it names
+    """Return what the caller gets for a reply that failed the quick check: a usable reply, or a `NoReply`."""
+    if isinstance(reply, NoReply):  # from a node below, which it already names
         return reply
     if reply is None or hasattr(reply, "__await__"):
         return NoReply(_why(node, name, _kind(reply), "return" if reply is None else "await"))

@@ -1,4 +1,4 @@
-"""The result of `Volume.status`: the state of each node of a graph."""
+"""The result of `Volume.status`: the status of each node of a graph, and its JSON form."""
 
 from __future__ import annotations
 
@@ -272,8 +272,8 @@ def _health(node: Translator, probe: Probe) -> tuple[str, ...]:
     return tuple(words)
 
 
-# --- status_json ------------------------------------------------------------------------------------------------------
-# JSON encoding and decoding of `NodeStatus`. Decoding validates everything, since the sender is untrusted.
+# --- JSON encoding and decoding ---------------------------------------------------------------------------------------
+# Decoding validates everything, since the sender is untrusted.
 
 T = TypeVar("T")
 

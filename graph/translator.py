@@ -1,6 +1,7 @@
-"""`Translator`: a node of the graph, with its children, parents, options, start and stop. Its fops are those of `Fops`.
+"""`Translator`, the base class of every node, with its capabilities and events.
 
-Nodes tell each other by events whether they can be used. `Translator.notify` is synchronous.
+A translator has children, parents, options and a lifecycle, and inherits its fops from `Fops`. Nodes report their
+availability to each other through events. `Translator.notify` is synchronous.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from .runtime.tasks import Tasks
 from .types import Call, Fd, Gfid, Iatt, Loc
 
 # --- capabilities -----------------------------------------------------------------------------------------------------
-# What a node can do for its parent. `checks` refuses a graph in which a child lacks what its parent needs.
+# What a node can do for its parent. `link` rejects a graph in which a child lacks a capability that its parent needs.
 
 
 class Capability(Enum):
@@ -38,20 +39,20 @@ class Capability(Enum):
 EVERYTHING = frozenset(Capability)
 
 
-# --- translator (main) ------------------------------------------------------------------------------------------------
+# --- translators ------------------------------------------------------------------------------------------------------
 
 IN_SPEC = "in the spec"
-"""How a `way_back` says where a person corrects something. The commands put the name of the spec in its place."""
+"""The phrase by which a `way_back` refers to the spec. The command line substitutes the spec's name."""
 ELSEWHERE = f"if it is elsewhere now, correct its directory {IN_SPEC}"
-"""How a `way_back` ends if a disk may have moved: else waiting for it helps, too."""
+"""The end of a `way_back` for a disk that may have moved, or may simply come back."""
 FIRST_RELEASE = "served by the first release of volgraph"
-"""In the `health` of a client."""
+"""Appears in the `health` of a client whose server runs the first release."""
 MAKE_WRITABLE = "make its disk writable: mount -o remount,rw "
-"""How the `way_back` of a disk that can only be read begins. The mount point follows."""
+"""The start of the `way_back` of a read-only disk. The mount point follows."""
 
 
 class State(Enum):
-    """What a node has told its parents."""
+    """The state that a node last reported to its parents."""
 
     UNKNOWN = "unknown"
     UP = "up"
@@ -59,7 +60,7 @@ class State(Enum):
 
 
 class GraphServices(Protocol):
-    """What the graph does for its nodes. A node knows no more of it."""
+    """The interface through which a node uses its graph."""
 
     @property
     def seams(self) -> Seams: ...
@@ -75,14 +76,14 @@ class GraphServices(Protocol):
     def serves(self) -> bool: ...
 
     def node_changed(self) -> None:
-        """Wake all that wait in `next_change`: the state of a node, or of something below it, has changed."""
+        """Wake all tasks in `next_change`: the state of a node, or of something below it, has changed."""
 
     async def next_change(self) -> None:
-        """Return at the next call of `node_changed`."""
+        """Wait for the next call of `node_changed`."""
 
 
 def as_node(value: object) -> Translator:
-    """The value, if it is a translator. A name or a class in its place would fail later, far from the mistake."""
+    """Return `value` if it is a translator. Raise TypeError otherwise, as for a name or a class."""
     if isinstance(value, Translator):
         return value
     raise TypeError(f"a translator is wanted, such as Memory('a'), not {value!r:.80}")
@@ -95,7 +96,7 @@ def _as_tuple(children: Iterable[Translator]) -> tuple[Translator, ...]:
 
 
 def _is_text(node: Any, attribute: Any, name: Any) -> None:
-    """A TypeError says at once what was forgotten. Later errors would have no name to print."""
+    """Validate a new node's class and name early, because later errors need the name."""
     refuse_undecorated(type(node))
     warn_of_misspelt_fops(type(node))
     if not isinstance(name, str):
@@ -105,7 +106,7 @@ def _is_text(node: Any, attribute: Any, name: Any) -> None:
 
 @attrs.define(eq=False, slots=False)
 class Translator(Fops):
-    """A node of the graph. Subclasses are decorated with `@attrs.define(eq=False)` where they declare options."""
+    """A node of the graph. Decorate a subclass with `@attrs.define(eq=False)` if it declares options or fields."""
 
     name: str = attrs.field(validator=_is_text)
     children: tuple[Translator, ...] = attrs.field(default=(), converter=_as_tuple)
@@ -114,60 +115,69 @@ class Translator(Fops):
     state: State = attrs.field(init=False, default=State.UNKNOWN, repr=False)
     down_reason: str = attrs.field(init=False, default="", repr=False)
     type_name: str = attrs.field(init=False, repr=False)
-    """The type as the spec writes it. For a node made in Python: what its class says, or the name of the class."""
+    """The type as written in the spec. For a node built in Python: the class's `type_name`, or else its name."""
     hearers: dict[Callable[[ObjectsChanged], None], str] = attrs.field(init=False, factory=dict, repr=False)
-    """Who wants to know of each change of the volume that another client makes, and the own client: see `hearing`."""
+    """Invalidation callbacks, each with the client whose own changes it skips. See `hear_changes`."""
     _graph: GraphServices | None = attrs.field(init=False, default=None, repr=False)
 
     children_allowed: ClassVar[tuple[int, int | None]] = (1, 1)
-    """The least and the greatest number of children (None: no limit)."""
+    """The minimum and maximum number of children. None means no maximum."""
     children_hint: ClassVar[str] = "add or remove names on its subvolumes line"
-    """What to do about a wrong number of children."""
+    """The hint shown for a wrong number of children."""
     loses: ClassVar[frozenset[Capability]] = frozenset()
     """Capabilities of the children that this node does not pass on."""
     needs: ClassVar[frozenset[Capability]] = frozenset()
-    """Capabilities that every child must have. A graph where one lacks them is refused."""
+    """Capabilities that every child must have. A graph in which a child lacks one is rejected."""
     exclusive: ClassVar[bool] = False
-    """True if the node keeps state on the volumes below it that a second such node would contradict, as a mirror does.
-    A graph in which two of them share a volume is refused, unless one uses it only through the other."""
+    """True if the node keeps state on the volumes below it that a second such node would corrupt, as a mirror does.
+
+    A graph in which two such nodes share a volume is rejected, unless one uses it only through the other.
+    """
     leaf_capabilities: ClassVar[frozenset[Capability]] = frozenset()
     """Capabilities of a node without children."""
     ignored_options: ClassVar[frozenset[str]] = frozenset()
-    """Options that GlusterFS knows and this type does not use: accepted with a warning. `*` stands for any text."""
+    """GlusterFS options that this type accepts with a warning and does not use. `*` matches any text."""
     remote: ClassVar[bool] = False
-    """True if another process answers the fops, perhaps on another machine."""
+    """True if another process serves the fops, possibly on another machine."""
     listens: ClassVar[bool] = False
     """True if the node binds a port and exports the volumes below it to other machines."""
     waits_in_any_task: ClassVar[bool] = False
-    """True if the fops begin no time limit and no cancel scope, which belong to one task: then a caller may call a fop
-    in one task and await the answer in another one."""
+    """True if the fops open no timeout or cancel scope, since those belong to one task.
+
+    A caller may then start a fop in one task and await it in another.
+    """
     gives_back_fds: ClassVar[bool] = False
-    """True if a fop that opens an fd leaves nothing open when it fails, or when its caller is cancelled. Then a caller
-    needs no task that waits for its end."""
+    """True if a fop that opens an fd leaves nothing open when it fails or its caller is cancelled.
+
+    The caller then needs no separate task to wait for the fop and clean up.
+    """
     exchanges_child: ClassVar[bool] = False
-    """True if the node may put others in the place of its only child while the graph is open."""
+    """True if the node may replace its only child while the graph is open."""
     has_other_users: ClassVar[bool] = False
-    """True if other programs change the files below this node, as the mounts of a GlusterFS cluster do. They leave no
-    marks for a mirror above it."""
+    """True if other clients change the files below this node, as the mounts of a GlusterFS cluster do.
+
+    Their changes leave no pending counters for a mirror above this node.
+    """
     bytes_at_once: ClassVar[int] = 0
-    """How much one writev may have, if that is more than the children take."""
+    """The maximum size of one writev, if it is larger than that of the children. 0 means the same as theirs."""
     listed_at_once: ClassVar[int] = 0
-    """The best size of a readdirp for all names of a directory, if the node has several children."""
+    """The preferred readdirp size for listing a whole directory, for a node with several children."""
     warning: ClassVar[str] = ""
-    """Shown to the author of a spec that uses this type."""
+    """A warning for the author of any spec that uses this type."""
 
     _hands_all_on: ClassVar[bool] = True
-    """True if a class hands on every fop unseen."""
+    """True if the class overrides neither a fop nor `relay`."""
     declared_type: ClassVar[str | None] = None
-    """What a class says with `type_name = "my/type"`. attrs takes that away from the class, as it is a field, too."""
+    """The value of `type_name = "my/type"` in a class body, saved because attrs removes attributes named like fields.
+    """
 
     @type_name.default
     def _class_name(self) -> str:
         return self.declared_type or type(self).__name__
 
     def __new__(cls, /, *args: Any, **kwargs: Any) -> Self:
-        """Keep the arguments. Programs share a volume only if they have made its nodes alike."""
-        if "_hands_all_on" not in vars(cls):  # only now: a decorator may add fops after the class is made
+        """Record the constructor arguments. Processes share a volume only if they built its nodes alike."""
+        if "_hands_all_on" not in vars(cls):  # not earlier: a decorator may add fops after class creation
             cls._hands_all_on = all(getattr(cls, name) is getattr(Translator, name) for name in ("relay", *FOPS))
             withdraw_shortcuts(cls, Translator)
         node = super().__new__(cls)
@@ -181,14 +191,16 @@ class Translator(Fops):
             cls.declared_type = named
 
     def __attrs_post_init__(self) -> None:
-        """Called at the end of `__init__`. A subclass may prepare its own state here, decorated or not: attrs calls
-        this method only if it is there when it makes `__init__`."""
+        """Run at the end of `__init__`. A subclass, decorated or not, may override this to set up its state.
+
+        It is defined here because attrs calls it only if it exists when `__init__` is generated.
+        """
 
     @classmethod
     def __attrs_init_subclass__(cls) -> None:
         refuse_hidden_names(cls, Translator)
 
-    # --- the node in its graph ---------------------------------------------------------------------------------------
+    # --- graph membership and lifecycle -------------------------------------------------------------------------------
 
     @property
     def child(self) -> Translator:
@@ -198,36 +210,38 @@ class Translator(Fops):
 
     @property
     def below(self) -> tuple[Translator, ...]:
-        """Every node that this one calls: its children, and nodes that an option names (unify's namespace)."""
+        """Every node that this one calls: its children, and nodes named by options, such as unify's namespace."""
         return self.children
 
     @property
     def settled(self) -> bool:
-        """False while the node does not know yet what to tell its parents. `Graph.heard_from_all` waits for it."""
+        """False while the node has not determined its state. `Graph.heard_from_all` waits for this."""
         return True
 
     @property
     def may_start(self) -> bool:
-        """True while the node is down because no server runs at its address, or the volume there is not up yet. A
-        `patient` graph waits for it."""
+        """True while the node is down because its server is not running or the served volume is not up yet.
+
+        A `patient` graph waits for such a node.
+        """
         return False
 
     @property
     def kept_out(self) -> Mapping[str, str]:
-        """By the name of each child that is up and that this node does not use: why, and what a person does about
-        it."""
+        """The children that are up but quarantined, by name, each with the reason and the remedy."""
         return {}
 
     @property
     def whole_files(self) -> bool:
-        """True if a `mknod` may bring the contents of the file, and a small file may be read without an open (see the
-        module `whole_files`). A translator that only hands everything on does what its child does."""
+        """True if `mknod` accepts inline contents (`WholeFile`) and a small file can be read without an open.
+
+        A translator that overrides no fop takes the value of its child.
+        """
         return self._hands_all_on and len(self.children) == 1 and self.children[0].whole_files
 
     @property
     def flush_only_unlocks(self) -> bool:
-        """True if `flush` does nothing but release fcntl locks. A client that has asked for none then need not send
-        it."""
+        """True if `flush` only releases fcntl locks, so that a client that took none may skip it."""
         hands_it_on = type(self).flush is Translator.flush and type(self).relay is Translator.relay
         return hands_it_on and len(self.children) == 1 and self.children[0].flush_only_unlocks
 
@@ -247,35 +261,37 @@ class Translator(Fops):
 
     @classmethod
     def takes(cls, children: int) -> bool:
-        """True if a node of this type may have that many children."""
+        """Return whether a node of this type may have that number of children."""
         low, high = cls.children_allowed
         return low <= children and (high is None or children <= high)
 
     def problems(self) -> Sequence[tuple[str | None, str, str]]:
-        """Options that contradict each other: the option at fault (or None), a message and a hint for each problem."""
+        """Return conflicts between options, each as (key of the offending option or None, message, hint)."""
         return ()
 
     def warnings(self) -> Sequence[str]:
-        """Settings that are allowed, but have a consequence that the author of the spec should know."""
+        """Return warnings about settings that are valid but have consequences the spec's author should know."""
         return ()
 
     def claim_disk(self) -> None:
-        """Lock what one program at a time may have, and change nothing. Every node is asked before the first one
-        starts: so a program that comes second has touched no disk when it finds one taken. EBUSY."""
+        """Lock the resources that only one process may use, without changing them. Raise EBUSY if one is taken.
+
+        This is called on every node before any node starts, so a second process fails before it has touched a disk.
+        """
 
     def unclaim_disk(self) -> None:
-        """Let go of what `claim_disk` has locked, as this node will not start."""
+        """Release what `claim_disk` locked, because the graph is not going to start."""
 
     async def start(self) -> None:
-        """Get ready. All nodes below have started. An error here ends the start of the whole graph."""
+        """Start the node. All nodes below have started. An exception aborts the start of the whole graph."""
 
     async def stop(self) -> None:
-        """Release all that `start` took. All nodes above have stopped. Also called after a `start` that failed."""
+        """Release what `start` acquired. All nodes above have stopped. Also called after a failed `start`."""
 
     def notify(self, event: Event) -> None:
-        """Receive an event. By default it is passed on: upwards to the parents, or downwards to the nodes below.
+        """Handle an event. By default, forward it up to the parents or down to the nodes below, by `Event.rises`.
 
-        A node with several children overrides this, and calls `rise` only when its *own* state changes.
+        A node with several children overrides this, and calls `rise` only when its own state changes.
         """
         if event.rises:
             self.rise(event)
@@ -285,22 +301,22 @@ class Translator(Fops):
 
     @property
     def exported_by(self) -> Translator | None:
-        """The server above this node, if the node is part of an exported volume."""
+        """The server above this node if it is part of an exported volume, otherwise None."""
         above = (parent if parent.listens else parent.exported_by for parent in self.parents)
         return next((server for server in above if server is not None), None)
 
     @property
     def served_volume(self) -> tuple[str, str] | None:
-        """The server and the volume there, if this node stands for one."""
+        """The server and the remote volume that this node represents, or None."""
         return None
 
     @property
     def way_back(self) -> str:
-        """What a person does about a node that is down, such as `start the server on nas`; "" if it cannot tell."""
+        """The remedy for a node that is down, such as `start the server on nas`, or "" if none is known."""
         return ""
 
     def rise(self, event: Event) -> None:
-        """Send an event to the parents. ChildUp and ChildDown also set this node's own state."""
+        """Send an event to the parents. `ChildUp` and `ChildDown` also set this node's `state`."""
         if isinstance(event, ChildUp):
             self.state, self.down_reason = State.UP, ""
         elif isinstance(event, ChildDown):
@@ -315,73 +331,88 @@ class Translator(Fops):
             self._graph.node_changed()
 
     def detours(self) -> Mapping[str, Callable[..., Awaitable[Any]]]:
-        """Fops, by name, that this one node answers by other functions than the methods of its class. Asked for when
-        the graph is entered. So a feature that few nodes use (a thread for each call) costs the others nothing."""
+        """Return functions, by fop name, that replace the class's methods on this node only.
+
+        This is called when the graph is entered. A feature that few nodes use, such as a thread per call, then costs
+        the other nodes nothing.
+        """
         return {}
 
-    # --- what a node can tell at once --------------------------------------------------------------------------------
+    # --- optional fast paths ------------------------------------------------------------------------------------------
 
     @property
     def locks_at_once(self) -> bool:
-        """True if only this graph can hold locks here, and a lock that is free is granted within the call. A mirror
-        then need not lock a file before another part of it wants that lock."""
+        """True if only this graph can hold locks here, and a free lock is granted synchronously.
+
+        A mirror can then defer locking a file until another of its operations needs that lock.
+        """
         return False
 
     @property
     def refuses_others(self) -> bool:
-        """True if a rename is refused when another object stands at the new name than the caller expects (see
-        `missed`). Then a mirror need not look there first."""
+        """True if a rename fails when the target is not the object that the caller expects (see `STOOD_KEY`).
+
+        A mirror then need not look up the target first.
+        """
         return False
 
     def glance(self, call: Call, loc: Loc, path: bytes) -> Iatt | None:
-        """What a lookup of `path` would find at this moment, if the node can tell without waiting and without doubt:
-        the attributes of the object, or `NO_OBJECT` if the name is free. None: it cannot, and the caller looks up.
+        """Resolve `path` synchronously, if the node can do so with certainty and without waiting.
 
-        `path` begins below the root of the volume, and is empty for the root. It has no slash at its ends, and no `.`
-        or `..`. `loc` is what the caller remembers: `parent` is the directory that was at the path without its last
-        name, and `gfid` the directory that was at the path itself, if there was one. The node must find out whether
-        that is still so.
+        Return the attributes that a lookup would find now, `NO_OBJECT` if the name does not exist, or None if the
+        caller must fall back to lookups.
 
-        A node with one child that hands on `lookup` unseen hands on this call, too.
+        `path` is relative to the volume root, and empty for the root. It has no leading or trailing slash and no `.` or
+        `..`. `loc` is the caller's cached view: `parent` is the directory that held the last component, and `gfid` is
+        the directory that was at the path itself, if any. The node must verify that both still hold.
+
+        A node with one child that overrides neither `lookup` nor `relay` forwards this call too.
         """
         return None
 
     @property
     def takes_glances(self) -> bool:
-        """True if `glances` may have answers now."""
+        """True if `glances` can currently return results."""
         return "glances" in self.__dict__ and self.children[0].takes_glances
 
     def glances(self, call: Call, paths: Paths) -> Awaitable[Seen]:
-        """As `glance`, for several paths, and for a caller that can wait for a server (see the module `glances`). It is
-        handed on in the same way."""
+        """Resolve several paths like `glance`, possibly by a round trip to a server. See `Paths` and `Seen`.
+
+        It is forwarded under the same conditions as `glance`.
+        """
         return ReadyReply([None] * len(paths))
 
     @property
     def checks_free_paths(self) -> bool:
-        """True if a file may be made without a look at its path (see the module `free_paths`). A translator that only
-        hands everything on does what its child does."""
+        """True if a create may carry `FREE_PATH_KEY`, so that the caller need not resolve the path first.
+
+        A translator that overrides no fop takes the value of its child.
+        """
         return self._hands_all_on and len(self.children) == 1 and self.children[0].checks_free_paths
 
     def lookup_along(self, call: Call, way: Way) -> Awaitable[LookedUp]:
-        """Look up the last place of a way. ESTALE: a directory on it has moved, or the copies of the node do not agree.
-        Then the caller looks up one name after the other. Other errors are those of `lookup`."""
+        """Look up the last component of `way`, verifying the directories that lead to it.
+
+        ESTALE means that a directory has moved or that the node's replicas disagree; the caller then falls back to
+        per-component lookups. Other errors are those of `lookup`.
+        """
         return look_along(self, call, way)
 
-    # --- callbacks: synchronous, without a reply, passed on to every node below --------------------------------------
+    # --- callbacks: synchronous, without a reply, forwarded to every node below ---------------------------------------
 
     def release(self, fd: Fd) -> None:
-        """An fd (of a file or directory) is closed for good: drop its slot."""
+        """Drop this node's slot of a file or directory fd that has been closed."""
         fd.slots.pop(self, None)
         for node in self.below:
             node.release(fd)
 
     def forget(self, gfid: Gfid) -> None:
-        """No node above uses the object any more: its inode context may be dropped."""
+        """Allow the inode context of an object to be dropped. No node above uses it any more."""
         for node in self.below:
             node.forget(gfid)
 
     def disconnect(self, client: str) -> None:
-        """A client is gone: release the locks that it holds, and cancel those that it waits for."""
+        """Release the locks of a disconnected client, and cancel its pending lock requests."""
         for node in self.below:
             node.disconnect(client)
 
@@ -391,33 +422,33 @@ class Translator(Fops):
 
 @define(eq=False)
 class Event:
-    """`source` is the node that sends the event: for a parent, the child that it comes from."""
+    """The base class of events. `source` is the adjacent node that sent it: for a parent, one of its children."""
 
     source: Translator
     rises: ClassVar[bool] = True
-    """Events travel in one direction: True from the children to the parents, False the other way."""
+    """The direction of travel: True from children to parents, False from parents to children."""
 
 
 @define(eq=False)
 class ChildUp(Event):
-    """The child answers fops from now on."""
+    """The child serves fops from now on."""
 
 
 @define(eq=False)
 class ChildDown(Event):
-    """The child answers ENOTCONN until its next ChildUp. `reason` is a text for people."""
+    """The child fails fops with ENOTCONN until its next `ChildUp`. `reason` is human-readable."""
 
     reason: str = ""
 
 
 @define(eq=False)
 class ChildChanged(Event):
-    """The child stays up, but a node below it came or went: an afr above may have to heal."""
+    """The child is still up, but a node below it went up or down. An afr above may have to heal."""
 
 
 @define(eq=False)
 class Contention(Event):
-    """Another client waits for a lock that `client` holds on `gfid`. Entry locks have a `name` (empty: all names)."""
+    """Another client waits for a lock that `client` holds on `gfid`. Entry locks have a `name` (empty: all entries)."""
 
     gfid: Gfid
     domain: str
@@ -427,11 +458,11 @@ class Contention(Event):
 
 @define(eq=False)
 class ObjectsChanged(Event):
-    """What clients have cached of these objects is outdated. It is told only where it is wanted (see `hearing`).
+    """Cache invalidation for some objects. It is sent only where it was requested (see `hear_changes`).
 
-    `objects`: each a gfid and b"", or the gfid of a directory and a name in it. None at all: any object may have
-    changed, as the node could not be told for a while. `client` has made the change, if it is one of this process or of
-    this server.
+    Each item of `objects` is (gfid, b"") for an object, or (directory gfid, name) for an entry. An empty tuple means
+    that anything may have changed, because the node missed notifications. `client` is the client that made the change,
+    if it belongs to this process or server.
     """
 
     objects: tuple[tuple[Gfid, bytes], ...] = ()
@@ -440,20 +471,20 @@ class ObjectsChanged(Event):
 
 @define(eq=False)
 class ParentUp(Event):
-    """The parents are ready. A node that is up or down says so now."""
+    """The parents are ready. A node that knows whether it is up or down reports that now."""
 
     rises: ClassVar[bool] = False
 
 
 @define(eq=False)
 class ParentDown(Event):
-    """No more fops will come; the graph is about to stop."""
+    """The graph is about to stop, and no more fops will be sent."""
 
     rises: ClassVar[bool] = False
 
 
 @define(eq=False)
 class ChangesWanted(Event):
-    """A client above caches what it reads, and wants to hear `ObjectsChanged`."""
+    """A client above caches what it reads, and requests `ObjectsChanged` events."""
 
     rises: ClassVar[bool] = False

@@ -1,6 +1,6 @@
-"""The values that fops take and return: gfid, iatt, loc, fd, call, locks.
+"""The argument and result types of fops: gfid, iatt, loc, fd, call and locks.
 
-The numbers (valid bits, lock commands, xattrop kinds) are GlusterFS's own, so that the wire needs no translation.
+Numeric values, such as lock commands and xattrop kinds, are those of GlusterFS, so the wire needs no translation.
 """
 
 from __future__ import annotations
@@ -15,41 +15,40 @@ import attrs
 from ._attrs import define, field
 
 Buffer: TypeAlias = bytes | bytearray | memoryview
-"""Contents of a file on their way to or from a brick. Translators pass them on without a copy."""
+"""File data on its way to or from a brick. Translators forward it without copying."""
 
 XValue: TypeAlias = Any
-"""A value of xdata: int, str, bytes, Gfid, float or Iatt. The wire protocol can carry no other types."""
+"""An xdata value: int, str, bytes, Gfid, float or Iatt. The wire protocol supports no other types."""
 
 Xdata: TypeAlias = Mapping[str, XValue]
 
 NAME_BYTES_MAX = 255
-"""Linux's limit for one name in a directory."""
+"""The maximum length of a directory entry's name on Linux."""
 
 
 def as_buffer(data: Any) -> Buffer | None:
-    """The same contents in a form that a socket takes, and whose `len` counts bytes. None if they are no bytes at all,
-    as a str is not."""
+    """Return `data` as a contiguous buffer whose `len` counts bytes, or None if it is not bytes-like."""
     if isinstance(data, (bytes, bytearray)):
         return data
     try:
         view = data if type(data) is memoryview else memoryview(data)
         return view if view.c_contiguous and view.itemsize == view.ndim == 1 else view.tobytes()
-    except (TypeError, ValueError):  # the second: a view that was released
+    except (TypeError, ValueError):  # ValueError: a released memoryview
         return None
 
 
 class Gfid(bytes):
-    """The 16-byte identity of a file, directory or symlink; the same on every copy.
+    """The 16-byte identity of a file, directory or symlink. It is the same on every replica.
 
-    Stored bytes must not depend on it, as on the key of a cipher. They get another gfid when a heal keeps a version
-    beside, and when a disk is restored from a backup.
+    Stored data must not depend on it, for example as a cipher key: a file gets a new gfid when a heal saves it as a
+    conflict copy, and when a disk is restored from a backup.
     """
 
     __slots__ = ()
 
     @classmethod
     def from_text(cls, text: str) -> Gfid:
-        """Read the text form, `xxxxxxxx-xxxx-xxxx-xxxx-xxxxxxxxxxxx`. ValueError if it is not one."""
+        """Parse the form `xxxxxxxx-xxxx-xxxx-xxxx-xxxxxxxxxxxx`. Raise ValueError if `text` is not a gfid."""
         raw = bytes.fromhex(text.replace("-", ""))
         if len(raw) != 16:
             raise ValueError(f"not a gfid: {text!r}")
@@ -62,7 +61,7 @@ class Gfid(bytes):
 
     @property
     def ino(self) -> int:
-        """The inode number that applications see: the low 8 bytes, as GlusterFS's mounts have it."""
+        """The inode number that applications see: the low 8 bytes, as on a GlusterFS mount."""
         return int.from_bytes(self[8:], "big")
 
     def __repr__(self) -> str:
@@ -76,7 +75,7 @@ ROOT_GFID = Gfid(bytes(15) + b"\x01")
 
 
 class StatLike(Protocol):
-    """What `Iatt` needs of a stat result: an `os.stat_result` has it, and a `Stat`."""
+    """The fields that `Iatt` reads from a stat result. `os.stat_result` and `Stat` both provide them."""
 
     @property
     def st_mode(self) -> int: ...
@@ -104,7 +103,7 @@ class StatLike(Protocol):
 
 @define
 class Stat:
-    """A stat result that no system call gave: from a memory brick, the wire, or two replies merged."""
+    """A synthetic stat result: from a memory brick, from the wire, or merged from several replies."""
 
     st_mode: int = 0
     st_nlink: int = 1
@@ -121,9 +120,9 @@ class Stat:
 
 @define
 class Iatt:
-    """The attributes of one object, with its gfid. It reads them from a stat result, so that nothing is copied.
+    """The attributes and gfid of an object. It wraps a stat result without copying it.
 
-    `links_hidden` is subtracted from the link count: a brick's own handle of a file is a hard link, too.
+    `links_hidden` is subtracted from the link count, because a brick's handle for a file is also a hard link.
     """
 
     gfid: Gfid
@@ -132,12 +131,12 @@ class Iatt:
 
     @property
     def mode(self) -> int:
-        """Type and permission bits."""
+        """The file type and permission bits."""
         return self.st.st_mode
 
     @property
     def kind(self) -> int:
-        """The type alone, as in `stat.S_IFREG`, `stat.S_IFDIR`, ..."""
+        """The file type alone: `stat.S_IFREG`, `stat.S_IFDIR` and so on."""
         return mode_bits.S_IFMT(self.st.st_mode)
 
     @property
@@ -170,7 +169,7 @@ class Iatt:
 
     @property
     def size(self) -> int:
-        """Bytes."""
+        """The size in bytes."""
         return self.st.st_size
 
     @property
@@ -179,7 +178,7 @@ class Iatt:
 
     @property
     def blocks(self) -> int:
-        """Space taken, in units of 512 bytes."""
+        """The allocated space, in units of 512 bytes."""
         return self.st.st_blocks
 
     @property
@@ -195,7 +194,7 @@ class Iatt:
         return self.st.st_ctime_ns
 
     def replaced(self, **changes: int) -> Iatt:
-        """A copy with some attributes changed: `iatt.replaced(size=0, mtime_ns=now)`."""
+        """Return a copy with some attributes changed: `iatt.replaced(size=0, mtime_ns=now)`."""
         values = {name: getattr(self.st, name) for name in STAT_FIELDS}
         values["st_nlink"] = self.nlink
         values.update({f"st_{name}": value for name, value in changes.items()})
@@ -207,9 +206,9 @@ STAT_FIELDS = tuple(Stat.__annotations__)
 
 @define
 class Loc:
-    """The object that a fop acts on: by its `gfid`, or by its name in a directory (`parent` and `name`).
+    """The target of a fop, identified by `gfid` or by a directory entry (`parent` and `name`).
 
-    If both are given, `gfid` is the object that the caller expects at that name.
+    If both are given, `gfid` is the object that the caller expects at that entry.
     """
 
     gfid: Gfid = NULL_GFID
@@ -226,10 +225,10 @@ ROOT_LOC = Loc(ROOT_GFID)
 
 @define(eq=False)
 class Fd:
-    """An open file or directory. The caller of open or create makes it, and every node below sees the same object.
+    """An open file or directory. The caller of open, opendir or create constructs it, and all nodes below share it.
 
-    After a create the caller sets `gfid` from the reply. Each node keeps its own state of the fd in `slots`, under
-    itself as the key. For a node without a slot the fd is *anonymous*: the fop acts on the gfid.
+    After a create, the caller sets `gfid` from the reply. Each node stores its per-fd state in `slots`, with itself as
+    the key. To a node without a slot the fd is *anonymous*, and the fop acts on the gfid.
     """
 
     gfid: Gfid = NULL_GFID
@@ -240,12 +239,14 @@ class Fd:
 
 @define(eq=False)
 class Call:
-    """The caller of a fop, and its xdata. The first argument of every fop.
+    """The caller's identity and the request xdata. It is the first argument of every fop.
 
-    `client`: the connection; its locks and fds are released together. `lk_owner`: the lock owner within it. `pid`:
-    below zero for internal calls (heal, ...). `stamp_ns` and `stamp_flags`: the caller's clock, and the times that the
-    brick sets by it (storage/posix with `option ctime`). `attributes`: False if the caller needs no attributes in the
-    reply; a node may then leave them out.
+    - `client`: the connection. Its locks and fds are released together.
+    - `lk_owner`: the lock owner within that connection.
+    - `pid`: negative for internal calls, such as those of a heal.
+    - `stamp_ns`, `stamp_flags`: the caller's time, and which timestamps the brick sets to it (storage/posix with
+      `option ctime`).
+    - `attributes`: False if the caller needs no attributes in the reply. A node may then omit them.
     """
 
     uid: int = 0
@@ -260,7 +261,7 @@ class Call:
     attributes: bool = True
 
     def with_xdata(self, xdata: Xdata | None) -> Call:
-        """The same caller with this xdata in place of its own."""
+        """Return a copy of this call with its xdata replaced."""
         return Call(
             self.uid,
             self.gid,
@@ -275,8 +276,10 @@ class Call:
         )
 
     def owned_by(self, lk_owner: bytes, xdata: Xdata | None = None) -> Call:
-        """The same caller as another lock owner. Each transaction has one of its own: the locks of one owner do not
-        exclude each other."""
+        """Return a copy of this call with another lock owner, and with `xdata` in place of its own.
+
+        Each transaction needs its own owner, because the locks of one owner do not exclude each other.
+        """
         return Call(
             self.uid,
             self.gid,
@@ -291,17 +294,17 @@ class Call:
         )
 
     def asked(self, key: str) -> XValue | None:
-        """The value of one xdata key; None if the caller did not send it."""
+        """Return the value of an xdata key, or None if the caller did not send it."""
         return None if self.xdata is None else self.xdata.get(key)
 
 
 NOW_NS = -(1 << 96)
-"""Stands in `NewAttributes` for the brick's present time. No object can have this time: seconds have 64 bits."""
+"""In `NewAttributes`, the brick's current time. It is outside the range of real times, whose seconds have 64 bits."""
 
 
 @define
 class NewAttributes:
-    """The attributes that setattr changes. None leaves one as it is. Times are in nanoseconds, or `NOW_NS`."""
+    """The attributes for setattr to change. None means unchanged. Times are in nanoseconds, or `NOW_NS`."""
 
     mode: int | None = None
     uid: int | None = None
@@ -317,7 +320,7 @@ class NewAttributes:
 
 
 class XattropKind(IntEnum):
-    """How xattrop combines the value sent with the value stored. Both are big-endian arrays."""
+    """How xattrop combines the given value with the stored one. Both are big-endian arrays."""
 
     ADD_ARRAY = 0
     ADD_ARRAY64 = 1
@@ -329,7 +332,7 @@ class XattropKind(IntEnum):
 
 
 class LockCommand(IntEnum):
-    """The commands of lk and inodelk. `WAIT` waits until the lock is free."""
+    """The commands of lk and inodelk. `WAIT` blocks until the lock is granted."""
 
     GET = 0
     SET = 1
@@ -343,7 +346,7 @@ class LockType(IntEnum):
 
 
 class EntryLockCommand(IntEnum):
-    """The commands of entrylk. `LOCK` waits until the lock is free."""
+    """The commands of entrylk. `LOCK` blocks until the lock is granted; `TRY` does not block."""
 
     LOCK = 0
     UNLOCK = 1
@@ -352,7 +355,10 @@ class EntryLockCommand(IntEnum):
 
 @define
 class Flock:
-    """A byte range to lock. `length` 0 means to the end. The `Call` decides whose lock it is; `owner` only informs."""
+    """A byte range to lock. A `length` of 0 extends to the end of the file.
+
+    The `Call` determines who owns the lock; `owner` is informational.
+    """
 
     type: int = LockType.WRITE
     start: int = 0
@@ -364,4 +370,4 @@ class Flock:
 
 SEEK_DATA = 0
 SEEK_HOLE = 1
-"""The `what` of the seek fop: as on the wire, not as lseek(2) numbers them."""
+"""Values for the `what` of the seek fop. They are the wire's numbers, which differ from those of lseek(2)."""

@@ -1,80 +1,94 @@
-"""Xdata keys that several translators write or read. Those of the record of missed changes stand in `missed`."""
+"""Xdata keys and virtual xattrs that several translators use.
+
+The keys of the change journal are in `volgraph.translators.common.missed_changes`.
+"""
 
 SUSPECT_KEY = "volgraph.suspect"
-"""In the reply to a lookup of the root: 1 if the brick's machine went down while the brick was in use, so that changes
-may be lost. An internal call (a pid below zero) sets it to `0` on the root, once a heal has restored them."""
+"""In the reply to a root lookup: 1 if the brick's machine crashed while it was in use, so changes may be lost.
+
+An internal call (negative pid) sets it to `0` on the root once a heal has restored them.
+"""
 
 ITSELF_KEY = "volgraph.itself"
-"""In the xdata of an fsyncdir: put the directory and its attributes on the disk, but not the handles of all objects
-that were named in it, which may take seconds."""
+"""In fsyncdir xdata: sync the directory and its attributes, but not its entries' handles, which may take seconds."""
 
 STATUS_KEY = "volgraph.status"
-"""An extended attribute of the root, which a server answers itself: the state of each node of the volume that it
-serves, as JSON."""
+"""A virtual xattr of the root, answered by a server: the status of each node of the served volume, as JSON."""
 
 HEAL_KEY = "volgraph.heal"
-"""An extended attribute of the root, which a server answers itself: reading it, with a request under the same key in
-the xdata, heals the served volume and returns the report. See `volgraph.admin.subtrees`."""
+"""A virtual xattr of the root, answered by a server, that heals the served volume and returns the report.
+
+The request is in the xdata under the same key. See `volgraph.admin.subtrees`.
+"""
 
 CLIENTS_KEY = "volgraph.clients"
-"""An extended attribute of the root, which a server answers itself: how many other clients are attached to the volume,
-as digits."""
+"""A virtual xattr of the root, answered by a server: the number of other attached clients, in decimal."""
 
 NOT_KNOWING_KEY = "volgraph.clients.not-knowing."
-"""How the name of an extended attribute of the root begins, which a server answers itself. The keys of copies of a
-mirror follow, with blanks between them. The value: how many other clients are attached that have not asked this of all
-these copies, as digits. Whoever asks knows the copies from its own spec."""
+"""The prefix of a virtual xattr of the root, answered by a server. Space-separated replica keys follow.
+
+The value is the decimal number of other attached clients that have not sent this query for all of these replicas.
+Sending it declares that the client's own spec has them.
+"""
 
 KNOWING_KEY = "volgraph.clients.knowing."
-"""The same, but the value says how many other clients know one of the copies. Whoever asks need not know them."""
+"""Like `NOT_KNOWING_KEY`, but count the other clients that know one of the replicas. It declares nothing."""
 
 CLOCKS_KEY = "volgraph.clocks"
-"""An extended attribute of the root, which a server answers itself: the present time by the clock of each disk of the
-volume, as `disk_clocks` packs it."""
+"""A virtual xattr of the root, answered by a server: the current time on each disk, as packed by `times_below`."""
 
 APPEND_KEY = "glusterfs.write-is-append"
-"""In the xdata of a writev, with any value. The reply has it, as 1, if the write began at the end of the file."""
+"""In writev xdata, with any value. The reply sets it to 1 if the write started at the end of the file."""
 
 CONTENT_KEY = "glusterfs.content"
-"""In the xdata of a lookup: a number of bytes. The reply has the contents of a file that is no longer than that, nor
-than the brick's own limit."""
+"""In lookup xdata: a size in bytes. The reply has the contents of a file within that and the brick's own limit."""
 
 GATHERED_SYNC_KEY = "batch-fsync"
-"""In the xdata of an fsync or fsyncdir, with any value: many objects are synced at the same time, so one sync may serve
-them all. The reply means, as always, that this object is on the disk."""
+"""In fsync or fsyncdir xdata, with any value: many objects are being synced concurrently, so one sync may serve all.
+
+The reply still guarantees that this object is durable.
+"""
 
 MARKS_FIRST_KEY = "volgraph.marks-first"
-"""In the xdata of an fsync, with any value: the extended attributes that were set before, on any object, must not be
-lost if what is written from now on is kept. A brick whose disk keeps this order by itself answers at once."""
+"""In fsync xdata, with any value: a write barrier. Xattrs set earlier, on any object, must survive if later writes do.
+
+A brick whose file system guarantees this order replies immediately.
+"""
 
 PATH_KEY = "glusterfs.gfid2path"
-"""An extended attribute that bricks make up: the path of an object, from the root of the brick. Volgraph's own bricks
-know the paths of directories alone, and answer for others what GlusterFS prints for an unknown path."""
+"""A virtual xattr of bricks: the path of an object from the brick root.
+
+volgraph's bricks know only the paths of directories. For other objects they return GlusterFS's text for an unknown
+path.
+"""
 
 HANDLE_TIME_KEY = "volgraph.handle-time"
-"""An extended attribute of a file: the ctime of the folder of its handle, in nanoseconds since 1970, as digits. Only a
-brick that keeps handles has it."""
+"""A virtual xattr of a file: the ctime of the directory that holds its handle, in decimal nanoseconds since the epoch.
+
+Only bricks that keep handles have it.
+"""
 
 MOVED_BY_HAND_KEY = "trusted.glusterfs.volgraph-moved-by-hand"
-"""An extended attribute of a directory that a person has moved on the brick itself: when that was, in nanoseconds since
-1970, as digits. The brick sets it when it first finds the directory at its new place."""
+"""An xattr of a directory that was moved out of band: the time of the move, in decimal nanoseconds since the epoch.
+
+The brick sets it when it first finds the directory at its new location.
+"""
 MOVED_BY_FSCK = -1
-"""In place of that time: fsck has put the directory into `lost+found`. Any other place of it is better."""
+"""The value of `MOVED_BY_HAND_KEY` if fsck moved the directory to `lost+found`. Any other location is preferred."""
 
 NAMELESS_KEY = "volgraph.nameless"
-"""In the xdata of a `link` by root: the file may have lost its last name on the brick itself, but not its handle."""
+"""In the xdata of a `link` by root: the file may have lost its last name out of band, but still has its handle."""
 
 HOLDER_KEY = "volgraph.holder"
-"""In the xdata of a `statfs` of a file: a unify tells the space of the child that has the file, and in the xdata of the
-reply its name."""
+"""In the xdata of a `statfs` of a file: a unify reports the space of the child that holds it, and that child's name."""
 
 SETTLE_KEY = "volgraph.settle"
 """In the xdata of a healer's lookup: a bit for each kind of change (data 1, metadata 2, entry 4). A mirror first heals
 the object if such a change has an unknown outcome among its replicas, and replies EBUSY if it cannot."""
 
 
-# --- drift ------------------------------------------------------------------------------------------------------------
-# Drift: whether anything other than a mirror has changed a file on a brick.
+# --- drift detection --------------------------------------------------------------------------------------------------
+# A file has drifted if anything other than a mirror has changed it on a brick.
 #
 # A caller puts `DRIFT_KEY`, with any value, into the xdata of `stat`, `fstat` or `lookup`. The reply has `UNCHANGED` or
 # `CHANGED` under the same key. A reply without the key means unknown: the file has no stamp, or the brick keeps none.
@@ -84,8 +98,10 @@ the object if such a change has an unknown outcome among its replicas, and repli
 DRIFT_KEY = "volgraph.drift"
 
 UNCHANGED = b"no"
-"""The file has the size and mtime that the last change through a mirror left. This identifies the writer, not the
-version: a brick that was restored from a snapshot returns it too."""
+"""The file has the size and mtime that the last change through a mirror left.
+
+This identifies the writer, not the version: a brick that was restored from a snapshot returns it too.
+"""
 
 CHANGED = b"yes"
 """The size or mtime differs from the stamp. This does not prove an out-of-band edit: an older release may have written

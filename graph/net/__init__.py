@@ -1,1 +1,7 @@
-"""Network transports behind one interface, for asyncio and trio."""
+"""Network transports behind one interface.
+
+base            the `Network`, `Connection` and `Receiver` protocols; peer credentials
+asyncio, trio   TCP and unix sockets on each event loop
+sockopts        keepalive, fork safety and other socket setup
+tls             TLS over any connection
+"""

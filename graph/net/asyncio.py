@@ -1,4 +1,4 @@
-"""TCP and unix sockets for the network seam: for asyncio (and uvloop) here, for trio in `trio_sockets`."""
+"""The production network seam: TCP and unix sockets on asyncio and uvloop. On trio it delegates to `net.trio`."""
 
 from __future__ import annotations
 
@@ -32,10 +32,10 @@ from .sockopts import about_to_close, is_path, keep_alive, keep_from_children, l
 
 
 def _errno_of(error: OSError) -> int | None:
-    """Why no address of a host could be reached. None: the error says it itself.
+    """Return the errno of a failed connect, or None if the error should be raised as it is.
 
-    Event loops put the addresses that they have tried into the text, and leave out the errno if there were several, or
-    always (trio). Then a server that does not run would look like one that has refused this client.
+    Event loops put the addresses they tried into the message, and omit the errno if there were several (trio always
+    does). A server that is not running would then look like one that rejected this client.
     """
     if error.errno is not None:
         return error.errno if error.errno == errno.ECONNREFUSED else None
@@ -47,7 +47,7 @@ def _errno_of(error: OSError) -> int | None:
 
 
 class Sockets:
-    """The network of production."""
+    """The `Network` used in production."""
 
     async def connect(self, host: str, port: int, receiver: Receiver) -> Connection:
         loop = running_loop()
@@ -113,7 +113,7 @@ class LoopListener:
 
 
 class LoopConnection(asyncio.BufferedProtocol):
-    """One connection of an asyncio loop. All that arrives is received into the same buffer."""
+    """A connection on an asyncio loop. It reuses one receive buffer."""
 
     def __init__(
         self,
@@ -128,8 +128,8 @@ class LoopConnection(asyncio.BufferedProtocol):
         self._arriving = memoryview(bytearray(RECEIVE_BYTES))
         self._outgoing: list[Buffer] = []
         self._outgoing_bytes = 0
-        self._delivering = False  # `Receiver.received` is running: its replies are kept, and leave together
-        self._sent = False  # since bytes last arrived; or more is about to be sent
+        self._delivering = False  # inside `Receiver.received`, whose replies are batched
+        self._sent = False  # sent since the last receive, or `hold` was called
         self._flush_scheduled = False
         self._finished = False
         self._error: OSError | None = None
@@ -138,10 +138,10 @@ class LoopConnection(asyncio.BufferedProtocol):
         self.is_to_itself = False
         self.process: Peer | None = None
 
-    # --- what the loop calls -----------------------------------------------------------------------------------------
+    # --- event loop callbacks -----------------------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast(asyncio.Transport, transport)  # uvloop's is no subclass of it
+        self._transport = cast(asyncio.Transport, transport)  # uvloop's transport is not a subclass
         if (socket := self._transport.get_extra_info("socket")) is not None:
             self._fd = socket.fileno()
             keep_from_children(self._fd)
@@ -152,11 +152,11 @@ class LoopConnection(asyncio.BufferedProtocol):
             host, port = (self._transport.get_extra_info("peername") or ("gone", 0))[:2]
             self.peer = f"{host}:{port}"
             if socket is not None:
-                from .sockopts import reset_if_to_itself  # a volume without servers never needs it
+                from .sockopts import reset_if_to_itself  # deferred: needed only with servers
 
                 keep_alive(socket)
                 if self._accept is None and reset_if_to_itself(socket):
-                    self.is_to_itself, self._receiver = True, None  # `connect` raises: no connection is lost
+                    self.is_to_itself, self._receiver = True, None  # `connect` raises, so do not call `lost`
                     self._transport.abort()
                     return
         self._transport.set_write_buffer_limits(MUCH_UNSENT, LITTLE_UNSENT)
@@ -185,7 +185,7 @@ class LoopConnection(asyncio.BufferedProtocol):
         if self._receiver is not None:
             self._receiver.lost(self._error or (error if isinstance(error, OSError) else None))
 
-    # --- the seam ----------------------------------------------------------------------------------------------------
+    # --- the `Connection` interface -----------------------------------------------------------------------------------
 
     @property
     def unsent(self) -> int:
@@ -194,10 +194,10 @@ class LoopConnection(asyncio.BufferedProtocol):
         return self._transport.get_write_buffer_size() + self._outgoing_bytes
 
     def send(self, buffers: Sequence[Buffer]) -> None:
-        """The first send after bytes have arrived leaves at once. So a client with one call at a time never waits.
+        """Send buffers. The first send after a receive is immediate, so a sequential client never waits.
 
-        Further sends of the same turn of the loop leave together, in one system call; so do all replies to one piece of
-        received bytes.
+        Further sends in the same loop iteration are batched into one system call, as are all replies to one received
+        chunk.
         """
         if self._transport is None or self._finished:
             return
@@ -215,12 +215,12 @@ class LoopConnection(asyncio.BufferedProtocol):
         self._sent = True
 
     def send_now(self) -> None:
-        """Do not wait for the end of this turn of the loop: it may be far off."""
+        """Flush without waiting for the end of this loop iteration, which may be far off."""
         self._flush()
 
     @property
     def held_back(self) -> object | None:
-        """Stands for the messages that wait for the end of this turn of the loop: the same object until they leave."""
+        """A token for the batch that awaits the end of this loop iteration. The same object until that is sent."""
         return self._outgoing or None
 
     def stop_reading(self) -> None:

@@ -1,6 +1,7 @@
-"""The network seam. Connections deliver bytes by callbacks and take bytes to send; neither awaits.
+"""The interfaces of the network seam, and the credentials of local peers.
 
-With callbacks instead of streams, a frame can be answered in the same call that delivered it.
+A connection delivers data through callbacks and accepts data to send; neither awaits. Unlike streams, callbacks let a
+frame be answered within the call that delivered it.
 """
 
 from __future__ import annotations
@@ -15,16 +16,15 @@ from typing import Protocol, runtime_checkable
 from .._attrs import frozen
 from ..types import Buffer
 
-# --- peers ------------------------------------------------------------------------------------------------------------
-# Users of this machine: who is at the other end of a unix socket, and how people call them. The kernel tells who it is,
-# so no program can claim to be another user.
+# --- peer credentials -------------------------------------------------------------------------------------------------
+# The kernel reports who is at the other end of a unix socket, so a process cannot claim to be another user.
 
 SO_PEERGROUPS = 59
-"""Linux has it; Python has no name for it."""
+"""A Linux socket option for which Python has no constant."""
 CREDENTIALS = Struct("iII")
 GROUP_BYTES = 4
 GROUPS_BYTES_MAX = 1024
-"""As much as Python's `getsockopt` returns."""
+"""The largest result of Python's `getsockopt`."""
 
 
 @frozen
@@ -44,9 +44,9 @@ class HasOptions(Protocol):
 
 
 def peer_of(connection: HasOptions) -> Peer | None:
-    """None for a connection over the network, whose other end may say what it likes.
+    """Return the credentials of a unix socket's peer, or None for a network peer, which could claim anything.
 
-    A user with more than 256 groups counts as a member of none but the first: too few rights, never too many.
+    A user with more than 256 groups gets only the primary group, which errs towards fewer permissions.
     """
     if connection.family != socket.AF_UNIX:
         return None
@@ -58,36 +58,36 @@ def peer_of(connection: HasOptions) -> Peer | None:
 
 
 def name_of_user(uid: int) -> str:
-    """The number, for a user without a name."""
+    """Return a user's name, or the uid as text if there is none."""
     with suppress(KeyError):
         return pwd.getpwuid(uid).pw_name
     return str(uid)
 
 
-# --- network (main) ---------------------------------------------------------------------------------------------------
+# --- interfaces -------------------------------------------------------------------------------------------------------
 
 RECEIVE_BYTES = 256 * 1024
-"""The most that one callback delivers."""
+"""The maximum size of the data passed to one callback."""
 SEND_BUFFER_BYTES_MAX = 64 * 1024 * 1024
-"""A peer with more unsent bytes than this does not read any more: its connection is closed."""
+"""A connection with more unsent data than this is closed, because its peer has stopped reading."""
 MUCH_UNSENT = 1024 * 1024
 LITTLE_UNSENT = 256 * 1024
-"""`Receiver.drained` is called when the unsent bytes have risen above the first, and fall to the second."""
+"""The high and low water marks of unsent data, for `Receiver.drained`."""
 
 
 class Receiver(Protocol):
     """The callbacks of one connection."""
 
     def received(self, data: Buffer) -> None:
-        """The next bytes, in pieces of any size. The buffer is valid only during the call."""
+        """Handle the next chunk of data, of any size. The buffer is valid only during the call."""
         ...
 
     def drained(self) -> None:
-        """More than `MUCH_UNSENT` bytes were unsent, and now `LITTLE_UNSENT` or fewer are."""
+        """Called when unsent data has exceeded `MUCH_UNSENT` and then fallen to `LITTLE_UNSENT` or less."""
         ...
 
     def lost(self, error: OSError | None) -> None:
-        """The connection is gone (None: it was closed in order). Called once, as the last callback."""
+        """Called once, as the last callback, when the connection ends. `error` is None after an orderly close."""
         ...
 
 
@@ -95,40 +95,41 @@ class Connection(Protocol):
     peer: str
     """The address of the peer, for messages and for address rules: `127.0.0.1:49152`, or `unix:PID`."""
     process: Peer | None
-    """The process at the other end of a unix socket. None: the connection comes over the network."""
+    """The process at the other end of a unix socket, or None for a network connection."""
 
     @property
     def unsent(self) -> int:
-        """How many bytes were given to `send` and have not left yet."""
+        """The number of bytes passed to `send` that are still buffered."""
         ...
 
     def send(self, buffers: Sequence[Buffer]) -> None:
-        """Send these bytes after all earlier ones. Sends of one turn of the loop go out together.
+        """Queue data after all earlier data. Sends within one loop iteration may be batched.
 
-        A lost connection drops them without an error: `Receiver.lost` reports the loss.
+        A lost connection drops the data silently; `Receiver.lost` reports the loss.
         """
         ...
 
     def hold(self) -> None:
-        """A hint: more is about to be sent in this turn of the loop. So what is sent next may wait for the end of the
-        turn, to leave in one system call with the rest."""
+        """Hint that more sends follow in this loop iteration, so that they can be batched into one system call."""
         ...
 
     def stop_reading(self) -> None:
-        """Read no more, so that the system makes the peer wait. One more piece may still be received."""
+        """Pause reading, to apply backpressure to the peer. One more chunk may still be delivered."""
         ...
 
     def read_on(self) -> None:
-        """Read again after `stop_reading`."""
+        """Resume reading after `stop_reading`."""
         ...
 
     def finish(self) -> None:
-        """Close in order: bytes already sent still arrive. `lost` is called once the peer has closed its side, too. The
-        caller ignores all that is received until then."""
+        """Close gracefully, delivering the data already sent.
+
+        `lost` is called once the peer has closed its side too. The caller ignores anything received until then.
+        """
         ...
 
     def close(self) -> None:
-        """Close at once. `lost` is still called."""
+        """Close immediately. `lost` is still called."""
         ...
 
 
@@ -139,14 +140,14 @@ class Listener(Protocol):
 
 
 class Network(Protocol):
-    """A `host` that begins with a slash is the path of a unix socket. The port then has no meaning."""
+    """Opens connections. A `host` that starts with a slash is the path of a unix socket, and the port is ignored."""
 
     async def connect(self, host: str, port: int, receiver: Receiver) -> Connection:
-        """Connect. The caller sets a time limit. OSError (ECONNREFUSED, EHOSTUNREACH, ...) if it fails."""
+        """Connect, or raise OSError (ECONNREFUSED, EHOSTUNREACH and so on). The caller sets the timeout."""
         ...
 
     async def listen(self, host: str, port: int, accept: Callable[[Connection], Receiver]) -> Listener:
-        """Accept connections. Port 0 stands for any free port. EADDRINUSE if the port is taken."""
+        """Accept connections. Port 0 selects a free port. Raise EADDRINUSE if the port is taken."""
         ...
 
 

@@ -1,7 +1,7 @@
-"""TCP options by which the system notices that a peer is gone. Otherwise its locks and fds would stay for ever.
+"""Socket setup for both event loops: keepalive, self-connection detection, fork safety and unix listeners.
 
-The times are GlusterFS's: after 20 s of silence 9 probes, one every 2 s. Data that the peer does not acknowledge for 42
-s ends the connection.
+Keepalive detects dead peers, whose locks and fds would otherwise be held forever. The timings are those of GlusterFS:
+after 20 s of silence, 9 probes 2 s apart. Data left unacknowledged for 42 s ends the connection.
 """
 
 from __future__ import annotations
@@ -35,9 +35,9 @@ def keep_alive(connection: HasOptions) -> None:
                 connection.setsockopt(level, option, value)
 
 
-# --- self_connection --------------------------------------------------------------------------------------------------
-# A TCP connection of a socket to itself. If nobody listens on a port of this machine, the system may give a client that
-# very port as its own. The client would then wait for its own answer, and no server could take the port.
+# --- TCP self-connections ---------------------------------------------------------------------------------------------
+# If nothing listens on a local port, the kernel may pick that port as a client's source port and connect the socket to
+# itself. The client would wait for its own reply, and no server could bind the port.
 
 
 class HasEnds(Protocol):
@@ -47,7 +47,7 @@ class HasEnds(Protocol):
 
 
 def reset_if_to_itself(connection: HasEnds) -> bool:
-    """Are both ends one address? Then closing it will reset it, so that no TIME-WAIT keeps the port for a minute."""
+    """Return whether a socket is connected to itself. If so, make close reset it, so TIME-WAIT cannot hold the port."""
     try:
         if connection.getsockname() != connection.getpeername():
             return False
@@ -57,30 +57,31 @@ def reset_if_to_itself(connection: HasEnds) -> bool:
     return True
 
 
-# --- forked_sockets ---------------------------------------------------------------------------------------------------
-# What a forked child does with the sockets of its parent: it lets go of them at once.
+# --- fork safety ------------------------------------------------------------------------------------------------------
 
 _ours: dict[int, int] = {}
-"""The inode of each socket of this process, by its descriptor."""
+"""The inode of each socket of this process, by descriptor."""
 
 
 def keep_from_children(fd: int) -> None:
-    """Take a socket away from every child that is forked from now on.
+    """Register a socket to be dropped in every child process forked from now on.
 
-    A child that kept it would hold the connection beyond the end of its parent: the server would keep the locks of a
-    dead client, and clients would wait for a dead server.
+    A child that kept it would hold the connection open after its parent exits. The server would keep a dead client's
+    locks, and clients would wait for a dead server.
     """
     _ours[fd] = os.fstat(fd).st_ino
 
 
 def about_to_close(fd: int) -> None:
-    """Forget a socket: its number may soon belong to another file."""
+    """Unregister a socket, since its descriptor may soon be reused."""
     _ours.pop(fd, None)
 
 
 def _in_forked_child() -> None:
-    """Put `/dev/null` in the place of each socket. If it were closed, its number would soon belong to another file,
-    which the object that still has the number would close."""
+    """Replace each registered socket with `/dev/null`.
+
+    A closed descriptor could be reused for another file, which the old socket object would later close.
+    """
     if not _ours:
         return
     nothing = os.open(os.devnull, os.O_RDWR)
@@ -97,14 +98,13 @@ def _in_forked_child() -> None:
 os.register_at_fork(after_in_child=_in_forked_child)
 
 
-# --- unix_sockets -----------------------------------------------------------------------------------------------------
-# Unix sockets: what a path is, and how a program listens there for its own user alone.
+# --- unix sockets -----------------------------------------------------------------------------------------------------
 
 BACKLOG = 128
 
 
 def is_path(host: str) -> bool:
-    """Is this the path of a unix socket, and no name or address of a machine?"""
+    """Return whether `host` is the path of a unix socket rather than a host name or address."""
     return host.startswith("/")
 
 

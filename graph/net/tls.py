@@ -1,5 +1,4 @@
-"""TLS between a connection and its receiver. It works in memory, so it is the same on every event loop and in a
-simulation."""
+"""TLS between a connection and its receiver. It uses memory BIOs, so it works on any event loop and in simulations."""
 
 from __future__ import annotations
 
@@ -15,7 +14,7 @@ from .base import RECEIVE_BYTES, Connection, Listener, Network, Peer, Receiver
 
 
 async def connect(network: Network, host: str, port: int, receiver: Receiver, context: ssl.SSLContext) -> TlsConnection:
-    """As `Network.connect`. The server has taken the connection; `ready` tells whether it speaks TLS, too."""
+    """Like `Network.connect`, with TLS. It returns before the handshake; await `ready` for that."""
     connection = TlsConnection(context, host)
     connection.receiver = receiver
     connection.begin(await network.connect(host, port, connection))
@@ -25,7 +24,7 @@ async def connect(network: Network, host: str, port: int, receiver: Receiver, co
 async def listen(
     network: Network, host: str, port: int, accept: Callable[[Connection], Receiver], context: ssl.SSLContext
 ) -> Listener:
-    """As `Network.listen`. A client that speaks no TLS is cut off."""
+    """Like `Network.listen`, with TLS. A client that does not speak TLS is disconnected."""
 
     def accept_tls(below: Connection) -> Receiver:
         connection = TlsConnection(context, None)
@@ -37,33 +36,36 @@ async def listen(
 
 
 class TlsConnection:
-    """To the connection below a receiver, to the receiver above a connection."""
+    """A TLS layer: a `Receiver` to the connection below, and a `Connection` to the receiver above."""
 
     receiver: Receiver
 
     def __init__(self, context: ssl.SSLContext, host: str | None) -> None:
-        """`host`: the server whose certificate is expected. None: this is the server."""
+        """`host` is the name expected in the server's certificate, or None on the server side."""
         self._arriving, self._leaving = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._tls = context.wrap_bio(self._arriving, self._leaving, host is None, host)
         self._below: Connection | None = None
         self._waiting: list[Buffer] = []
-        """What was sent before the two sides knew each other."""
+        """Data passed to `send` before the handshake completed."""
         self._secure = False
         self._closed = False
         self._error: OSError | None = None
         self.ready: ReplyFuture[None] = ReplyFuture()
-        """Both sides know each other. EPROTO: one of the two refuses the other's certificate. ECONNRESET: the peer has
-        closed the connection, perhaps as it speaks no TLS."""
+        """Resolved when the handshake completes.
+
+        EPROTO means that one side rejected the other's certificate. ECONNRESET means that the peer closed the
+        connection, possibly because it does not speak TLS.
+        """
         self.peer = ""
         self.certified_name = ""
-        """The common name in the certificate of the peer."""
+        """The common name in the peer's certificate."""
         self.process: Peer | None = None
 
     def begin(self, below: Connection) -> None:
         self._below, self.peer, self.process = below, below.peer, below.process
         self._go_on()
 
-    # --- what the connection below calls ------------------------------------------------------------------------------
+    # --- the `Receiver` interface -------------------------------------------------------------------------------------
 
     def received(self, data: Buffer) -> None:
         if not self._closed:
@@ -79,7 +81,7 @@ class TlsConnection:
         self.receiver.lost(error)
 
     def _go_on(self) -> None:
-        """Use what has arrived: first to get to know the peer, then for the receiver."""
+        """Process received data: complete the handshake, then decrypt for the receiver."""
         try:
             if not self._secure:
                 self._tls.do_handshake()
@@ -99,10 +101,10 @@ class TlsConnection:
             self.ready.reject(self._error)
             self._flush()
             if self._below is not None:
-                self._below.finish()  # not `close`: the peer is told why
+                self._below.finish()  # not `close`, so that the peer receives the alert
         self._flush()
 
-    # --- what the receiver calls --------------------------------------------------------------------------------------
+    # --- the `Connection` interface -----------------------------------------------------------------------------------
 
     @property
     def unsent(self) -> int:
@@ -136,7 +138,7 @@ class TlsConnection:
     def finish(self) -> None:
         if self._below is None or self._closed:
             return
-        with suppress(ssl.SSLError):  # the peer has not said goodbye yet, or never will
+        with suppress(ssl.SSLError):  # the peer's close_notify has not arrived, and may never
             self._tls.unwrap()
         self._flush()
         self._below.finish()

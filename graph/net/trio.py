@@ -1,4 +1,4 @@
-"""TCP and unix sockets for the network seam on trio: plain sockets, and two tasks for each connection."""
+"""The network seam on trio: plain TCP and unix sockets, with two tasks per connection."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ async def listen(host: str, port: int, accept: Callable[[Connection], Receiver])
     if is_path(host):
         return TrioListener(trio.socket.from_stdlib_socket(listening(host)), accept, 0)
     listener, *others = await trio.open_tcp_listeners(port, host=host, backlog=BACKLOG)
-    for other in others:  # of a host name with several addresses the first is used
+    for other in others:  # if a host name has several addresses, use the first
         other.socket.close()
     return TrioListener(listener.socket, accept, listener.socket.getsockname()[1])
 
@@ -71,7 +71,7 @@ class TrioListener:
                     if self._scope.cancel_called or error.errno == errno.EBADF:
                         return
                     log.warning("cannot take a connection: %s", error)
-                    await trio.sleep(0.1)  # if no descriptors are left, for example: some may become free
+                    await trio.sleep(0.1)  # for example, out of descriptors: some may be freed
                     continue
                 try:
                     connection = TrioConnection(socket)
@@ -106,7 +106,7 @@ class TrioConnection:
     def begin(self, receiver: Receiver) -> None:
         lowlevel.spawn_system_task(self._run, receiver)
 
-    # --- the seam ----------------------------------------------------------------------------------------------------
+    # --- the `Connection` interface -----------------------------------------------------------------------------------
 
     @property
     def unsent(self) -> int:
@@ -123,7 +123,7 @@ class TrioConnection:
             self._wake_sender()
 
     def hold(self) -> None:
-        """Nothing to do: the sender is a task, and begins when the others of this turn have sent."""
+        """Do nothing: the sender task already runs after the other tasks of this loop iteration."""
 
     def stop_reading(self) -> None:
         self._reading = trio.Event()
@@ -139,7 +139,7 @@ class TrioConnection:
     def close(self) -> None:
         self._scope.cancel()
 
-    # --- the tasks ---------------------------------------------------------------------------------------------------
+    # --- send and receive tasks ---------------------------------------------------------------------------------------
 
     async def _run(self, receiver: Receiver) -> None:
         try:
@@ -160,11 +160,11 @@ class TrioConnection:
         try:
             while count := await self._socket.recv_into(arriving):
                 receiver.received(arriving[:count])
-                if not self._reading.is_set():  # `wait` alone would cost a turn of the loop each time
+                if not self._reading.is_set():  # an unconditional `wait` would cost a loop iteration
                     await self._reading.wait()
         except OSError as error:
             self._error = self._error or error
-        except Exception:  # in a system task, an error of the receiver would end the whole program
+        except Exception:  # in a system task, a receiver's exception would crash the process
             log.exception("%s: dropped", self.peer)
 
     async def _send(self, receiver: Receiver) -> None:

@@ -1,1 +1,7 @@
-"""What translators need from their environment: futures, tasks, threads, the clock and system calls."""
+"""What translators need from their environment.
+
+futures    the awaitables that fops return
+tasks      the background tasks of a graph
+seams      the clock, randomness, the thread pool and the network, replaceable in simulations
+syscalls   the system calls of bricks
+"""

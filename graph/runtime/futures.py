@@ -1,6 +1,7 @@
-"""What a fop may return besides a coroutine: a reply that is ready, or the future of one. Both serve asyncio and trio.
+"""The awaitables that a fop may return besides a coroutine: `ReadyReply` and `ReplyFuture`.
 
-An `asyncio.Future` would not do: it belongs to one loop, does not exist on trio, and is cancelled with its waiter.
+Both work on asyncio and trio. `asyncio.Future` is unsuitable: it belongs to one loop, does not exist on trio, and is
+cancelled with its waiter.
 """
 
 from __future__ import annotations
@@ -15,14 +16,15 @@ from .. import replies
 R = TypeVar("R")
 
 running_loop = asyncio._get_running_loop
-"""The asyncio loop that runs this code; None on trio, and on a thread without a loop.
+"""Return the running asyncio loop, or None on trio and in a thread without a loop.
 
-The public `asyncio.get_running_loop` raises an error in place of None, and anyio's way takes 15 times longer:
-protocol/client asks twice a call."""
+The public `asyncio.get_running_loop` raises instead of returning None, and anyio's equivalent is 15 times slower.
+protocol/client calls this twice per fop.
+"""
 
 
 class Awaited:
-    """What a fop returns. A translator that takes it for the reply itself is told what to write."""
+    """The base class of both awaitables. Using one as if it were the reply raises an error that suggests `await`."""
 
     __slots__ = ()
 
@@ -31,7 +33,7 @@ def _not_yet(name: str, _: Awaited) -> NoReturn:
     raise AttributeError(f"no {name!r} before the reply is awaited: write `await` before the call of the fop")
 
 
-# A property for each part of a reply. One `__getattr__` would make Python slower at every attribute of a future.
+# One property per reply attribute. A `__getattr__` would slow down every attribute access on a future.
 for _reply in vars(replies).values():
     if isinstance(_reply, type) and _reply.__module__ == replies.__name__:
         for _name in vars(_reply):
@@ -53,7 +55,7 @@ class ReadyReply(Awaited, Generic[R]):
 
 
 class ReplyFuture(Awaited, Generic[R]):
-    """A reply that will come. Cancelling a task that awaits it does not stop the work; it can be awaited again."""
+    """A pending reply. Cancelling a task that awaits it does not stop the work, and it can be awaited again."""
 
     __slots__ = ("_error", "_value", "_wakers", "settled")
 
@@ -64,7 +66,7 @@ class ReplyFuture(Awaited, Generic[R]):
         self._wakers: list[Callable[[], None]] = []
 
     def resolve(self, value: R) -> None:
-        """Set the reply. The first one counts; later ones are dropped."""
+        """Set the reply. Ignored if the future is already settled."""
         if not self.settled:
             self._value, self.settled = value, True
             if self._wakers:
@@ -73,13 +75,13 @@ class ReplyFuture(Awaited, Generic[R]):
                     wake()
 
     def reject(self, error: BaseException) -> None:
-        """Set an error that awaiting raises. Dropped where the future is settled."""
+        """Set the error that awaiting raises. Ignored if the future is already settled."""
         if not self.settled:
             self._error = error
             self.resolve(None)  # type: ignore[arg-type]
 
     def when_settled(self, callback: Callable[[], None]) -> None:
-        """Call back, synchronously, once the future is settled: at once if it is already."""
+        """Call `callback` synchronously when the future is settled, or immediately if it already is."""
         if self.settled:
             callback()
         else:
@@ -87,11 +89,11 @@ class ReplyFuture(Awaited, Generic[R]):
 
     @property
     def error(self) -> BaseException | None:
-        """What the future was rejected with."""
+        """The error that the future was rejected with, or None."""
         return self._error
 
     def result(self) -> R:
-        """The reply of a settled future; raises the error that it was rejected with."""
+        """Return the reply of a settled future, or raise its error."""
         if self._error is not None:
             raise self._error
         return self._value  # type: ignore[return-value]
@@ -116,7 +118,7 @@ class ReplyFuture(Awaited, Generic[R]):
 
 
 def all_settled(futures: list[ReplyFuture[Any]]) -> ReplyFuture[None]:
-    """A future that is resolved when all of these are settled. The list is used up."""
+    """Return a future that resolves when all of `futures` are settled. The list is consumed."""
     done: ReplyFuture[None] = ReplyFuture()
     _follow(futures, done)
     return done
@@ -137,8 +139,8 @@ def _wake(future: asyncio.Future[None]) -> None:
 
 
 def _suspended_on_trio(wakers: list[Callable[[], None]]) -> Generator[Any, Any, None]:
-    """Suspend the running task until a waker that is appended here is called."""
-    import trio  # here: programs on asyncio need no trio
+    """Suspend the current task until the callback that this appends to `wakers` is called."""
+    import trio  # deferred: asyncio applications do not need trio
 
     task = trio.lowlevel.current_task()
 

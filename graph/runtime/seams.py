@@ -1,6 +1,6 @@
-"""The four seams: a graph reaches time, randomness, blocking calls and the network only through these.
+"""The four seams through which a graph reaches time, randomness, blocking calls and the network.
 
-Production uses the classes of this package. A simulation gives the graph others, and no translator notices.
+The defaults are the production implementations. A simulation substitutes its own, transparently to translators.
 """
 
 from __future__ import annotations
@@ -24,23 +24,23 @@ from ..types import Gfid
 from .futures import ReplyFuture, running_loop
 from .syscalls import Disk
 
-# --- pool -------------------------------------------------------------------------------------------------------------
-# A few threads for calls that block: fsync, cold reads, big deletes. One wake-up of the loop takes all results.
+# --- thread pool ------------------------------------------------------------------------------------------------------
+# A few threads for blocking calls: fsync, cold reads, large deletes. One wake-up of the loop collects all results.
 
 R = TypeVar("R")
 
 THREADS = 4
 THREADS_OWN = frozenset((signal.SIGSEGV, signal.SIGBUS, signal.SIGFPE, signal.SIGILL, signal.SIGABRT, signal.SIGTRAP))
-"""Signals that report a fault of the thread itself. They are never blocked."""
+"""Signals that report a fault in the thread itself. They are never blocked."""
 
 Work = tuple[ReplyFuture[Any], Callable[..., Any], tuple[object, ...]]
 
 
 class Pool:
-    """The blocking seam of production: system calls inline on `disk`, and `run` on a few threads.
+    """The production `Blocking` seam: inline system calls through `disk`, and `run` on a thread pool.
 
-    A new thread is started when all others are busy. Signals do not interrupt the threads: otherwise calls on some file
-    systems (NFS, FUSE) could end with EINTR.
+    A thread is started when all others are busy. The threads block signals, because calls on some file systems (NFS,
+    FUSE) could otherwise fail with EINTR.
     """
 
     def __init__(self, threads: int = THREADS, disk: Disk | None = None) -> None:
@@ -62,11 +62,11 @@ class Pool:
         return future
 
     def alone(self, threads: int = THREADS) -> Pool:
-        """Another pool on the same disk, so that its calls wait for no others. The caller must close it."""
+        """Return a separate pool on the same disk, whose calls do not queue behind ours. The caller must close it."""
         return Pool(threads, self.disk)
 
     def close(self) -> None:
-        """Let the threads end. Calls that still run are finished, and their results dropped."""
+        """Let the threads exit. Calls in progress finish, and their results are dropped."""
         for _ in self._threads:
             self._todo.put(None)
         self._threads.clear()
@@ -80,7 +80,7 @@ class Pool:
         thread.start()
 
     def _waker(self) -> Callable[[], None]:
-        """A function that any thread may call: it runs `_drain` on the present event loop."""
+        """Return a thread-safe function that schedules `_drain` on the current event loop."""
         loop = running_loop()
         if loop is not None:
             return lambda: _unless_ended(lambda: loop.call_soon_threadsafe(self._drain))
@@ -102,10 +102,10 @@ class Pool:
                 self._wake()
 
     def _drain(self) -> None:
-        self._waking = False  # first: a result that arrives during the loop below wakes the event loop again
+        self._waking = False  # reset first, so that a result arriving meanwhile wakes the loop again
         while self._finished:
             future, value, error = self._finished.popleft()
-            self._unanswered = max(0, self._unanswered - 1)  # `close` has set it to 0 already
+            self._unanswered = max(0, self._unanswered - 1)  # `close` may have reset it to 0
             if error is None:
                 future.resolve(value)
             else:
@@ -113,31 +113,31 @@ class Pool:
 
 
 def _unless_ended(wake: Callable[[], object]) -> None:
-    """Call `wake`, unless its loop has ended: then no task waits for the result."""
-    with suppress(RuntimeError):  # trio.RunFinishedError is one, too
+    """Call `wake`, ignoring a closed event loop, where no task waits for the result."""
+    with suppress(RuntimeError):  # includes trio.RunFinishedError
         wake()
 
 
-# --- seams (main) -----------------------------------------------------------------------------------------------------
+# --- seams ------------------------------------------------------------------------------------------------------------
 
 NEAR_MAX = 1024
-"""How many new gfids in turn begin alike."""
+"""The number of consecutive gfids that share a prefix."""
 _BEGINNING = 0xFFFF << 112
 """The first two bytes of a gfid."""
 _CHOSEN = 0xF << 76 | 0x3 << 62
 _VERSION_4 = 0x4 << 76 | 0x2 << 62
-"""Bits of a UUID that say that the others are random, and their values."""
+"""The mask and value of a UUID's version and variant bits."""
 
 
 class Clock:
-    """The time. Sleeping follows the time of the event loop, which a simulation controls."""
+    """The time source. Sleeping uses the event loop's clock, which a simulation controls."""
 
     def time_ns(self) -> int:
-        """Wall clock, nanoseconds since 1970."""
+        """Return the wall-clock time in nanoseconds since the epoch."""
         return time.time_ns()
 
     def monotonic(self) -> float:
-        """Seconds that never go back. A thread without an event loop counts them from another start."""
+        """Return monotonic seconds. A thread without an event loop has a different reference point."""
         loop = running_loop()
         if loop is not None:
             return loop.time()
@@ -150,14 +150,14 @@ class Clock:
         await anyio.sleep(seconds)
 
     async def within(self, seconds: float, news: ReplyFuture[Any]) -> bool:
-        """Wait for `news`, for `seconds` at most (which may be infinite). True if it has come."""
+        """Wait at most `seconds`, which may be infinite, for `news`. Return whether it is settled."""
         with anyio.move_on_after(seconds):
             await news
         return news.settled
 
 
 def monotonic_here(clock: Clock) -> Callable[[], float]:
-    """`clock.monotonic` for callers on the present event loop. To look for that loop takes a system call each time."""
+    """Return `clock.monotonic` bound to the current event loop, which saves a system call per use."""
     loop = running_loop()
     return loop.time if loop is not None and type(clock) is Clock else clock.monotonic
 
@@ -166,15 +166,14 @@ class Blocking(Protocol):
     """Runs calls that may block."""
 
     disk: Disk
-    """For system calls on files that are made directly: cached metadata and page-cache I/O. A thread for each would
-    cost 30 to 100 times as much."""
+    """For inline system calls: cached metadata and page-cache I/O. A thread would cost 30 to 100 times as much."""
 
     def run(self, call: Callable[..., R], *args: object) -> Awaitable[R]:
         """Run a call that will probably block (fsync, a cold scan) on a thread. It runs even if nothing awaits it."""
         ...
 
     def alone(self, threads: int = ...) -> Blocking:
-        """Other threads on the same disk, so that their calls wait for no others. The caller must close them."""
+        """Return a separate pool on the same disk, whose calls do not queue behind ours. The caller must close it."""
         ...
 
     def close(self) -> None: ...
@@ -191,11 +190,11 @@ class Seams:
     _near_left: int = field(init=False, default=0)
 
     def new_gfid(self) -> Gfid:
-        """A new random gfid, in the form of a version 4 UUID.
+        """Return a new random gfid in the form of a version 4 UUID.
 
-        `NEAR_MAX` of them in turn have the same first two bytes: a brick keeps the handles of such objects in one
-        folder. If each had a folder of its own, most creates on a young brick would have to make folders first. The
-        other 106 bits are random.
+        `NEAR_MAX` consecutive gfids share their first two bytes, so a brick stores their handles in one directory.
+        Otherwise most creates on a new brick would have to create handle directories first. The other 106 bits are
+        random.
         """
         number = self.random.getrandbits(128) & ~_CHOSEN | _VERSION_4
         if self._near_left:

@@ -1,4 +1,7 @@
-"""The system calls of a brick. Tests replace this object by one that records the calls, or makes them fail."""
+"""System calls: the `Disk` seam of bricks, C library fallbacks, and the per-user runtime directory.
+
+Tests replace `Disk` with an object that records calls or injects failures.
+"""
 
 from __future__ import annotations
 
@@ -15,15 +18,13 @@ if TYPE_CHECKING:
     import ctypes
     import sqlite3
 
-# --- c_library --------------------------------------------------------------------------------------------------------
-# System calls that Python does not offer, or not in every build: the C library makes them.
-#
-# conda's Python is built for old systems, and has no `os.copy_file_range`.
+# --- calls through the C library --------------------------------------------------------------------------------------
+# Python lacks these, at least in some builds. conda's Python targets old systems and has no `os.copy_file_range`.
 
 
 def fallocate(fd: int, mode: int, offset: int, length: int) -> None:
-    """fallocate(2). Python has only posix_fallocate: without modes, and it may write zeros instead."""
-    import ctypes  # here and below: few programs need it
+    """fallocate(2). Python has only posix_fallocate, which takes no mode and may write zeros instead."""
+    import ctypes  # deferred, here and below: rarely needed
 
     call = _function("fallocate64", "fallocate")
     if call is None:
@@ -63,7 +64,7 @@ def copy_file_range(
 
 
 def inotify_init() -> int:
-    """inotify_init1(2). A read of the descriptor never waits."""
+    """inotify_init1(2). The descriptor is non-blocking."""
     return _checked("inotify_init1", os.O_NONBLOCK | os.O_CLOEXEC)
 
 
@@ -73,7 +74,7 @@ def inotify_add_watch(fd: int, path: bytes, mask: int) -> int:
 
 
 def inotify_rm_watch(fd: int, watch: int) -> None:
-    """inotify_rm_watch(2). It is no error if the watch has ended with its object."""
+    """inotify_rm_watch(2). A watch that ended with its object is not an error."""
     _function("inotify_rm_watch")(fd, watch)
 
 
@@ -100,7 +101,7 @@ def _library() -> ctypes.CDLL:
 
 
 def _function(*names: str) -> Any:
-    """The first of these functions that the C library has. None: it has none of them."""
+    """Return the first of these functions that the C library has, or None."""
     return next((found for name in names if (found := getattr(_library(), name, None)) is not None), None)
 
 
@@ -108,7 +109,7 @@ def _error(code: int) -> OSError:
     return OSError(code, os.strerror(code))
 
 
-# --- disk (main) ------------------------------------------------------------------------------------------------------
+# --- the disk seam ----------------------------------------------------------------------------------------------------
 
 KEEP_SIZE = 0x01
 PUNCH_HOLE = 0x02
@@ -117,7 +118,7 @@ ZERO_RANGE = 0x10
 
 
 class Disk:
-    """The calls are attributes, not wrapped in methods: each costs one attribute look-up more than `os` itself."""
+    """The system calls of a brick. Most are plain attributes, so they cost only one lookup more than `os`."""
 
     open = staticmethod(os.open)
     close = staticmethod(os.close)
@@ -154,20 +155,22 @@ class Disk:
     flock = staticmethod(fcntl.flock)
 
     def listdir(self, fd: int) -> list[str]:
-        """The names in an open directory."""
+        """Return the names in an open directory."""
         return os.listdir(fd)
 
     def scandir(self, fd: int) -> AbstractContextManager[Iterator[os.DirEntry[str]]]:
-        """The names in an open directory, with their types."""
+        """Iterate over the entries of an open directory, with their types."""
         return os.scandir(fd)
 
     def fallocate(self, fd: int, mode: int, offset: int, length: int) -> None:
-        """fallocate(2): reserve, punch or zero a range, by the bits of `mode`. The range must end below 2**63.
-        EOPNOTSUPP the file system cannot do it."""
+        """fallocate(2): allocate, punch or zero a range, according to `mode`. The range must end below 2**63.
+
+        Raise EOPNOTSUPP if the file system does not support it.
+        """
         fallocate(fd, mode, offset, length)
 
     def mounts(self) -> bytes:
-        """The mount table, as proc(5) describes `mountinfo`. It tells the type even of a file system that hangs."""
+        """Return `mountinfo`, as described in proc(5). It gives the type even of a hung file system."""
         fd = self.open("/proc/self/mountinfo", os.O_RDONLY)
         try:
             table, piece = b"", b"x"
@@ -183,26 +186,27 @@ class Disk:
         syncfs(fd)
 
     def database(self, path: str) -> sqlite3.Connection:
-        """Open a database that begins no transaction by itself. Of its work, this seam sees the commits, and the fsync
-        of its log."""
-        import sqlite3  # here: few programs need it
+        """Open a database in autocommit mode. This seam sees only its commits and the fsync of its log."""
+        import sqlite3  # deferred: rarely needed
 
         return sqlite3.connect(path, isolation_level=None)
 
     def mounting_id(self, fd: int) -> str:
-        """Changes when the disk of an open file is plugged in again; for ext4, XFS and F2FS whenever it is mounted.
-        "" if the kernel does not tell, as for btrfs and tmpfs."""
+        """Return an ID that changes when the disk of `fd` is reattached, and on every mount of ext4, XFS or F2FS.
+
+        Return "" if the kernel provides none, as for btrfs and tmpfs.
+        """
         try:
             device = os.fstat(fd).st_dev
             disk = f"/sys/dev/block/{os.major(device)}:{os.minor(device)}"
             name = os.path.basename(os.readlink(disk))
             mounted = [path for kind in ("ext4", "xfs", "f2fs") if os.path.exists(path := f"/sys/fs/{kind}/{name}")]
-            return str(os.stat([*mounted, disk][0]).st_ino)  # each new folder there gets a new number
+            return str(os.stat([*mounted, disk][0]).st_ino)  # each new sysfs directory gets a new inode number
         except OSError:
             return ""
 
     def boot_id(self) -> str:
-        """Changes with each boot of the machine. So a killed process can be told from a machine that went down."""
+        """Return an ID that changes on every boot, which distinguishes a killed process from a machine crash."""
         fd = self.open("/proc/sys/kernel/random/boot_id", os.O_RDONLY)
         try:
             return self.pread(fd, 64, 0).decode().strip()
@@ -210,8 +214,8 @@ class Disk:
             self.close(fd)
 
 
-# --- own_folder -------------------------------------------------------------------------------------------------------
-# The folder in /tmp where programs of one user leave each other what they know: doors, and which servers hang.
+# --- per-user runtime directory ---------------------------------------------------------------------------------------
+# The processes of one user share their control sockets, and records of hung servers, in a directory under /tmp.
 
 
 def folder_of(uid: int) -> str:
@@ -219,7 +223,7 @@ def folder_of(uid: int) -> str:
 
 
 def own_folder() -> str:
-    """Make it if it is missing. EPERM: every user may write to /tmp, and another one has made this folder."""
+    """Return this user's runtime directory, creating it if needed. Raise EPERM if another user created it first."""
     folder = folder_of(os.geteuid())
     with suppress(FileExistsError):
         os.mkdir(folder, 0o700)

@@ -1,4 +1,4 @@
-"""The tasks of a graph. They share one task group: one for each fop would cost 10 to 20 times as much."""
+"""The background tasks of a graph. They share one task group; a group per fop would cost 10 to 20 times as much."""
 
 from __future__ import annotations
 
@@ -21,44 +21,46 @@ from .futures import Awaited, ReadyReply, ReplyFuture, running_loop
 R = TypeVar("R")
 
 DRAIN_SECONDS = 30.0
-"""How long a graph that is closed waits for the work under way."""
+"""How long a closing graph waits for work in progress."""
 
 
 class Tasks:
-    """Runs coroutines that outlive their callers.
+    """Runs coroutines that outlive their callers. There are three kinds:
 
-    Work (`start`) comes to an end: a graph that is closed waits for it, `DRAIN_SECONDS` at most. Daemons
-    (`start_daemon`) are endless loops, such as a healer or a reconnect timer: a graph that is closed cancels them at
-    once. What the work needs to come to an end (`start_guard`) runs as long as the work does, and is not waited for.
+    - Work (`start`) is finite. A closing graph waits for it, for at most `DRAIN_SECONDS`.
+    - Daemons (`start_daemon`) are endless loops, such as a healer or a reconnect timer. A closing graph cancels them
+      immediately.
+    - Guards (`start_guard`) are loops that work needs in order to finish. They run as long as the work does, and are
+      not waited for.
     """
 
     def __init__(self) -> None:
         self._workers: anyio.abc.TaskGroup | None = None
         self._daemons: dict[Coroutine[Any, Any, None], anyio.CancelScope | None] = {}
-        """By coroutine, the scope that cancels it; None until its task has begun."""
+        """The cancel scope of each daemon, or None until its task has started."""
         self._new_daemons: list[Coroutine[Any, Any, None]] = []
         self._not_begun: dict[Coroutine[Any, Any, None], Coroutine[Any, Any, None]] = {}
-        """What runs each daemon whose task has not begun."""
+        """The wrapper coroutine of each daemon whose task has not started."""
         self._starter: Coroutine[Any, Any, None] | None = None
-        """The coroutine of `_start_daemons`, until its task has begun."""
+        """The coroutine of `_start_daemons`, until its task has started."""
         self._wake_starter: ReplyFuture[None] = ReplyFuture()
         """Settled when `_new_daemons` has something to start."""
         self._finishing = False
         self._no_more_daemons = False
-        """The graph is closed, or the task that opened it was cancelled: no daemon can begin any more."""
+        """No daemon can start any more, because the graph is closed or the task that opened it was cancelled."""
         self._closed = False
         self._loop: asyncio.AbstractEventLoop | None = None
         self._cancellations = 0
-        """How many were under way when the graph was opened."""
+        """The number of cancellation requests that were pending when the graph was opened."""
         self._cancel_work: set[Callable[[], object]] = set()
-        """One function for each piece of work under way."""
+        """One cancel function per piece of work in progress."""
         self._working = 0
         self._guards: set[Coroutine[Any, Any, Any]] = set()
         self._idle: ReplyFuture[None] | None = None
 
     @property
     def closed(self) -> bool:
-        """No work can begin any more, and all work under way was cancelled."""
+        """True once no work can start and all work in progress has been cancelled."""
         return self._closed
 
     async def __aenter__(self) -> Tasks:
@@ -75,10 +77,10 @@ class Tasks:
         return task.cancelling() if task else 0
 
     def forget_past_cancellations(self) -> None:
-        """Call this at the end of the graph, unless a cancellation is what ends it.
+        """Clear stale cancellation requests. Call this when closing the graph, unless a cancellation closes it.
 
-        Before Python 3.13 an `asyncio.TaskGroup` in which a task failed leaves its parent counted as cancelled. anyio
-        would believe that, and closing a volume would end the program with a CancelledError.
+        Before Python 3.13, an `asyncio.TaskGroup` in which a task failed leaves its parent marked as cancelled. anyio
+        would act on that, and closing a volume would raise CancelledError.
         """
         if sys.version_info >= (3, 13):
             return
@@ -86,10 +88,9 @@ class Tasks:
             asyncio.current_task().uncancel()  # type: ignore[union-attr]
 
     async def finish(self) -> None:
-        """Cancel the daemons, and wait for the work under way. The nodes are stopped afterwards, as work needs them.
+        """Cancel the daemons and wait for work in progress. Nodes stop afterwards, because the work needs them.
 
-        No shield protects from a cancellation by `asyncio.Task.cancel`. One that arrives meanwhile is kept, and raised
-        at the end.
+        Shielding does not stop `asyncio.Task.cancel`. Such a cancellation is deferred and raised at the end.
         """
         self._finishing = True
         for scope in self._daemons.values():
@@ -121,7 +122,7 @@ class Tasks:
         try:
             await self._workers.__aexit__(kind, error, trace)
         except BaseExceptionGroup as group:
-            if group.exceptions != (error,):  # the caller's own error is raised by itself, in no group
+            if group.exceptions != (error,):  # the caller's own error propagates unwrapped
                 raise
         finally:
             self._no_more_daemons = True
@@ -130,8 +131,11 @@ class Tasks:
                     discard(work)
 
     def start(self, work: Coroutine[Any, Any, R]) -> ReplyFuture[R]:
-        """Run a coroutine beside its caller, and return the future of its result. ENOTCONN: it was cancelled, by the
-        end of the graph, or on asyncio by a program that cancels every task of its loop."""
+        """Run a coroutine in the background, and return the future of its result.
+
+        The future fails with ENOTCONN if the work is cancelled, either because the graph closes or because an asyncio
+        application cancels all tasks of its loop.
+        """
         if self._workers is None:
             discard(work)
             raise RuntimeError("the graph is not open: nothing can be started on it")
@@ -150,15 +154,17 @@ class Tasks:
         return future
 
     def start_guard(self, guard: Coroutine[Any, Any, None]) -> None:
-        """Run a loop that keeps the time limits of other work, until the graph has ended."""
+        """Run a loop that enforces the timeouts of other work, until the graph has closed."""
         if not self.start(guard).settled:
             self._guards.add(guard)
             self._working -= 1
 
     def begin(self, work: Coroutine[Any, Any, R]) -> ReplyFuture[R] | ReadyReply[R]:
-        """The same for work that mostly ends without waiting: a task would cost more than the work. It begins in the
-        task of its caller, and gets one of its own where it has to wait. So it must have begun nothing by then that
-        belongs to one task, such as a time limit (see `Translator.waits_in_any_task`)."""
+        """Like `start`, but eager, for work that usually finishes without waiting and costs less than a task.
+
+        The coroutine starts in the caller's task, and moves to its own at its first suspension. By then it must not
+        have opened anything tied to a task, such as a timeout (see `Translator.waits_in_any_task`).
+        """
         if self._loop is None or self._closed:
             return self.start(work)
         try:
@@ -172,8 +178,8 @@ class Tasks:
         return self.start(_continued(work, awaited))
 
     def _start_on_trio(self, work: Coroutine[Any, Any, R], future: ReplyFuture[R]) -> None:
-        """In a system task: it is not cancelled with its caller, nor with all other tasks of the program."""
-        import trio  # here: programs on asyncio need no trio
+        """Run `work` in a system task, which is not cancelled with its caller or with the application's tasks."""
+        import trio  # deferred: asyncio applications do not need trio
 
         scope = trio.CancelScope()
         self._cancel_work.add(scope.cancel)
@@ -185,18 +191,18 @@ class Tasks:
             finally:
                 self._ended(scope.cancel, work, future)
 
-        trio.lowlevel.spawn_system_task(run, context=copy_context())  # as asyncio's tasks have it
+        trio.lowlevel.spawn_system_task(run, context=copy_context())  # inherit the context, as on asyncio
 
     def coming(self, answer: Awaitable[R]) -> ReplyFuture[R]:
-        """The future of any awaitable. Unlike a coroutine it can be awaited several times, or never."""
+        """Return a future for any awaitable. Unlike a coroutine, it can be awaited several times or never."""
         if isinstance(answer, ReplyFuture):
             return answer
         return self.start(answer if isinstance(answer, Coroutine) else _awaited(answer))
 
     def start_daemon(self, work: Coroutine[Any, Any, None]) -> None:
-        """Run an endless loop. An error that it raises closes the graph.
+        """Run an endless loop. An exception from it closes the graph.
 
-        May also be called in a callback of the event loop, where a task group cannot start a task.
+        This may also be called from an event loop callback, where a task group cannot start a task.
         """
         if self._workers is None:
             discard(work)
@@ -209,7 +215,7 @@ class Tasks:
         self._wake_starter.resolve(None)
 
     def runs(self, work: Coroutine[Any, Any, None]) -> bool:
-        """Has this daemon been started, and not ended?"""
+        """Return whether this daemon has been started and has not ended."""
         return work in self._daemons
 
     def end_daemon(self, work: Coroutine[Any, Any, None]) -> None:
@@ -217,12 +223,12 @@ class Tasks:
         scope = self._daemons.get(work)
         if scope is not None:
             scope.cancel()
-        elif work in self._daemons:  # its task has not begun, and will find nothing to do
+        elif work in self._daemons:  # its task has not started, and will find nothing to do
             del self._daemons[work]
             discard(work)
 
     def surface(self, bug: Exception) -> None:
-        """Close the graph with an error that no caller waits for. The program that opened the graph gets it."""
+        """Close the graph with an error that no caller awaits. It is raised in the code that opened the graph."""
         self.start_daemon(_raised(bug))
 
     async def _start_daemons(self) -> None:
@@ -234,7 +240,7 @@ class Tasks:
                 await self._wake_starter
         finally:
             self._no_more_daemons = True
-            # Also those whose task was made: if a program on asyncio cancels every task of its loop, it never begins.
+            # Include daemons whose task exists: it never starts if an asyncio application cancels all tasks.
             for work in [work for work, scope in self._daemons.items() if scope is None]:
                 discard(work)
                 del self._daemons[work]
@@ -269,7 +275,7 @@ class Tasks:
             future.reject(error)
 
     def _ended(self, cancel: Callable[[], object], work: Coroutine[Any, Any, R], future: ReplyFuture[R]) -> None:
-        """Called however the task ended. A task that was cancelled before its first step never reached `_run`."""
+        """Clean up after a task, however it ended. One that is cancelled before its first step never runs `_run`."""
         self._cancel_work.discard(cancel)
         discard(work)
         if not future.settled:
@@ -312,7 +318,7 @@ async def _continued(work: Coroutine[Any, Any, R], awaited: object) -> R:
 
 @coroutine
 def rest_of(work: Coroutine[Any, Any, R], awaited: Any) -> Generator[Any, Any, R]:
-    """Await a coroutine that has made its first step already, and has to wait for `awaited`."""
+    """Resume a coroutine that has already taken its first step and yielded `awaited`."""
     while True:
         try:
             news = yield awaited
@@ -327,7 +333,7 @@ def rest_of(work: Coroutine[Any, Any, R], awaited: Any) -> Generator[Any, Any, R
 
 
 def started(answer: Awaitable[R], tasks: Tasks) -> Awaitable[R]:
-    """Start a fop's work without awaiting it. A coroutine becomes a task of the graph; all else has begun already."""
-    if not isinstance(answer, Awaited) and isinstance(answer, Coroutine):  # the first test takes less time
+    """Start a fop without awaiting it. A coroutine becomes a task of the graph; other awaitables already run."""
+    if not isinstance(answer, Awaited) and isinstance(answer, Coroutine):  # the first test is faster
         return tasks.start(answer)
     return answer

@@ -1,1 +1,6 @@
-"""Record formats and helpers that several translators share."""
+"""Record formats and helpers that several translators share.
+
+baseline         the state of a file when its replicas were last known to be equal
+missed_changes   the journal of changes that a replica missed
+cluster          helpers for afr, unify and distribute
+"""

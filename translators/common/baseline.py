@@ -1,14 +1,14 @@
-"""What a brick remembers of a file: how its copy looked when all copies were last known to be equal.
+"""Baselines: the stat signature of a replica's file at the time when all replicas were last known to be equal.
 
-With it a heal can tell which copy a person has edited on the disk itself. Without it, two different copies say nothing
-about each other. The bricks keep it, because only a brick sees the inode and the ctime of its file. It travels in fops
-that GlusterFS has, too:
+A baseline lets a heal determine which replica was edited out of band. Without one, neither of two different replicas
+can be preferred. Bricks store it, because only a brick sees the inode and ctime of its file. It travels in standard
+GlusterFS fops:
 
-    getxattr   `volgraph.last-equal` of a file: how the copy looks now, and how it looked then (`CopyState`)
-    setxattr   the same key, with an `Equality`: the copies hold the same bytes
-    setattr    the same key in the xdata: the caller makes the attributes of equal copies equal, so they stay equal
+    getxattr   `volgraph.last-equal` of a file returns its current signature and its baseline (`CopyState`)
+    setxattr   the same key, with an `Equality`, records that the replicas have the same data
+    setattr    the same key in the xdata: the caller aligns the attributes of equal replicas, so they stay equal
 
-Only root and the system's own calls may use the key. A brick of GlusterFS does not know it, and nothing is known then.
+Only root and internal calls may use the key. GlusterFS bricks do not support it, and so have no baselines.
 """
 
 from __future__ import annotations
@@ -25,8 +25,10 @@ LAST_EQUAL_KEY = "volgraph.last-equal"
 CHECKSUM_BYTES = 16
 
 REST_NS = 2_000_000_000
-"""A file that was changed less than this ago may be in the midst of a change. It may also change again without a new
-ctime: disks count time in steps, and FAT in steps of two seconds."""
+"""A file changed more recently than this may still be being written.
+
+It may also change again without a new ctime, because timestamps are coarse: two seconds on FAT.
+"""
 
 DAY_NS = 24 * 3600 * 10**9
 
@@ -37,7 +39,7 @@ _HIGHEST = (1 << 63) - 1
 
 
 class Status(Protocol):
-    """What stat(2) tells of a file."""
+    """The fields of a stat result that a signature uses."""
 
     @property
     def st_mode(self) -> int: ...
@@ -55,7 +57,7 @@ class Status(Protocol):
 
 @frozen
 class Look:
-    """How a copy looks on its own disk. No clock of another machine is in it."""
+    """The stat signature of a file on its own disk. It involves no other machine's clock."""
 
     size: int
     mtime_ns: int
@@ -68,7 +70,7 @@ class Look:
     @classmethod
     def of(cls, st: Status) -> Look:
         mtime_ns, ctime_ns = (max(-_HIGHEST, min(time, _HIGHEST)) for time in (st.st_mtime_ns, st.st_ctime_ns))
-        inode = getattr(st, "st_ino", 0)  # a brick in memory has no numbers
+        inode = getattr(st, "st_ino", 0)  # a memory brick has no inode numbers
         return cls(st.st_size, mtime_ns, ctime_ns, inode, st.st_mode, st.st_uid, st.st_gid)
 
     def pack(self) -> bytes:
@@ -76,35 +78,38 @@ class Look:
 
     @property
     def contents(self) -> tuple[int, int]:
-        """Each write changes these, unless the writer puts the time back."""
+        """The size and mtime. Every write changes them, unless the writer restores the mtime."""
         return self.size, self.mtime_ns
 
     @property
     def access(self) -> tuple[int, int, int]:
-        """Who may do what with the file."""
+        """The mode, owner and group."""
         return self.mode, self.uid, self.gid
 
 
 @frozen
 class Equality:
-    """All copies hold bytes of this checksum. This one looked so when it was read."""
+    """A baseline: all replicas had data with this checksum, and this one had the signature `look` when it was read."""
 
     look: Look
     checksum: bytes
     compared_ns: int
-    """When the copies were compared, by the clock of the healer. All copies get the same number. So the rows of a disk
-    that was restored are known to be of another time than those of the others."""
+    """When the replicas were compared, by the healer's clock.
+
+    All replicas get the same value, so the rows of a restored disk can be recognized as being from another comparison.
+    """
     followed: bool = False
-    """The bytes are those of an edit on one copy, which all others have got."""
+    """The data came from an out-of-band edit on one replica that was propagated to the others."""
     rested: bool = False
-    """The file had rested when the brick stored this. If not, it may have been changed since without a new ctime."""
+    """The file had been unchanged for `REST_NS` when this was stored. If not, a later change may have the same ctime.
+    """
 
     def pack(self) -> bytes:
         return self.look.pack() + _EQUALITY.pack(self.checksum, self.compared_ns, self.followed, self.rested)
 
     @classmethod
     def unpack(cls, packed: object) -> Equality:
-        """EINVAL: a peer may send anything."""
+        """Decode an untrusted value. Raise EINVAL if it is malformed."""
         if not isinstance(packed, bytes) or len(packed) != _LOOK.size + _EQUALITY.size:
             raise fail(errno.EINVAL, LAST_EQUAL_KEY)
         return cls(Look(*_LOOK.unpack_from(packed)), *_EQUALITY.unpack_from(packed, _LOOK.size))
@@ -112,15 +117,15 @@ class Equality:
 
 @frozen
 class CopyState:
-    """What a brick answers about its copy of a file."""
+    """A brick's report on its replica of a file: the current signature and the baseline."""
 
     look: Look
     now_ns: int
-    """The time by the clock of the brick."""
+    """The current time on the brick."""
     followed: int
-    """How many edits of any files were followed in the last `DAY_NS`. 0 if this copy looks as it did."""
+    """The number of edits to any files that were propagated in the last `DAY_NS`. 0 if this file is unchanged."""
     last: Equality | None = None
-    """None: the copies were never known to be equal."""
+    """The baseline, or None if the replicas were never known to be equal."""
 
     def pack(self) -> bytes:
         last = b"" if self.last is None else self.last.pack()
@@ -128,7 +133,7 @@ class CopyState:
 
     @classmethod
     def unpack(cls, packed: object) -> CopyState:
-        """EINVAL: a peer may send anything."""
+        """Decode an untrusted value. Raise EINVAL if it is malformed."""
         start = _LOOK.size + _NUMBERS.size
         if not isinstance(packed, bytes) or len(packed) < start:
             raise fail(errno.EINVAL, LAST_EQUAL_KEY)

@@ -1,9 +1,4 @@
-"""Compare a range of a file across children without transferring the data.
-
-A brick returns MD5 or SHA-256. SHA-256 is the default for volumes created by GlusterFS 10
-(`storage.fips-mode-rchecksum`). If both kinds occur, as in a mirror of such a volume and a local disk, equal data would
-appear different. So the data is then read from each child that returned MD5, and hashed with SHA-256.
-"""
+"""Helpers for cluster translators: checksums, file names, merged replies and metadata on their children."""
 
 from __future__ import annotations
 
@@ -28,7 +23,12 @@ FIPS_KEY = "fips-mode-rchecksum"
 
 
 async def range_checksums(children: Sequence[Translator], call: Call, fd: Fd, offset: int, length: int) -> list[bytes]:
-    """Return the checksum of the range on each child, in the order of `children`."""
+    """Return the checksum of a range on each child, in the order of `children`, to compare it without a transfer.
+
+    A brick returns MD5 or SHA-256. SHA-256 is the default for volumes created by GlusterFS 10
+    (`storage.fips-mode-rchecksum`). If both kinds occur, as in a mirror of such a volume and a local disk, equal data
+    would appear different. So the data is then read from each child that returned MD5, and hashed with SHA-256.
+    """
     replies = [outcome.reply for outcome in await fan_out(children, Translator.rchecksum, call, fd, offset, length)]
     if len({_is_sha256(reply) for reply in replies}) < 2:
         return [bytes(reply.strong) for reply in replies]
@@ -46,8 +46,7 @@ async def _sha256(child: Translator, call: Call, fd: Fd, offset: int, length: in
     return hashlib.sha256(await read_in_full(child, call, fd, length, offset)).digest()
 
 
-# --- file_names -------------------------------------------------------------------------------------------------------
-# File name helpers: pattern matching, extensions, temporary names, and the names of conflict copies.
+# --- file names: patterns, extensions, temporary files and conflict copies --------------------------------------------
 
 ENDING = re.compile(rb"(?<=.)\.(?=\d*[A-Za-z])[A-Za-z\d]{1,10}\Z", re.DOTALL)
 """Matches an extension such as `.jpg`, but not the whole of `.profile` or the `.12` of a date."""
@@ -140,17 +139,14 @@ def may_be_version_of(version: bytes, file: bytes) -> bool:
     return file.startswith(beginning) and file.endswith(ending) and not is_kept_version(file)
 
 
-# --- kept_from_above --------------------------------------------------------------------------------------------------
-# Xattrs that translators above a cluster store on its objects.
-#
-# Their prefix is that of a brick's internal xattrs, but they belong to the object, so every copy of it must have them.
+# --- xattrs of translators above a cluster ----------------------------------------------------------------------------
+# Their prefix is that of a brick's internal xattrs, but they belong to the object, so every replica must have them.
 
 KEPT_FROM_ABOVE = ("trusted.glusterfs.shard.", "trusted.glusterfs.dht")
 """The sizes of a sharded file; the layout of a directory and the target of a link file."""
 
 
-# --- one_reply --------------------------------------------------------------------------------------------------------
-# Combine the outcomes of a fop that was sent to several children into one reply.
+# --- merging the outcomes of a fan-out --------------------------------------------------------------------------------
 
 R = TypeVar("R")
 
@@ -196,8 +192,8 @@ def total_space(outcomes: Sequence[Outcome[Space]]) -> Space:
     )
 
 
-# --- remembered -------------------------------------------------------------------------------------------------------
-# What a unify has recorded about an unreachable file, passed to an afr above along with the error.
+# --- cached blame of unreachable files --------------------------------------------------------------------------------
+# A unify passes what it has recorded about an unreachable file to an afr above, along with the error.
 #
 # The afr's pending counters are stored on the file, and become unavailable with its disk. Without them the afr would
 # treat a replica that this one blames as good, and read stale data.
@@ -226,8 +222,8 @@ class OutOfReach(OSError):
         self.remembered = remembered
 
 
-# --- synced_root ------------------------------------------------------------------------------------------------------
-# Sync the metadata that a cluster stores on the roots of its children. Some must be durable before the next step.
+# --- syncing root metadata --------------------------------------------------------------------------------------------
+# A cluster stores metadata on the roots of its children. Some must be durable before the next step.
 
 INTERNAL_PID = -1
 """The pid of internal calls."""

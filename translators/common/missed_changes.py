@@ -1,18 +1,18 @@
-"""The record of missed changes: which names a copy missed, and which object stood there before.
+"""The change journal: which changes a replica missed, and which object was at each name before them.
 
-Replication writes the record to the bricks that missed nothing. GlusterFS has only counters: they say how many changes
-a copy missed, not which. A heal that knows no more cannot tell two files apart: one that the volume removed while the
-copy was away, and one that a person has put there meanwhile. It would delete both. So replication records, with each
-count, the name and the object that stood there. The record travels in the xdata of existing fops:
+Replication writes the journal to the bricks that did not miss the change. GlusterFS has only counters, which give the
+number of missed changes but not their names. With those alone a heal cannot distinguish a file that the volume removed
+while the replica was offline from one that was put there out of band, and would delete both. So each count is
+accompanied by the name and its prior state. The journal travels in the xdata of existing fops:
 
-    unlink, rmdir, rename    `volgraph.stood` asks for the object that was removed or replaced, and for the one that was
+    unlink, rmdir, rename    `volgraph.stood` requests the object that was removed or replaced, and the one that was
                              moved (`MOVED`); its value may name the objects that the caller expects (`expecting`)
-    xattrop                  `volgraph.missed` adds entries to the record, before the counters change
-    getxattr of the root     `volgraph.missed` reads the record of one object, page by page
-    removexattr of the root  `volgraph.missed` deletes the entries about one copy
+    xattrop                  `volgraph.missed` adds entries to the journal, before the counters change
+    getxattr of the root     `volgraph.missed` reads the journal of one object, page by page
+    removexattr of the root  `volgraph.missed` deletes the entries for one replica
 
-The last two act on the root and name their object in xdata (`page_of`, `part_of`): the record of a directory remains
-when the directory is gone. To add to such a record, an entry names the directory itself (`addressed_to`).
+The last two act on the root and name their object in xdata (`page_of`, `part_of`), because a directory's journal
+outlives the directory. An entry for such a journal names the directory itself (`addressed_to`).
 """
 
 from __future__ import annotations
@@ -33,24 +33,28 @@ from volgraph.graph.types import NULL_GFID, Call, Gfid, Iatt
 
 MISSED_KEY = "volgraph.missed"
 ONE_NAME_KEY = "volgraph.missed-name"
-"""Beside a question for a page: only the entries of this name are needed. Older bricks answer with the whole page."""
+"""Restricts a page request to the entries for one name. Older bricks return the whole page."""
 STOOD_KEY = "volgraph.stood"
 MOVED = b"moved"
-"""Stands in place of a name, for the object that a rename moved."""
+"""Used as the name of the object that a rename moved."""
 
 PAGE_BYTES = 64 * 1024
-"""The greatest size of a page of the record, without its last entry."""
+"""The maximum size of a journal page, not counting its last entry."""
 
 CLOCKS_DIFFER_NS = 1_000_000_000
-"""How far the times of one write may differ between copies: each brick sets its own. On one machine they differed by up
-to 23 ms."""
+"""The tolerance between replicas for the mtime of one write, which each brick sets itself.
+
+Differences of up to 23 ms were observed on a single machine.
+"""
 ALIKE_NS = CLOCKS_DIFFER_NS // 10
-"""Times that differ by less are stored as one."""
+"""Times that differ by at most this are stored as one."""
 
 TAG_LENGTH = 8
 EVERY_COPY = ""
-"""Stands in place of a `copy_tag` for all copies about which the name has no other entry. GlusterFS's bricks record
-names, but not the copies that missed them."""
+"""A wildcard `copy_tag` for all replicas that have no other entry for the name.
+
+GlusterFS bricks record names, but not which replicas missed them.
+"""
 
 _LENGTHS = struct.Struct(">HHH")
 _MS = 1_000_000
@@ -58,62 +62,66 @@ _NUMBERS_END = 1 << 63
 """Sizes and times have 64 bits."""
 
 _DIRECTORY, _UNKNOWN, _OURS, _EMPTY = -1, -2, -3, -4
-"""Stand in place of a size."""
+"""Sentinel values for `Stood.size`."""
 
 
 @frozen
 class Stood:
-    """The object at a name, or the state of a file, before the first change that a copy missed.
+    """The prior state of a name or a file: what was there before the first change that a replica missed.
 
-    Of a directory only the gfid is kept: its size and time say nothing about the names in it.
+    For a directory only the gfid is kept, since its size and mtime say nothing about its entries.
     """
 
     gfid: Gfid = NULL_GFID
     size: int = _DIRECTORY
     mtime_ns: int = 0
     changed: tuple[int, int] | None = None
-    """The size and the time that the file has if the copy did not miss the change after all: its answer was lost."""
+    """The file's size and mtime if the replica applied the change after all, and only its reply was lost."""
     others: tuple[Stood, ...] = field(default=(), eq=False)
-    """What other witnesses have on record. One that was away while the copy was healed still has an earlier state, and
-    nothing tells which witness that is. These are not stored."""
+    """The states that other witnesses have journaled. They are not stored.
+
+    A witness that was offline while the replica was healed still has an older state, and cannot be identified.
+    """
 
     @classmethod
     def of(cls, iatt: Iatt) -> Stood:
         return cls(iatt.gfid) if iatt.is_dir else cls(iatt.gfid, iatt.size, iatt.mtime_ns)
 
     def or_changed_to(self, iatt: Iatt) -> Stood:
-        """The same for a copy that may have the change: then it holds this."""
+        """Return this state with `iatt` as an alternative, for a replica that may have applied the change."""
         return attrs.evolve(self, changed=(iatt.size, iatt.mtime_ns))
 
     def joined(self, other: Stood) -> Stood:
-        """What two witnesses say. The work of the volume itself comes first, and then an object before none."""
+        """Merge the states of two witnesses. The volume's own write takes precedence, then an object over none."""
         if other is self or other == self:
             return self
         if self.gfid == other.gfid and other.changed is None and self._has_state_of(other):
             return self
         first, second = (other, self) if other.is_ours or self == NOTHING else (self, other)
         if first.gfid == second.gfid and min(first.size, second.size) >= 0 and first.changed is None:
-            first = attrs.evolve(first, changed=(second.size, second.mtime_ns))  # this much can be stored
+            first = attrs.evolve(first, changed=(second.size, second.mtime_ns))  # one alternative can be stored
         return attrs.evolve(first, others=(*first.others, *second.each))
 
     def _has_state_of(self, other: Stood) -> bool:
-        """Copies that have taken the same write differ a little in its time."""
+        """Return whether `other` matches one of `states`, allowing for small mtime differences between replicas."""
         return any(size == other.size >= 0 and abs(time - other.mtime_ns) <= ALIKE_NS for size, time in self.states)
 
     @property
     def each(self) -> tuple[Stood, ...]:
-        """What each witness says."""
+        """The state according to each witness."""
         return (attrs.evolve(self, others=()), *self.others) if self.others else (self,)
 
     @property
     def states(self) -> list[tuple[int, int]]:
-        """The sizes and times that the file may have on the copy, if no person has changed it."""
+        """The (size, mtime) pairs that the replica's file may have if it was not edited out of band."""
         before = self.size, self.mtime_ns
         return [before] if self.changed is None else [before, self.changed]
 
     def is_still(self, iatt: Iatt, ahead_ns: int = 0) -> bool:
-        """True if the copy holds exactly this now. If not, a person has changed the copy itself. `ahead_ns`: how far
-        the copy's clock is ahead of the clock by which the time was recorded."""
+        """Return whether the replica still has this state. If not, it was changed out of band.
+
+        `ahead_ns` is how far the replica's clock is ahead of the clock that recorded the time.
+        """
         if self.size == _UNKNOWN:
             return True
         if self.gfid != iatt.gfid or self == NOTHING:
@@ -132,8 +140,7 @@ class Stood:
         )
 
     def is_no_newer(self, iatt: Iatt, ahead_ns: int = 0) -> bool:
-        """The same for a copy that lost its power: it may hold an earlier state, too. What a person has changed since
-        is newer."""
+        """Like `is_still`, but also accept an older state, as after a power loss. An out-of-band edit is newer."""
         latest = max(mtime_ns for _, mtime_ns in self.states)
         older = iatt.mtime_ns - ahead_ns <= latest + CLOCKS_DIFFER_NS
         return self.is_still(iatt, ahead_ns) or (self.size >= 0 and self.gfid == iatt.gfid and older)
@@ -148,8 +155,11 @@ class Stood:
 
     @property
     def text(self) -> str:
-        """A short text, with the time in milliseconds. Bricks keep it in a symlink: one of 60 characters takes a block
-        on ext4, and 100 times as long to remove."""
+        """The compact text form, with times in milliseconds.
+
+        Bricks store it in a symlink. On ext4, one of 60 characters or more needs a block and takes 100 times as long to
+        remove.
+        """
         if self.gfid == NULL_GFID and (short := _SHORT.get(self)):
             return short
         text = _text(self.gfid, self.size, self.mtime_ns)
@@ -157,7 +167,7 @@ class Stood:
 
     @classmethod
     def from_text(cls, text: str) -> Stood:
-        """Read `text` back; `UNKNOWN` if it is no such text."""
+        """Parse the `text` form. Return `UNKNOWN` if it is malformed."""
         if text in _OF_SHORT:
             return _OF_SHORT[text]
         gfid, *rest = text.removeprefix("!").removeprefix("=").split(":")
@@ -182,9 +192,9 @@ def _is_state(state: tuple[int, int]) -> bool:
 
 
 NOTHING = Stood()
-"""No object stood there."""
+"""The name did not exist."""
 UNKNOWN = Stood(size=_UNKNOWN)
-"""Any object may have stood there: clients of GlusterFS record only the name."""
+"""Any object may have been there. GlusterFS clients record only the name."""
 _SHORT = {NOTHING: "-", UNKNOWN: "?"}
 _OF_SHORT = {text: stood for stood, text in _SHORT.items()}
 
@@ -201,24 +211,28 @@ def _text(gfid: Gfid, size: int, mtime_ns: int) -> str:
 
 
 def ours(gfid: Gfid) -> Stood:
-    """The volume itself has written this object on the copy, by a heal or by a change after the missed ones. So its
-    state there is not the work of a person."""
+    """Return the state of an object that the volume itself wrote on the replica, so that it is no out-of-band edit.
+
+    The write was a heal, or a change after the missed ones.
+    """
     return Stood(gfid, _OURS)
 
 
 def empty(gfid: Gfid) -> Stood:
-    """The copy was to hold no bytes of this file, and none of its times."""
+    """Return the state of a file of which the replica was meant to hold neither data nor timestamps."""
     return Stood(gfid, _EMPTY)
 
 
 LACKED = ours(NULL_GFID)
-"""A person has put an object at the name on another copy. The volume has changed nothing there."""
+"""An object was created at this name out of band on another replica. The volume changed nothing there."""
 
 
 @frozen
 class Missed:
-    """One entry of the record. `name` is empty for the contents of a file. `copy` is the copy that missed the change: a
-    `copy_tag`, or `EVERY_COPY`."""
+    """One journal entry. `name` is empty for the data of a file.
+
+    `copy` is the replica that missed the change: a `copy_tag`, or `EVERY_COPY`.
+    """
 
     name: bytes
     copy: str
@@ -227,7 +241,7 @@ class Missed:
 
 @lru_cache(maxsize=1024)
 def copy_tag(key: str) -> str:
-    """The short name, in the record, of the copy that is blamed under this key."""
+    """Return the journal's short tag for the replica that is blamed under this key."""
     return blake2s(key.encode(), digest_size=TAG_LENGTH // 2).hexdigest()
 
 
@@ -236,13 +250,15 @@ def is_copy_tag(text: str) -> bool:
 
 
 def pack(entries: Iterable[Missed]) -> bytes:
-    """Entries as bytes for xdata."""
+    """Encode entries for xdata."""
     return b"".join([_packed(entry.name, entry.copy.encode(), entry.stood.text) for entry in entries])
 
 
 def pack_standing(name: bytes, iatt: Iatt) -> bytes:
-    """`pack` of one entry for every copy: the object that stands there now. Bricks answer this to each unlink and
-    rename, so it is made without an object of either class."""
+    """Encode one `EVERY_COPY` entry for the object that is now at `name`.
+
+    Bricks return this for every unlink and rename, so it avoids creating a `Missed` and a `Stood`.
+    """
     if iatt.gfid == NULL_GFID:
         return pack([Missed(name, EVERY_COPY, Stood.of(iatt))])
     size, mtime_ns = (_DIRECTORY, 0) if iatt.is_dir else (iatt.size, iatt.mtime_ns)
@@ -250,8 +266,10 @@ def pack_standing(name: bytes, iatt: Iatt) -> bytes:
 
 
 class Standing(Mapping[str, bytes]):
-    """The xdata of a reply that tells which objects a change has removed and moved. The value is packed only if it is
-    read: a mirror reads it when a copy has missed the change."""
+    """Reply xdata that reports the objects a change removed and moved.
+
+    The value is encoded lazily, because a mirror reads it only when a replica has missed the change.
+    """
 
     __slots__ = ("_gone", "_moved")
 
@@ -279,7 +297,7 @@ def _packed(name: bytes, copy: bytes, stood: str) -> bytes:
 
 
 def unpack(packed: object) -> Iterator[Missed]:
-    """The entries in a value of xdata, up to the first that cannot be read: a peer may send anything."""
+    """Yield the entries of an untrusted xdata value, stopping at the first truncated one."""
     data = bytes(packed) if isinstance(packed, (bytes, bytearray, memoryview)) else b""
     at = 0
     while at + _LENGTHS.size <= len(data):
@@ -298,8 +316,10 @@ def unpack(packed: object) -> Iterator[Missed]:
 
 
 def expecting(gone: Gfid, moved: Gfid | None = None) -> bytes:
-    """The objects that the caller expects: the one that it removes or replaces, and the one that it moves. `NULL_GFID`
-    means that the caller does not know it; for an object that is replaced, that there is none."""
+    """Encode the objects that the caller expects to remove or replace (`gone`) and to move (`moved`).
+
+    `NULL_GFID` means unknown, or, for the target of a rename, that there is none.
+    """
     return gone if moved is None else gone + moved
 
 
@@ -314,16 +334,18 @@ def expected_by(call: Call) -> bytes | None:
 
 
 def refuse_others(asked: object, gone: Gfid | None, moved: Gfid | None = None) -> None:
-    """Raise ESTALE if other objects stand there than the caller expects. A person may have put them into this copy, and
-    they would be lost.
+    """Raise ESTALE if the objects are not those that the caller expects.
 
-    That also holds for a rename between two names of one file, which changes nothing. If the caller expects no such
-    second name, this copy has missed its removal. Then both names would stay here, while the others move the file.
+    They may have been put on this replica out of band, and would be lost.
+
+    This also applies to a rename between two links to one file, which is a no-op. If the caller does not expect the
+    second link, this replica missed its removal, and would keep both names while the others move the file.
     """
     if asked in (gone, NULL_GFID) or not isinstance(asked, bytes) or len(asked) not in (16, 32):
         return
     expected, expected_moved = asked[:16], asked[16:]
-    is_other = gone is not None and (gone != expected or gone == NULL_GFID)  # a person's new file has no gfid yet
+    # a file created out of band has no gfid yet
+    is_other = gone is not None and (gone != expected or gone == NULL_GFID)
     if is_other or expected_moved not in (b"", NULL_GFID, moved):
         raise fail(errno.ESTALE, "another object stands there on this copy")
 
@@ -335,18 +357,20 @@ PART = b"/"
 
 
 def page_of(gfid: Gfid, after: Missed | None = None) -> bytes:
-    """For getxattr: ask for a page of an object's record. `after` is the last entry of the page before. An empty page
-    is the end."""
-    return gfid if after is None else gfid + (after.name or b"\0")  # sorts before every name, and is none
+    """Return the getxattr request for the page of an object's journal that follows the entry `after`.
+
+    An empty page marks the end.
+    """
+    return gfid if after is None else gfid + (after.name or b"\0")  # NUL sorts before every valid name
 
 
 def part_of(gfid: Gfid, copy: str = EVERY_COPY) -> bytes:
-    """For removexattr: name the entries of an object's record about one copy, or all of them."""
+    """Return the removexattr request for an object's journal entries about one replica, or about all."""
     return gfid + PART + copy.encode()
 
 
 def addressed_to(directory: Gfid, entry: Missed) -> Missed:
-    """For xattrop: redirect an entry to the record of a removed directory, which no fop can address.
+    """Redirect an xattrop entry to the journal of a removed directory, which no fop can address.
 
     Older bricks ignore the entry, because its name is not valid.
     """
@@ -361,22 +385,22 @@ def addressee(target: Gfid, entry: Missed) -> tuple[Gfid, Missed]:
 
 
 def object_of(asked: object) -> tuple[Gfid, bytes]:
-    """Split a value of `page_of` or `part_of` into the object and the rest. EINVAL."""
+    """Split a `page_of` or `part_of` value into the gfid and the rest. Raise EINVAL if it is malformed."""
     if not isinstance(asked, bytes) or len(asked) < len(NULL_GFID):
         raise fail(errno.EINVAL, f"{MISSED_KEY}: {asked!r}")
     return Gfid(asked[:16]), bytes(asked[16:])
 
 
-# --- for a translator between afr and the bricks that names the copies differently ------------------------------------
+# --- retagging, for a translator between afr and the bricks that names replicas differently ---------------------------
 
 
 def with_copies(packed: bytes, tags: Mapping[str, str]) -> bytes:
-    """The same entries, with each copy's tag replaced by the one that `tags` has for it."""
+    """Return the packed entries with their replica tags mapped through `tags`."""
     return pack(Missed(entry.name, tags.get(entry.copy, entry.copy), entry.stood) for entry in unpack(packed))
 
 
 def part_with_copies(asked: bytes, tags: Mapping[str, str]) -> bytes:
-    """The same for a value of `page_of` or `part_of`."""
+    """Like `with_copies`, for a `page_of` or `part_of` value."""
     gfid, rest = asked[:16], asked[16:]
     copy = rest.removeprefix(PART).decode("ascii", "replace")
     return gfid + PART + tags[copy].encode() if rest.startswith(PART) and copy in tags else asked
