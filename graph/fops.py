@@ -340,13 +340,13 @@ class Fops:
         """Combine each value with the stored xattr according to `kind`, atomically per object.
 
         The reply has the new values, or the old ones for GET_AND_SET. Adding zeros only reads, and creates no xattr.
-        Errors: EINVAL (wrong length), ENOSPC.
+        Errors: EINVAL (wrong length), EOVERFLOW (a counter would wrap), ENOSPC.
         """
         return self.relay(Fops.xattrop, call, loc, kind, values)
 
     @fop(FopKind.METADATA)
     def fxattrop(self, call: Call, fd: Fd, kind: XattropKind, values: Mapping[str, bytes]) -> Awaitable[Xattrs]:
-        """Like `xattrop`, for an open object. Errors: EINVAL, ENOSPC."""
+        """Like `xattrop`, for an open object. Errors: EINVAL, EOVERFLOW, ENOSPC."""
         return self.relay(Fops.fxattrop, call, fd, kind, values)
 
     # --- locks: owned by (call.client, call.lk_owner) ----------------------------------------------------------------
