@@ -1,28 +1,29 @@
-"""The testing kit: shows whether a program that writes files survives a loss of power, checks a translator of your own,
-and shows what replication promises under faults.
+"""The testing kit: crash-consistency tests, translator conformance, and replication under faults.
 
-testing.survives(work, check)                                 # an ordinary program: open, os, pathlib, tempfile
-testing.hunt(lambda copies: Afr("mirror", copies))            # looks for faults that break replicated storage
-print(testing.play("0 one put x; 1 a power", ...))            # shows what happens in a scene, as a table
-testing.check(lambda child: Meter("meter", [child]))          # every contract of a translator, one by one
-testing.like_a_directory(lambda child: Meter("m", [child]))   # thousands of random steps, compared with a directory
-history = testing.simulate(tree, workload, faults, seed=7)    # a cluster under virtual time
-testing.assert_invariants(history)
-testing.assert_or_shrink(history)                             # the same; a failure tells the smallest plan that fails
-report = testing.sweep(replicate, testing.WRITEV, copies=2)   # one change under every schedule of faults
-child = testing.Fated("a", [brick], fates={...})              # a child that fails where it is told to
+    testing.survives(work, check)                                # crash-test a program that uses open, os or pathlib
+    testing.hunt(lambda copies: Afr("mirror", copies))           # search for faults that break replicated storage
+    print(testing.play("0 one put x; 1 a power", ...))           # run one scene and show it as a table
+    testing.check(lambda child: Meter("meter", [child]))         # check a translator against every contract
+    testing.like_a_directory(lambda child: Meter("m", [child]))  # compare random steps with a plain directory
+    history = testing.simulate(tree, workload, faults, seed=7)   # run a cluster under virtual time
+    testing.assert_invariants(history)
+    testing.assert_or_shrink(history)                            # the same, but report the smallest failing plan
+    report = testing.sweep(replicate, testing.WRITEV, copies=2)  # run one change under every fault schedule
+    child = testing.Fated("a", [brick], fates={...})             # inject planned faults into a child
 
-`scenes()`, `trees()`, `workloads()` and `faults(tree)` are Hypothesis strategies. Each name is loaded when it is first
-asked for: a test that only needs `survives` does without the rest.
+`scenes()`, `trees()`, `workloads()` and `faults(tree)` are Hypothesis strategies. Names are imported on first use, so a
+test that needs only `survives` does not load the rest.
 
-Its folders:
-
-    contracts    what every translator promises, fop by fop
-    directory    random steps, compared with a plain directory
-    sweeping     one replicated change under every schedule of faults, and what must hold after it
-    playing      clients and disks under virtual time, and the judges of what they read
-    disks        programs that write files, and the states in which a loss of power may leave a disk
-    time         virtual time, and a simulated network
+- `conformance`: the contract of each fop (`check`).
+- `model`: differential testing against a plain directory (`like_a_directory`).
+- `sweeps`: one replicated change under every fault schedule (`sweep`).
+- `simulation`: clients and disks under virtual time, and checks of their history (`simulate`, `play`, `hunt`).
+- `crash`: the states in which a power loss may leave a disk (`survives`).
+- `runtime`: virtual time and a simulated network.
+- `plugin`, `mirror`: the pytest plugin and its fixtures.
+- `payloads`: test data.
+- `linearizable`, `workload`: public import paths for parts of `simulation`.
+- `mutants`, `power_loss_mutants`: commands that plant bugs in a checkout.
 """
 
 from importlib import import_module
@@ -147,7 +148,7 @@ def __getattr__(name: str) -> Any:
         return import_module(f".{name}", __name__)
     if name not in _HOMES:
         raise AttributeError(f"module '{__name__}' has no attribute '{name}'")
-    import_module("volgraph.graph")  # says that Linux is required, before a module such as fcntl is found missing
+    import_module("volgraph.graph")  # reports that Linux is required, before an import such as fcntl fails
     try:
         home = import_module(_HOMES[name], __name__)
     except ModuleNotFoundError as error:

@@ -1,6 +1,7 @@
-"""State shared between the pytest plugin and the searches.
+"""Helpers that the searches share: pytest state, error attribution, `Broken` and factory validation.
 
-It holds the command-line options, which override a test's own arguments, and the findings of the current test.
+The state is shared with the pytest plugin. It holds the command-line options, which override a test's own arguments,
+and the findings of the current test.
 """
 
 from __future__ import annotations
@@ -34,9 +35,7 @@ def begin_search() -> bool:
     return not replay or of_search in (0, begun)
 
 
-# --- blamed -----------------------------------------------------------------------------------------------------------
-# Attribute a call or an error to a source line of the program under test.
-#
+# --- attributing a call or an error to a line of the program under test -----------------------------------------------
 # Library frames are skipped, because they would mean little to the program's author.
 
 _LIBRARY = sysconfig.get_path("stdlib")
@@ -91,8 +90,7 @@ def _message(error: BaseException) -> str:
     return message.partition("\nassert ")[0] if isinstance(error, AssertionError) else message
 
 
-# --- broken -----------------------------------------------------------------------------------------------------------
-# The exception that a search raises when it finds a violation.
+# --- violations and translator factories ------------------------------------------------------------------------------
 
 
 class Broken(AssertionError):
@@ -106,9 +104,6 @@ class Broken(AssertionError):
         self.story = story
         self.replay = replay
 
-
-# --- made -------------------------------------------------------------------------------------------------------------
-# Call a test's translator factory and validate the result.
 
 Below = TypeVar("Below")
 

@@ -1,7 +1,6 @@
-"""The plugin of pytest: options for all searches, the fixtures `volume` and `mirror`, and a story for a broken promise.
+"""The pytest plugin: options for all searches, the fixtures `volume` and `mirror`, and failure reports.
 
-Every run of pytest on a machine with volgraph loads this file. So it imports nothing that a run without our searches
-does not need.
+Every pytest run in an environment with volgraph loads this module, so it imports only what every run needs.
 """
 
 from __future__ import annotations
@@ -41,7 +40,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.fixture
 def volume() -> Iterator[VolumeSync]:
-    """An empty volume in memory, as `volgraph.open_sync` gives it."""
+    """An empty in-memory volume, as returned by `volgraph.open_sync`."""
     from volgraph.connecting import open_sync
     from volgraph.translators.storage.memory import Memory
 
@@ -51,29 +50,29 @@ def volume() -> Iterator[VolumeSync]:
 
 @pytest.fixture
 def mirror() -> Iterator[Mirror]:
-    """An empty volume on two disks in memory: `mirror.lose("b")` takes one away, `mirror.find("b")` brings it back."""
+    """An empty volume on two in-memory replicas. `mirror.lose("b")` takes one offline until `mirror.find("b")`."""
     from .mirror import opened_mirror
 
     with opened_mirror() as opened:
         yield opened
 
 
-@pytest.hookimpl(hookwrapper=True)  # the older kind, which every pytest in use knows
+@pytest.hookimpl(hookwrapper=True)  # old-style wrapper, which every pytest version supports
 def pytest_runtest_makereport(item: Any, call: Any) -> Generator[None, Any, None]:
-    """`--tb=long` and the other styles show the traceback."""
+    """Show a search's report instead of the traceback, unless a style such as `--tb=long` is given."""
     report = (yield).get_result()
     error = call.excinfo and call.excinfo.value
     if hasattr(error, "story") and hasattr(error, "replay") and item.config.getoption("tbstyle") == "auto":
         case = f"search {_common.begun}: {error.replay}" if _common.begun > 1 else error.replay
         replay = f"pytest {shlex.quote(_from_here(item))} --volgraph-replay={shlex.quote(case)}"
         report.longrepr = f"{error.story}\n\nto see it again:\n{replay}"
-    elif report.failed and _common.found is not None:  # the values of an `assert` show only the beginning of it
+    elif report.failed and _common.found is not None:  # `assert` truncates the values that it shows
         report.sections.append(("what volgraph has found", str(_common.found)))
     if call.when == "teardown":
         _common.begun, _common.found = 0, None
 
 
 def _from_here(item: pytest.Item) -> str:
-    """The test as one names it in the directory where pytest was started; its nodeid begins at the rootdir."""
+    """Return the test's id relative to the invocation directory. Its nodeid is relative to the rootdir."""
     path = os.path.relpath(item.path, item.config.invocation_params.dir)
     return "::".join([path, *item.nodeid.split("::")[1:]])

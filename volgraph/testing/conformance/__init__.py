@@ -1,4 +1,10 @@
-"""The conformance suite: the contract of each fop, and the code that checks a translator against it."""
+"""The conformance suite: the contract of each fop, and the code that checks a translator against it.
+
+- `check`: runs the contracts.
+- `catalog`: the list of all contracts.
+- `harness`: the `Contract` type, fop helpers, fault injection and the timeout.
+- `attributes`, `concurrency`, `contents`, `entries`, `locks`, `permissions`, `xattrs`: the contracts, by topic.
+"""
 
 from .catalog import contracts
 

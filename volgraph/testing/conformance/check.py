@@ -20,8 +20,7 @@ from .._common import made_by
 from .catalog import contracts
 from .harness import Broken, Contract
 
-# --- any_order --------------------------------------------------------------------------------------------------------
-# A brick wrapper that reorders concurrent fops, as a busy disk or a network does.
+# --- reordering concurrent fops, as a busy disk or a network does -----------------------------------------------------
 
 PAUSES_MAX = 4
 """The maximum number of event loop iterations by which a fop is delayed before it runs, and again before it returns."""
@@ -49,7 +48,7 @@ class AnyOrder(Translator):
                 await anyio.lowlevel.checkpoint()
 
 
-# --- check (main) -----------------------------------------------------------------------------------------------------
+# --- running the contracts --------------------------------------------------------------------------------------------
 
 NO_CONTRACTS: Mapping[str, str] = {}
 ALIKE_MAX = 20

@@ -1,4 +1,4 @@
-"""Contracts for opening, reading and writing files."""
+"""Contracts for file contents: reading, writing, opening, sizes, out-of-band edits and disk failures."""
 
 from __future__ import annotations
 
@@ -288,9 +288,6 @@ async def closing_and_syncing_answer(bench: FopBench) -> None:
     same(await read(bench, fd), DIGITS, "contents after flush")
 
 
-# --- sizes ------------------------------------------------------------------------------------------------------------
-# Contracts for file sizes, space allocation, and the limits of offsets and sizes.
-
 sizes = Chapter()
 
 # --- size and space ------------------------------------------------------------------------------------------------
@@ -391,7 +388,7 @@ async def ranges_of_nothing_are_einval(bench: FopBench) -> None:
             await bench.refuses(errno.EINVAL, change, bench.call(), fd, offset, length)
 
 
-# --- the ends of the range (offsets and sizes have 63 bits) ----------------------------------------------------------
+# --- limits (offsets and sizes have 63 bits) --------------------------------------------------------------------------
 
 
 @sizes()
@@ -471,8 +468,8 @@ async def copy_file_range_refuses_ranges_beyond_63_bits(bench: FopBench) -> None
     same((await bench.top.fstat(bench.call(), target)).iatt.size, 0, "size of the target")
 
 
-# --- drift ------------------------------------------------------------------------------------------------------------
-# Contract: the answer to `volgraph.drift` is optional, but `no` never hides an out-of-band edit.
+# --- out-of-band edits ------------------------------------------------------------------------------------------------
+# Answering `volgraph.drift` is optional, but `no` must never hide an out-of-band edit.
 
 drift = Chapter()
 
@@ -541,8 +538,8 @@ async def _append(bricks: list[Translator], gfid: Gfid) -> bool:
     return edited
 
 
-# --- failures ---------------------------------------------------------------------------------------------------------
-# Contracts for when all disks fail: the caller gets the correct result or an error, never a wrong result.
+# --- disk failures ----------------------------------------------------------------------------------------------------
+# When all disks fail, the caller gets the correct result or an error, never a wrong result.
 
 failures = Chapter(faults=True)
 

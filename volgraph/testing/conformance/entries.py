@@ -1,4 +1,4 @@
-"""Contracts for creating, looking up, renaming and removing directory entries."""
+"""Contracts for creating, looking up, renaming, removing and listing directory entries."""
 
 from __future__ import annotations
 
@@ -384,8 +384,7 @@ async def a_rename_onto_another_name_of_the_same_object_changes_nothing(bench: F
     same(await bench.names(), [b"one", b"two"], "names")
 
 
-# --- directories ------------------------------------------------------------------------------------------------------
-# Contracts for directory listings.
+# --- listing ----------------------------------------------------------------------------------------------------------
 
 directories = Chapter()
 

@@ -1,4 +1,8 @@
-"""The test harness for contracts: helpers that call the fops of the translator under test and check the replies."""
+"""The test harness for contracts.
+
+A `Contract` is a rule that every translator must follow, written as a small function whose name states the rule. It
+uses a `FopBench` to call the fops of the translator under test and check the replies.
+"""
 
 from __future__ import annotations
 
@@ -42,8 +46,8 @@ from volgraph.graph.types import Buffer
 
 from .._common import innermost, line_of
 
-# --- failing_disks ----------------------------------------------------------------------------------------------------
-# Temporary fault injection into all bricks of a graph, regardless of the translators above them.
+# --- disk fault injection ---------------------------------------------------------------------------------------------
+# Faults are injected temporarily into all bricks of a graph, regardless of the translators above them.
 
 Fop = Callable[..., Awaitable[Any]]
 Fault = Callable[..., Awaitable[Any]]
@@ -119,7 +123,7 @@ class FailingDisks:
         return fop(*args, **kwargs)
 
 
-# --- fop_bench (main) -------------------------------------------------------------------------------------------------
+# --- calling fops and checking replies --------------------------------------------------------------------------------
 
 R = TypeVar("R")
 
@@ -296,8 +300,8 @@ def at(parent: Gfid, name: bytes) -> Loc:
     return Loc(parent=parent, name=name)
 
 
-# --- no_answer --------------------------------------------------------------------------------------------------------
-# The contract timeout, and a report of which fop is blocked at which line of the plugin.
+# --- contract timeout -------------------------------------------------------------------------------------------------
+# On a timeout, the report shows which fop is blocked at which line of the plugin.
 
 
 class NoAnswer(Broken, TimeoutError):
@@ -358,8 +362,7 @@ def _names_in(frame: FrameType) -> Iterator[str]:
     yield from re.findall(r"\btop\.(\w+)\(", linecache.getline(frame.f_code.co_filename, frame.f_lineno))
 
 
-# --- contract ---------------------------------------------------------------------------------------------------------
-# Contracts: rules that every translator must follow, each a small function whose name states the rule.
+# --- declaring contracts ----------------------------------------------------------------------------------------------
 
 SECONDS_MAX = 30.0
 """The time limit for one contract. A contract that hangs counts as violated."""

@@ -17,8 +17,8 @@ import attrs
 from .._common import innermost, line_of
 from .model import Log
 
-# --- stamps -----------------------------------------------------------------------------------------------------------
-# Use mtimes to detect changes that `survives` did not observe, even if the contents end up the same.
+# --- detecting unobserved changes -------------------------------------------------------------------------------------
+# mtimes reveal changes that `survives` did not observe, even if the contents end up the same.
 
 
 class Stamps:
@@ -45,7 +45,7 @@ class Stamps:
         return self._times.get(st.st_ino) == st.st_mtime_ns
 
 
-# --- calls (main) -----------------------------------------------------------------------------------------------------
+# --- numbering calls and injecting failures ---------------------------------------------------------------------------
 
 Place: TypeAlias = tuple[int, bytes]
 """A directory entry: the parent directory's object number, and the name."""

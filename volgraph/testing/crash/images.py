@@ -1,4 +1,4 @@
-"""The contents of a real directory, or of a disk image after a power loss."""
+"""Read the contents of a directory, and materialize the disk image that a power loss leaves."""
 
 from __future__ import annotations
 
@@ -84,8 +84,8 @@ def _plain(found: Found | None) -> tuple[int, bytes] | None:
     return found and (found.mode, found.data)
 
 
-# --- rebuild ----------------------------------------------------------------------------------------------------------
-# Materialize a disk image, including its sidecar database, in an empty directory.
+# --- materializing a disk image ---------------------------------------------------------------------------------------
+# The image, including its sidecar database, is written to an empty directory.
 
 DATABASE = b".glusterfs/volgraph.sidecar"
 

@@ -1,4 +1,8 @@
-"""Replacements for Python's file-modifying functions that record what they do below one directory."""
+"""Replacements for Python's file-modifying functions that record what they do below one directory.
+
+The replacements apply to the whole process while they are installed. `UnseenSyncs` detects a program that could sync a
+file without using them.
+"""
 
 from __future__ import annotations
 
@@ -20,8 +24,7 @@ from typing import Any, Protocol, TypeAlias
 from .calls import Place, WatchedFolder, found
 from .model import ROOT, Born
 
-# --- stand_ins --------------------------------------------------------------------------------------------------------
-# Temporarily monkeypatch functions throughout the process.
+# --- temporary monkeypatching -----------------------------------------------------------------------------------------
 
 Function: TypeAlias = Callable[..., Any]
 
@@ -71,8 +74,8 @@ def _methods_of_tempfile() -> Iterator[FunctionType]:
             yield from (function for function in list(vars(value).values()) if isinstance(function, FunctionType))
 
 
-# --- watched_open -----------------------------------------------------------------------------------------------------
-# The built-in `open` for a watched file: the usual buffer and text layers over a raw file that reports its writes.
+# --- the built-in open ------------------------------------------------------------------------------------------------
+# A watched file has the usual buffer and text layers over a raw file that reports its writes.
 
 
 class Disk(Protocol):
@@ -134,7 +137,7 @@ def _devnull(_path: str, _flags: int) -> int:
     return os.open(os.devnull, os.O_RDWR)
 
 
-# --- watch (main) -----------------------------------------------------------------------------------------------------
+# --- recording changes ------------------------------------------------------------------------------------------------
 
 # Not every build of Python has these flags of `os.pwritev`.
 RWF_SYNCS = getattr(os, "RWF_DSYNC", 0) | getattr(os, "RWF_SYNC", 0)
@@ -500,8 +503,7 @@ def _bytes(count: int) -> str:
     return f"{count} byte{'s' * (count != 1)}"
 
 
-# --- unseen_syncs -----------------------------------------------------------------------------------------------------
-# Detect when a program uses a mechanism that could sync a file without being observed.
+# --- detecting unobserved syncs ---------------------------------------------------------------------------------------
 
 
 class UnseenSyncs:

@@ -15,6 +15,8 @@ others that these rules allow:
 fsync of a file makes its data, size and attributes durable; fdatasync, its data and size; syncfs, everything. fsync of
 a directory makes its entries and attributes durable, but of the objects in it only what the second rule requires. After
 a failed fsync, no later fsync persists the data that it covered, because Linux marks those pages clean.
+
+`Ext4Log` and `PosixLog` are variants of these rules.
 """
 
 from __future__ import annotations
@@ -302,8 +304,8 @@ class Log:
         return kept
 
 
-# --- ext4 -------------------------------------------------------------------------------------------------------------
-# What ext4 with its default mount options preserves after a power loss, which is more than POSIX guarantees.
+# --- ext4 and POSIX variants ------------------------------------------------------------------------------------------
+# With its default mount options, ext4 preserves more after a power loss than POSIX guarantees.
 
 
 @attrs.define(eq=False)
@@ -352,10 +354,6 @@ class Ext4Log(Log):
         return any(key[1] == thing or (key[0] == "name" and value == thing) for key, value in changes.items())
 
 
-# --- posix ------------------------------------------------------------------------------------------------------------
-# What POSIX guarantees to preserve after a power loss.
-
-
 @attrs.define(eq=False)
 class PosixLog(Log):
     """A log in which a cross-directory rename is made durable by an fsync of the target directory, not the source."""
@@ -370,8 +368,7 @@ class PosixLog(Log):
         return len(names) == 2 and folder in names and names[folder] is None
 
 
-# --- losses -----------------------------------------------------------------------------------------------------------
-# Enumerate the states in which a power loss may leave a directory, simplest first.
+# --- enumerating crash states, simplest first -------------------------------------------------------------------------
 
 DRAWN = 100
 """The maximum number of sets of lost effects to try for each set size and crash point."""

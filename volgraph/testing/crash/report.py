@@ -1,4 +1,4 @@
-"""Format the failure report for a program that broke a promise."""
+"""The failure report for a program that broke a promise or hung, and the deadline that interrupts a hang."""
 
 from __future__ import annotations
 
@@ -20,8 +20,7 @@ from .calls import Call
 from .images import contents_of_image
 from .model import PAGE, Log, Loss
 
-# --- deadline ---------------------------------------------------------------------------------------------------------
-# Interrupt a program that hangs.
+# --- interrupting a program that hangs --------------------------------------------------------------------------------
 
 AGAIN_SECONDS = 1.0
 """The interval between repeated interrupts. A program may block again, as in a `finally` that joins a thread."""
@@ -75,7 +74,7 @@ def deadline(seconds: float) -> Iterator[None]:
         raise Overdue(f"does not end: after {seconds:.1f} s it is still at {places[0]}")
 
 
-# --- story (main) -----------------------------------------------------------------------------------------------------
+# --- formatting the report --------------------------------------------------------------------------------------------
 
 MOST = 24
 """If there are more calls than this, the table shows only some of them."""

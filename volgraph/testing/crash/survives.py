@@ -35,8 +35,7 @@ from .interception import UnseenSyncs, Watch, standing_in
 from .model import ROOT, Born, Ext4Log, Image, Log, Loss, PosixLog, is_legal, losses, read
 from .report import Overdue, Run, deadline, replay_of, told, told_overdue
 
-# --- promise ----------------------------------------------------------------------------------------------------------
-# Snapshot a promise at the time the program makes it.
+# --- snapshotting a promise at the time it is made --------------------------------------------------------------------
 
 
 class Promise:
@@ -95,7 +94,7 @@ def _state(thing: Any) -> bytes | None:
     return state.getvalue()
 
 
-# --- survives (main) --------------------------------------------------------------------------------------------------
+# --- running the trials -----------------------------------------------------------------------------------------------
 
 Work: TypeAlias = Callable[[Path], Any]
 Check: TypeAlias = Callable[[Path, list[Any]], Any]

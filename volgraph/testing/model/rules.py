@@ -1,4 +1,7 @@
-"""All the ways in which a stack's results may differ from those of a plain directory."""
+"""All the ways in which a stack's results may differ from those of a plain directory.
+
+Besides the general rules, `LeftOut` excludes behavior in which one translator deliberately differs.
+"""
 
 from __future__ import annotations
 
@@ -211,8 +214,7 @@ def _short(value: Any) -> str:
     return repr(value)
 
 
-# --- left_out ---------------------------------------------------------------------------------------------------------
-# Exclusions for behavior in which a translator deliberately differs from a plain directory.
+# --- exclusions for one translator ------------------------------------------------------------------------------------
 
 LINKS = "nlink"
 

@@ -48,8 +48,7 @@ from .steps import (
 )
 from .subject import StackedDirectory
 
-# --- machine ----------------------------------------------------------------------------------------------------------
-# Run each step on the stack and on the plain directory, and compare the two.
+# --- running a step on both sides and comparing the results -----------------------------------------------------------
 
 REAL_PATH_BYTES_MAX = 3800
 
@@ -307,7 +306,7 @@ def _not_done_here(plain: PlainDirectory) -> set[str]:
     return refused
 
 
-# --- runs (main) ------------------------------------------------------------------------------------------------------
+# --- random runs and shrinking ----------------------------------------------------------------------------------------
 
 SECONDS_MAX = 60.0
 """The time limit for one sequence of steps."""

@@ -15,6 +15,8 @@ of its link (`set_latency`). Any number of pieces can be in flight; each directi
 - `freeze`: a host neither reads nor sends for some seconds, like a stopped process. It executes its requests late.
 
 With `black_hole` and `partition`, both sides get ETIMEDOUT after `patience` seconds of silence, as with TCP.
+
+`simulated` returns the `Seams` of a host: virtual time, seeded randomness, inline blocking calls and this network.
 """
 
 from __future__ import annotations
@@ -397,8 +399,7 @@ class SimConnection:
         self.receiver.lost(error)
 
 
-# --- seams ------------------------------------------------------------------------------------------------------------
-# The `Seams` of a simulated host: virtual time, seeded randomness, inline blocking calls and an in-memory network.
+# --- the seams of a simulated host ------------------------------------------------------------------------------------
 
 R = TypeVar("R")
 

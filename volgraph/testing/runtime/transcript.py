@@ -1,4 +1,7 @@
-"""The event log of a simulated run: a hash that identical runs share, plus the most recent events as text."""
+"""Determinism checks for a simulated run: its event log, and a guard against worker threads.
+
+The log is a hash that identical runs share, plus the most recent events as text.
+"""
 
 from __future__ import annotations
 
@@ -98,9 +101,7 @@ def where(coroutine: Any) -> str:
     return f"{' > '.join(names)} {line}"
 
 
-# --- no_threads -------------------------------------------------------------------------------------------------------
-# Forbid worker threads in a simulation.
-#
+# --- forbidding worker threads ----------------------------------------------------------------------------------------
 # Virtual time does not wait for a thread, so its result would arrive in time only by chance.
 #
 # This uses one private name of anyio and one of trio (see `_STARTERS`). A test fails if a release lacks either.

@@ -1,4 +1,7 @@
-"""The servers of a simulated cluster: one host for each brick and served node, which can be killed and restarted."""
+"""The servers of a simulated cluster: one host for each brick and served node, which can be killed and restarted.
+
+`OneMachine` is a variant in which several processes share one mirror on one machine.
+"""
 
 from __future__ import annotations
 
@@ -313,9 +316,7 @@ class Cluster:
         self.network.set_latency(client, server, latency, back=latency + seconds)
 
 
-# --- sharing ----------------------------------------------------------------------------------------------------------
-# Simulate several processes that share one mirror on one machine.
-#
+# --- several processes on one machine ---------------------------------------------------------------------------------
 # The first process owns the bricks, and the others use the volume through it.
 #
 #     history = simulate(tree, draw_workload(7), draw_owners(7), seed=7, cluster_type=OneMachine)

@@ -23,9 +23,7 @@ from . import linearizability
 from .linearizability import Operation
 from .plan import AFR, BRICK, UNDONE_BY, UNIFY, Do, Fault, Go, Tree, Workload
 
-# --- losses -----------------------------------------------------------------------------------------------------------
-# What a power loss is allowed to do without violating a guarantee.
-#
+# --- what a power loss may do without violating a guarantee -----------------------------------------------------------
 # It may undo an operation that was acknowledged but not fsynced, once fewer than a quorum of the bricks that applied
 # the operation have kept their power. It may cause split-brain if it hits the last replica that was known to be good.
 #
@@ -143,7 +141,7 @@ class Losses:
         )
 
 
-# --- history (main) ---------------------------------------------------------------------------------------------------
+# --- the record of a run ----------------------------------------------------------------------------------------------
 
 SECONDS_MAX = 300.0
 """The time limit for an operation under any faults. The connect, ping and lock timeouts add up to less."""

@@ -1,4 +1,8 @@
-"""Search for a scene in which replicated storage violates a guarantee, and shrink it."""
+"""Play a scene, or search for one in which replicated storage violates a guarantee.
+
+In a scene, clients use replicated storage while disks and connections fail. `play` runs one and shows the result.
+`hunt` tries fixed and random scenes, and shrinks the one that fails.
+"""
 
 from __future__ import annotations
 
@@ -22,8 +26,7 @@ from .scene import CLIENTS, Line, disks_of, read, text_of
 from .simulate import innermost, spare
 from .stage import Factory, Files, MakesStore, Played, Stage, quiet, refuse_others, seeded
 
-# --- play -------------------------------------------------------------------------------------------------------------
-# Play a scene, in which clients use replicated storage while disks and connections fail, and show the result.
+# --- playing one scene ------------------------------------------------------------------------------------------------
 
 STEPS_MAX = 2000, 100_000
 """The livelock limits on task steps: at one instant, and in total. Nine disks and four clients need a tenth of them."""
@@ -117,9 +120,7 @@ def perform(
     return Story(scene, played, *(register.wrong(played.done, played.strict, played.losses) or ("", "")))
 
 
-# --- textbook ---------------------------------------------------------------------------------------------------------
-# Fixed scenes that expose well-known bugs of replicated storage.
-#
+# --- fixed scenes for well-known replication bugs ---------------------------------------------------------------------
 # Random scenes rarely find these bugs, because each needs a particular combination of faults.
 
 
@@ -164,7 +165,7 @@ def _each(line: str, disks: Iterable[str]) -> str:
     return "; ".join(map(line.format, disks))
 
 
-# --- hunt (main) ------------------------------------------------------------------------------------------------------
+# --- searching and shrinking ------------------------------------------------------------------------------------------
 
 UNDONE_BY = {"loses": "finds", "silent": "finds", "power": "back", "dies": "back", "full": "room", "sick": "well"}
 PLAYS_MAX = 300

@@ -1,4 +1,4 @@
-"""The plan of a simulation as data: the clients' steps and the faults.
+"""The plan of a simulation as data: the tree of translators, the clients' steps and the faults.
 
 A plan can be generated from a seed, printed and replayed.
 """
@@ -18,11 +18,12 @@ from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.cluster.unify import Unify
 from volgraph.translators.storage.memory import Keep
 
-# --- tree -------------------------------------------------------------------------------------------------------------
-# The graph of a simulated cluster as data: a tree of afrs, unifies and translators of your own over bricks.
+# --- the tree of translators ------------------------------------------------------------------------------------------
+# A tree consists of afrs, unifies and translators of your own over bricks:
 #
-# afr("mirror", brick("a"), unify("pool", brick("b"), brick("c"), namespace=brick("n"))) node(Cached, afr("mirror",
-# brick("a"), brick("b")), size=100) afr("top", served(afr("site", brick("a"), brick("b"))), brick("c"))
+#     afr("mirror", brick("a"), unify("pool", brick("b"), brick("c"), namespace=brick("n")))
+#     node(Cached, afr("mirror", brick("a"), brick("b")), size=100)
+#     afr("top", served(afr("site", brick("a"), brick("b"))), brick("c"))
 #
 # Every brick has a server of its own. Any other node runs in the same process as its parent, unless it is `served`.
 
@@ -146,7 +147,7 @@ def build(tree: Tree, leaf: Callable[[str], Translator]) -> Translator:
     raise ValueError(f"a {tree.type} cannot be simulated")
 
 
-# --- workload (main) --------------------------------------------------------------------------------------------------
+# --- workloads and faults ---------------------------------------------------------------------------------------------
 
 BLOCK_BYTES = 16
 BLOCKS = 3

@@ -1,4 +1,4 @@
-"""The text format of a scene, which says who does what and when.
+"""Scenes: the text format that says who does what and when, and the check of the results.
 
     0   one put x
     10  one loses b;  10  two loses a
@@ -101,8 +101,8 @@ def _either(words: Sequence[str]) -> str:
     return " or ".join(filter(None, (", ".join(words[:-1]), words[-1])))
 
 
-# --- register ---------------------------------------------------------------------------------------------------------
-# Check a scene by treating each key as a register: reads return an acknowledged put until another put replaces it.
+# --- checking the results ---------------------------------------------------------------------------------------------
+# Each key is treated as a register: reads return an acknowledged put until another put replaces it.
 
 LAST = "last"
 """The name of the client that reads everything at the end, after all faults are cleared."""

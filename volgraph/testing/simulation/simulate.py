@@ -5,6 +5,8 @@
 
 The clients first run their workloads while faults are injected. Then the faults are cleared, a healer runs, and
 everything is read once more.
+
+`assert_or_shrink` reduces the plan of a failing run to the steps and faults that are needed to violate an invariant.
 """
 
 from __future__ import annotations
@@ -260,9 +262,7 @@ def _as_if_whole(left: Mapping[str, LeftBehind]) -> dict[str, LeftBehind]:
     }
 
 
-# --- shrinking --------------------------------------------------------------------------------------------------------
-# Shrink the plan of a failing run to the steps and faults that are needed to violate an invariant.
-#
+# --- shrinking a failing plan -----------------------------------------------------------------------------------------
 #     assert_or_shrink(simulate(tree, draw_workload(7), draw_faults(7, tree), seed=7))
 #
 # Faults and steps are removed, first in large chunks and finally one by one, as long as the run still violates an

@@ -1,4 +1,4 @@
-"""Run the clients and disks of a scene under virtual time."""
+"""Run the clients and disks of a scene under virtual time, and render its timeline."""
 
 from __future__ import annotations
 
@@ -354,8 +354,8 @@ def seeded(seed: int) -> Iterator[None]:
         random.setstate(state)
 
 
-# --- timeline ---------------------------------------------------------------------------------------------------------
-# Render the timeline of a scene as text or SVG, with a column for each client and disk.
+# --- rendering the timeline -------------------------------------------------------------------------------------------
+# The timeline is text or SVG, with a column for each client and disk.
 
 TOLD = {"power": "POWER LOST", "dies": "DIES", "full": "FULL", "sick": "SICK", "room": "has room", "well": "is well"}
 LANE, ROW = 150, 24

@@ -27,9 +27,7 @@ from .invariants import Image, Marks, Quorum, Trial, Value, as_if_whole
 from .operations import Operation
 from .snapshot import Rewind
 
-# --- by_hand ----------------------------------------------------------------------------------------------------------
-# Drive a graph synchronously, without an event loop.
-#
+# --- driving a graph without an event loop ----------------------------------------------------------------------------
 # If the leaves reply immediately, a fop is a plain function call, so thousands of schedules run in seconds. No other
 # module of the kit steps coroutines manually.
 
@@ -183,7 +181,7 @@ def opened_by_hand(top: Translator, seams: Seams | None = None) -> Iterator[Grap
         close_by_hand(graph)
 
 
-# --- bench (main) -----------------------------------------------------------------------------------------------------
+# --- bricks and clients -----------------------------------------------------------------------------------------------
 
 Replicate = Callable[[Sequence[Translator]], Translator]
 """A factory that creates the replicator under test over the given children."""

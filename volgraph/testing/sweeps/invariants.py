@@ -355,8 +355,8 @@ def broken_by(trial: Trial, invariants: Collection[str] = tuple(INVARIANTS)) -> 
     return [(name, wrong) for name in invariants for wrong in INVARIANTS[name](trial)]
 
 
-# --- meanings ---------------------------------------------------------------------------------------------------------
-# Descriptions of the replication invariants, keyed by the ids used in reports, planted bugs and tests.
+# --- descriptions of the invariants -----------------------------------------------------------------------------------
+# The keys are the ids used in reports, planted bugs and tests.
 
 MEANINGS = {
     "I01": "an acked change is in every later successful read, as long as a quorum of those that took it is whole",
@@ -391,7 +391,7 @@ def explained(ids: Iterable[str]) -> list[str]:
     return [f"{each} means: {MEANINGS[each]}" for each in sorted(set(ids))]
 
 
-# --- without_bytes ----------------------------------------------------------------------------------------------------
+# --- per-file arbiters ------------------------------------------------------------------------------------------------
 # Present per-file arbiters as if they held the file's data, so that the invariants treat them like other replicas.
 #
 # A replica is presented this way only if it is empty and every replica of the file marks it as an arbiter. A replica

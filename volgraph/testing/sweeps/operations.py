@@ -1,6 +1,6 @@
-"""The `Operation` type, and the changes to file contents that a sweep can run.
+"""The `Operation` type, and the changes to file contents and directory entries that a sweep can run.
 
-Each operation has a setup step and a way to observe its result. Changes to directory entries are defined separately.
+Each operation has a setup step and a way to observe its result.
 """
 
 from __future__ import annotations
@@ -101,7 +101,7 @@ async def contents(top: Translator) -> Value:
     return bytes((await top.readv(CALL, Fd(found.iatt.gfid), 4096, 0)).data)
 
 
-# --- changes -------------------------------------------------------------------------------------------------------
+# --- changes to file contents -----------------------------------------------------------------------------------------
 
 
 async def write(top: Translator, fd: Fd) -> object:
@@ -231,8 +231,7 @@ CHANGES_OF_CONTENTS = (
 )
 
 
-# --- operations_names -------------------------------------------------------------------------------------------------
-# The changes to directory entries that a sweep can run.
+# --- changes to directory entries -------------------------------------------------------------------------------------
 
 HERE, THERE, MOVED, REPLACED = (Gfid(bytes([number]) * 16) for number in range(2, 6))
 SECOND_NAME = Loc(parent=ROOT_GFID, name=b"second")

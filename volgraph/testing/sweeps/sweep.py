@@ -38,8 +38,8 @@ from .injection import (
 from .invariants import INVARIANTS, Majority, Quorum, Trial, any_child, broken_by, explained, intersecting, quorums
 from .operations import WRITEV, Operation
 
-# --- schedules --------------------------------------------------------------------------------------------------------
-# Fault schedules, which decide what a run does at each choice point: exhaustively, at random, or as given.
+# --- fault schedules --------------------------------------------------------------------------------------------------
+# A schedule decides what a run does at each choice point: exhaustively, at random, or as given.
 
 C = TypeVar("C")
 
@@ -140,7 +140,7 @@ class Given:
         return chosen  # type: ignore[return-value]
 
 
-# --- sweep (main) -----------------------------------------------------------------------------------------------------
+# --- running a sweep --------------------------------------------------------------------------------------------------
 
 FATES = (OK, REQUEST_LOST, REPLY_LOST, failing(errno.EIO))
 CHANGE = (Phase.LOCK, Phase.PRE_OP, Phase.OP, Phase.FSYNC, Phase.POST_OP, Phase.UNLOCK)

@@ -1,1 +1,18 @@
-"""Self-heal: finding replicas that differ and bringing them back in sync."""
+"""Self-heal: finding replicas that differ and bringing them back in sync.
+
+- `daemon`: finds the objects that need healing, queues them and runs the heals.
+- `inode`: the heal of one object, which calls `data` and `entry`.
+- `data`: data and metadata heal.
+- `entry`: entry heal of a directory. `entry_actions` has its operations on one replica.
+- `renames`: out-of-band renames, rename cycles, and cleanup after moves and removals.
+- `batch`: batch heal and creation of small files.
+- `context`: the state of a heal, and its primitives for inspecting, locking and blaming.
+- `compare`: comparison of contents and attributes.
+- `conflict_copies`: saving a losing version under another name.
+- `resync`: the full heal after a power loss, and nested split-brain.
+- `replica_count`: per-file replica counts and arbiters.
+- `pending`: the backlog that `status` reports.
+- `throttle`: rate limiting, progress and pipelining.
+
+The rules that decide between differing replicas are in the package `reconcile`.
+"""

@@ -1,25 +1,17 @@
-"""Batch heal of small files.
+"""Batch heal of small files: updating stale copies and creating missing ones.
 
 Healing one file takes dozens of fops, most of which wait for the disk or the network. In a batch, each step is sent for
-many files before any reply is awaited, and one sync covers them all:
+many files before any reply is awaited, and one sync covers them all. There are three procedures, each with its own
+numbered steps:
 
-1. Lock the files against other healers. Skip any that is busy.
-2. Flag each copy that will be overwritten as partial, and sync the flag. A new file has had the flag since its
-   creation, and only a brick that stores counters separately from its files syncs it. Skip any file that was edited out
-   of band.
-3. Lock the files against clients too.
-4. Inspect all copies. Skip any file that is not a simple case (see `need_of`).
-5. Journal the sinks as heal targets, so that a killed heal leaves nothing that looks like an out-of-band edit. The
-   sinks are already blamed.
-6. Write the data and the attributes.
-7. Let clients change the files again. Other healers stay locked out.
-8. When the batch is full or has taken `BATCH_SECONDS`, sync what was written.
-9. Clear the counters read in step 4, and sync again.
+- `Batch` updates existing copies.
+- `MissingFiles` creates missing copies together with their contents.
+- `DiskToDisk` does the same directly between the local disks of this process.
 
-A client may change a file between steps 7 and 9. A change that a copy misses then adds to its blame, and so stays
-pending.
+All three flag a copy as partial until its data is synced. Clients may change a file again before that sync, so only the
+counters that were read earlier are cleared. A change that a copy misses meanwhile adds to its blame, and stays pending.
 
-A file that is skipped or hits an error is healed individually afterwards.
+Only simple cases are batched. A file that is skipped or hits an error is healed individually afterwards.
 """
 
 from __future__ import annotations
@@ -98,10 +90,8 @@ from .context import HealedFile, Healing, Run, lacking
 from .data import PROGRAM_BITS, wrote_all
 from .renames import name_it_lacks
 
-# --- simple_files -----------------------------------------------------------------------------------------------------
-# Selection of the files that can be healed in batches, and of what each needs.
-#
-# These are small files of which some copies have missed changes and the others none. Everything else goes through
+# --- selecting files --------------------------------------------------------------------------------------------------
+# A batch takes small files of which some copies have missed changes and the others none. Everything else goes through
 # `heal_object`, including in-doubt changes, mutual blame, file capabilities and holes.
 
 BYTES_MAX = 64 << 10
@@ -224,7 +214,19 @@ def may_have_holes(iatt: Iatt, data: Buffer) -> bool:
     return iatt.blocks * 512 < iatt.size and any(not any(data[at : at + PAGE]) for at in range(0, len(data), PAGE))
 
 
-# --- small_files (main) -----------------------------------------------------------------------------------------------
+# --- updating existing copies -----------------------------------------------------------------------------------------
+# 1. Lock the files against other healers. Skip any that is busy.
+# 2. Flag each copy that will be overwritten as partial, and sync the flag. A new file has had the flag since its
+#    creation, and only a brick that stores counters separately from its files syncs it. Skip any file that was edited
+#    out of band.
+# 3. Lock the files against clients too.
+# 4. Inspect all copies. Skip any file that is not a simple case (see `need_of`).
+# 5. Journal the sinks as heal targets, so that a killed heal leaves nothing that looks like an out-of-band edit. The
+#    sinks are already blamed.
+# 6. Write the data and the attributes.
+# 7. Let clients change the files again. Other healers stay locked out.
+# 8. When the batch is full or has taken `BATCH_SECONDS`, sync what was written.
+# 9. Clear the counters read in step 4, and sync again.
 
 ADD = XattropKind.ADD_ARRAY
 AT_ONCE = 32
@@ -592,9 +594,7 @@ class Batch:
         await given(self.afr, answers)
 
 
-# --- missing_files ----------------------------------------------------------------------------------------------------
-# Batch creation of missing small files together with their contents.
-#
+# --- creating missing copies ------------------------------------------------------------------------------------------
 # A heal normally creates an object empty and fills it later. That takes twenty fops for a small file, and most files
 # that a new disk lacks are small. So they are created complete, in batches, while their directory is healed:
 #
@@ -713,13 +713,13 @@ class MissingFiles(Batch):
             to.wind(self._nodes([child]), Translator.mknod, making, place, source.mode, 0, 0)
 
 
-# --- disk_to_disk -----------------------------------------------------------------------------------------------------
-# Direct brick-to-brick copy of missing small files, used when all replicas are local disks of this process.
+# --- direct brick-to-brick copy ---------------------------------------------------------------------------------------
+# Missing small files are copied directly when all replicas are local disks of this process:
 #
 # 1. Read a file and build its new copies within one step of the event loop, so that no lock against clients is needed.
 #    The new copies have no name yet and are flagged as partial. Lock the file against other healers.
-# 2. A brick that stores counters separately from its files syncs them. Otherwise a power loss could keep a name and lose
-#    the flag.
+# 2. A brick that stores counters separately from its files syncs them. Otherwise a power loss could keep a name and
+#    lose the flag.
 # 3. Give the copies their names.
 # 4. Sync them, once per batch. Then clear the counters that were read and the flag of step 1, and sync again.
 #

@@ -1,4 +1,8 @@
-"""Comparison of the copies of one object: file contents, symlink targets, device numbers and xattrs."""
+"""Comparison of the copies of one object: file contents, symlink targets, device numbers and xattrs.
+
+Two kinds of difference need no decision by the operator: a copy that cannot be read is rewritten, and a copy that only
+lacks translator xattrs receives them.
+"""
 
 from __future__ import annotations
 
@@ -111,7 +115,7 @@ def _split_by(values: Mapping[int, object], group: frozenset[int]) -> Sequence[f
     ]
 
 
-# --- attributes ------------------------------------------------------------------------------------------------------
+# --- attributes -------------------------------------------------------------------------------------------------------
 
 
 def device(iatt: Iatt) -> int:
@@ -169,7 +173,7 @@ def xattrs_to_share(keys: Keys, one: Xdata, two: Xdata) -> tuple[dict[str, bytes
 
 
 def without_dirty_flags(xattrs: Mapping[str, bytes]) -> dict[str, bytes]:
-    """Drop the dirty flags of mirrors above, which may differ between good replicas (see `changes.counters`)."""
+    """Drop the dirty flags of mirrors above, which may differ between good replicas (see `txn.inode_write`)."""
     return {name: value for name, value in xattrs.items() if not is_dirty_key(name)}
 
 
@@ -186,11 +190,9 @@ def _siblings(key: str, one: Mapping[str, bytes], two: Mapping[str, bytes]) -> b
     return first is not None and second is not None and first.own != second.own and first.everyone == second.everyone
 
 
-# --- unreadable -------------------------------------------------------------------------------------------------------
-# Replicas of a file that cannot be read to the end, such as after a bad sector or a failed authentication.
-#
-# Such a replica is blamed, and rewritten from one that can be read completely. EBADMSG and EUCLEAN count from any
-# child, EIO only from a local disk.
+# --- unreadable copies ------------------------------------------------------------------------------------------------
+# A copy may be unreadable after a bad sector or a failed authentication. It is blamed, and rewritten from one that can
+# be read to the end. EBADMSG and EUCLEAN count from any child, EIO only from a local disk.
 
 CANNOT_READ = frozenset((errno.EIO, *DAMAGED))
 
@@ -221,11 +223,10 @@ def is_disk(healing: Healing, child: int) -> bool:
     return not any(node.remote or isinstance(node, ReplicaSet) for node in children_first(healing.afr.children[child]))
 
 
-# --- notes ------------------------------------------------------------------------------------------------------------
-# Healing of translator xattrs ("notes"): the bookkeeping that translators store on an object.
-#
-# No user has set them, and no operator could tell which copy is right, so a copy that merely lacks some receives them.
-# For example, a disk that was added after another replica was removed has no counters for that replica.
+# --- translator xattrs ------------------------------------------------------------------------------------------------
+# Translator xattrs are the bookkeeping that translators store on an object. No user has set them, and no operator could
+# tell which copy is right, so a copy that merely lacks some receives them. For example, a disk that was added after
+# another replica was removed has no counters for that replica.
 
 ENTRIES_PER_CALL = 200
 NOTES = ("trusted.afr.", "trusted.volgraph.disk", *KEPT_FROM_ABOVE)

@@ -3,6 +3,8 @@
 A conflict copy is an ordinary file and is replicated like any other. For example, `report.conflict-b-2025-12-31.odt`
 appears next to `report.odt`. The extension is kept because applications identify files by it. A part file of a table is
 named so that the table's readers skip it (see `version_of`).
+
+Each replica's root stores a list of the conflict copies, so that `status` can report them without walking the volume.
 """
 
 from __future__ import annotations
@@ -31,9 +33,7 @@ from ..replica_set import ReplicaSet
 from .compare import BLOCK_BYTES, PATH_MAX, own_xattrs
 from .context import Healing
 
-# --- versions ---------------------------------------------------------------------------------------------------------
-# The list of conflict copies, which lets `status` report each remaining one without walking the volume.
-#
+# --- the list of conflict copies --------------------------------------------------------------------------------------
 # The list is stored on the root of each replica. A conflict copy is added before it gets its name, so that no crash
 # leaves one unlisted. Every heal that comes across it adds it again, so that a new disk gets the list too. Any client
 # may remove a conflict copy without updating the list, so readers check which of the names still exist.
@@ -128,7 +128,7 @@ async def _count_on(afr: ReplicaSet, child: Translator, place: Place) -> int:
     return 1
 
 
-# --- on-disk format of an item: directory gfid, name length, name ----------------------------------------------------
+# --- on-disk format of an item: directory gfid, name length, name -----------------------------------------------------
 
 
 def _packed(places: Iterable[Place]) -> bytes:
@@ -160,7 +160,7 @@ def _unpacked(raw: bytes) -> list[Place]:
     return found
 
 
-# --- keeping (main) ---------------------------------------------------------------------------------------------------
+# --- saving conflict copies -------------------------------------------------------------------------------------------
 
 CAPABILITY = "security.capability"
 """The xattr that holds file capabilities. Every write and every change of owner removes it."""
@@ -332,11 +332,10 @@ async def _is_taken(healing: Healing, at: Loc) -> bool:
     return False
 
 
-# --- cut_files --------------------------------------------------------------------------------------------------------
-# Detection of files that a `features/shard` above has split into blocks.
-#
-# Only the first block is stored at the file's name. The others are named after its gfid and may be stored in other
-# afrs. A duplicate with a new gfid would therefore have only the first block, yet look like a complete file.
+# --- sharded files ----------------------------------------------------------------------------------------------------
+# A `features/shard` above splits a file into blocks, and only the first is stored at the file's name. The others are
+# named after its gfid and may be stored in other afrs. A duplicate with a new gfid would therefore have only the first
+# block, yet look like a complete file.
 
 CANNOT_BE_KEPT = (
     "it is cut into blocks, so the version that loses cannot be kept beside: save its first block with cp --copy, and"

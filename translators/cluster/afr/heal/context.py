@@ -1,4 +1,6 @@
-"""The primitives for healing one object: inspecting its copies, locking, blaming and clearing counters.
+"""The state of a heal, and its primitives: inspecting copies, locking, blaming and clearing counters.
+
+`Healing` is the heal of one object. `Run` is the state that the heals of several objects share.
 
 A heal waits for an offline child, because that child may have newer changes. The exception is when every change was
 seen by a majority and a majority is online. The online replicas are then healed, and what the others have missed is
@@ -53,11 +55,9 @@ from ..report import DAMAGED_ON, Conflict, NameChange, NamedPath
 from ..scan import Whereabouts
 from .throttle import AtWork, Pace
 
-# --- counted_edits ----------------------------------------------------------------------------------------------------
-# The limit on the number of out-of-band edits that a heal propagates.
-#
-# A large number of edits on one disk suggests a restored backup, a faulty process or ransomware, so the operator
-# decides.
+# --- limit on out-of-band edits ---------------------------------------------------------------------------------------
+# A heal propagates only a limited number of out-of-band edits. A large number on one disk suggests a restored backup, a
+# faulty process or ransomware, so the operator decides.
 
 MANY = 100
 """Up to this many edits are always accepted."""
@@ -87,7 +87,7 @@ class CountedEdits:
         return bool(self.files & set(self.too_many_before)) or len(self.files) + followed > MANY
 
 
-# --- healing (main) ---------------------------------------------------------------------------------------------------
+# --- heal state and primitives ----------------------------------------------------------------------------------------
 
 R = TypeVar("R")
 P = ParamSpec("P")
@@ -323,7 +323,7 @@ class Healing:
     def chosen(self, versions: Mapping[int, Iatt], groups: Sequence[frozenset[int]]) -> frozenset[int]:
         """Return the copies that the policy chooses. Raises Undecided if there is no policy or it cannot decide.
 
-        If no version is on a quorum of replicas, an offline child took part in a change. Then only the operator may
+        If no version is on a quorum of replicas, an offline child was involved in a change. Then only the operator may
         choose, since the configured policy would pick an old version for all readers.
         """
         if self.away and not self.resolving and not any(map(self.afr.copies.quorum.met, groups)):

@@ -1,6 +1,7 @@
-"""The self-heal daemon: it finds the objects that need healing and heals them.
+"""The self-heal daemon: it finds the objects that need healing, queues them and heals them.
 
-Candidates come from the heal indices of the bricks, or from a walk of the whole tree.
+Candidates come from the heal indices of the bricks, or from a walk of the whole tree. One heal may enable another, so
+the daemon makes several passes. An unexpected exception fails only the heal in which it occurs.
 """
 
 from __future__ import annotations
@@ -84,12 +85,10 @@ from .replica_count import NumberOfCopies, give_up_unfinished, remove_surplus, w
 from .resync import after_full_heal, before_full_heal
 from .throttle import AtWork, Overlapping, Pace
 
-# --- faults -----------------------------------------------------------------------------------------------------------
-# Containment of unexpected exceptions in the healer.
-#
-# Such an exception concerns one object or one step. It must not terminate the process that has the volume open: a mount
-# would disappear, and later writes would land on the file system below it. So it becomes an error of that heal, with a
-# one-line message for the operator and the traceback in the log.
+# --- containing unexpected exceptions ---------------------------------------------------------------------------------
+# An unexpected exception concerns one object or one step. It must not terminate the process that has the volume open: a
+# mount would disappear, and later writes would land on the file system below it. So it becomes an error of that heal,
+# with a one-line message for the operator and the traceback in the log.
 
 log = logging.getLogger("volgraph.afr")
 
@@ -125,9 +124,7 @@ class Faults:
             raise OSError(errno.EIO, self.tell(fault, what)) from fault
 
 
-# --- turns ------------------------------------------------------------------------------------------------------------
-# The heal queue, which orders the objects of one heal.
-#
+# --- heal queue -------------------------------------------------------------------------------------------------------
 # Directories come first, because a replica may lack them and everything in them. Small files come last, in batches. An
 # object is not queued twice.
 
@@ -213,7 +210,7 @@ class Turns:
         self.alone.update(dict.fromkeys(asked))
 
 
-# --- crawl (main) -----------------------------------------------------------------------------------------------------
+# --- the daemon -------------------------------------------------------------------------------------------------------
 
 R = TypeVar("R")
 

@@ -1,4 +1,8 @@
-"""Data and metadata self-heal of a single object."""
+"""Data and metadata self-heal of a single object.
+
+A sink is flagged as partial before its first byte changes. Out-of-band edits of a sink are saved as conflict copies
+before they are overwritten. As far as possible, a file is healed completely or not at all.
+"""
 
 from __future__ import annotations
 
@@ -69,9 +73,7 @@ from .conflict_copies import CANNOT_BE_KEPT, CAPABILITY, has_more_blocks, keep_b
 from .context import AfterOthers, Healing, NotNow
 from .renames import require_same_name
 
-# --- unbroken ---------------------------------------------------------------------------------------------------------
-# Shielded heals: as far as possible, a file is healed completely or not at all.
-#
+# --- shielding a heal from interruption -------------------------------------------------------------------------------
 # While a copy is being overwritten it is neither the old version nor the new one. If the heal stops there and the good
 # disk is lost, no disk has a complete version. Only a power loss, a killed process or a lost disk may cause that, not a
 # `volgraph ls` that starts to heal a 50 GB file:
@@ -129,7 +131,7 @@ async def to_its_end(afr: ReplicaSet, heal: Coroutine[Any, Any, R], seconds_left
     return ended.result()
 
 
-# --- contents (main) --------------------------------------------------------------------------------------------------
+# --- data and metadata heal -------------------------------------------------------------------------------------------
 
 P = ParamSpec("P")
 

@@ -1,7 +1,8 @@
 """Entry self-heal: bringing the entries of a directory in sync.
 
-First each name is decided separately (see `Judge`). Then objects that are in the way are moved or removed, and missing
-ones are put in place.
+Objects that were created out of band are first assigned a gfid (see `Adoption`). Each name is then decided separately
+(see `Judge`). Finally, objects that are in the way are moved or removed, and missing ones are put in place (see
+`Places`). A damaged object counts neither as a version nor as a deletion.
 """
 
 from __future__ import annotations
@@ -52,18 +53,17 @@ from .replica_count import nobody_has_bytes
 if TYPE_CHECKING:
     from .batch import DiskToDisk
 
-# --- damage -----------------------------------------------------------------------------------------------------------
-# Handling of objects that a replica's file system reports as damaged.
+# --- damaged objects --------------------------------------------------------------------------------------------------
+# A file system refuses every call on an object that it reports as damaged, even removal or replacement, until the
+# operator runs fsck. The result of that is unpredictable: the intact object, an older state, a part of it, or nothing.
+# So:
 #
-# The file system refuses every call on such an object, even removal or replacement, until the operator runs fsck. The
-# result of that is unpredictable: the intact object, an older state, a part of it, or nothing. So a damaged copy counts
-# neither as a version nor as a deletion:
-#
-# - No other copy changes because of it, and nothing is removed at its name.
+# - No other copy changes because of a damaged copy, and nothing is removed at its name.
 # - The other replicas blame it for both the object and its directory entry, so the heal after the repair checks and
-#   copies both. If it then holds something other than what the others had, that is saved as a conflict copy. A copy that
-#   may be the newest is blamed only for the entry (see `may_be_newer`).
-# - It does not keep other objects from being healed, and the rest of the disk may serve alone (see `lacks_only_damaged`).
+#   copies both. If it then holds something other than what the others had, that is saved as a conflict copy. A copy
+#   that may be the newest is blamed only for the entry (see `may_be_newer`).
+# - It does not keep other objects from being healed, and the rest of the disk may serve alone (see
+#   `lacks_only_damaged`).
 
 
 async def note_damage(healing: Healing) -> None:
@@ -118,7 +118,7 @@ async def blame_for_names(healing: Healing, damaged: Mapping[bytes, Collection[i
     return True
 
 
-# --- nameless ---------------------------------------------------------------------------------------------------------
+# --- adopting objects without a gfid ----------------------------------------------------------------------------------
 # Adoption of objects that were created on a replica out of band, and so have no gfid.
 #
 # Each is assigned a gfid when its directory is healed, and is an ordinary object from then on. Objects at the same name
@@ -319,7 +319,7 @@ class Adoption:
         return None
 
 
-# --- names (main) -----------------------------------------------------------------------------------------------------
+# --- healing a directory ----------------------------------------------------------------------------------------------
 
 log = logging.getLogger("volgraph.afr")
 
@@ -891,7 +891,7 @@ def _text(name: bytes) -> str:
     return name.decode(errors="replace")
 
 
-# --- half_made --------------------------------------------------------------------------------------------------------
+# --- in-doubt entry operations ----------------------------------------------------------------------------------------
 # Settling of in-doubt entry operations, which reached only some replicas, before a caller builds on them.
 #
 # A client that dies during a rename leaves the object at the old name on some replicas and at the new name on others. A

@@ -144,7 +144,7 @@ async def take_back_marks(healing: Healing, kind: Kind) -> None:
                 await healing.add(witness, healing.loc, values)
 
 
-# --- left_files -------------------------------------------------------------------------------------------------------
+# --- files moved out of their bricks ----------------------------------------------------------------------------------
 # Cleanup after files that were moved, out of band, out of the only bricks that had them.
 #
 # Their counters say that other replicas lack them, but no directory entry refers to them, so their heal would stay

@@ -1,4 +1,7 @@
-"""Heal backlog statistics. Objects are counted, not listed, so `status` is fast even with a million pending."""
+"""The heal backlog that `status` reports: pending objects, split-brains and damaged paths.
+
+Objects are counted, not listed, so `status` is fast even with a million pending.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,7 @@ from ..replica_set import ReplicaSet
 from ..scan import path_of_directory
 from .context import lacking
 
-# --- missing_by_damage ------------------------------------------------------------------------------------------------
+# --- replicas that are stale only in damaged objects ------------------------------------------------------------------
 # Detection of replicas that are stale only in objects which their file system reports as damaged.
 #
 # The other replicas blame such a replica until its disk is repaired, and a blamed replica may not serve alone because
@@ -128,7 +131,7 @@ async def damaged_names(afr: ReplicaSet, directories: Sequence[Gfid]) -> dict[st
     return found
 
 
-# --- waiting (main) ---------------------------------------------------------------------------------------------------
+# --- backlog statistics -----------------------------------------------------------------------------------------------
 
 ASKED_AT_ONCE = 128
 LOCKED_MAX = 32

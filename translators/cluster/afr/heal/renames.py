@@ -1,8 +1,9 @@
-"""Detection of files that were renamed out of band on an offline replica, and since written through the volume.
+"""Special cases of healing renames and removals.
 
-They are two files now: `mv x x.old` is a common way to make a backup. But both have the same gfid, and no counter shows
-the rename. So before overwriting an old version on a local disk, the heal checks that it still has the name that the
-file has on a source. If not, the directory is healed first, which gives one of the two a new gfid.
+- A file that was renamed out of band on an offline replica is not overwritten, but becomes a separate file.
+- Directories that wait for each other in a rename cycle are placed by one leader replica.
+- Counters for missed moves, and the journals of removed directories, are cleared only when no replica needs them.
+- An object that was renamed and then replaced at its old name loses nothing to changes meant for that name.
 """
 
 from __future__ import annotations
@@ -37,6 +38,12 @@ from ..read.inspection import ABSENT, copies_of, look, look_for_moves, moved_cop
 from ..replica_set import ReplicaSet
 from ..scan import MISSED, index_of, stands
 from .context import AfterOthers, Healing, Run
+
+# --- out-of-band renames ----------------------------------------------------------------------------------------------
+# A file that was renamed out of band on an offline replica, and since written through the volume, is two files now:
+# `mv x x.old` is a common way to make a backup. But both have the same gfid, and no counter shows the rename. So before
+# overwriting an old version on a local disk, the heal checks that it still has the name that the file has on a source.
+# If not, the directory is healed first, which gives one of the two a new gfid.
 
 
 async def name_it_lacks(healing: Healing, source: int, sinks: Collection[int]) -> Loc | None:
@@ -126,7 +133,7 @@ def _is_local(child: Translator) -> bool:
     return not any(node.remote for node in children_first(child))
 
 
-# --- deadlocks --------------------------------------------------------------------------------------------------------
+# --- rename cycles ----------------------------------------------------------------------------------------------------
 # Tie-break for rename cycles, in which directories wait for each other to be healed.
 #
 # The change journal records what the volume changed at each name. If two replicas were used separately, their journals
@@ -220,11 +227,10 @@ def _ranked(afr: ReplicaSet, run: Run, objects: dict[Gfid, dict[int, Iatt]]) -> 
     return sorted(range(len(afr.children)), key=merit, reverse=True)
 
 
-# --- marks_of_moves ---------------------------------------------------------------------------------------------------
-# Clearing of the counters that blame a replica for a missed move between directories.
-#
-# These counters are on the moved object, and nothing records which directories were involved. So they stay until every
-# other object with counters is healed, which includes both directories.
+# --- counters for missed moves ----------------------------------------------------------------------------------------
+# The counters that blame a replica for a missed move between directories are on the moved object, and nothing records
+# which directories were involved. So they stay until every other object with counters is healed, which includes both
+# directories.
 
 
 def speaks_of_moves(healing: Healing) -> bool:
@@ -272,7 +278,7 @@ async def _take_back(afr: ReplicaSet, call: Call, gfid: Gfid, child: int, record
             raise
 
 
-# --- removed_directories ----------------------------------------------------------------------------------------------
+# --- journals of removed directories ----------------------------------------------------------------------------------
 # Cleanup of the change journals of directories that the volume has removed and no replica has any more.
 #
 # A directory's journal outlives it, so that a returning replica loses exactly the entries whose removal it missed, and
@@ -334,7 +340,7 @@ async def _is_anywhere(healing: Healing, gfid: Gfid) -> bool:
     return any(outcome.errno not in ABSENT for outcome in outcomes.values())
 
 
-# --- archives ---------------------------------------------------------------------------------------------------------
+# --- archives: renamed and replaced objects ---------------------------------------------------------------------------
 # Protection of archives: objects that were renamed on one replica and replaced at their old name.
 #
 # Meanwhile another replica was used alone and still had the object at the old name. Changes made there were meant for

@@ -1,5 +1,7 @@
 """Enforcement of the per-file replica count that `option replicate` sets.
 
+The replicas beyond that count are the file's arbiters: they are meant to hold none of its data.
+
 A file gains copies as soon as it is renamed to a name that requires them. All files are checked by a heal that the
 operator requests, if the option or the children have changed since the last one, or if it is a scrub:
 
@@ -30,11 +32,9 @@ from ..reconcile.inode import contents_seem_alike
 from ..replica_set import ReplicaSet
 from .context import Healing, NotNow
 
-# --- stand_ins --------------------------------------------------------------------------------------------------------
-# Agreement on the per-file arbiters: the replicas that are meant to hold none of a file's data.
-#
-# Every copy must record the same set. They may disagree if a replica was offline when the set changed, or if a process
-# died while changing it.
+# --- agreeing on the arbiters -----------------------------------------------------------------------------------------
+# Every copy must record the same set of arbiters. Copies may disagree if a replica was offline when the set changed, or
+# if a process died while changing it.
 
 
 async def agree_on_stand_ins(healing: Healing) -> None:
@@ -103,7 +103,7 @@ async def nobody_has_bytes(healing: Healing, gfid: Gfid) -> bool:
     return having.keys() <= stand_ins(having)
 
 
-# --- number_of_copies (main) ------------------------------------------------------------------------------------------
+# --- adding and removing copies ---------------------------------------------------------------------------------------
 
 CHANGING = b"changing"
 

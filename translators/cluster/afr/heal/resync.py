@@ -1,11 +1,13 @@
-"""The full heal after a power loss, which leaves children unclean (see `Suspects`).
+"""The full heal after a power loss, and the heal of a split-brain in an inner afr.
+
+A power loss leaves children unclean (see `Suspects`):
 
 1. If some children are unclean, they are rebuilt: everything is copied to them.
 2. If all are unclean, each has kept only part of what was not fsynced, and may have lost counters. Copies may then
    differ without any counter, so the last change is in doubt. Such objects are first flagged as dirty, and then healed
    like any in-doubt change.
 
-Once nothing remains to heal, the unclean children are told that they are trusted again.
+Once nothing remains to heal, the unclean children are marked as trusted again.
 """
 
 from __future__ import annotations
@@ -120,7 +122,7 @@ async def _trust(afr: ReplicaSet, child: int) -> None:
     afr.suspects.learn(child, False)
 
 
-# --- all replicas are unclean ----------------------------------------------------------------------------------------
+# --- all replicas are unclean -----------------------------------------------------------------------------------------
 
 
 async def mark_what_differs(afr: ReplicaSet) -> None:
@@ -228,7 +230,7 @@ async def _mark_outcome_unknown(
         afr.copies.ask_again(gfid)
 
 
-# --- below ------------------------------------------------------------------------------------------------------------
+# --- nested split-brain -----------------------------------------------------------------------------------------------
 # Nested split-brain: healing a split-brain in an inner afr from the afr above it.
 #
 # The replicas below one child, the *torn* child, blame each other, while another child has missed nothing. All replicas
@@ -244,8 +246,8 @@ async def _mark_outcome_unknown(
 #
 # - A replica below the torn child also blames the other child. Then no child is known to be good.
 # - A replica below the torn child is offline. It may blame the other child.
-# - The split-brain concerns directory entries. An entry that only one replica has may be the last link to a file that no
-#   other child has.
+# - The split-brain concerns directory entries. An entry that only one replica has may be the last link to a file that
+#   no other child has.
 
 HEALED_FROM_ABOVE = (Kind.METADATA, Kind.DATA)
 """Metadata comes first, because a file in metadata split-brain cannot be written."""

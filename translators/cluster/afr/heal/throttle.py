@@ -1,4 +1,7 @@
-"""Heal throttling, which keeps a heal from starving the clients of the same disks."""
+"""Throttling, progress reporting and pipelining of heals.
+
+The throttle (`Pace`) keeps a heal from starving the clients of the same disks.
+"""
 
 from __future__ import annotations
 
@@ -98,8 +101,7 @@ class Pace:
         return min((now - self._paused) * CALLERS_SHARE, GIVES_WAY_SECONDS)
 
 
-# --- at_work ----------------------------------------------------------------------------------------------------------
-# Progress reporting for the running heal.
+# --- progress reporting -----------------------------------------------------------------------------------------------
 
 SECONDS_MIN = 2.0
 """Minimum running time before the remaining time is estimated."""
@@ -152,11 +154,10 @@ class AtWork:
         return took * (self.total - done) / done if took >= SECONDS_MIN and done else None
 
 
-# --- overlapping ------------------------------------------------------------------------------------------------------
-# Pipelining of heals: the next one starts while the previous one waits for the disks.
-#
-# A heal ends with syncs, and after the first of them it changes only the counters and attributes of its own object. So
-# directory entries change in the same order as if the heals ran sequentially.
+# --- pipelining -------------------------------------------------------------------------------------------------------
+# The next heal starts while the previous one waits for the disks. A heal ends with syncs, and after the first of them
+# it changes only the counters and attributes of its own object. So directory entries change in the same order as if the
+# heals ran sequentially.
 
 AT_ONCE = 16
 

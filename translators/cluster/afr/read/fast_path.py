@@ -1,4 +1,9 @@
-"""Synchronous stat by path, a fast path for objects whose copies are all good and agree."""
+"""Fast paths for stat and lookup, for objects whose copies are all good and agree.
+
+`glance` is a synchronous stat by path, `glances` a batched one, and `usual_answer` and `usual_absence` shorten a
+lookup. None of them decides between replicas: in any other case they decline, and the caller falls back to the full
+lookup.
+"""
 
 from __future__ import annotations
 
@@ -72,10 +77,9 @@ def _are_alike(iatts: Sequence[Iatt]) -> bool:
     return all(alike(iatts[0], other) for other in iatts[1:])
 
 
-# --- glances ----------------------------------------------------------------------------------------------------------
-# Batched stat by path, for replicas that other clients may also use.
-#
-# A path is answered only if all replicas agree and none has changelog counters.
+# --- batched stat by path ---------------------------------------------------------------------------------------------
+# This also works for replicas that other clients may use. A path is answered only if all replicas agree and none has
+# changelog counters.
 
 
 def takes_glances(afr: ReplicaSet) -> bool:
@@ -126,8 +130,7 @@ def _agreed(afr: ReplicaSet, everyone: frozenset[int], found: Sequence[Iatt | No
     return found[afr.choice.of(everyone, first.gfid)]
 
 
-# --- usual_answer -----------------------------------------------------------------------------------------------------
-# The lookup fast path, for the common case in which all replicas agree and there is nothing to decide.
+# --- lookup -----------------------------------------------------------------------------------------------------------
 
 NO_MARK = frozenset((None, ZEROS))
 """The values of a counter that was never set, or has been cleared."""

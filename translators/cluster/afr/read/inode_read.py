@@ -1,4 +1,8 @@
-"""Reading from one good copy, with failover to the next."""
+"""Reading from one good copy, with failover to the next.
+
+By default, any copy that is not blamed may be read, and the set of such copies is cached for a while. With
+`strict-reads`, once any client has read a change, no client reads an older version.
+"""
 
 from __future__ import annotations
 
@@ -18,19 +22,17 @@ from ..quorum import Quorum, certain
 from ..replica_set import ReplicaSet
 from .inspection import ABSENT, INSPECTIONS_MAX, inspect, readable_copies, readable_for
 
-# --- strict -----------------------------------------------------------------------------------------------------------
-# Strict reads: once any client has read a change, no client reads an older version.
-#
-# By default, any copy that is not blamed may be read, and the set of such copies is cached for a while. That allows two
-# anomalies that `strict-reads` rules out:
+# --- strict reads -----------------------------------------------------------------------------------------------------
+# `strict-reads` rules out two anomalies that the default allows:
 #
 # - A client reads a copy that has just missed another client's write.
 # - A failed write is visible, then disappears, and then is visible again.
 #
-# With `strict-reads`, each read first asks all children, and returns only what a quorum agrees on:
+# Each read first asks all children, and returns only what a quorum agrees on:
 #
 # - If the object is being changed, the read waits for the change to end.
-# - If a change has failed and left counters, the object is healed first. If that is impossible, the read fails with EIO.
+# - If a change has failed and left counters, the object is healed first. If that is impossible, the read fails with
+#   EIO.
 # - If the file changes before the copy is read, all children are asked again. If it keeps changing, it is read under a
 #   lock.
 # - A file that has lost its last name cannot be looked up. A caller that has it open reads it by the default rule.
@@ -143,7 +145,7 @@ async def _read_locked(afr: ReplicaSet, gfid: Gfid, is_dir: bool) -> AsyncIterat
             yield
 
 
-# --- reading (main) ---------------------------------------------------------------------------------------------------
+# --- reading with failover --------------------------------------------------------------------------------------------
 
 R = TypeVar("R")
 

@@ -1,4 +1,8 @@
-"""Inspection: reading the changelog counters of an object to determine which copies are good."""
+"""Inspection: reading the changelog counters of an object to determine which copies are good.
+
+Counters alone do not reveal every stale copy. A copy is also refused if a damaged one may be newer, or if it belongs to
+an open file whose unlink the replica missed.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +21,7 @@ from ..membership.state import Inspection
 from ..quorum import Copy, combined_error, conflict, stand_ins
 from ..replica_set import ReplicaSet
 
-# --- damaged_copies ---------------------------------------------------------------------------------------------------
+# --- damaged copies ---------------------------------------------------------------------------------------------------
 # Protection against stale reads when the newest copy is damaged, or is on an offline disk of a unify.
 #
 # The counters of a damaged copy cannot be read, but its brick's heal index still shows whether it blames any replica.
@@ -57,9 +61,7 @@ def _is_newest(afr: ReplicaSet, away: Remembered, copies: Mapping[int, Copy]) ->
     return all(away.is_newer_than(afr.copies.keys.pending[child], copy.iatt) for child, copy in copies.items())
 
 
-# --- removed_files ----------------------------------------------------------------------------------------------------
-# Open files that were unlinked while a replica was offline.
-#
+# --- open files that were unlinked while a replica was offline --------------------------------------------------------
 # A replica that missed the unlink still has the file under its name, and is the only one that finds it by gfid. It is
 # excluded nevertheless:
 #
@@ -93,7 +95,7 @@ async def left_with_a_name(afr: ReplicaSet, target: Loc | Fd) -> frozenset[int]:
     return state.missed_removal
 
 
-# --- inspecting (main) ------------------------------------------------------------------------------------------------
+# --- finding the good copies ------------------------------------------------------------------------------------------
 
 ABSENT = (errno.ENOENT, errno.ESTALE)
 """The errors with which a child reports that it has no such object."""

@@ -1,4 +1,8 @@
-"""Lookup by name, in which the good copies of the parent directory decide which object is there."""
+"""Lookup by name, in which the good copies of the parent directory decide which object is there.
+
+If they disagree, `reconcile.votes` determines whose replies count. A lookup also assigns a gfid to an object that has
+none, and detects changes that a dead client has abandoned.
+"""
 
 from __future__ import annotations
 
@@ -36,8 +40,8 @@ from .fast_path import usual_absence, usual_answer
 from .inode_read import certain_attributes, good_copies, may_be_undone
 from .inspection import copies_of, inspect, inspection_of, look, refuse_older, refuse_without_bytes, require_quorum
 
-# --- abandoned --------------------------------------------------------------------------------------------------------
-# Detection of dirty flags left by dead clients. A live client holds a lock while its flag is set.
+# --- abandoned changes ------------------------------------------------------------------------------------------------
+# A live client holds a lock while its dirty flag is set, so a flag without a lock was left by a dead client.
 
 
 async def is_abandoned(afr: ReplicaSet, gfid: Gfid, kind: Kind = Kind.ENTRY) -> bool:
@@ -73,8 +77,7 @@ def may_differ_on_absent_server(afr: ReplicaSet, directory: Gfid) -> bool:
     return state is not None and not state.in_doubt <= afr.copies.up
 
 
-# --- without_gfid -----------------------------------------------------------------------------------------------------
-# Assignment of a gfid to an object that a lookup finds without one.
+# --- assigning a missing gfid -----------------------------------------------------------------------------------------
 
 
 async def give_gfid(
@@ -154,7 +157,7 @@ async def _still_lacks_gfid(afr: ReplicaSet, loc: Loc, child: int) -> bool:
     return child in outcomes and outcomes[child].errno == errno.ENODATA
 
 
-# --- lookup (main) ----------------------------------------------------------------------------------------------------
+# --- lookup -----------------------------------------------------------------------------------------------------------
 
 T = TypeVar("T", Loc, Fd)
 
@@ -437,7 +440,7 @@ def _merged(
 ) -> LookedUp:
     """Complete one replica's reply with what a mirror above must know of all of them.
 
-    That is the highest dirty flag of the `good` replicas (see `changes.counters`), and drift only if all agree on it.
+    That is the highest dirty flag of the `good` replicas (see `txn.inode_write`), and drift only if all agree on it.
     """
     merged = highest(outcomes[child].reply.xdata for child in good)
     flags = {name: value for name, value in merged.items() if is_dirty_key(name) and not afr.copies.keys.owned(name)}
@@ -466,8 +469,8 @@ def _answer(afr: ReplicaSet, outcomes: dict[int, Outcome[LookedUp]], good: Colle
     return LookedUp(reply.iatt, reply.postparent, without_own(afr.copies.keys, xdata))
 
 
-# --- along_a_way ------------------------------------------------------------------------------------------------------
-# Path-checked lookup: resolving a whole path with one call to each replica.
+# --- path-checked lookup ----------------------------------------------------------------------------------------------
+# A whole path is resolved with one call to each replica.
 
 
 async def lookup_along(afr: ReplicaSet, call: Call, way: Way) -> LookedUp:

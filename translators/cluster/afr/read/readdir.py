@@ -3,6 +3,8 @@
 Other replicas may have more entries because files were added to one out of band, or because two existing directories
 were combined into a mirror. Those entries are listed from the start. But a stale replica may also have entries that the
 volume has removed. Those are in the change journal, and are not listed.
+
+A listing also serves to inspect the copies of its entries.
 """
 
 from __future__ import annotations
@@ -251,9 +253,7 @@ async def _exists(afr: ReplicaSet, call: Call, loc: Loc) -> bool:
     return True
 
 
-# --- listed_copies ----------------------------------------------------------------------------------------------------
-# Inspection of copies from a directory listing.
-#
+# --- inspecting copies from a listing ---------------------------------------------------------------------------------
 # One `readdirp` per child replaces a lookup per entry, which costs several times as much.
 
 

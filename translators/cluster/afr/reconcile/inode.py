@@ -6,6 +6,9 @@ Such copies differ after an out-of-band edit or disk corruption. The rules are:
 2. The other copies are prefixes of one copy: it is the source, since the others were still being copied. This does not
    apply if a shorter copy is on a shared replica, whose other clients may have truncated the file.
 3. Each copy has data that another lacks: a split-brain, which the operator resolves.
+
+The module also detects two cases in which existing counters mislead: they were restored from a backup, or the file was
+written out of band long after an in-doubt change.
 """
 
 from __future__ import annotations
@@ -44,7 +47,7 @@ from ..quorum import accusers, later_than_accusers, witnessed
 from ..report import difference
 from .policy import Undecided
 
-# --- edits ------------------------------------------------------------------------------------------------------------
+# --- propagating out-of-band edits ------------------------------------------------------------------------------------
 # Propagation of out-of-band edits: changes made directly on one disk, bypassing the volume.
 #
 # Each brick stores a baseline (`LAST_EQUAL_KEY`): the state of its copy when all copies were last known to be equal. A
@@ -241,7 +244,7 @@ async def access_that_counts(healing: Healing) -> frozenset[int] | None:
     return changed
 
 
-# --- examining (main) -------------------------------------------------------------------------------------------------
+# --- comparing contents and attributes --------------------------------------------------------------------------------
 
 PAUSE_SHARE = 0.2
 """The pause after each block, as a fraction of the time taken to read it."""
@@ -587,9 +590,7 @@ def _other_difference(healing: Healing, one: int, two: int) -> str:
     return difference_of_xattrs(healing.afr.copies.keys, first, healing.xattrs[one], second, healing.xattrs[two])
 
 
-# --- restored_marks ---------------------------------------------------------------------------------------------------
-# Detection of changelog counters that were restored from a backup along with their file.
-#
+# --- counters restored from a backup ----------------------------------------------------------------------------------
 # A backup taken while a replica was offline has files that blame that replica. If such a file is restored later, it
 # blames the replica again, although that was healed long ago and may have current data. The change journal is not
 # restored with a file, which distinguishes such counters from real ones.
@@ -617,11 +618,9 @@ async def doubt_restored_marks(healing: Healing, quick: bool = False) -> None:
             return
 
 
-# --- later_writes -----------------------------------------------------------------------------------------------------
-# Detection of out-of-band writes made long after an in-doubt change.
-#
-# After such a change a rule picks one copy, since no caller was told of a success. But the rule may discard only the
-# effects of that change. A user whose process was killed may well continue working on the files of one disk.
+# --- out-of-band writes long after an in-doubt change -----------------------------------------------------------------
+# After an in-doubt change a rule picks one copy, since no caller was told of a success. But the rule may discard only
+# the effects of that change. A user whose process was killed may well continue working on the files of one disk.
 #
 # Timestamps decide only whether a version is saved as a conflict copy, never which one wins. So a wrong clock loses
 # nothing that the rule would keep.

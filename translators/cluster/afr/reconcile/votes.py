@@ -1,4 +1,8 @@
-"""Voting in a lookup: which replicas decide the object at a name when they disagree."""
+"""Voting in a lookup: which replicas decide the object at a name when they disagree.
+
+A replica that missed a change of the name normally has no vote. The exception is a competing version, which is a
+split-brain. A disagreement proves something only if it is seen under the entry lock.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +23,7 @@ from ..read.inspection import ABSENT, inspect, look, look_for_moves, none_is_goo
 from ..replica_set import ReplicaSet
 from ..scan import MISSED, index_of
 
-# --- competing --------------------------------------------------------------------------------------------------------
+# --- competing versions -----------------------------------------------------------------------------------------------
 # Competing versions: two objects at one name, each written by the volume while the other replica was offline.
 #
 # A client replaced a file or directory on one replica, while on the other a client changed or also replaced it. Nothing
@@ -99,7 +103,7 @@ async def _blames_all(afr: ReplicaSet, child: int, gfid: Gfid, others: Collectio
     return all(pending[other][Kind.ENTRY if reply.iatt.is_dir else Kind.DATA] for other in others)
 
 
-# --- interrupted ------------------------------------------------------------------------------------------------------
+# --- interrupted replicas ---------------------------------------------------------------------------------------------
 # Interrupted replicas: servers that went offline during an entry operation and have missed later ones.
 #
 # If the client died during that operation, it is in no journal. The server may have executed a rename that the others
@@ -119,11 +123,9 @@ def seems_replaced(iatt: Iatt, stood: Stood | None) -> bool:
     return stood is not None and all(each.gfid not in (NULL_GFID, iatt.gfid) for each in stood.each)
 
 
-# --- sure_look --------------------------------------------------------------------------------------------------------
-# Locked lookup: looking a name up while no client can change it.
-#
+# --- locked lookup ----------------------------------------------------------------------------------------------------
 # If another client replaces the entry while a lookup is in flight, one replica returns the old object and another the
-# new one. Neither is wrong, so a difference proves something only if it is seen under the entry lock.
+# new one. Neither is wrong, so the lookup is repeated while no client can change the name.
 
 LOOKS_MAX = 16
 """Maximum number of attempts while other clients hold the lock. Readers do not block on it: its holder may hang."""
@@ -164,7 +166,7 @@ async def look_surely(
     return outcomes, False
 
 
-# --- votes (main) -----------------------------------------------------------------------------------------------------
+# --- counting votes ---------------------------------------------------------------------------------------------------
 
 
 async def votes_that_count(
@@ -416,11 +418,9 @@ def _was_written_alone(afr: ReplicaSet, child: int, outcomes: Mapping[int, Outco
     return all(record.pending[other][Kind.DATA] for other in others)
 
 
-# --- left_folders -----------------------------------------------------------------------------------------------------
-# Detection of directories that were moved out of one brick out of band.
-#
+# --- directories moved out of a brick out of band ---------------------------------------------------------------------
 # The brick still finds the files in such a directory by gfid, so a write through the volume would modify files that the
-# user has put away. Once the brick has the directory again, each of them counts as renamed out of band and becomes a
+# user has moved out. Once the brick has the directory again, each of them counts as renamed out of band and becomes a
 # separate file.
 
 
