@@ -62,11 +62,12 @@ def test_a_name_that_is_hidden_with_a_text_alone_is_a_free_name():
         volume.write_bytes("/hidden", b"made all the same")
 
 
-def test_a_client_of_a_server_gets_the_same_errno(free_tcp_port):
+def test_a_client_of_a_server_gets_the_same_errno():
     policy = refusing(PermissionError("use /scratch"))
-    server = Server("server", [policy], listen_port=free_tcp_port, bind_address="127.0.0.1", auth={"policy": "*"})
-    client = Client("far", remote_host="127.0.0.1", remote_port=free_tcp_port, remote_subvolume="policy")
-    with volgraph.open_sync(server), volgraph.open_sync(client) as volume, pytest.raises(PermissionError) as caught:
-        volume.write_bytes("/x", b"1")
+    server = Server("server", [policy], listen_port=0, bind_address="127.0.0.1", auth={"policy": "*"})
+    with volgraph.open_sync(server):
+        client = Client("far", remote_host="127.0.0.1", remote_port=server.port, remote_subvolume="policy")
+        with volgraph.open_sync(client) as volume, pytest.raises(PermissionError) as caught:
+            volume.write_bytes("/x", b"1")
 
     assert caught.value.errno == errno.EACCES
