@@ -171,7 +171,7 @@ def by_paths(vol: volgraph.Volume, file: volgraph.File) -> Turn:
     async def write_alone(count: int) -> None:
         await write(at_random(count))
 
-    async def write_at_once(count: int) -> None:
+    async def write_sync(count: int) -> None:
         offsets = at_random(count)
         async with anyio.create_task_group() as group:
             for number in range(WRITERS):
@@ -187,7 +187,7 @@ def by_paths(vol: volgraph.Volume, file: volgraph.File) -> Turn:
 
     cases = {
         "write": Case(write_alone),
-        "writes": Case(write_at_once),
+        "writes": Case(write_sync),
         "read": Case(read_random),
         "pieces": Case(write_pieces),
     }

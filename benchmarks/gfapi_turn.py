@@ -55,7 +55,7 @@ def mirror_turn(client: Gfapi, calls: int, pieces: int, files: int) -> dict[str,
         for offset in places:
             client.pwrite(fd, data, offset)
 
-    def write_at_once() -> None:
+    def write_sync() -> None:
         shares = (offsets[number::WRITERS] for number in range(WRITERS))
         threads = [threading.Thread(target=write, args=(block, share)) for share in shares]
         for thread in threads:
@@ -66,7 +66,7 @@ def mirror_turn(client: Gfapi, calls: int, pieces: int, files: int) -> dict[str,
     write(block, offsets[:WARM_UP_CALLS])
     found = {
         "write": _whole(lambda: write(block, offsets), calls),
-        "writes": _whole(write_at_once, calls),
+        "writes": _whole(write_sync, calls),
         "read": _each(lambda number: client.pread(fd, BLOCK_BYTES, offsets[number]), calls),
         "pieces": _whole(lambda: write(piece, pieces_at), pieces),
     }

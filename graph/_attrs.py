@@ -74,7 +74,7 @@ FIRST_OBJECTS = 30
 """The number of instances to initialize with `fill`. Up to here that is faster than compiling an `__init__`."""
 
 
-class _Later:
+class _LazyAttribute:
     """A placeholder for a class attribute that attrs generates on first access."""
 
     __slots__ = ("cls", "how", "name", "written")
@@ -98,7 +98,7 @@ class _Later:
         return made_now.__get__(instance, self.cls) if callable(made_now) else made_now
 
 
-class _LaterInit(_Later):
+class _LazyInit(_LazyAttribute):
     """The placeholder for `__init__`. It initializes the first instances itself."""
 
     __slots__ = ("fields", "left")
@@ -132,9 +132,11 @@ def _define(cls: type | None = None, *, frozen: bool = False, eq: bool = True, r
         fields[name] = value if isinstance(value, Field) else Field(default=value)
     slots = (*fields, "__weakref__") if body.pop("__weakref__", None) else fields
     methods = (*FIRST, *OF_FROZEN * frozen, *["__repr__"] * repr, *["__eq__"] * eq)
-    later: dict[str, Any] = {name: _Later(cls, how) for name in methods} | {"__init__": _LaterInit(cls, how, fields)}
+    later: dict[str, Any] = {name: _LazyAttribute(cls, how) for name in methods} | {
+        "__init__": _LazyInit(cls, how, fields)
+    }
     if eq:
-        later["__hash__"] = _Later(cls, how) if frozen else None
+        later["__hash__"] = _LazyAttribute(cls, how) if frozen else None
     later |= {"__slots__": tuple(slots), "__qualname__": cls.__qualname__}
     made = type(cls)(cls.__name__, cls.__bases__, later | body)
     for value in body.values():

@@ -19,15 +19,15 @@ import attrs
 from .fops import FOPS, Fops
 
 
-class ClassMistake(TypeError):
+class TranslatorClassError(TypeError):
     """A mistake in a translator class. The message names the class and the fix."""
 
 
-def refuse_hidden_names(cls: type, base: type) -> None:
+def reject_shadowing_fields(cls: type, base: type) -> None:
     """Reject a field that shadows an attribute of `base`. Called after attrs has built the class."""
     for field in attrs.fields(cls):
         if not field.inherited and (hasattr(base, field.name) or field.name in attrs.fields_dict(base)):
-            raise ClassMistake(
+            raise TranslatorClassError(
                 f"{cls.__name__}: the field {field.name} hides {base.__name__}.{field.name}: give it another name"
                 f" (an option keeps its name in specs with key='{field.name.replace('_', '-')}')"
             )
@@ -44,7 +44,7 @@ def refuse_undecorated(cls: type) -> None:
     kind = type(attrs.field())
     lost = [name for each in cls.__mro__ for name, value in vars(each).items() if isinstance(value, kind)]
     if lost:
-        raise ClassMistake(
+        raise TranslatorClassError(
             f"{cls.__name__} has fields ({', '.join(lost)}): write @attrs.define(eq=False) above the class"
         )
     _DECORATED.add(cls)
@@ -53,18 +53,18 @@ def refuse_undecorated(cls: type) -> None:
 # --- misspelled fops --------------------------------------------------------------------------------------------------
 # A method such as `wirtev` is never called, so the translator silently does nothing.
 
-LIKENESS_MIN = 0.75
+SIMILARITY_MIN = 0.75
 """The similarity of `opne` to `open`."""
 
 
-_LOOKED_AT: set[type[Fops]] = set()
+_CHECKED_CLASSES: set[type[Fops]] = set()
 
 
 def warn_of_misspelt_fops(cls: type[Fops]) -> None:
     """Warn once per class about misspelled fops. This is not an error, because the class may have worked so far."""
-    if cls in _LOOKED_AT:
+    if cls in _CHECKED_CLASSES:
         return
-    _LOOKED_AT.add(cls)
+    _CHECKED_CLASSES.add(cls)
     for method, said in misspelt_fops(cls):
         warnings.warn_explicit(said, UserWarning, method.__code__.co_filename, method.__code__.co_firstlineno)
 
@@ -80,7 +80,7 @@ def misspelt_fops(cls: type[Fops]) -> Iterator[tuple[FunctionType, str]]:
             continue
         from difflib import get_close_matches  # deferred: few applications have plugins
 
-        for fop in get_close_matches(name, FOPS, n=1, cutoff=LIKENESS_MIN):
+        for fop in get_close_matches(name, FOPS, n=1, cutoff=SIMILARITY_MIN):
             yield method, f"{cls.__name__}.{name} is no fop: did you mean {fop}?"
 
 

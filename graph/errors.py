@@ -69,7 +69,7 @@ def with_errno(error: OSError) -> OSError:
     return error
 
 
-class CopiesDiffer(OSError):
+class ReplicasDiffer(OSError):
     """EIO: no replica of an object is known to be good. `volgraph heal --info` shows the remedies.
 
     `why` is the explanation for the application, and `subject` identifies the object.

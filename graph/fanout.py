@@ -19,7 +19,7 @@ R = TypeVar("R")
 P = ParamSpec("P")
 Fop = Callable[Concatenate[Any, P], Awaitable[R]]
 
-_NO_ROOM = frozenset((errno.ENOSPC, errno.EDQUOT))
+_NO_SPACE = frozenset((errno.ENOSPC, errno.EDQUOT))
 """The disk or the user's quota is full."""
 
 
@@ -155,7 +155,7 @@ class Answers(Generic[R]):
     def _failed(self, outcome: Outcome[R], error: Exception) -> None:
         self.flawless = False
         if isinstance(error, OSError):
-            if error.errno in _NO_ROOM:
+            if error.errno in _NO_SPACE:
                 _name_child(error, outcome.child)
             outcome.error = with_errno(error)
         else:
@@ -176,7 +176,7 @@ def wind(children: Sequence[Translator], fop: Fop[P, R], *args: P.args, **kwargs
     return answers
 
 
-def replies_at_once(children: Sequence[Translator], name: str, args: Sequence[Any]) -> list[Any] | Answers[Any]:
+def wind_fast(children: Sequence[Translator], name: str, args: Sequence[Any]) -> list[Any] | Answers[Any]:
     """Like `wind`, by fop name, but return a plain list of replies if every child succeeds synchronously."""
     replies: list[Any] = []
     for child in children:
@@ -199,7 +199,7 @@ def replies_at_once(children: Sequence[Translator], name: str, args: Sequence[An
 
 
 def answers_of(children: Sequence[Translator], replies: list[Any] | Answers[Any]) -> Answers[Any]:
-    """Convert the result of `replies_at_once` to `Answers`."""
+    """Convert the result of `wind_fast` to `Answers`."""
     return replies if isinstance(replies, Answers) else _begun(children, replies)
 
 

@@ -20,13 +20,13 @@ from .runtime.futures import ReadyReply, ReplyFuture
 from .runtime.tasks import Tasks
 from .types import NULL_GFID, ROOT_GFID, Buffer, Call, Gfid, Iatt, Loc, NewAttributes, Stat, Xdata
 
-PASSING_BY = frozenset(("glance", "glances", "lookup_along"))
+RESOLVE_METHODS = frozenset(("glance", "glances", "lookup_along"))
 """The methods that resolve a path without a lookup per component."""
 FOPS_ON_FILES = ("create", "open", "readv", "writev", "flush", "setattr", "fsetattr", "setxattr", "fsetxattr")
 """The fops that are skipped, or arrive without a preceding open, where `whole_files` is true."""
 
-RELIES_ON: Mapping[str, Collection[str]] = {
-    **dict.fromkeys(PASSING_BY, ("lookup",)),
+FEATURE_DEPENDENCIES: Mapping[str, Collection[str]] = {
+    **dict.fromkeys(RESOLVE_METHODS, ("lookup",)),
     "takes_glances": ("lookup",),
     "checks_free_paths": ("lookup", "create", "mknod", "relay"),
     "whole_files": FOPS_ON_FILES,
@@ -39,12 +39,12 @@ RELIES_ON: Mapping[str, Collection[str]] = {
 """For each fast-path attribute of `Translator`, the methods whose behaviour it depends on."""
 
 
-def withdraw_shortcuts(cls: type, base: type) -> None:
+def mask_inherited_features(cls: type, base: type) -> None:
     """Reset each fast path to the default of `base` if a method that it depends on is overridden later.
 
     The override may come from the class itself, a mixin or a decorator.
     """
-    for offer, methods in RELIES_ON.items():
+    for offer, methods in FEATURE_DEPENDENCIES.items():
         for each in cls.__mro__:
             if offer in vars(each):
                 break
@@ -78,17 +78,19 @@ Lookup = Callable[[Call, Loc], Awaitable[LookedUp]]
 """The lookup of a brick that replies synchronously."""
 
 
-def is_short(path: bytes) -> bool:
+def within_path_limits(path: bytes) -> bool:
     """Return whether a path is within the limits for `glances`."""
     return len(path) <= PATH_BYTES_MAX and path.count(b"/") < NAMES_MAX
 
 
-def by_lookups(lookup: Lookup, call: Call, paths: Paths) -> ReadyReply[Seen]:
+def resolve_by_lookups(lookup: Lookup, call: Call, paths: Paths) -> ReadyReply[Seen]:
     """Implement `glances` by per-component lookups, for a brick that has no faster method."""
     seen: list[Iatt | None] = []
     for parent, path in paths:
         above, _, name = path.rpartition(b"/")
-        seen.append(by_lookup(lookup, call, parent, name) if directory_at(lookup, call, above) == parent else None)
+        seen.append(
+            resolve_by_lookup(lookup, call, parent, name) if directory_at(lookup, call, above) == parent else None
+        )
     return ReadyReply(seen)
 
 
@@ -103,16 +105,16 @@ def directory_at(lookup: Lookup, call: Call, path: bytes) -> Gfid | None:
     return gfid
 
 
-def by_lookup(lookup: Lookup, call: Call, parent: Gfid, name: bytes) -> Iatt | None:
+def resolve_by_lookup(lookup: Lookup, call: Call, parent: Gfid, name: bytes) -> Iatt | None:
     """Return the `glances` result for one name in a directory whose location has been verified."""
     try:
         reply = _at_once(lookup(call, Loc(NULL_GFID, parent, name)))
     except OSError as error:
         return NO_OBJECT if error.errno == errno.ENOENT else None
-    return None if reply.xdata and any_mark(reply.xdata.values()) else reply.iatt
+    return None if reply.xdata and any_nonzero(reply.xdata.values()) else reply.iatt
 
 
-def any_mark(values: Iterable[object]) -> bool:
+def any_nonzero(values: Iterable[object]) -> bool:
     return any(not isinstance(value, bytes) or any(value) for value in values)
 
 
@@ -123,18 +125,18 @@ def _at_once(answer: Awaitable[LookedUp]) -> LookedUp:
 
 
 # --- path hints -------------------------------------------------------------------------------------------------------
-# A `Way` lists the entries from the root to a name. All are looked up concurrently, so a path of any depth costs one
-# round trip.
+# A `PathHint` lists the entries from the root to a name. All are looked up concurrently, so a path of any depth costs
+# one round trip.
 #
 # Its directories are cached from earlier lookups, and other clients may have moved them since. A result is valid only
 # if every directory is still in place.
 
-Way: TypeAlias = Sequence[Loc]
+PathHint: TypeAlias = Sequence[Loc]
 """A path hint. Each `Loc` but the last is a directory, with the gfid last found there. The first is in the root."""
 
 
 class Node(Protocol):
-    """The part of `Translator` that `look_along` uses."""
+    """The part of `Translator` that `lookup_with_hint` uses."""
 
     @property
     def tasks(self) -> Tasks: ...
@@ -142,7 +144,7 @@ class Node(Protocol):
     def lookup(self, call: Call, loc: Loc) -> Awaitable[LookedUp]: ...
 
 
-def look_along(node: Node, call: Call, way: Way) -> Awaitable[LookedUp]:
+def lookup_with_hint(node: Node, call: Call, way: PathHint) -> Awaitable[LookedUp]:
     """The default implementation of `Translator.lookup_along`."""
     *above, last = way
     if not above:
@@ -152,10 +154,10 @@ def look_along(node: Node, call: Call, way: Way) -> Awaitable[LookedUp]:
         return node.lookup(call, last)
     plain = call.with_xdata(None)
     coming = [_asked(node, plain, Loc(parent=place.parent, name=place.name)) for place in above]
-    return at_the_end_of(way, [*coming, _asked(node, call, last)])
+    return verify_path_hint(way, [*coming, _asked(node, call, last)])
 
 
-def at_the_end_of(way: Way, coming: Sequence[ReplyFuture[LookedUp]]) -> ReplyFuture[LookedUp]:
+def verify_path_hint(way: PathHint, coming: Sequence[ReplyFuture[LookedUp]]) -> ReplyFuture[LookedUp]:
     """Return the last of the lookups for `way`, after verifying the others.
 
     It uses callbacks, because a task would cost more than the lookups.
@@ -208,14 +210,14 @@ def _found(answer: ReplyFuture[LookedUp]) -> Gfid:
 # --- checked creates --------------------------------------------------------------------------------------------------
 # Create a file without resolving its path first, which saves a round trip.
 #
-# A `create` or `mknod` may carry its path under `FREE_PATH_KEY`, in the form used by `glances`. The server then checks
-# the path itself. Unless it still leads to the call's directory and the name is free, the server creates nothing and
-# replies EOPNOTSUPP. A mirror then rolls the create back on its other replicas, and the caller resolves the path and
-# retries without the key.
+# A `create` or `mknod` may carry its path under `CHECKED_CREATE_KEY`, in the form used by `glances`. The server then
+# checks the path itself. Unless it still leads to the call's directory and the name is free, the server creates nothing
+# and replies EOPNOTSUPP. A mirror then rolls the create back on its other replicas, and the caller resolves the path
+# and retries without the key.
 #
 # Send the key only to a node whose `checks_free_paths` is true. Any other would create the file unchecked.
 
-FREE_PATH_KEY = "volgraph.free-path"
+CHECKED_CREATE_KEY = "volgraph.free-path"
 
 
 # --- inline contents --------------------------------------------------------------------------------------------------
@@ -235,7 +237,7 @@ together with replication's xattrs. In both cases nothing was created.
 ATTRIBUTES_KEY = "volgraph.attributes"
 """The packed owner, group, atime and mtime. Only root may set another owner."""
 
-WHOLE_MAX = 256 * 1024
+INLINE_BYTES_MAX = 256 * 1024
 """The size limit for inline contents. A larger call would delay the brick's other callers."""
 
 _PACKED = struct.Struct(">qqqq")
@@ -243,7 +245,7 @@ _NONE = -(1 << 63)
 
 
 @frozen
-class WholeFile:
+class InlineFile:
     """The inline contents and attributes of a `mknod`. An attribute that is None gets the usual default."""
 
     contents: Buffer
@@ -253,13 +255,13 @@ class WholeFile:
     mtime_ns: int | None = None
 
     @classmethod
-    def of(cls, call: Call) -> WholeFile | None:
+    def of(cls, call: Call) -> InlineFile | None:
         """Decode the call's xdata. Return None for an ordinary `mknod`, and raise EINVAL if it is malformed."""
         contents = call.asked(CONTENTS_KEY)
         if contents is None:
             return None
         packed = call.asked(ATTRIBUTES_KEY)
-        if not isinstance(contents, bytes) or len(contents) > WHOLE_MAX:
+        if not isinstance(contents, bytes) or len(contents) > INLINE_BYTES_MAX:
             raise fail(errno.EINVAL, CONTENTS_KEY)
         if packed is None:
             return cls(contents)

@@ -17,7 +17,7 @@ import anyio
 
 from ._attrs import define, field
 from .errors import fail
-from .features import PASSING_BY
+from .features import RESOLVE_METHODS
 from .fops import FOPS
 from .reply_checks import watched
 from .runtime.futures import ReplyFuture
@@ -40,7 +40,7 @@ class Branch:
     whole: GraphServices
     nodes: list[Translator]
     """Children first."""
-    tasks: TasksOfBranch
+    tasks: BranchTasks
 
     @property
     def seams(self) -> Seams:
@@ -69,7 +69,7 @@ class Branch:
         await self.whole.next_change()
 
 
-class TasksOfBranch(Tasks):
+class BranchTasks(Tasks):
     """Runs tasks and daemons in the graph's `Tasks`, but can cancel its own daemons separately."""
 
     def __init__(self, whole: Tasks) -> None:
@@ -185,7 +185,7 @@ def paths_of(nodes: list[Translator]) -> int:
     return paths[nodes[-1]]
 
 
-_BOUND = frozenset((*FOPS, *PASSING_BY))
+_BOUND = frozenset((*FOPS, *RESOLVE_METHODS))
 _INHERITED: dict[type[Translator], tuple[str, ...]] = {}
 
 
@@ -211,7 +211,7 @@ def bind(node: Translator, entered: bool) -> None:
         for name in inherited_fops(type(node)):
             node.__dict__[name] = getattr(child, name)
         if "lookup" in node.__dict__:
-            node.__dict__ |= {name: getattr(child, name) for name in PASSING_BY}
+            node.__dict__ |= {name: getattr(child, name) for name in RESOLVE_METHODS}
     node.__dict__.update(watched(node))
     if entered:
         node.__dict__.update(node.detours())
@@ -243,7 +243,7 @@ class Graph:
     spec: Spec | None = field(default=None, init=False)
     """The spec with which another process can open the same volume. None if it uses classes local to this process."""
     _started: list[Translator] = field(factory=list, init=False)
-    _top_spoke: ReplyFuture[None] = field(factory=ReplyFuture, init=False)
+    _top_reported: ReplyFuture[None] = field(factory=ReplyFuture, init=False)
     _watchers: list[ReplyFuture[None]] = field(factory=list, init=False)
 
     def __attrs_post_init__(self) -> None:
@@ -265,7 +265,7 @@ class Graph:
                 self._make_branch(node.child)
 
     def _make_branch(self, top: Translator) -> Branch:
-        branch = Branch(self, children_first(top), TasksOfBranch(self.tasks))
+        branch = Branch(self, children_first(top), BranchTasks(self.tasks))
         for node in branch.nodes:
             node._graph = branch
         return branch
@@ -354,7 +354,7 @@ class Graph:
     async def heard_from_top(self, wait: float) -> None:
         """Wait until the top has reported up or down, for at most `wait` seconds."""
         with anyio.move_on_after(wait):
-            await self._top_spoke
+            await self._top_reported
 
     async def up(self, wait: float) -> bool:
         """Return True once the top is up, or False after `wait` seconds."""
@@ -385,7 +385,7 @@ class Graph:
     def node_changed(self) -> None:
         """Wake all tasks in `next_change`: the state of a node, or of something below it, has changed."""
         if self.top.state is not State.UNKNOWN:
-            self._top_spoke.resolve(None)
+            self._top_reported.resolve(None)
         watchers = self._watchers.copy()
         self._watchers.clear()  # in place: subgraphs share the list
         for watcher in watchers:

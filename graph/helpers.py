@@ -140,7 +140,7 @@ class Inodes(Generic[C]):
         self._contexts: OrderedDict[Gfid, C] = OrderedDict()
         self._pins: dict[Gfid, int] = {}
         if type(self).known is Inodes.known:
-            self.known = self._contexts.get  # type: ignore[assignment,  # hot path
+            self.known = self._contexts.get  # type: ignore[assignment, method-assign]  # hot path
 
     def __len__(self) -> int:
         return len(self._contexts)
@@ -215,7 +215,7 @@ BLAMING = frozenset(("xattrop", "fxattrop"))
 """These count as changes if they record that a replica missed one: a reader may have cached its stale data."""
 
 
-def hear_changes(node: Translator, heard: Callable[[ObjectsChanged], None], client: str = "") -> None:
+def subscribe_changes(node: Translator, heard: Callable[[ObjectsChanged], None], client: str = "") -> None:
     """Subscribe `heard` to every change of the volume, except those made by `client`."""
     if not node.hearers:
         for name in CHANGING | BLAMING:
@@ -224,7 +224,7 @@ def hear_changes(node: Translator, heard: Callable[[ObjectsChanged], None], clie
     node.notify(ChangesWanted(node))
 
 
-def hear_no_more(node: Translator, heard: Callable[[ObjectsChanged], None]) -> None:
+def unsubscribe_changes(node: Translator, heard: Callable[[ObjectsChanged], None]) -> None:
     del node.hearers[heard]
     if not node.hearers:
         for name in CHANGING | BLAMING:

@@ -15,7 +15,7 @@ from . import options
 from ._attrs import define, field
 from .graph import Graph, children_first, exported_volume
 from .redaction import record_parameters, secret_options
-from .registry import KEEPERS_OF_DATA, KNOWN_TO_GLUSTERFS, USE_GLUSTERFS, Types
+from .registry import DATA_LAYOUT_TYPES, KNOWN_TO_GLUSTERFS, USE_GLUSTERFS, Types
 from .runtime.seams import Seams
 from .translator import EVERYTHING, Capability, Translator
 
@@ -256,8 +256,8 @@ class _Linker:
         except ValueError as error:
             self._problem(volume, volume.type, str(error), "check the plugin's entry point")
             return None
-        if name in KEEPERS_OF_DATA:
-            why, hint = KEEPERS_OF_DATA[name], f"{USE_GLUSTERFS}; {OWN_TYPE}"
+        if name in DATA_LAYOUT_TYPES:
+            why, hint = DATA_LAYOUT_TYPES[name], f"{USE_GLUSTERFS}; {OWN_TYPE}"
             self._problem(volume, volume.type, f"type '{name}' is not supported here: {why}", hint)
             return None
         if name in KNOWN_TO_GLUSTERFS:

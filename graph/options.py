@@ -291,10 +291,10 @@ path = OptionType("path", _path, lambda value: _path(str(value)))
 """An absolute path. In a spec file it may also be relative; see `read_text`."""
 
 
-NO_FOLDER = "only the file of a spec has a folder where a relative path can begin: in a text write it from / on"
+NO_BASE_DIR_HINT = "only the file of a spec has a folder where a relative path can begin: in a text write it from / on"
 
 
-def _from_folder(value: str, folder: str | None) -> str:
+def _resolve_relative(value: str, folder: str | None) -> str:
     """Resolve a path relative to `folder`, the spec's directory, and expand `~`.
 
     `..` is accepted only at the start, because after a symlink it would not lead where it appears to.
@@ -369,9 +369,9 @@ def read_text(
             continue
         seen[known.field] = key
         try:
-            read = known.type.read(_from_folder(value, folder) if known.type is path else value)
+            read = known.type.read(_resolve_relative(value, folder) if known.type is path else value)
         except ValueError as error:
-            hint = NO_FOLDER if known.type is path and folder is None else f"it takes: {known.type.name}"
+            hint = NO_BASE_DIR_HINT if known.type is path and folder is None else f"it takes: {known.type.name}"
             reason = "the secret is not valid" if known.secret else error
             wrong[key] = Wrong(f"option '{key}': {reason}", hint, in_value=True)
             continue

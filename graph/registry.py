@@ -11,7 +11,7 @@ from functools import cache
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from .class_checks import ClassMistake, refuse_undecorated
+from .class_checks import TranslatorClassError, refuse_undecorated
 from .translator import Translator
 
 if TYPE_CHECKING:
@@ -77,7 +77,7 @@ KNOWN_TO_GLUSTERFS = frozenset(
 SPREAD = "each file is on some of its subvolumes only"
 NO_CONTENTS = "its brick has names without contents"
 CODED = "its brick holds other bytes than applications see"
-KEEPERS_OF_DATA: Mapping[str, str] = {
+DATA_LAYOUT_TYPES: Mapping[str, str] = {
     **dict.fromkeys(("cluster/dht", "cluster/nufa", "cluster/switch", "cluster/map", "cluster/random"), SPREAD),
     "cluster/disperse": "each brick holds a part of each file",
     "cluster/stripe": "each brick holds a part of each file",
@@ -172,7 +172,7 @@ def _is_translator_class(value: object) -> bool:
 def _checked(cls: type[Translator]) -> type[Translator]:
     try:
         refuse_undecorated(cls)
-    except ClassMistake as error:
+    except TranslatorClassError as error:
         raise ValueError(str(error)) from None
     return cls
 
@@ -180,7 +180,9 @@ def _checked(cls: type[Translator]) -> type[Translator]:
 def _in_one_line(error: Exception) -> str:
     """Describe a plugin's exception in one line, with the place where it was raised."""
     said = (str(error) or type(error).__name__).splitlines()[0]
-    if isinstance(error, ImportError | AttributeError | SyntaxError | ClassMistake):  # their messages name the place
+    if isinstance(
+        error, ImportError | AttributeError | SyntaxError | TranslatorClassError
+    ):  # their messages name the place
         return said
     place = traceback.extract_tb(error.__traceback__)[-1]
     return f"{type(error).__name__}: {said} ({place.filename}:{place.lineno})"

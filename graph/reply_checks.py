@@ -29,13 +29,13 @@ from .types import EntryLockCommand, Iatt, LockCommand, LockType, as_buffer
 # --- error messages ---------------------------------------------------------------------------------------------------
 
 
-class WrongReply(AttributeError, TypeError):
+class InvalidReply(AttributeError, TypeError):
     """A fop returned an invalid reply, and the caller used it. The message names the node, the fop and the class."""
 
 
-def fault_in_words(bug: BaseException) -> str:
+def describe_fault(bug: BaseException) -> str:
     """Describe an unexpected exception in one line, naming the innermost plugin method in its traceback, if any."""
-    if isinstance(bug, WrongReply):
+    if isinstance(bug, InvalidReply):
         return str(bug)
     what = said = f"{type(bug).__name__}: {bug}"
     for frame, line in walk_tb(bug.__traceback__):
@@ -51,12 +51,12 @@ def fault_in_words(bug: BaseException) -> str:
 # A lock call that hits a plugin bug has an unknown outcome. The caller treats it as failed and never unlocks. If the
 # child granted the lock anyway, or missed an unlock, all other clients would wait forever.
 
-LOCKS_OF_TRANSLATORS = frozenset(("inodelk", "finodelk", "entrylk", "fentrylk"))
+INTERNAL_LOCK_FOPS = frozenset(("inodelk", "finodelk", "entrylk", "fentrylk"))
 """Excludes `lk`, whose unlock would also drop what the application held before. Closing the file releases those."""
 
 
 def may_leave_lock(name: str, error: Exception) -> bool:
-    return name in LOCKS_OF_TRANSLATORS and not isinstance(error, OSError)
+    return name in INTERNAL_LOCK_FOPS and not isinstance(error, OSError)
 
 
 async def give_back(
@@ -93,7 +93,7 @@ def _unlock(name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[A
 
 
 class NoReply:
-    """A placeholder for a missing reply or awaitable, which raises `WrongReply` when used.
+    """A placeholder for a missing reply or awaitable, which raises `InvalidReply` when used.
 
     Callers that ignore the reply, as most do for `flush`, are unaffected. So are callers that read only attributes of
     `instead`, the reply of another fop that was returned by mistake.
@@ -103,12 +103,12 @@ class NoReply:
         self._why, self._instead = why, instead
 
     def __await__(self) -> NoReturn:
-        raise WrongReply(self._why)
+        raise InvalidReply(self._why)
 
     def __getattr__(self, name: str) -> Any:
         if not name.startswith("_") and hasattr(self._instead, name):
             return getattr(self._instead, name)
-        raise WrongReply(self._why)
+        raise InvalidReply(self._why)
 
 
 Fop = Callable[..., Any]
@@ -125,13 +125,13 @@ def watched(node: Translator) -> dict[str, Callable[..., Awaitable[Any]]]:
         method = getattr(cls, name)
         if method is getattr(Translator, name):
             method = cls.relay  # it receives every fop that the class does not override
-        if isinstance(method, FunctionType) and (watch := _watch_for(method)):
+        if isinstance(method, FunctionType) and (watch := _wrapper_for(method)):
             looks[name] = partial(watch, node, name, getattr(node, name))
     return looks
 
 
 @lru_cache(maxsize=1024)
-def _watch_for(method: FunctionType) -> Fop | None:
+def _wrapper_for(method: FunctionType) -> Fop | None:
     if not is_plugin(method.__module__):
         return None
     return _watched if iscoroutinefunction(method) else _plain
@@ -144,7 +144,7 @@ async def _watched(node: Translator, name: str, method: Fop, /, *args: Any, **kw
         if may_leave_lock(name, error):
             await _unlock_and_raise(error, node, name, method, args, kwargs)
         raise
-    return _looked_at(node, name, reply)
+    return _checked_reply(node, name, reply)
 
 
 def _plain(node: Translator, name: str, method: Fop, /, *args: Any, **kwargs: Any) -> Any:
@@ -156,7 +156,7 @@ def _plain(node: Translator, name: str, method: Fop, /, *args: Any, **kwargs: An
             return _unlock_and_raise(error, node, name, method, args, kwargs)
         raise
     if type(answer) is ReadyReply:
-        reply = _looked_at(node, name, answer.value)
+        reply = _checked_reply(node, name, answer.value)
         return answer if reply is answer.value else ReadyReply(reply)
     if type(answer) is CoroutineType and _is_of_plugin(answer):
         return _later(answer, node, name, method, args, kwargs)
@@ -165,7 +165,7 @@ def _plain(node: Translator, name: str, method: Fop, /, *args: Any, **kwargs: An
 
 async def _later(answer: Awaitable[object], node: Translator, name: str, method: Fop, args: Any, kwargs: Any) -> object:
     try:
-        return _looked_at(node, name, await answer)
+        return _checked_reply(node, name, await answer)
     except Exception as error:
         if may_leave_lock(name, error):
             await _unlock_and_raise(error, node, name, method, args, kwargs)
@@ -179,7 +179,7 @@ async def _unlock_and_raise(
     raise bug
 
 
-def _looked_at(node: Translator, name: str, reply: object) -> object:
+def _checked_reply(node: Translator, name: str, reply: object) -> object:
     wanted, is_right = _EXPECTED[name]
     right = isinstance(reply, wanted) and (is_right is None or is_right(reply))
     return reply if right else _unusual(node, name, reply)

@@ -160,7 +160,7 @@ class Probe:
     unused: tuple[str, ...] = ()
 
 
-NOT_ASKED = Probe()
+NOT_PROBED = Probe()
 READ_ONLY = "read-only"
 """The entry in `NodeStatus.health` for a brick that is up but not writable."""
 UNIFY = ("cluster/unify", "Unify")
@@ -194,8 +194,8 @@ def status_of(top: Translator, waiting: Mapping[str, Waiting], probes: Mapping[s
     alone = {child.name for mirror in mirrors if not mirror.copies.quorum.overlaps for child in mirror.children}
     made: dict[Translator, NodeStatus] = {}
     for node in nodes:
-        told, probe = waiting.get(node.name), probes.get(node.name, NOT_ASKED)
-        is_away = node.state is State.DOWN or kept_out.get(node.name, "").startswith(UNKNOWN)
+        told, probe = waiting.get(node.name), probes.get(node.name, NOT_PROBED)
+        is_offline = node.state is State.DOWN or kept_out.get(node.name, "").startswith(UNKNOWN)
         health = _health(node, probe)
         health += tuple(f"{NOT_USED_YET} {copy} yet" for copy in probe.unused if not missed_by[copy])
         can_be_mended = node.state is not State.UP or (READ_ONLY in health and not node.remote)
@@ -220,7 +220,7 @@ def status_of(top: Translator, waiting: Mapping[str, Waiting], probes: Mapping[s
             damaged=damaged.get(node.name, ()),
             kept_out=kept_out.get(node.name, ""),
             away_since=went_at[node.name] / 1e9 if node.name in went_at and node.state is not State.UP else None,
-            may_be_newer=node.name in alone - went_at.keys() and is_away and not missed_by[node.name],
+            may_be_newer=node.name in alone - went_at.keys() and is_offline and not missed_by[node.name],
             progress=_progress(node) if node in mirrors else None,
             healed_at=probe.healed_at,
             compared_at=probe.compared_at,

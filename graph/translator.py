@@ -13,9 +13,9 @@ from typing import Any, ClassVar, Protocol, Self
 import attrs
 
 from ._attrs import define
-from .class_checks import refuse_hidden_names, refuse_undecorated, remember_source, warn_of_misspelt_fops
+from .class_checks import refuse_undecorated, reject_shadowing_fields, remember_source, warn_of_misspelt_fops
 from .features import NO_OBJECT as NO_OBJECT
-from .features import Paths, Seen, Way, look_along, withdraw_shortcuts
+from .features import PathHint, Paths, Seen, lookup_with_hint, mask_inherited_features
 from .fops import FOPS, Fops
 from .replies import LookedUp
 from .runtime.futures import ReadyReply
@@ -117,7 +117,7 @@ class Translator(Fops):
     type_name: str = attrs.field(init=False, repr=False)
     """The type as written in the spec. For a node built in Python: the class's `type_name`, or else its name."""
     hearers: dict[Callable[[ObjectsChanged], None], str] = attrs.field(init=False, factory=dict, repr=False)
-    """Invalidation callbacks, each with the client whose own changes it skips. See `hear_changes`."""
+    """Invalidation callbacks, each with the client whose own changes it skips. See `subscribe_changes`."""
     _graph: GraphServices | None = attrs.field(init=False, default=None, repr=False)
 
     children_allowed: ClassVar[tuple[int, int | None]] = (1, 1)
@@ -179,7 +179,7 @@ class Translator(Fops):
         """Record the constructor arguments. Processes share a volume only if they built its nodes alike."""
         if "_hands_all_on" not in vars(cls):  # not earlier: a decorator may add fops after class creation
             cls._hands_all_on = all(getattr(cls, name) is getattr(Translator, name) for name in ("relay", *FOPS))
-            withdraw_shortcuts(cls, Translator)
+            mask_inherited_features(cls, Translator)
         node = super().__new__(cls)
         object.__setattr__(node, "_made_with", (args, kwargs))
         return node
@@ -198,7 +198,7 @@ class Translator(Fops):
 
     @classmethod
     def __attrs_init_subclass__(cls) -> None:
-        refuse_hidden_names(cls, Translator)
+        reject_shadowing_fields(cls, Translator)
 
     # --- graph membership and lifecycle -------------------------------------------------------------------------------
 
@@ -233,7 +233,7 @@ class Translator(Fops):
 
     @property
     def whole_files(self) -> bool:
-        """True if `mknod` accepts inline contents (`WholeFile`) and a small file can be read without an open.
+        """True if `mknod` accepts inline contents (`InlineFile`) and a small file can be read without an open.
 
         A translator that overrides no fop takes the value of its child.
         """
@@ -350,7 +350,7 @@ class Translator(Fops):
 
     @property
     def refuses_others(self) -> bool:
-        """True if a rename fails when the target is not the object that the caller expects (see `STOOD_KEY`).
+        """True if a rename fails when the target is not the object that the caller expects (see `PRE_IMAGE_KEY`).
 
         A mirror then need not look up the target first.
         """
@@ -384,19 +384,19 @@ class Translator(Fops):
 
     @property
     def checks_free_paths(self) -> bool:
-        """True if a create may carry `FREE_PATH_KEY`, so that the caller need not resolve the path first.
+        """True if a create may carry `CHECKED_CREATE_KEY`, so that the caller need not resolve the path first.
 
         A translator that overrides no fop takes the value of its child.
         """
         return self._hands_all_on and len(self.children) == 1 and self.children[0].checks_free_paths
 
-    def lookup_along(self, call: Call, way: Way) -> Awaitable[LookedUp]:
+    def lookup_along(self, call: Call, way: PathHint) -> Awaitable[LookedUp]:
         """Look up the last component of `way`, verifying the directories that lead to it.
 
         ESTALE means that a directory has moved or that the node's replicas disagree; the caller then falls back to
         per-component lookups. Other errors are those of `lookup`.
         """
-        return look_along(self, call, way)
+        return lookup_with_hint(self, call, way)
 
     # --- callbacks: synchronous, without a reply, forwarded to every node below ---------------------------------------
 
@@ -458,7 +458,7 @@ class Contention(Event):
 
 @define(eq=False)
 class ObjectsChanged(Event):
-    """Cache invalidation for some objects. It is sent only where it was requested (see `hear_changes`).
+    """Cache invalidation for some objects. It is sent only where it was requested (see `subscribe_changes`).
 
     Each item of `objects` is (gfid, b"") for an object, or (directory gfid, name) for an entry. An empty tuple means
     that anything may have changed, because the node missed notifications. `client` is the client that made the change,

@@ -9,7 +9,7 @@ SUSPECT_KEY = "volgraph.suspect"
 An internal call (negative pid) sets it to `0` on the root once a heal has restored them.
 """
 
-ITSELF_KEY = "volgraph.itself"
+SYNC_DIR_ONLY_KEY = "volgraph.itself"
 """In fsyncdir xdata: sync the directory and its attributes, but not its entries' handles, which may take seconds."""
 
 STATUS_KEY = "volgraph.status"
@@ -43,13 +43,13 @@ APPEND_KEY = "glusterfs.write-is-append"
 CONTENT_KEY = "glusterfs.content"
 """In lookup xdata: a size in bytes. The reply has the contents of a file within that and the brick's own limit."""
 
-GATHERED_SYNC_KEY = "batch-fsync"
+BATCH_FSYNC_KEY = "batch-fsync"
 """In fsync or fsyncdir xdata, with any value: many objects are being synced concurrently, so one sync may serve all.
 
 The reply still guarantees that this object is durable.
 """
 
-MARKS_FIRST_KEY = "volgraph.marks-first"
+XATTR_BARRIER_KEY = "volgraph.marks-first"
 """In fsync xdata, with any value: a write barrier. Xattrs set earlier, on any object, must survive if later writes do.
 
 A brick whose file system guarantees this order replies immediately.
@@ -68,13 +68,13 @@ HANDLE_TIME_KEY = "volgraph.handle-time"
 Only bricks that keep handles have it.
 """
 
-MOVED_BY_HAND_KEY = "trusted.glusterfs.volgraph-moved-by-hand"
+MOVED_OUT_OF_BAND_KEY = "trusted.glusterfs.volgraph-moved-by-hand"
 """An xattr of a directory that was moved out of band: the time of the move, in decimal nanoseconds since the epoch.
 
 The brick sets it when it first finds the directory at its new location.
 """
 MOVED_BY_FSCK = -1
-"""The value of `MOVED_BY_HAND_KEY` if fsck moved the directory to `lost+found`. Any other location is preferred."""
+"""The value of `MOVED_OUT_OF_BAND_KEY` if fsck moved the directory to `lost+found`. Any other location is preferred."""
 
 NAMELESS_KEY = "volgraph.nameless"
 """In the xdata of a `link` by root: the file may have lost its last name out of band, but still has its handle."""

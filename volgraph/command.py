@@ -57,7 +57,7 @@ def _run(argv: Sequence[str] | None) -> int:
 
 def _parser(argv: Sequence[str]) -> argparse.ArgumentParser:
     """Build the parser. Import only the requested command's module, since importing all takes 0.2 s."""
-    from .cli import COMMANDS, OTHER_NAMES
+    from .cli import COMMAND_ALIASES, COMMANDS
     from .cli.parser import CommandParser, OneLineParser, ShowVersion, close_to
 
     parser = OneLineParser(prog="volgraph", description=ABOUT, epilog=EPILOG)
@@ -65,7 +65,7 @@ def _parser(argv: Sequence[str]) -> argparse.ArgumentParser:
     commands = parser.add_subparsers(
         title="commands", metavar="COMMAND", required=True, prog="volgraph", parser_class=CommandParser
     )
-    name = OTHER_NAMES.get(argv[0], argv[0]) if argv else ""
+    name = COMMAND_ALIASES.get(argv[0], argv[0]) if argv else ""
     if name in COMMANDS:
         try:
             import_module("volgraph.graph")
@@ -73,7 +73,7 @@ def _parser(argv: Sequence[str]) -> argparse.ArgumentParser:
             parser.exit(1, f"{error.strerror}\n")
         import_module(f"{__package__}.cli.{COMMANDS[name].module}").register(commands)
     elif name and not name.startswith("-"):
-        parser.error(f"there is no command '{name}'{close_to(name, (*COMMANDS, *OTHER_NAMES))}")
+        parser.error(f"there is no command '{name}'{close_to(name, (*COMMANDS, *COMMAND_ALIASES))}")
     else:
         if name:
             parser.require_option(name)
@@ -84,21 +84,21 @@ def _parser(argv: Sequence[str]) -> argparse.ArgumentParser:
 
 def _failed(error: Exception) -> int:
     """Print an error that the user can fix, and return the exit status. Any other error is a bug, and is raised."""
-    from volgraph.graph.reply_checks import WrongReply
+    from volgraph.graph.reply_checks import InvalidReply
     from volgraph.volspec import SpecError
     from volgraph.volspec.errors import printable
 
-    from .cli.common import EndedBySignal, Usage, complain
+    from .cli.common import EndedBySignal, UsageError, complain
 
     if isinstance(error, EndedBySignal):
         return 128 + int(error.args[0])
-    if isinstance(error, Usage):
+    if isinstance(error, UsageError):
         print(f"volgraph: {printable(str(error))}", file=sys.stderr)
         return 2
     if isinstance(error, SpecError):
         print(error, file=sys.stderr)
         return 1
-    if isinstance(error, WrongReply):  # its traceback would show only the reply's consumer
+    if isinstance(error, InvalidReply):  # its traceback would show only the reply's consumer
         print(f"volgraph: {printable(str(error))}", file=sys.stderr)
         return 1
     if not isinstance(error, OSError):

@@ -46,7 +46,7 @@ log = logging.getLogger("volgraph")
 Use: TypeAlias = list[tuple[type[Translator], str, dict[str, Any], Mapping[str, Setting], list[str]]]
 """A graph's fingerprint: each node's class, name, options, settings and children, children first."""
 
-_keepers: list[Keeper] = []
+_graph_holders: list[Keeper] = []
 _lock = threading.Lock()
 """Guards finding or creating a keeper."""
 
@@ -84,14 +84,14 @@ class Keeper:
         loop = _running_loop() if thread is None else thread.loop
         disks = disks_of(graph) if shared else None
         with _lock:
-            for keeper in _keepers:
+            for keeper in _graph_holders:
                 here = keeper.loop is loop if thread is None else keeper.thread is not None
                 if here and (keeper.graph is graph or (disks is not None and keeper.disks == disks)):
                     if keeper.graph is not graph:
                         warn_of_uncompared(graph.nodes)
                     return keeper
-            _keepers.append(cls(graph, wait, loop, thread, disks))
-            return _keepers[-1]
+            _graph_holders.append(cls(graph, wait, loop, thread, disks))
+            return _graph_holders[-1]
 
     async def volume(self) -> Volume | None:
         """Return a new volume once the graph is open. If it is closing, wait for that and return None."""
@@ -171,7 +171,7 @@ class Keeper:
                 log.exception("%s was closed by an error", self.graph.top.name)
         finally:
             with _lock:
-                _keepers.remove(self)
+                _graph_holders.remove(self)
             for volume in self._volumes:
                 volume._caller.end(CLOSED)
             self._opened.reject(failed)
@@ -180,12 +180,12 @@ class Keeper:
 
 def graph_in_use(source: Source) -> Graph | None:
     """Return the open graph whose top is this very translator, if any. It cannot be linked again."""
-    return next((keeper.graph for keeper in list(_keepers) if keeper.graph.top is source), None)
+    return next((keeper.graph for keeper in list(_graph_holders) if keeper.graph.top is source), None)
 
 
 def stop_threads() -> None:
     """Stop every thread that was started for a graph. That closes the graph."""
-    for keeper in list(_keepers):
+    for keeper in list(_graph_holders):
         if keeper.thread is not None:
             keeper.thread.stop()
 
@@ -216,8 +216,8 @@ def _in_forked_child() -> None:
     """Disown the parent's graphs, but keep references: collecting their tasks would run their cleanup here."""
     global _lock
     _lock = threading.Lock()
-    _inherited.extend(_keepers)
-    _keepers.clear()
+    _inherited.extend(_graph_holders)
+    _graph_holders.clear()
 
 
 _inherited: list[Keeper] = []

@@ -31,7 +31,7 @@ TRIES_MAX = 10
 """The number of attempts on ESTALE. Several in a row can fail if other clients keep replacing the object."""
 
 
-class OfOneProcess:
+class Unpicklable:
     """A mixin that refuses pickling, for volumes and files, which work only in the process that opened them."""
 
     def __reduce__(self) -> NoReturn:

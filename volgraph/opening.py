@@ -81,7 +81,7 @@ async def fetched(
     return spec
 
 
-async def fetched_when_started(
+async def fetch_with_retry(
     url: str,
     wait: float,
     params: Params | None = None,
@@ -162,7 +162,7 @@ class Opened(AbstractAsyncContextManager[Volume]):
 WITH_OR_CONNECT = "write `async with volgraph.open(...) as vol:`, or `vol = await volgraph.connect(...)`"
 
 
-def for_coroutines(make: Callable[P, AbstractAsyncContextManager[Volume]]) -> Callable[P, Opened]:
+def returns_opened(make: Callable[P, AbstractAsyncContextManager[Volume]]) -> Callable[P, Opened]:
     @wraps(make)
     def opened(*args: P.args, **kwargs: P.kwargs) -> Opened:
         return Opened(make(*args, **kwargs))
@@ -170,7 +170,7 @@ def for_coroutines(make: Callable[P, AbstractAsyncContextManager[Volume]]) -> Ca
     return opened
 
 
-@for_coroutines
+@returns_opened
 @asynccontextmanager
 async def open(
     source: Source,
@@ -244,7 +244,7 @@ async def linked(
 ) -> Graph:
     """Return a source's graph, not started. A spec on a server is fetched first, within `wait` seconds."""
     if isinstance(source, str) and source.startswith(SCHEME):
-        fetch = fetched if wait is None else fetched_when_started
+        fetch = fetched if wait is None else fetch_with_retry
         source = await fetch(source, seconds(wait), params, types, dialect, seams)
     graph = graph_of(source, top, params, types, dialect, seams)
     graph.patient = wait is not None
@@ -262,7 +262,7 @@ async def started(graph: Graph, wait: float, brief: bool = False) -> AsyncIterat
     async with entered(graph, wait, brief) as running:
         if running.top.state is not State.UP:
             raise not_connected(running, wait)
-        await warn_of_missing_copies(running)
+        await warn_of_missing_replicas(running)
         yield running
 
 
@@ -272,9 +272,9 @@ async def entered(graph: Graph, wait: float, brief: bool = False) -> AsyncIterat
     graph.brief = brief
     async with AsyncExitStack() as stack:
         if bricks_of(graph):
-            from .sharing.acquire import entered_or_attached
+            from .sharing.acquire import enter_or_attach
 
-            graph = await entered_or_attached(stack, graph, wait, brief)
+            graph = await enter_or_attach(stack, graph, wait, brief)
         else:
             await stack.enter_async_context(graph)
         await graph.heard_from_all(wait)
@@ -311,21 +311,21 @@ def graph_of(
     return link(source, types=types, top=top, seams=seams, serve=serve)
 
 
-async def warn_of_missing_copies(graph: Graph) -> None:
+async def warn_of_missing_replicas(graph: Graph) -> None:
     """Log one warning that names all inactive children. A degraded volume would otherwise go unnoticed."""
-    if missing := await missing_copies(graph):
-        log.warning("%s", _spelled_out("; ".join(missing), graph))
+    if missing := await missing_replicas(graph):
+        log.warning("%s", _expand_commands("; ".join(missing), graph))
 
 
-def _spelled_out(advice: str, graph: Graph) -> str:
+def _expand_commands(advice: str, graph: Graph) -> str:
     """Write out the commands in the advice in full, if the spec is a file."""
-    from .admin.health import spelled_out
+    from .admin.health import expand_commands
     from .text import spec_file, spec_words
 
-    return spelled_out(advice, spec_words(graph)) if spec_file(graph) else advice
+    return expand_commands(advice, spec_words(graph)) if spec_file(graph) else advice
 
 
-async def missing_copies(graph: Graph) -> list[str]:
+async def missing_replicas(graph: Graph) -> list[str]:
     """Describe each inactive child and the reason. If another process owns the bricks, ask it.
 
     The remaining replicas may lack changes from a time when they were offline themselves. They cannot know that if the
@@ -339,7 +339,7 @@ async def missing_copies(graph: Graph) -> list[str]:
         unused = node.kept_out
         for child in node.below:
             if child.state is not State.UP:
-                notes = "; ".join(filter(None, (child.way_back, await _may_be_old(node, child))))
+                notes = "; ".join(filter(None, (child.way_back, await _stale_note(node, child))))
                 silent = "no answer yet" if child.state is State.UNKNOWN else "down"
                 why = (child.down_reason or silent) + (f" ({notes})" if notes else "")
                 missing.append(f"{node.name} works without {child.name}: {why}")
@@ -360,14 +360,14 @@ def _left_out(graph: Graph) -> list[str]:
 
 
 async def _may_be_unmounted(node: Translator, child: Translator, why: str) -> str:
-    """Return the note of `_may_be_old` for a quarantined replica that may be just an empty mount point."""
+    """Return the note of `_stale_note` for a quarantined replica that may be just an empty mount point."""
     from volgraph.translators.cluster.afr.membership.identity import UNKNOWN
 
-    note = await _may_be_old(node, child) if why.startswith(UNKNOWN) else ""
+    note = await _stale_note(node, child) if why.startswith(UNKNOWN) else ""
     return note and f"; {note}"
 
 
-async def _may_be_old(node: Translator, missing: Translator) -> str:
+async def _stale_note(node: Translator, missing: Translator) -> str:
     """Return a note for the warning if the missing replica may have changes that the others lack.
 
     Return "" once the others have been written without it: the operator has decided, and needs no reminder.
@@ -375,13 +375,13 @@ async def _may_be_old(node: Translator, missing: Translator) -> str:
     from volgraph.translators.cluster.afr import Afr
 
     if not isinstance(node, Afr):
-        return _may_be_old_above(node)
+        return _stale_note_above(node)
     if node.copies.quorum.overlaps:
         return ""
     from volgraph.translators.cluster.afr.membership.outdated import has_missed_something, last_change
     from volgraph.translators.cluster.afr.membership.reconfigure import only_empty_ones, were_never_filled
 
-    from .admin.health import if_used_alone
+    from .admin.health import newer_files_warning
 
     here = [child.name for child in node.copies.children_up()]
     try:
@@ -389,13 +389,13 @@ async def _may_be_old(node: Translator, missing: Translator) -> str:
             return only_empty_ones(here, [missing.name])
         if await has_missed_something(node, node.copies.index[missing], await node.crawler.marked() or ()):
             return ""
-        return if_used_alone(missing.name, " and ".join(here), await last_change(node))
+        return newer_files_warning(missing.name, " and ".join(here), await last_change(node))
     except OSError:  # a replica is unreachable
-        return if_used_alone(missing.name, " and ".join(here), None)
+        return newer_files_warning(missing.name, " and ".join(here), None)
 
 
-def _may_be_old_above(cluster: Translator) -> str:
-    """Like `_may_be_old`, for part of a GlusterFS volume that is one replica of a mirror.
+def _stale_note_above(cluster: Translator) -> str:
+    """Like `_stale_note`, for part of a GlusterFS volume that is one replica of a mirror.
 
     Only that part records which changes to its files the other replicas have missed.
     """
@@ -403,7 +403,7 @@ def _may_be_old_above(cluster: Translator) -> str:
 
     for above in cluster.parents:
         if not isinstance(above, Afr):
-            return _may_be_old_above(above)
+            return _stale_note_above(above)
         others = [above.children[copy].name for copy in sorted(above.copies.up - above.choice.shared)]
         if others and above.copies.index[cluster] in above.choice.shared:
             return f"its files are read from {' and '.join(others)}, without changes that were not healed yet"
@@ -418,4 +418,4 @@ def not_connected(graph: Graph, waited: float) -> OSError:
         for node in graph.nodes
         if node.state is not State.UP
     ]
-    return OSError(errno.ENOTCONN, f"{graph.top.name} is not up: {_spelled_out(why_down(down), graph)}")
+    return OSError(errno.ENOTCONN, f"{graph.top.name} is not up: {_expand_commands(why_down(down), graph)}")

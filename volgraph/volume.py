@@ -176,13 +176,13 @@ class Volume(VolumeFiles):
         from . import admin
 
         decided = admin.decisions(self.graph, resolve, discard)
-        old: Sequence[admin.OldNames] = ()
+        old: Sequence[admin.OldDiskEntries] = ()
         if accept is not None:
-            old = await admin.names_only_on(self.graph, accept)
+            old = await admin.entries_only_on(self.graph, accept)
             await admin.accept(self.graph, accept, join)
         report = await admin.heal(self, path, verify or full or accept is not None, decided, progress, rate or math.inf)
         if old:
-            await admin.add_those_that_came_back(self.graph, old, report)
+            await admin.add_restored_entries(self.graph, old, report)
         self._waiting = await admin.waiting(self.graph.nodes)
         return report
 

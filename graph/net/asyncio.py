@@ -18,17 +18,17 @@ from ..errors import fail
 from ..runtime.futures import running_loop
 from ..types import Buffer
 from .base import (
-    LITTLE_UNSENT,
-    MUCH_UNSENT,
     RECEIVE_BYTES,
     SEND_BUFFER_BYTES_MAX,
+    SEND_HIGH_WATER,
+    SEND_LOW_WATER,
     Connection,
     Listener,
     Peer,
     Receiver,
     peer_of,
 )
-from .sockopts import about_to_close, is_path, keep_alive, keep_from_children, listening
+from .sockopts import drop_on_fork, is_path, keep_alive, listening, unregister_socket
 
 
 def _errno_of(error: OSError) -> int | None:
@@ -64,7 +64,7 @@ class Sockets:
                 _, connection = await loop.create_unix_connection(made, host)
             else:
                 _, connection = await loop.create_connection(made, host, port)
-            if connection.is_to_itself:
+            if connection.is_self_connected:
                 raise fail(errno.ECONNREFUSED)
             return connection
         except OSError as error:
@@ -104,11 +104,11 @@ class LoopListener:
         self.port = port
         self._fds = [each.fileno() for each in server.sockets]
         for fd in self._fds:
-            keep_from_children(fd)
+            drop_on_fork(fd)
 
     def close(self) -> None:
         while self._fds:
-            about_to_close(self._fds.pop())
+            unregister_socket(self._fds.pop())
         self._server.close()
 
 
@@ -135,7 +135,7 @@ class LoopConnection(asyncio.BufferedProtocol):
         self._error: OSError | None = None
         self._fd = -1
         self.peer = ""
-        self.is_to_itself = False
+        self.is_self_connected = False
         self.process: Peer | None = None
 
     # --- event loop callbacks -----------------------------------------------------------------------------------------
@@ -144,7 +144,7 @@ class LoopConnection(asyncio.BufferedProtocol):
         self._transport = cast(asyncio.Transport, transport)  # uvloop's transport is not a subclass
         if (socket := self._transport.get_extra_info("socket")) is not None:
             self._fd = socket.fileno()
-            keep_from_children(self._fd)
+            drop_on_fork(self._fd)
             self.process = peer_of(socket)
         if self.process is not None:
             self.peer = f"unix:{self.process.pid}"
@@ -152,14 +152,14 @@ class LoopConnection(asyncio.BufferedProtocol):
             host, port = (self._transport.get_extra_info("peername") or ("gone", 0))[:2]
             self.peer = f"{host}:{port}"
             if socket is not None:
-                from .sockopts import reset_if_to_itself  # deferred: needed only with servers
+                from .sockopts import reset_if_self_connected  # deferred: needed only with servers
 
                 keep_alive(socket)
-                if self._accept is None and reset_if_to_itself(socket):
-                    self.is_to_itself, self._receiver = True, None  # `connect` raises, so do not call `lost`
+                if self._accept is None and reset_if_self_connected(socket):
+                    self.is_self_connected, self._receiver = True, None  # `connect` raises, so do not call `lost`
                     self._transport.abort()
                     return
-        self._transport.set_write_buffer_limits(MUCH_UNSENT, LITTLE_UNSENT)
+        self._transport.set_write_buffer_limits(SEND_HIGH_WATER, SEND_LOW_WATER)
         if self._accept is not None:
             self._receiver = self._accept(self)
 
@@ -179,7 +179,7 @@ class LoopConnection(asyncio.BufferedProtocol):
             self._receiver.drained()
 
     def connection_lost(self, error: Exception | None) -> None:
-        about_to_close(self._fd)
+        unregister_socket(self._fd)
         self._transport = None
         self._outgoing.clear()
         if self._receiver is not None:
@@ -265,7 +265,7 @@ class LoopConnection(asyncio.BufferedProtocol):
         if unsent > SEND_BUFFER_BYTES_MAX:
             self._error = fail(errno.ENOBUFS, self.peer)
             self._transport.abort()
-        elif unsent > MUCH_UNSENT:
+        elif unsent > SEND_HIGH_WATER:
             # In early 3.12 and 3.13 releases `writelines` ignores the high-water mark, so `resume_writing` would never
             # be called. Setting the limits makes the transport check it.
-            self._transport.set_write_buffer_limits(MUCH_UNSENT, LITTLE_UNSENT)
+            self._transport.set_write_buffer_limits(SEND_HIGH_WATER, SEND_LOW_WATER)

@@ -70,8 +70,8 @@ RECEIVE_BYTES = 256 * 1024
 """The maximum size of the data passed to one callback."""
 SEND_BUFFER_BYTES_MAX = 64 * 1024 * 1024
 """A connection with more unsent data than this is closed, because its peer has stopped reading."""
-MUCH_UNSENT = 1024 * 1024
-LITTLE_UNSENT = 256 * 1024
+SEND_HIGH_WATER = 1024 * 1024
+SEND_LOW_WATER = 256 * 1024
 """The high and low water marks of unsent data, for `Receiver.drained`."""
 
 
@@ -83,7 +83,7 @@ class Receiver(Protocol):
         ...
 
     def drained(self) -> None:
-        """Called when unsent data has exceeded `MUCH_UNSENT` and then fallen to `LITTLE_UNSENT` or less."""
+        """Called when unsent data has exceeded `SEND_HIGH_WATER` and then fallen to `SEND_LOW_WATER` or less."""
         ...
 
     def lost(self, error: OSError | None) -> None:

@@ -40,13 +40,13 @@ def keep_alive(connection: HasOptions) -> None:
 # itself. The client would wait for its own reply, and no server could bind the port.
 
 
-class HasEnds(Protocol):
+class HasAddresses(Protocol):
     def getsockname(self) -> Any: ...
     def getpeername(self) -> Any: ...
     def setsockopt(self, level: int, option: int, value: bytes, /) -> None: ...
 
 
-def reset_if_to_itself(connection: HasEnds) -> bool:
+def reset_if_self_connected(connection: HasAddresses) -> bool:
     """Return whether a socket is connected to itself. If so, make close reset it, so TIME-WAIT cannot hold the port."""
     try:
         if connection.getsockname() != connection.getpeername():
@@ -63,7 +63,7 @@ _ours: dict[int, int] = {}
 """The inode of each socket of this process, by descriptor."""
 
 
-def keep_from_children(fd: int) -> None:
+def drop_on_fork(fd: int) -> None:
     """Register a socket to be dropped in every child process forked from now on.
 
     A child that kept it would hold the connection open after its parent exits. The server would keep a dead client's
@@ -72,7 +72,7 @@ def keep_from_children(fd: int) -> None:
     _ours[fd] = os.fstat(fd).st_ino
 
 
-def about_to_close(fd: int) -> None:
+def unregister_socket(fd: int) -> None:
     """Unregister a socket, since its descriptor may soon be reused."""
     _ours.pop(fd, None)
 

@@ -12,17 +12,17 @@ from trio import lowlevel
 from ..errors import fail
 from ..types import Buffer
 from .base import (
-    LITTLE_UNSENT,
-    MUCH_UNSENT,
     RECEIVE_BYTES,
     SEND_BUFFER_BYTES_MAX,
+    SEND_HIGH_WATER,
+    SEND_LOW_WATER,
     Connection,
     Listener,
     Peer,
     Receiver,
     peer_of,
 )
-from .sockopts import about_to_close, is_path, keep_alive, keep_from_children, listening, reset_if_to_itself
+from .sockopts import drop_on_fork, is_path, keep_alive, listening, reset_if_self_connected, unregister_socket
 
 log = logging.getLogger("volgraph.network")
 
@@ -31,7 +31,7 @@ BACKLOG = 128
 
 async def connect(host: str, port: int, receiver: Receiver) -> Connection:
     stream = await trio.open_unix_socket(host) if is_path(host) else await trio.open_tcp_stream(host, port)
-    if not is_path(host) and reset_if_to_itself(stream.socket):
+    if not is_path(host) and reset_if_self_connected(stream.socket):
         stream.socket.close()
         raise fail(errno.ECONNREFUSED)
     connection = TrioConnection(stream.socket)
@@ -52,14 +52,14 @@ class TrioListener:
     def __init__(self, socket: trio.socket.SocketType, accept: Callable[[Connection], Receiver], port: int) -> None:
         self.port = port
         self._socket = socket
-        keep_from_children(socket.fileno())
+        drop_on_fork(socket.fileno())
         self._accept = accept
         self._scope = trio.CancelScope()
         lowlevel.spawn_system_task(self._take_connections)
 
     def close(self) -> None:
         self._scope.cancel()
-        about_to_close(self._socket.fileno())
+        unregister_socket(self._socket.fileno())
         self._socket.close()
 
     async def _take_connections(self) -> None:
@@ -92,7 +92,7 @@ class TrioConnection:
             host, port = socket.getpeername()[:2]
             keep_alive(socket)
             self.peer = f"{host}:{port}"
-        keep_from_children(socket.fileno())
+        drop_on_fork(socket.fileno())
         self._socket = socket
         self._scope = trio.CancelScope()
         self._outgoing: list[Buffer] = []
@@ -150,7 +150,7 @@ class TrioConnection:
                     nursery.cancel_scope.cancel()
         finally:
             self._scope.cancel()  # from now on `send` drops all bytes
-            about_to_close(self._socket.fileno())
+            unregister_socket(self._socket.fileno())
             self._socket.close()
             self._outgoing.clear()
             receiver.lost(self._error)
@@ -182,8 +182,8 @@ class TrioConnection:
                     count = await self._socket.send(left)
                     left = left[count:]
                     before, self._unsent = self._unsent, self._unsent - count
-                    much = much or before > MUCH_UNSENT
-                    if much and self._unsent <= LITTLE_UNSENT:
+                    much = much or before > SEND_HIGH_WATER
+                    if much and self._unsent <= SEND_LOW_WATER:
                         much = False
                         receiver.drained()
         except OSError as error:

@@ -30,7 +30,7 @@ from .syscalls import Disk
 R = TypeVar("R")
 
 THREADS = 4
-THREADS_OWN = frozenset((signal.SIGSEGV, signal.SIGBUS, signal.SIGFPE, signal.SIGILL, signal.SIGABRT, signal.SIGTRAP))
+FAULT_SIGNALS = frozenset((signal.SIGSEGV, signal.SIGBUS, signal.SIGFPE, signal.SIGILL, signal.SIGABRT, signal.SIGTRAP))
 """Signals that report a fault in the thread itself. They are never blocked."""
 
 Work = tuple[ReplyFuture[Any], Callable[..., Any], tuple[object, ...]]
@@ -91,7 +91,7 @@ class Pool:
 
     def _work(self) -> None:
         assert self._wake is not None
-        signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals() - THREADS_OWN)
+        signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals() - FAULT_SIGNALS)
         for future, call, args in iter(self._todo.get, None):
             try:
                 self._finished.append((future, call(*args), None))
@@ -120,9 +120,9 @@ def _unless_ended(wake: Callable[[], object]) -> None:
 
 # --- seams ------------------------------------------------------------------------------------------------------------
 
-NEAR_MAX = 1024
+GFIDS_PER_PREFIX = 1024
 """The number of consecutive gfids that share a prefix."""
-_BEGINNING = 0xFFFF << 112
+_PREFIX_MASK = 0xFFFF << 112
 """The first two bytes of a gfid."""
 _CHOSEN = 0xF << 76 | 0x3 << 62
 _VERSION_4 = 0x4 << 76 | 0x2 << 62
@@ -192,14 +192,14 @@ class Seams:
     def new_gfid(self) -> Gfid:
         """Return a new random gfid in the form of a version 4 UUID.
 
-        `NEAR_MAX` consecutive gfids share their first two bytes, so a brick stores their handles in one directory.
-        Otherwise most creates on a new brick would have to create handle directories first. The other 106 bits are
-        random.
+        `GFIDS_PER_PREFIX` consecutive gfids share their first two bytes, so a brick stores their handles in one
+        directory. Otherwise most creates on a new brick would have to create handle directories first. The other 106
+        bits are random.
         """
         number = self.random.getrandbits(128) & ~_CHOSEN | _VERSION_4
         if self._near_left:
             self._near_left -= 1
-            number = number & ~_BEGINNING | self._near
+            number = number & ~_PREFIX_MASK | self._near
         else:
-            self._near_left, self._near = NEAR_MAX - 1, number & _BEGINNING
+            self._near_left, self._near = GFIDS_PER_PREFIX - 1, number & _PREFIX_MASK
         return Gfid(number.to_bytes(16, "big"))

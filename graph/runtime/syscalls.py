@@ -222,7 +222,7 @@ def folder_of(uid: int) -> str:
     return f"/tmp/volgraph-{uid}"
 
 
-def own_folder() -> str:
+def runtime_dir() -> str:
     """Return this user's runtime directory, creating it if needed. Raise EPERM if another user created it first."""
     folder = folder_of(os.geteuid())
     with suppress(FileExistsError):

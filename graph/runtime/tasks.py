@@ -39,7 +39,7 @@ class Tasks:
         self._daemons: dict[Coroutine[Any, Any, None], anyio.CancelScope | None] = {}
         """The cancel scope of each daemon, or None until its task has started."""
         self._new_daemons: list[Coroutine[Any, Any, None]] = []
-        self._not_begun: dict[Coroutine[Any, Any, None], Coroutine[Any, Any, None]] = {}
+        self._not_started: dict[Coroutine[Any, Any, None], Coroutine[Any, Any, None]] = {}
         """The wrapper coroutine of each daemon whose task has not started."""
         self._starter: Coroutine[Any, Any, None] | None = None
         """The coroutine of `_start_daemons`, until its task has started."""
@@ -126,7 +126,7 @@ class Tasks:
                 raise
         finally:
             self._no_more_daemons = True
-            for work in [self._starter, *self._not_begun.values(), *self._new_daemons]:
+            for work in [self._starter, *self._not_started.values(), *self._new_daemons]:
                 if work is not None:
                     discard(work)
 
@@ -251,11 +251,11 @@ class Tasks:
         assert self._workers is not None
         new, self._new_daemons = self._new_daemons, []
         for work in new:
-            running = self._not_begun[work] = self._run_daemon(work)
+            running = self._not_started[work] = self._run_daemon(work)
             self._workers.start_soon(lambda coroutine: coroutine, running)
 
     async def _run_daemon(self, work: Coroutine[Any, Any, None]) -> None:
-        del self._not_begun[work]
+        del self._not_started[work]
         if work not in self._daemons:
             return
         scope = self._daemons[work] = anyio.CancelScope()

@@ -21,7 +21,7 @@ from tests.support.waiting import wait_until
 from volgraph.command import main
 from volgraph.graph import ROOT_GFID, Gfid
 from volgraph.translators import Afr
-from volgraph.translators.cluster.afr.heal.daemon import Crawler
+from volgraph.translators.cluster.afr.heal.daemon import HealDaemon
 from volgraph.volspec import parse
 
 
@@ -133,7 +133,7 @@ def test_a_heal_finds_what_the_real_healer_has_marked_since_it_began(
     async def only_the_root(*_: object) -> set[Gfid]:
         return {ROOT_GFID}
 
-    monkeypatch.setattr(Crawler, "candidates", only_the_root)
+    monkeypatch.setattr(HealDaemon, "candidates", only_the_root)
     with volgraph.open_sync(volume.url) as vol:
         afr = vol.graph.find(Afr)[0]
         wait_until(lambda: len(afr.copies.up) == 3, "the brick is back")
@@ -370,7 +370,7 @@ def test_status_has_no_warning_about_real_bricks(photos: Volume, capsys: pytest.
 
 def test_a_mount_that_is_writing_is_taken_for_no_dead_client(photos: Volume, monkeypatch: pytest.MonkeyPatch) -> None:
     """No heal runs, as for `volgraph status`. On a busy machine that of the start would meet the file, and wait."""
-    monkeypatch.setattr(Crawler, "wake", lambda self: None)
+    monkeypatch.setattr(HealDaemon, "wake", lambda self: None)
     with mounted(photos) as mount, volgraph.open_sync(photos.url) as vol:
         writes = ["dd", f"of={mount.path}/being-written", "bs=1", "status=none"]
         with subprocess.Popen(writes, stdin=subprocess.PIPE, bufsize=0) as writer:

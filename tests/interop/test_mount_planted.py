@@ -17,7 +17,7 @@ from tests.support.gluster.mounts import abort, failed, need_fuse, prepared, wai
 from tests.support.waiting import HANG_SECONDS, POLL_SECONDS
 from volgraph.fuse.abi import Request
 from volgraph.fuse.channel import Device
-from volgraph.fuse.mount import Outdated
+from volgraph.fuse.mount import Invalidator
 from volgraph.fuse.session import Nodes
 from volgraph.sync.volume import VolumeSync
 
@@ -89,11 +89,11 @@ PLANTED = {
     "wrong-forget": (Nodes, "forgotten", forgets_another_object, files_stay_known),
     "lost-interrupt": (
         Device,
-        "_answer_at_once",
-        loses_interrupts(Device._answer_at_once),
+        "_handle_inline",
+        loses_interrupts(Device._handle_inline),
         waiting_programs_can_be_ended,
     ),
-    "stale-page": (Outdated, "_heard", lambda outdated, event: None, new_contents_are_read),
+    "stale-page": (Invalidator, "_heard", lambda outdated, event: None, new_contents_are_read),
 }
 
 

@@ -27,7 +27,7 @@ from tests.support.waiting import HANG_SECONDS, wait_until
 from volgraph.graph import ROOT_LOC, Call, State, XattropKind
 from volgraph.translators import Afr, Client
 from volgraph.translators.cluster.afr.changelog import Field, Kind, packed
-from volgraph.translators.common.missed_changes import MISSED_KEY, UNKNOWN, Missed, copy_tag, pack
+from volgraph.translators.common.missed_changes import MISSED_KEY, UNKNOWN, MissedChange, pack, replica_tag
 
 pytestmark = pytest.mark.anyio
 
@@ -312,7 +312,7 @@ async def test_no_file_is_removed_from_a_name_that_every_brick_lists_as_changed(
         async with volgraph.open(_client(number, *pair.remotes[number])) as alone:
             await alone.write_bytes("/both", text)
             key = f"trusted.afr.mirror-client-{1 - number}"
-            listing = Call(pid=-6, xdata={MISSED_KEY: pack([Missed(b"both", copy_tag(key), UNKNOWN)])})
+            listing = Call(pid=-6, xdata={MISSED_KEY: pack([MissedChange(b"both", replica_tag(key), UNKNOWN)])})
             await alone.graph.top.xattrop(listing, ROOT_LOC, XattropKind.ADD_ARRAY, {key: packed(Kind.ENTRY, 1)})
     async with volgraph.open(our_afr(pair.remotes, heals=False)) as volume:
         assert (await volume.heal()).split_brain

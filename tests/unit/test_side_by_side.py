@@ -13,7 +13,7 @@ from tests.support.protocol.round_trips import rounds
 from volgraph import testing
 from volgraph.graph import Graph, Translator, fail
 from volgraph.translators import Client, DelayGen, Memory, Server, Unify
-from volgraph.vfs import client as side_by_side
+from volgraph.vfs import client as run_concurrently
 
 FILES = {f"{number:02}": b"%d" % number * 100 for number in range(48)}
 
@@ -74,7 +74,7 @@ def test_the_waits_overlap(tree):
     async def main():
         async with far() as (vol, brick):
             assert await rounds(vol.copy_in(tree, "/tree")) < len(FILES)
-            assert brick.most == side_by_side.AT_ONCE
+            assert brick.most == run_concurrently.AT_ONCE
             assert await rounds(vol.copy_out("/tree", tree.parent / "back")) < len(FILES)
             assert await rounds(vol.rmtree("/tree")) < len(FILES)
             assert await vol.listdir("/") == []
@@ -142,7 +142,7 @@ def test_the_first_error_has_the_notes_of_all():
 
     async def main():
         with pytest.raises(OSError, match="'a'") as raised:
-            await side_by_side.side_by_side(work, ["a", "bb"])
+            await run_concurrently.run_concurrently(work, ["a", "bb"])
         assert raised.value.__notes__ == ["a is left incomplete", "bb is left incomplete"]
 
     testing.run(main, seed=0)
@@ -196,7 +196,7 @@ def test_files_that_are_made_at_once_take_turns_on_the_disks_of_a_unify():
         names, *disks = (DelayGen(name, [Memory(f"{name}-disk")], delay_percentage=100) for name in ("names", "a", "b"))
         pool = Unify("pool", disks, namespace=names, scheduler="rr")
         async with volgraph.open(pool, seams=testing.simulated(1), wait=100) as vol:
-            await side_by_side.side_by_side(vol.mknod, [f"/f{number}" for number in range(16)])
+            await run_concurrently.run_concurrently(vol.mknod, [f"/f{number}" for number in range(16)])
             return [sum(path.startswith("/f") for path in disk.child.image()) for disk in disks]
 
     assert testing.run(main, seed=0).value == [8, 8]

@@ -11,7 +11,7 @@ import pytest
 import volgraph
 from volgraph.command import main
 from volgraph.graph import ROOT_GFID, Call, Gfid, Loc, Translator
-from volgraph.graph.features import ATTRIBUTES_KEY, CONTENTS_KEY, WHOLE_MAX, WholeFile
+from volgraph.graph.features import ATTRIBUTES_KEY, CONTENTS_KEY, INLINE_BYTES_MAX, InlineFile
 from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.cluster.unify import Unify
 from volgraph.translators.performance.pass_through import PassThrough
@@ -93,7 +93,7 @@ async def test_one_fop_is_enough_for_a_new_file_and_an_old_one_is_opened() -> No
         assert [disk.fops for disk in disks] == [["mknod"]] * 2
 
         await vol.write_bytes("/f", b"two")
-        await vol.write_bytes("/long", bytes(WHOLE_MAX + 1))
+        await vol.write_bytes("/long", bytes(INLINE_BYTES_MAX + 1))
         assert [disk.fops for disk in disks] == [["mknod", "writev", "create", "writev"]] * 2
         assert await vol.read_bytes("/f") == b"two"
 
@@ -217,9 +217,9 @@ async def test_in_a_set_group_id_folder_the_group_is_that_of_the_folder(tmp_path
     [
         {CONTENTS_KEY: "text"},
         {CONTENTS_KEY: 7},
-        {CONTENTS_KEY: bytes(WHOLE_MAX + 1)},
+        {CONTENTS_KEY: bytes(INLINE_BYTES_MAX + 1)},
         {CONTENTS_KEY: b"", ATTRIBUTES_KEY: b"short"},
-        {**WholeFile(b"", uid=-5).xdata},
+        {**InlineFile(b"", uid=-5).xdata},
     ],
 )
 @pytest.mark.parametrize("brick", ["memory", "sidecar"])
@@ -234,7 +234,7 @@ async def test_a_client_that_sends_nonsense_makes_no_file(sent: dict[str, Any], 
 async def test_only_root_gives_a_new_file_to_others(brick: str, tmp_path: Path) -> None:
     async with volgraph.open(TREES[brick](tmp_path)) as vol:
         await vol.chmod("/", 0o777)
-        call = Call(uid=5, gid=5, xdata={"gfid-req": GFID, **WholeFile(b"", uid=6).xdata})
+        call = Call(uid=5, gid=5, xdata={"gfid-req": GFID, **InlineFile(b"", uid=6).xdata})
         with pytest.raises(PermissionError):
             await vol.graph.top.mknod(call, PLACE, stat.S_IFREG | 0o600, 0, 0)
         assert await vol.listdir("/") == []

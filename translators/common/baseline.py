@@ -4,8 +4,8 @@ A baseline lets a heal determine which replica was edited out of band. Without o
 can be preferred. Bricks store it, because only a brick sees the inode and ctime of its file. It travels in standard
 GlusterFS fops:
 
-    getxattr   `volgraph.last-equal` of a file returns its current signature and its baseline (`CopyState`)
-    setxattr   the same key, with an `Equality`, records that the replicas have the same data
+    getxattr   `volgraph.last-equal` of a file returns its current signature and its baseline (`BaselineState`)
+    setxattr   the same key, with an `Baseline`, records that the replicas have the same data
     setattr    the same key in the xdata: the caller aligns the attributes of equal replicas, so they stay equal
 
 Only root and internal calls may use the key. GlusterFS bricks do not support it, and so have no baselines.
@@ -20,11 +20,11 @@ from typing import Protocol
 from volgraph.graph._attrs import frozen
 from volgraph.graph.errors import fail
 
-LAST_EQUAL_KEY = "volgraph.last-equal"
+BASELINE_KEY = "volgraph.last-equal"
 
 CHECKSUM_BYTES = 16
 
-REST_NS = 2_000_000_000
+QUIESCENT_NS = 2_000_000_000
 """A file changed more recently than this may still be being written.
 
 It may also change again without a new ctime, because timestamps are coarse: two seconds on FAT.
@@ -32,8 +32,8 @@ It may also change again without a new ctime, because timestamps are coarse: two
 
 DAY_NS = 24 * 3600 * 10**9
 
-_LOOK = struct.Struct(">QqqQIII")
-_EQUALITY = struct.Struct(f">{CHECKSUM_BYTES}sq??")
+_SIGNATURE = struct.Struct(">QqqQIII")
+_BASELINE = struct.Struct(f">{CHECKSUM_BYTES}sq??")
 _NUMBERS = struct.Struct(">qI")
 _HIGHEST = (1 << 63) - 1
 
@@ -74,7 +74,7 @@ class Look:
         return cls(st.st_size, mtime_ns, ctime_ns, inode, st.st_mode, st.st_uid, st.st_gid)
 
     def pack(self) -> bytes:
-        return _LOOK.pack(self.size, self.mtime_ns, self.ctime_ns, self.inode, self.mode, self.uid, self.gid)
+        return _SIGNATURE.pack(self.size, self.mtime_ns, self.ctime_ns, self.inode, self.mode, self.uid, self.gid)
 
     @property
     def contents(self) -> tuple[int, int]:
@@ -88,7 +88,7 @@ class Look:
 
 
 @frozen
-class Equality:
+class Baseline:
     """A baseline: all replicas had data with this checksum, and this one had the signature `look` when it was read."""
 
     look: Look
@@ -101,22 +101,22 @@ class Equality:
     followed: bool = False
     """The data came from an out-of-band edit on one replica that was propagated to the others."""
     rested: bool = False
-    """The file had been unchanged for `REST_NS` when this was stored. If not, a later change may have the same ctime.
+    """The file had been unchanged for `QUIESCENT_NS` when this was stored. If not, a later change may keep the ctime.
     """
 
     def pack(self) -> bytes:
-        return self.look.pack() + _EQUALITY.pack(self.checksum, self.compared_ns, self.followed, self.rested)
+        return self.look.pack() + _BASELINE.pack(self.checksum, self.compared_ns, self.followed, self.rested)
 
     @classmethod
-    def unpack(cls, packed: object) -> Equality:
+    def unpack(cls, packed: object) -> Baseline:
         """Decode an untrusted value. Raise EINVAL if it is malformed."""
-        if not isinstance(packed, bytes) or len(packed) != _LOOK.size + _EQUALITY.size:
-            raise fail(errno.EINVAL, LAST_EQUAL_KEY)
-        return cls(Look(*_LOOK.unpack_from(packed)), *_EQUALITY.unpack_from(packed, _LOOK.size))
+        if not isinstance(packed, bytes) or len(packed) != _SIGNATURE.size + _BASELINE.size:
+            raise fail(errno.EINVAL, BASELINE_KEY)
+        return cls(Look(*_SIGNATURE.unpack_from(packed)), *_BASELINE.unpack_from(packed, _SIGNATURE.size))
 
 
 @frozen
-class CopyState:
+class BaselineState:
     """A brick's report on its replica of a file: the current signature and the baseline."""
 
     look: Look
@@ -124,7 +124,7 @@ class CopyState:
     """The current time on the brick."""
     followed: int
     """The number of edits to any files that were propagated in the last `DAY_NS`. 0 if this file is unchanged."""
-    last: Equality | None = None
+    last: Baseline | None = None
     """The baseline, or None if the replicas were never known to be equal."""
 
     def pack(self) -> bytes:
@@ -132,11 +132,11 @@ class CopyState:
         return self.look.pack() + _NUMBERS.pack(self.now_ns, self.followed) + last
 
     @classmethod
-    def unpack(cls, packed: object) -> CopyState:
+    def unpack(cls, packed: object) -> BaselineState:
         """Decode an untrusted value. Raise EINVAL if it is malformed."""
-        start = _LOOK.size + _NUMBERS.size
+        start = _SIGNATURE.size + _NUMBERS.size
         if not isinstance(packed, bytes) or len(packed) < start:
-            raise fail(errno.EINVAL, LAST_EQUAL_KEY)
-        last = Equality.unpack(packed[start:]) if packed[start:] else None
-        now_ns, followed = _NUMBERS.unpack_from(packed, _LOOK.size)
-        return cls(Look(*_LOOK.unpack_from(packed)), now_ns, followed, last)
+            raise fail(errno.EINVAL, BASELINE_KEY)
+        last = Baseline.unpack(packed[start:]) if packed[start:] else None
+        now_ns, followed = _NUMBERS.unpack_from(packed, _SIGNATURE.size)
+        return cls(Look(*_SIGNATURE.unpack_from(packed)), now_ns, followed, last)

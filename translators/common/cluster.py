@@ -14,7 +14,7 @@ from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Checksums, Fd, Iatt, Outco
 from volgraph.graph._attrs import frozen
 from volgraph.graph.helpers import read_in_full
 from volgraph.graph.types import NAME_BYTES_MAX
-from volgraph.graph.xdata import ITSELF_KEY
+from volgraph.graph.xdata import SYNC_DIR_ONLY_KEY
 
 from .missed_changes import ALIKE_NS
 
@@ -60,7 +60,7 @@ UNFINISHED = re.compile(rb"\.(.+)\.(?:[A-Za-z\d]{6}|[\da-f]{12})|(.+)\.(?:part|p
 """Matches the temporary names that rsync, our fsspec backend, browsers and many other applications write to."""
 
 
-def name_to_come(name: bytes) -> bytes:
+def final_name(name: bytes) -> bytes:
     """Return the final name of a temporary file: `a.jpg` for `.a.jpg.Xy12zQ` or `a.jpg.part`. Otherwise `name`."""
     found = UNFINISHED.fullmatch(name)
     return (found[1] or found[2]) if found else name
@@ -71,7 +71,7 @@ def fits(name: bytes, pattern: str) -> bool:
     return fnmatchcase(os.fsdecode(name).lower(), pattern.lower())
 
 
-def why_it_misleads(pattern: str) -> str:
+def pattern_warning(pattern: str) -> str:
     """Return a warning for a pattern that matches no file or hardly any, and otherwise ""."""
     if "/" in pattern:
         return f"the pattern '{pattern}' fits no file: it is compared with the name alone, not with the folder"
@@ -109,7 +109,7 @@ def cut(name: bytes, length: int = NAME_BYTES_MAX) -> bytes:
     return name[:length]
 
 
-def is_kept_version(name: bytes) -> bool:
+def is_conflict_copy(name: bytes) -> bool:
     """Return whether this is the name of a conflict copy."""
     return KEPT.search(name) is not None
 
@@ -132,17 +132,17 @@ def may_be_shortened(name: bytes) -> bool:
     return len(name) >= NAME_BYTES_MAX - 3
 
 
-def may_be_version_of(version: bytes, file: bytes) -> bool:
+def may_be_conflict_copy_of(version: bytes, file: bytes) -> bool:
     """Return whether `version`, a conflict copy with a truncated name, may belong to `file`."""
     beginning = version[: version.rindex(b".conflict-")]
     ending = file_of(version).removeprefix(beginning)
-    return file.startswith(beginning) and file.endswith(ending) and not is_kept_version(file)
+    return file.startswith(beginning) and file.endswith(ending) and not is_conflict_copy(file)
 
 
 # --- xattrs of translators above a cluster ----------------------------------------------------------------------------
 # Their prefix is that of a brick's internal xattrs, but they belong to the object, so every replica must have them.
 
-KEPT_FROM_ABOVE = ("trusted.glusterfs.shard.", "trusted.glusterfs.dht")
+UPPER_LAYER_XATTRS = ("trusted.glusterfs.shard.", "trusted.glusterfs.dht")
 """The sizes of a sharded file; the layout of a directory and the target of a link file."""
 
 
@@ -214,7 +214,7 @@ class Remembered:
         return key in self.blames and (copy.size != self.size or self.mtime_ns - copy.mtime_ns > ALIKE_NS)
 
 
-class OutOfReach(OSError):
+class UnreachableFile(OSError):
     """A lookup error that carries a `Remembered`. That part is not sent over the network."""
 
     def __init__(self, error: OSError, remembered: Remembered) -> None:
@@ -235,7 +235,7 @@ NEVER_SYNCED = (*REFUSALS, errno.EINVAL)
 
 async def synced(node: Translator) -> None:
     """Sync the metadata on a child's root. A child that does not support syncing is still used."""
-    call, root = Call(pid=INTERNAL_PID, xdata={ITSELF_KEY: 1}), Fd(ROOT_GFID, is_dir=True)
+    call, root = Call(pid=INTERNAL_PID, xdata={SYNC_DIR_ONLY_KEY: 1}), Fd(ROOT_GFID, is_dir=True)
     await node.opendir(call, ROOT_LOC, root)
     try:
         await node.fsyncdir(call, root)

@@ -34,7 +34,7 @@ from volgraph.graph.types import NULL_GFID, Call, Gfid, Iatt
 MISSED_KEY = "volgraph.missed"
 ONE_NAME_KEY = "volgraph.missed-name"
 """Restricts a page request to the entries for one name. Older bricks return the whole page."""
-STOOD_KEY = "volgraph.stood"
+PRE_IMAGE_KEY = "volgraph.stood"
 MOVED = b"moved"
 """Used as the name of the object that a rename moved."""
 
@@ -50,8 +50,8 @@ ALIKE_NS = CLOCKS_DIFFER_NS // 10
 """Times that differ by at most this are stored as one."""
 
 TAG_LENGTH = 8
-EVERY_COPY = ""
-"""A wildcard `copy_tag` for all replicas that have no other entry for the name.
+ALL_REPLICAS = ""
+"""A wildcard `replica_tag` for all replicas that have no other entry for the name.
 
 GlusterFS bricks record names, but not which replicas missed them.
 """
@@ -62,11 +62,11 @@ _NUMBERS_END = 1 << 63
 """Sizes and times have 64 bits."""
 
 _DIRECTORY, _UNKNOWN, _OURS, _EMPTY = -1, -2, -3, -4
-"""Sentinel values for `Stood.size`."""
+"""Sentinel values for `PreImage.size`."""
 
 
 @frozen
-class Stood:
+class PreImage:
     """The prior state of a name or a file: what was there before the first change that a replica missed.
 
     For a directory only the gfid is kept, since its size and mtime say nothing about its entries.
@@ -77,21 +77,21 @@ class Stood:
     mtime_ns: int = 0
     changed: tuple[int, int] | None = None
     """The file's size and mtime if the replica applied the change after all, and only its reply was lost."""
-    others: tuple[Stood, ...] = field(default=(), eq=False)
+    others: tuple[PreImage, ...] = field(default=(), eq=False)
     """The states that other witnesses have journaled. They are not stored.
 
     A witness that was offline while the replica was healed still has an older state, and cannot be identified.
     """
 
     @classmethod
-    def of(cls, iatt: Iatt) -> Stood:
+    def of(cls, iatt: Iatt) -> PreImage:
         return cls(iatt.gfid) if iatt.is_dir else cls(iatt.gfid, iatt.size, iatt.mtime_ns)
 
-    def or_changed_to(self, iatt: Iatt) -> Stood:
+    def or_changed_to(self, iatt: Iatt) -> PreImage:
         """Return this state with `iatt` as an alternative, for a replica that may have applied the change."""
         return attrs.evolve(self, changed=(iatt.size, iatt.mtime_ns))
 
-    def joined(self, other: Stood) -> Stood:
+    def joined(self, other: PreImage) -> PreImage:
         """Merge the states of two witnesses. The volume's own write takes precedence, then an object over none."""
         if other is self or other == self:
             return self
@@ -102,12 +102,12 @@ class Stood:
             first = attrs.evolve(first, changed=(second.size, second.mtime_ns))  # one alternative can be stored
         return attrs.evolve(first, others=(*first.others, *second.each))
 
-    def _has_state_of(self, other: Stood) -> bool:
+    def _has_state_of(self, other: PreImage) -> bool:
         """Return whether `other` matches one of `states`, allowing for small mtime differences between replicas."""
         return any(size == other.size >= 0 and abs(time - other.mtime_ns) <= ALIKE_NS for size, time in self.states)
 
     @property
-    def each(self) -> tuple[Stood, ...]:
+    def each(self) -> tuple[PreImage, ...]:
         """The state according to each witness."""
         return (attrs.evolve(self, others=()), *self.others) if self.others else (self,)
 
@@ -166,7 +166,7 @@ class Stood:
         return text if self.changed is None else f"{text}:{self.changed[0]:x}:{self.changed[1] // _MS:x}"
 
     @classmethod
-    def from_text(cls, text: str) -> Stood:
+    def from_text(cls, text: str) -> PreImage:
         """Parse the `text` form. Return `UNKNOWN` if it is malformed."""
         if text in _OF_SHORT:
             return _OF_SHORT[text]
@@ -191,9 +191,9 @@ def _is_state(state: tuple[int, int]) -> bool:
     return _DIRECTORY <= size < _NUMBERS_END and abs(mtime) < _NUMBERS_END
 
 
-NOTHING = Stood()
+NOTHING = PreImage()
 """The name did not exist."""
-UNKNOWN = Stood(size=_UNKNOWN)
+UNKNOWN = PreImage(size=_UNKNOWN)
 """Any object may have been there. GlusterFS clients record only the name."""
 _SHORT = {NOTHING: "-", UNKNOWN: "?"}
 _OF_SHORT = {text: stood for stood, text in _SHORT.items()}
@@ -210,17 +210,17 @@ def _text(gfid: Gfid, size: int, mtime_ns: int) -> str:
     return encoded if size == _DIRECTORY else f"{encoded}:{size:x}:{mtime_ns // _MS:x}"
 
 
-def ours(gfid: Gfid) -> Stood:
+def ours(gfid: Gfid) -> PreImage:
     """Return the state of an object that the volume itself wrote on the replica, so that it is no out-of-band edit.
 
     The write was a heal, or a change after the missed ones.
     """
-    return Stood(gfid, _OURS)
+    return PreImage(gfid, _OURS)
 
 
-def empty(gfid: Gfid) -> Stood:
+def empty(gfid: Gfid) -> PreImage:
     """Return the state of a file of which the replica was meant to hold neither data nor timestamps."""
-    return Stood(gfid, _EMPTY)
+    return PreImage(gfid, _EMPTY)
 
 
 LACKED = ours(NULL_GFID)
@@ -228,41 +228,41 @@ LACKED = ours(NULL_GFID)
 
 
 @frozen
-class Missed:
+class MissedChange:
     """One journal entry. `name` is empty for the data of a file.
 
-    `copy` is the replica that missed the change: a `copy_tag`, or `EVERY_COPY`.
+    `copy` is the replica that missed the change: a `replica_tag`, or `ALL_REPLICAS`.
     """
 
     name: bytes
     copy: str
-    stood: Stood
+    stood: PreImage
 
 
 @lru_cache(maxsize=1024)
-def copy_tag(key: str) -> str:
+def replica_tag(key: str) -> str:
     """Return the journal's short tag for the replica that is blamed under this key."""
     return blake2s(key.encode(), digest_size=TAG_LENGTH // 2).hexdigest()
 
 
-def is_copy_tag(text: str) -> bool:
+def is_replica_tag(text: str) -> bool:
     return len(text) == TAG_LENGTH and not text.strip("0123456789abcdef")
 
 
-def pack(entries: Iterable[Missed]) -> bytes:
+def pack(entries: Iterable[MissedChange]) -> bytes:
     """Encode entries for xdata."""
     return b"".join([_packed(entry.name, entry.copy.encode(), entry.stood.text) for entry in entries])
 
 
-def pack_standing(name: bytes, iatt: Iatt) -> bytes:
-    """Encode one `EVERY_COPY` entry for the object that is now at `name`.
+def pack_pre_image(name: bytes, iatt: Iatt) -> bytes:
+    """Encode one `ALL_REPLICAS` entry for the object that is now at `name`.
 
-    Bricks return this for every unlink and rename, so it avoids creating a `Missed` and a `Stood`.
+    Bricks return this for every unlink and rename, so it avoids creating a `MissedChange` and a `PreImage`.
     """
     if iatt.gfid == NULL_GFID:
-        return pack([Missed(name, EVERY_COPY, Stood.of(iatt))])
+        return pack([MissedChange(name, ALL_REPLICAS, PreImage.of(iatt))])
     size, mtime_ns = (_DIRECTORY, 0) if iatt.is_dir else (iatt.size, iatt.mtime_ns)
-    return _packed(name, EVERY_COPY.encode(), _text(iatt.gfid, size, mtime_ns))
+    return _packed(name, ALL_REPLICAS.encode(), _text(iatt.gfid, size, mtime_ns))
 
 
 class Standing(Mapping[str, bytes]):
@@ -277,16 +277,16 @@ class Standing(Mapping[str, bytes]):
         self._gone, self._moved = gone, moved
 
     def __getitem__(self, key: str) -> bytes:
-        if key != STOOD_KEY:
+        if key != PRE_IMAGE_KEY:
             raise KeyError(key)
         named = ((b"", self._gone), (MOVED, self._moved))
-        return b"".join([pack_standing(name, iatt) for name, iatt in named if iatt is not None])
+        return b"".join([pack_pre_image(name, iatt) for name, iatt in named if iatt is not None])
 
     def __contains__(self, key: object) -> bool:
-        return key == STOOD_KEY
+        return key == PRE_IMAGE_KEY
 
     def __iter__(self) -> Iterator[str]:
-        return iter((STOOD_KEY,))
+        return iter((PRE_IMAGE_KEY,))
 
     def __len__(self) -> int:
         return 1
@@ -296,7 +296,7 @@ def _packed(name: bytes, copy: bytes, stood: str) -> bytes:
     return _LENGTHS.pack(len(name), len(copy), len(stood)) + name + copy + stood.encode()
 
 
-def unpack(packed: object) -> Iterator[Missed]:
+def unpack(packed: object) -> Iterator[MissedChange]:
     """Yield the entries of an untrusted xdata value, stopping at the first truncated one."""
     data = bytes(packed) if isinstance(packed, (bytes, bytearray, memoryview)) else b""
     at = 0
@@ -309,7 +309,7 @@ def unpack(packed: object) -> Iterator[Missed]:
         if at > len(data):
             return
         name, copy, stood = data[name_at:copy_at], data[copy_at:stood_at], data[stood_at:at]
-        yield Missed(name, copy.decode("ascii", "replace"), Stood.from_text(stood.decode("ascii", "replace")))
+        yield MissedChange(name, copy.decode("ascii", "replace"), PreImage.from_text(stood.decode("ascii", "replace")))
 
 
 # --- the value of `volgraph.stood` for unlink, rmdir and rename -------------------------------------------------------
@@ -329,7 +329,7 @@ def expected_by(call: Call) -> bytes | None:
     A translator passes this on instead of its own expectation. It knows which object is at the name, but only its
     caller knows which one should be: the translator may be a stale replica of a mirror above.
     """
-    asked = call.asked(STOOD_KEY)
+    asked = call.asked(PRE_IMAGE_KEY)
     return asked if isinstance(asked, bytes) and len(asked) in (16, 32) and asked != NULL_GFID else None
 
 
@@ -353,10 +353,10 @@ def refuse_others(asked: object, gone: Gfid | None, moved: Gfid | None = None) -
 # --- the value of `volgraph.missed` for getxattr and removexattr of the root ------------------------------------------
 
 PART = b"/"
-"""Separates a gfid from a `copy_tag`. No name contains it."""
+"""Separates a gfid from a `replica_tag`. No name contains it."""
 
 
-def page_of(gfid: Gfid, after: Missed | None = None) -> bytes:
+def page_of(gfid: Gfid, after: MissedChange | None = None) -> bytes:
     """Return the getxattr request for the page of an object's journal that follows the entry `after`.
 
     An empty page marks the end.
@@ -364,12 +364,12 @@ def page_of(gfid: Gfid, after: Missed | None = None) -> bytes:
     return gfid if after is None else gfid + (after.name or b"\0")  # NUL sorts before every valid name
 
 
-def part_of(gfid: Gfid, copy: str = EVERY_COPY) -> bytes:
+def part_of(gfid: Gfid, copy: str = ALL_REPLICAS) -> bytes:
     """Return the removexattr request for an object's journal entries about one replica, or about all."""
     return gfid + PART + copy.encode()
 
 
-def addressed_to(directory: Gfid, entry: Missed) -> Missed:
+def addressed_to(directory: Gfid, entry: MissedChange) -> MissedChange:
     """Redirect an xattrop entry to the journal of a removed directory, which no fop can address.
 
     Older bricks ignore the entry, because its name is not valid.
@@ -377,7 +377,7 @@ def addressed_to(directory: Gfid, entry: Missed) -> Missed:
     return attrs.evolve(entry, name=directory + PART + entry.name)
 
 
-def addressee(target: Gfid, entry: Missed) -> tuple[Gfid, Missed]:
+def addressee(target: Gfid, entry: MissedChange) -> tuple[Gfid, MissedChange]:
     """Undo `addressed_to`. Any other entry belongs to the `target` of its xattrop."""
     if entry.name[16:17] != PART:
         return target, entry
@@ -396,7 +396,7 @@ def object_of(asked: object) -> tuple[Gfid, bytes]:
 
 def with_copies(packed: bytes, tags: Mapping[str, str]) -> bytes:
     """Return the packed entries with their replica tags mapped through `tags`."""
-    return pack(Missed(entry.name, tags.get(entry.copy, entry.copy), entry.stood) for entry in unpack(packed))
+    return pack(MissedChange(entry.name, tags.get(entry.copy, entry.copy), entry.stood) for entry in unpack(packed))
 
 
 def part_with_copies(asked: bytes, tags: Mapping[str, str]) -> bytes:

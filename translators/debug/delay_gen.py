@@ -10,7 +10,7 @@ import attrs
 from volgraph.graph import Translator, option
 from volgraph.graph.options import integer, path, percent
 
-from .fop_choice import fop_rates, rates, switched_on
+from .fop_choice import fop_rates, is_triggered, rates
 
 R = TypeVar("R")
 P = ParamSpec("P")
@@ -54,7 +54,7 @@ class DelayGen(Translator):
     ) -> Awaitable[R]:
         rate = self._rates.get(fop.__name__)
         child_fop: Callable[P, Awaitable[R]] = getattr(self.child, fop.__name__)
-        if rate is None or not switched_on(self.seams, self.trigger_file) or self.seams.random.random() * 100 >= rate:
+        if rate is None or not is_triggered(self.seams, self.trigger_file) or self.seams.random.random() * 100 >= rate:
             return child_fop(*args, **kwargs)
         return self._late(child_fop, *args, **kwargs)
 

@@ -11,7 +11,7 @@ import attrs
 from volgraph.graph import Translator, fail, option
 from volgraph.graph.options import OptionType, boolean, nearest, path, percent
 
-from .fop_choice import fop_rates, rates, switched_on, unknown
+from .fop_choice import fop_rates, is_triggered, rates, unknown
 
 R = TypeVar("R")
 P = ParamSpec("P")
@@ -97,7 +97,7 @@ class ErrorGen(Translator):
         name = fop.__name__
         given: Sequence[Any] = args
         rate = self._rates.get(name)
-        if rate is not None and switched_on(self.seams, self.trigger_file) and self._is_due(name, rate):
+        if rate is not None and is_triggered(self.seams, self.trigger_file) and self._is_due(name, rate):
             if self._errno is not None:
                 raise fail(self._errno, f"{self.name}: {name}")
             given = _with_first_half(*args)

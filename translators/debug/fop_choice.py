@@ -72,7 +72,7 @@ def rates(chosen: Iterable[str], usual: float) -> dict[str, float]:
     return {name: rate for name, rate in found.items() if rate > 0}
 
 
-def switched_on(seams: Seams, trigger_file: str | None) -> bool:
+def is_triggered(seams: Seams, trigger_file: str | None) -> bool:
     """Return True if no trigger file is configured, or if it exists."""
     if trigger_file is None:
         return True

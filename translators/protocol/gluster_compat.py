@@ -1,8 +1,8 @@
 """Translation of heal-related requests, for GlusterFS peers and for mirrors on both sides of a connection.
 
 - `HEALER_FOPS` turns the fops to which GlusterFS healers give a special meaning into ordinary fops.
-- `NestedNames` keeps the xattr keys and lock domains of a client's mirror apart from those of a served mirror.
-- `one_name_a_call` and `AnnouncedNames` convert between the GlusterFS and volgraph records of the directory entries
+- `NestedKeyMap` keeps the xattr keys and lock domains of a client's mirror apart from those of a served mirror.
+- `split_xattrop` and `AnnouncedNames` convert between the GlusterFS and volgraph records of the directory entries
   that a replica missed.
 """
 
@@ -32,12 +32,12 @@ from volgraph.graph._attrs import define, field, frozen
 from ..common.missed_changes import (
     MISSED_KEY,
     PART,
-    STOOD_KEY,
+    PRE_IMAGE_KEY,
     UNKNOWN,
-    Missed,
-    copy_tag,
+    MissedChange,
     pack,
     part_with_copies,
+    replica_tag,
     unpack,
     with_copies,
 )
@@ -139,7 +139,7 @@ LEVELS_MAX = 16
 
 
 @frozen
-class NestedNames:
+class NestedKeyMap:
     """The mapping between a client's xattr keys and lock domains and those used in the served volume.
 
     `keys` and `domains` return whether a served afr uses a name itself. `copies` holds the keys under which the afrs
@@ -158,7 +158,7 @@ class NestedNames:
         for key in self.copies:
             for _ in range(LEVELS_MAX):
                 below = _raised(key, AFR, self.keys)
-                tags[copy_tag(key)] = copy_tag(below)
+                tags[replica_tag(key)] = replica_tag(below)
                 key = below
         return tags
 
@@ -203,7 +203,7 @@ class NestedNames:
 
     def _above(self, values: Mapping[str, V]) -> dict[str, V]:
         found = {_lowered(name, AFR, self.keys): value for name, value in values.items()}
-        for key in (MISSED_KEY, STOOD_KEY) if self.copies else ():
+        for key in (MISSED_KEY, PRE_IMAGE_KEY) if self.copies else ():
             if key in found:
                 found[key] = with_copies(found[key], self._tags_above)  # type: ignore[arg-type, assignment]
         return found
@@ -233,7 +233,7 @@ def _is_own(name: str, prefix: str, owned: Callable[[str], bool]) -> bool:
     return owned(prefix + rest)
 
 
-def nested_names(volume: Translator) -> NestedNames | None:
+def nested_names(volume: Translator) -> NestedKeyMap | None:
     """Return the name mapping for a volume, or None if it contains no afr.
 
     Importing afr takes about 0.1 s, so it is imported only if the volume may contain one.
@@ -248,7 +248,7 @@ def nested_names(volume: Translator) -> NestedNames | None:
     if not afrs:
         return None
     copies = [key for afr in afrs for key in afr.copies.keys.pending]
-    return NestedNames(lambda name: any(afr.copies.keys.owned(name) for afr in afrs), domains.__contains__, copies)
+    return NestedKeyMap(lambda name: any(afr.copies.keys.owned(name) for afr in afrs), domains.__contains__, copies)
 
 
 # --- missed directory entries -----------------------------------------------------------------------------------------
@@ -267,7 +267,7 @@ For names that are not tracked, a heal merges the listings of all replicas.
 """
 
 
-def one_name_a_call(call: Call, values: Mapping[str, bytes]) -> Iterator[tuple[Call, Mapping[str, bytes]]]:
+def split_xattrop(call: Call, values: Mapping[str, bytes]) -> Iterator[tuple[Call, Mapping[str, bytes]]]:
     """Split an xattrop that carries journal entries into one xattrop per name.
 
     Only the last one changes the counters, because a brick must know all the names before it blames a replica.
@@ -315,5 +315,5 @@ class AnnouncedNames:
         names = self._names.pop(change, [])
         if not names or not blamed:
             return call
-        missed = pack(Missed(name, copy_tag(key), UNKNOWN) for name in names for key in blamed)
+        missed = pack(MissedChange(name, replica_tag(key), UNKNOWN) for name in names for key in blamed)
         return attrs.evolve(call, uid=0, xdata={MISSED_KEY: missed, **(call.xdata or {})})

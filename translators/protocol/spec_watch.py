@@ -40,7 +40,7 @@ from volgraph.graph import (
     option,
 )
 from volgraph.graph import options as kinds
-from volgraph.graph.features import Way
+from volgraph.graph.features import PathHint
 from volgraph.graph.render import options_set
 from volgraph.volspec import Option, Problem, Spec, SpecError, Volume, Word, parse
 from volgraph.volspec.reading import SCHEME
@@ -125,7 +125,7 @@ class Exchange(Translator):
     def glance(self, call: Call, loc: Loc, path: bytes) -> Iatt | None:
         return self.child.glance(call, loc, path) if self._no_calls is None else None
 
-    def lookup_along(self, call: Call, way: Way) -> Awaitable[LookedUp]:
+    def lookup_along(self, call: Call, way: PathHint) -> Awaitable[LookedUp]:
         return self._through("lookup_along", (call, way), {})
 
     async def lk(self, call: Call, fd: Fd, command: LockCommand, flock: Flock) -> Locked:
@@ -226,13 +226,13 @@ class Exchange(Translator):
 
 # --- validating and completing fetched specs --------------------------------------------------------------------------
 
-NOT_FROM_AFAR = frozenset(("storage/posix", "protocol/server"))
+LOCAL_ONLY_TYPES = frozenset(("storage/posix", "protocol/server"))
 """Types that a fetched spec may not use, because they would let a server access or export a local directory."""
 
 
 def refuse_local_types(spec: Spec, source: str) -> None:
-    """Raise `SpecError` if a fetched spec uses a type in `NOT_FROM_AFAR`."""
-    refused = [volume for volume in spec.volumes.values() if volume.type.text in NOT_FROM_AFAR]
+    """Raise `SpecError` if a fetched spec uses a type in `LOCAL_ONLY_TYPES`."""
+    refused = [volume for volume in spec.volumes.values() if volume.type.text in LOCAL_ONLY_TYPES]
     if refused:
         hint = "save the spec, read it, and open the file"
         raise SpecError(

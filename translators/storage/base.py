@@ -34,7 +34,7 @@ from volgraph.graph import (
     Translator,
     fail,
 )
-from volgraph.graph.features import ATTRIBUTES_KEY, WholeFile
+from volgraph.graph.features import ATTRIBUTES_KEY, InlineFile
 from volgraph.graph.xdata import SUSPECT_KEY
 
 from .changelog import AFR_PREFIX
@@ -100,7 +100,7 @@ class Leaf(Translator):
         self.mirrors.disconnect(client)
         self.locks.disconnect(client)
 
-    def _lk_through(
+    def _lk_on_fd(
         self, call: Call, fd: Fd, opened: bool, gfid: Gfid, command: LockCommand, flock: Flock
     ) -> ReadyReply[Locked] | ReplyFuture[Locked]:
         """Handle an application's lock request on an fd. `opened` is whether the fd was opened at this node.
@@ -114,7 +114,7 @@ class Leaf(Translator):
             self._lockers.setdefault(fd, set()).add((call.client, call.lk_owner, gfid))
         return answer
 
-    def _unlock_through(self, fd: Fd) -> None:
+    def _unlock_fd(self, fd: Fd) -> None:
         """Release the locks taken through an fd that is being released. They are still held if there was no flush."""
         for client, owner, gfid in self._lockers.pop(fd, ()):
             self.locks.abandon(client, owner, gfid)
@@ -125,7 +125,7 @@ class Leaf(Translator):
         found = {fd: {each for each in whose if holds(*each)} for fd, whose in self._lockers.items()}
         return {fd: whose for fd, whose in found.items() if whose}
 
-    def _forget_locks(self) -> None:
+    def _reset_locks(self) -> None:
         """Reset the lock table after the brick went down. Each fd that held a lock fails with EBADFD from now on."""
         for fd, whose in self._lockers.items():
             if whose and self in fd.slots:
@@ -247,7 +247,7 @@ existing directories.
 """
 PADDING_KEY = "trusted.volgraph.pad"
 """Set for the duration of one fop, to find out whether an object has xattr space left."""
-BOOKKEEPING = frozenset(("trusted.gfid", VOLUME_ID_KEY, "trusted.glusterfs.mdata", ASKS_FOR_TIMES, PADDING_KEY))
+BRICK_XATTRS = frozenset(("trusted.gfid", VOLUME_ID_KEY, "trusted.glusterfs.mdata", ASKS_FOR_TIMES, PADDING_KEY))
 XATTR_NAME_BYTES_MAX = 255
 XATTR_VALUE_BYTES_MAX = 65536
 
@@ -272,12 +272,12 @@ def requested_gfid(call: Call) -> Gfid:
     return asked if type(asked) is Gfid else Gfid(asked)
 
 
-def requested_file(call: Call) -> WholeFile | None:
+def requested_file(call: Call) -> InlineFile | None:
     """Return the inline contents and owner of a new file, or None if the call has none.
 
     Raises EINVAL for invalid values, and EPERM if a caller other than root sets the owner or group.
     """
-    file = WholeFile.of(call)
+    file = InlineFile.of(call)
     if file is not None:
         check_attributes(file.attributes)
         if call.uid and (file.uid, file.gid) != (None, None):
@@ -285,7 +285,7 @@ def requested_file(call: Call) -> WholeFile | None:
     return file
 
 
-def is_made_by_heal(call: Call) -> bool:
+def is_heal_create(call: Call) -> bool:
     """Return whether a heal is creating this file. Only a heal sends afr xattrs with the request.
 
     The brick may still hold an unlinked file with the same gfid that a client has open. It then moves those fds to the
@@ -314,7 +314,7 @@ def requested_xattrs(call: Call) -> dict[str, bytes]:
 @lru_cache(maxsize=1024)
 def _names_xattr(key: str) -> bool:
     """Return whether an xdata key is an xattr to set. Raises the errors of `check_xattrs`."""
-    if not key.startswith(XATTR_NAMESPACES) or is_bookkeeping(key):
+    if not key.startswith(XATTR_NAMESPACES) or is_internal_xattr(key):
         return False
     check_xattrs({key: b""})
     return True
@@ -332,15 +332,15 @@ def unknown_path(gfid: Gfid) -> bytes:
 
 
 @lru_cache(maxsize=1024)
-def is_bookkeeping(key: str) -> bool:
+def is_internal_xattr(key: str) -> bool:
     """Return whether an xattr, such as the gfid, is internal to the brick. Callers cannot list or set these."""
-    return key in BOOKKEEPING or key.startswith(("trusted.gfid2path.", "trusted.pgfid."))
+    return key in BRICK_XATTRS or key.startswith(("trusted.gfid2path.", "trusted.pgfid."))
 
 
 @lru_cache(maxsize=1024)
 def check_counter_name(key: str) -> None:
     """Validate an xattrop key. Raises EPERM for an internal xattr, and the errors of `check_xattr_name`."""
-    if is_bookkeeping(key):
+    if is_internal_xattr(key):
         raise fail(errno.EPERM, key)
     check_xattr_name(key)
 

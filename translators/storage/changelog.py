@@ -5,8 +5,9 @@ is nonzero. The `dirty` index covers counters of changes in progress, and the `x
 a replica. A healer reads both through ordinary fops, as virtual directories whose entries are gfids: `getxattr(root,
 XATTROP_KEY)` returns the gfid of such a directory.
 
-One nonzero value is not blame: `STANDS_IN` marks a replica as a file's arbiter, which holds no data. If a mirror stores
-most files on only some of its replicas, most files have this value, and the healer would revisit them all forever.
+One nonzero value is not blame: `ARBITER_MARKER` marks a replica as a file's arbiter, which holds no data. If a mirror
+stores most files on only some of its replicas, most files have this value, and the healer would revisit them all
+forever.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ import attrs
 
 from volgraph.graph import Gfid, XattropKind, fail
 
-from ..common.baseline import DAY_NS, REST_NS, CopyState, Equality, Look, Status
+from ..common.baseline import DAY_NS, QUIESCENT_NS, Baseline, BaselineState, Look, Status
 
 XATTROP = "xattrop"
 DIRTY = "dirty"
@@ -38,8 +39,8 @@ ENTRY_CHANGES = "entry-changes"
 """GlusterFS's third index, which lists the changed names of each directory (granular entry heal).
 
 It is always empty here, because volgraph's afr, and its server for GlusterFS clients, blame a directory as a whole. The
-entries of `MissedRecord` are not exposed through it. The index must still exist: a GlusterFS healer that cannot open it
-makes only one pass, and leaves the objects that need a second one unhealed.
+entries of `ChangeJournal` are not exposed through it. The index must still exist: a GlusterFS healer that cannot open
+it makes only one pass, and leaves the objects that need a second one unhealed.
 """
 ENTRY_CHANGES_KEY = "glusterfs.xattrop_entry_changes_gfid"
 ENTRY_CHANGES_GFID = Gfid.from_text("8a3c1f52-6d0e-4b7a-9c55-1f2e7d9b4a03")
@@ -56,12 +57,12 @@ COUNT_VALUE = "glusterfs.xattrop_index_count"
 """In the xdata of a lookup, `link-count` with this value requests the number of objects in the xattrop index."""
 
 AFR_PREFIX = "trusted.afr."
-MILESTONE_SUFFIX = ".volgraph-milestone"
+GENERATION_SUFFIX = ".volgraph-milestone"
 ID_SUFFIX, ID_BYTES = ".volgraph-id", 16
-NO_COUNTERS = (ID_SUFFIX, MILESTONE_SUFFIX)
+NO_COUNTERS = (ID_SUFFIX, GENERATION_SUFFIX)
 """The suffixes of afr keys that are not counters. They hold the ids and generation numbers of its replicas."""
 
-STANDS_IN = struct.pack(">3I", 1 << 30, 0, 0)
+ARBITER_MARKER = struct.pack(">3I", 1 << 30, 0, 0)
 """The counters of a replica that is a file's arbiter and has missed nothing."""
 
 
@@ -73,14 +74,14 @@ def index_of(key: str) -> str | None:
     return DIRTY if key.rpartition(".")[2] == DIRTY else XATTROP
 
 
-def says_it_stands_in(value: bytes) -> bool:
+def is_arbiter_marker(value: bytes) -> bool:
     """Return whether these counters mark their replica as an arbiter. It may also have missed changes."""
-    return len(value) == len(STANDS_IN) and value[0] >> 6 == 1
+    return len(value) == len(ARBITER_MARKER) and value[0] >> 6 == 1
 
 
 def counts(value: bytes) -> bool:
     """Return whether these counters indicate that something needs healing."""
-    return bool(value.strip(b"\0")) and value != STANDS_IN
+    return bool(value.strip(b"\0")) and value != ARBITER_MARKER
 
 
 def marked(xattrs: Mapping[str, bytes]) -> set[str]:
@@ -107,7 +108,7 @@ Joiner: TypeAlias = Callable[[bytes | None, bytes], bytes]
 """Takes the stored value (None if there is none) and the one that was sent. Returns the new value."""
 
 
-def join_all(
+def apply_xattrop(
     kind: XattropKind, stored: Mapping[str, bytes], values: Mapping[str, bytes]
 ) -> tuple[dict[str, bytes], dict[str, bytes]]:
     """Return the values that an xattrop replies with and those that it stores. An all-zero value only reads its key.
@@ -115,31 +116,33 @@ def join_all(
     Values that become zero are stored last, so a crash in between can leave an extra counter set but never a missing
     one. Raises EINVAL for a mismatched length, EOVERFLOW, or EOPNOTSUPP for an unknown kind.
     """
-    answer, to_store = _join_all(kind, tuple(stored.items()), tuple(values), tuple(map(bytes, values.values())))
+    answer, to_store = _apply_xattrop_cached(
+        kind, tuple(stored.items()), tuple(values), tuple(map(bytes, values.values()))
+    )
     return answer.copy(), to_store.copy()
 
 
 @lru_cache(maxsize=64)
-def _join_all(
+def _apply_xattrop_cached(
     kind: XattropKind, before: tuple[tuple[str, bytes], ...], keys: tuple[str, ...], values: tuple[bytes, ...]
 ) -> tuple[dict[str, bytes], dict[str, bytes]]:
-    """Implement `join_all` with a cache, because most transactions apply the same deltas."""
+    """Implement `apply_xattrop` with a cache, because most transactions apply the same deltas."""
     stored = dict(before)
     answer: dict[str, bytes] = {}
     set_to: dict[str, bytes] = {}
     cleared: dict[str, bytes] = {}
     for key, sent in zip(keys, values, strict=True):
-        answer[key], after, zero = _join_one(kind, stored.get(key), sent, key in BELOW_ZERO)
+        answer[key], after, zero = _xattrop_key(kind, stored.get(key), sent, key in BELOW_ZERO)
         if after is not None:
             (cleared if zero else set_to)[key] = after
     return answer, set_to | cleared if cleared else set_to
 
 
-def _join_one(
+def _xattrop_key(
     kind: XattropKind, before: bytes | None, sent: bytes, below_zero: bool
 ) -> tuple[bytes, bytes | None, bool]:
     """Return one key's reply value, the value to store or None, and whether the new value is zero."""
-    after = _add(4, before, sent, below_zero) if below_zero and kind == ADD else _joiner(kind)(before, sent)
+    after = _add(4, before, sent, below_zero) if below_zero and kind == ADD else _xattrop_function(kind)(before, sent)
     changes = any(sent)
     earlier = bytes(len(after)) if before is None else before
     answer = after if changes and kind != GET_AND_SET else earlier
@@ -152,12 +155,12 @@ def join(kind: XattropKind, stored: bytes | None, sent: bytes) -> bytes:
     Deltas are signed, and stored counters are unsigned. A counter never wraps: a sum that does not fit raises
     EOVERFLOW. Raises EINVAL for a mismatched length, and EOPNOTSUPP for an unknown kind.
     """
-    return _joiner(kind)(stored, sent)
+    return _xattrop_function(kind)(stored, sent)
 
 
-def _joiner(kind: XattropKind) -> Joiner:
+def _xattrop_function(kind: XattropKind) -> Joiner:
     try:
-        return _JOINERS[kind]
+        return _XATTROP_FUNCTIONS[kind]
     except KeyError:
         raise fail(errno.EOPNOTSUPP, f"xattrop kind {kind}") from None
 
@@ -211,7 +214,7 @@ def _set(stored: bytes | None, sent: bytes) -> bytes:
     return sent
 
 
-_JOINERS: Mapping[int, Joiner] = {
+_XATTROP_FUNCTIONS: Mapping[int, Joiner] = {
     ADD: partial(_add, 4),
     ADD64: partial(_add, 8),
     OR: partial(_bitwise, or_),
@@ -230,21 +233,21 @@ _JOINERS: Mapping[int, Joiner] = {
 # the operator decides instead.
 
 
-class LastEqualRecord(ABC):
+class BaselineTable(ABC):
     """The baselines of one brick, with one row per file."""
 
     # --- storage ------------------------------------------------------------------------------------------------------
 
     @abstractmethod
-    def _row(self, gfid: Gfid) -> Equality | None:
+    def _row(self, gfid: Gfid) -> Baseline | None:
         """Return a file's row, or None if it has none or the table cannot be read."""
 
     @abstractmethod
-    def _store(self, gfid: Gfid, row: Equality, followed_ns: int) -> None:
+    def _store(self, gfid: Gfid, row: Baseline, followed_ns: int) -> None:
         """Store a row. `followed_ns` is when an out-of-band edit of the file was propagated, or 0."""
 
     @abstractmethod
-    def _followed_since(self, time_ns: int) -> int:
+    def _propagated_since(self, time_ns: int) -> int:
         """Return the number of files whose `followed_ns` is after `time_ns`."""
 
     # --- for the fops of the brick ------------------------------------------------------------------------------------
@@ -252,8 +255,8 @@ class LastEqualRecord(ABC):
     def answer(self, gfid: Gfid, st: Status, now_ns: int) -> bytes:
         """Return the reply to a getxattr of the baseline key."""
         look, row = Look.of(st), self._row(gfid)
-        followed = 0 if row is None or row.look == look else self._followed_since(now_ns - DAY_NS)
-        return CopyState(look, now_ns, followed, row).pack()
+        followed = 0 if row is None or row.look == look else self._propagated_since(now_ns - DAY_NS)
+        return BaselineState(look, now_ns, followed, row).pack()
 
     def is_current(self, gfid: Gfid, st: Status) -> bool:
         """Whether the file has not been touched since it was equal on all replicas."""
@@ -265,7 +268,7 @@ class LastEqualRecord(ABC):
 
         Raises EAGAIN if this replica has changed since it was read, and EINVAL if the value is malformed.
         """
-        told = Equality.unpack(packed)
+        told = Baseline.unpack(packed)
         if told.look != Look.of(st):
             raise fail(errno.EAGAIN, gfid.text)
         self._keep(gfid, told, now_ns)
@@ -276,6 +279,6 @@ class LastEqualRecord(ABC):
         if row is not None and row.look == Look.of(before):
             self._keep(gfid, attrs.evolve(row, look=Look.of(after)), now_ns)
 
-    def _keep(self, gfid: Gfid, row: Equality, now_ns: int) -> None:
-        rested = now_ns - row.look.ctime_ns >= REST_NS
+    def _keep(self, gfid: Gfid, row: Baseline, now_ns: int) -> None:
+        rested = now_ns - row.look.ctime_ns >= QUIESCENT_NS
         self._store(gfid, attrs.evolve(row, rested=rested), now_ns if row.followed else 0)

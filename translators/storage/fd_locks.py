@@ -77,7 +77,7 @@ class FdLocks:
         queue = self._files.get(gfid)
         start, end = byte_range(flock)
         wanted = Lock("", client, owner, False, start, end)
-        held = [lock for lock in queue.held if lock.owned_like(wanted) and lock.overlaps(wanted)] if queue else []
+        held = [lock for lock in queue.held if lock.same_owner(wanted) and lock.overlaps(wanted)] if queue else []
         pieces: list[Flock] = []
         for lock in sorted(held, key=lambda each: each.start):
             if start < lock.start:

@@ -69,7 +69,7 @@ class Lock:
     answer: ReplyFuture[Any] | None = None
     reply: Any = None
     """The value for `answer` once the lock is granted."""
-    told_at: float = -math.inf
+    notified_at: float = -math.inf
     """The time of the last contention notice to its holder."""
 
     @property
@@ -84,21 +84,21 @@ class Lock:
             and self.domain == other.domain
         )
 
-    def owned_like(self, other: Lock) -> bool:
+    def same_owner(self, other: Lock) -> bool:
         return self.owner == other.owner and self.client == other.client
 
     def excludes(self, other: Lock) -> bool:
         """Return whether the two locks conflict. Locks of the same owner never do."""
-        return (self.exclusive or other.exclusive) and self.overlaps(other) and not self.owned_like(other)
+        return (self.exclusive or other.exclusive) and self.overlaps(other) and not self.same_owner(other)
 
-    def covers_like(self, other: Lock) -> bool:
+    def same_request(self, other: Lock) -> bool:
         """Return whether both locks have the same owner and domain, and exactly the same range or name."""
         return (
             self.start == other.start
             and self.end == other.end
             and self.name == other.name
             and self.domain == other.domain
-            and self.owned_like(other)
+            and self.same_owner(other)
         )
 
 
@@ -140,7 +140,7 @@ class Queue:
     def empty(self) -> bool:
         return not self.held and not self.waiting
 
-    def holders_in_the_way(self, lock: Lock) -> list[Lock]:
+    def blocking_holders(self, lock: Lock) -> list[Lock]:
         return [other for other in self.held if other.excludes(lock)]
 
     def in_the_way(self, lock: Lock, ahead: Sequence[Lock]) -> Iterator[Lock]:
@@ -152,7 +152,7 @@ class Queue:
         for other in self.held:
             if other.excludes(lock):
                 yield other
-        if ahead and not any(other.owned_like(lock) and other.domain == lock.domain for other in self.held):
+        if ahead and not any(other.same_owner(lock) and other.domain == lock.domain for other in self.held):
             for other in ahead:
                 if other.excludes(lock):
                     yield other
@@ -172,7 +172,7 @@ class Queue:
         """Release the lock at this index of `held`."""
         self.tally.count(self.held.pop(at).client, -1)
 
-    def await_turn(self, lock: Lock) -> None:
+    def enqueue(self, lock: Lock) -> None:
         self.waiting.append(lock)
         self.tally.count(lock.client, 0, 1)
 
@@ -233,7 +233,7 @@ class Ranges(Queue):
         """Remove the range of `lock` from all locks of its owner."""
         kept: list[Lock] = []
         for other in self.held:
-            if not (other.owned_like(lock) and other.overlaps(lock)):
+            if not (other.same_owner(lock) and other.overlaps(lock)):
                 kept.append(other)
                 continue
             if other.start < lock.start:
@@ -245,12 +245,12 @@ class Ranges(Queue):
 
     def splits(self, lock: Lock) -> bool:
         """Return whether `carve` would split a lock in two, which increases the number of locks."""
-        return any(other.start < lock.start and lock.end < other.end and other.owned_like(lock) for other in self.held)
+        return any(other.start < lock.start and lock.end < other.end and other.same_owner(lock) for other in self.held)
 
     @staticmethod
     def _joins(other: Lock, lock: Lock) -> bool:
         touches = other.start <= lock.end and lock.start <= other.end
-        return touches and other.exclusive == lock.exclusive and other.owned_like(lock)
+        return touches and other.exclusive == lock.exclusive and other.same_owner(lock)
 
 
 # --- conversion between `Flock` and byte ranges -----------------------------------------------------------------------
@@ -384,7 +384,7 @@ class LockTable:
         lock = Lock("", call.client, call.lk_owner, kind == WRITE, start, end, None, flock.pid)
         queue = self._files.get(gfid) or Ranges(self._files, gfid, self._tally)
         if command == GET:
-            return ReadyReply(Locked(first(queue.holders_in_the_way(lock)) or attrs.evolve(flock, type=UNLOCK)))
+            return ReadyReply(Locked(first(queue.blocking_holders(lock)) or attrs.evolve(flock, type=UNLOCK)))
         if kind == UNLOCK:
             self._unlock_range(call, queue, lock)
             return ReadyReply(Locked(flock))
@@ -392,7 +392,7 @@ class LockTable:
         # As in fcntl(2), only a held lock makes SET fail. A blocking request also queues behind older requests.
         in_the_way = queue.in_the_way(lock, queue.waiting if command == WAIT else ())
         if next(in_the_way, None) is None:
-            self._check_room(lock)
+            self._check_limits(lock)
             queue.hold(lock)
             self._files[gfid] = queue
             self._settle(queue)
@@ -407,16 +407,16 @@ class LockTable:
 
     # --- fast path for an in-process healer, which locks thousands of files ------------------------------------------
 
-    def hold_free(self, gfid: Gfid, lock: Lock) -> None:
+    def lock_if_free(self, gfid: Gfid, lock: Lock) -> None:
         """Take an inodelk on an object that has none in any domain. Raises EAGAIN if it has one, or ENOLCK."""
         if gfid in self._inodes:
             raise fail(errno.EAGAIN, gfid)
-        self._check_room(lock)
+        self._check_limits(lock)
         queue = self._inodes[gfid] = Queue(self._inodes, gfid, self._tally)
         queue.hold(lock)
 
     def let_go(self, gfid: Gfid, lock: Lock) -> None:
-        """Undo `hold_free`. The lock may already be gone, because a brick drops its locks when it goes down."""
+        """Undo `lock_if_free`. The lock may already be gone, because a brick drops its locks when it goes down."""
         queue = self._inodes.get(gfid)
         if queue is not None and lock in queue.held:
             queue.let_go(queue.held.index(lock))
@@ -437,7 +437,7 @@ class LockTable:
         if queue is None:
             return
         whole = Lock("", client, owner, False)
-        gone = [lock for lock in queue.waiting if lock.owned_like(whole)]
+        gone = [lock for lock in queue.waiting if lock.same_owner(whole)]
         for lock in gone:
             self._forget_request(queue, lock)
         queue.carve(whole)
@@ -529,20 +529,20 @@ class LockTable:
         check_owner(lock)
         queue = home.get(gfid)
         if queue is None or next(queue.in_the_way(lock, queue.waiting), None) is None:
-            self._check_room(lock)
+            self._check_limits(lock)
             if queue is None:
                 queue = home[gfid] = Queue(home, gfid, self._tally)
             queue.hold(lock)
             if queue.waiting:
                 self._settle(queue)
-                self._tell_new_holders(queue, [lock])
+                self._notify_new_holders(queue, [lock])
             return ReadyReply(Acknowledged())
         if not wait:
-            self._tell(queue, queue.holders_in_the_way(lock))
+            self._tell(queue, queue.blocking_holders(lock))
             raise fail(errno.EAGAIN, gfid)
         answer: ReplyFuture[Acknowledged] = ReplyFuture()
         self._wait(queue, lock, answer, Acknowledged())
-        self._tell(queue, queue.holders_in_the_way(lock))
+        self._tell(queue, queue.blocking_holders(lock))
         return answer
 
     def _unlock(self, call: Call, home: dict[Gfid, Queue], gfid: Gfid, lock: Lock) -> ReadyReply[Acknowledged]:
@@ -554,7 +554,7 @@ class LockTable:
             return ReadyReply(Acknowledged())
         held = queue.held
         for at in range(len(held) - 1, -1, -1):
-            if held[at].covers_like(lock):
+            if held[at].same_request(lock):
                 queue.let_go(at)
                 self._settle(queue)
                 return ReadyReply(Acknowledged())
@@ -562,7 +562,7 @@ class LockTable:
             raise fail(errno.EINVAL, gfid)
         return ReadyReply(Acknowledged())
 
-    def _tell_new_holders(self, queue: Queue, locks: list[Lock]) -> None:
+    def _notify_new_holders(self, queue: Queue, locks: list[Lock]) -> None:
         """Notify the holders of newly granted `locks` that other requests are already waiting for."""
         if queue.home is not self._files:
             wanted = [lock for lock in locks if any(other.excludes(lock) for other in queue.waiting)]
@@ -575,8 +575,8 @@ class LockTable:
         now, names = self._now(), queue.home is self._entries
         told: set[tuple[str, str, bytes]] = set()
         for lock in holders:
-            if lock.told_at + self.notice_delay <= now:
-                lock.told_at = now
+            if lock.notified_at + self.notice_delay <= now:
+                lock.notified_at = now
                 told.add((lock.client, lock.domain, lock.name or b""))
         for client, domain, name in sorted(told):
             self.on_contention(queue.gfid, domain, name if names else None, client)
@@ -586,9 +586,9 @@ class LockTable:
     def _unlock_range(self, call: Call, queue: Ranges, lock: Lock) -> None:
         if call.xdata and WITHDRAW_KEY in call.xdata and self._withdraw(queue, lock):
             return
-        if any(other.owned_like(lock) and other.overlaps(lock) for other in queue.held):
+        if any(other.same_owner(lock) and other.overlaps(lock) for other in queue.held):
             if queue.splits(lock):
-                self._check_room(lock)
+                self._check_limits(lock)
             queue.carve(lock)
             self._settle(queue)
         else:
@@ -604,7 +604,7 @@ class LockTable:
         rest = list(queue.in_the_way(lock, queue.waiting))
         while rest:
             other = rest.pop()
-            if other.owned_like(lock):
+            if other.same_owner(lock):
                 return True
             owner = (other.client, other.owner)
             if owner not in seen:
@@ -618,7 +618,7 @@ class LockTable:
     def _queues(self) -> Iterator[Queue]:
         return chain(self._inodes.values(), self._entries.values(), self._files.values())
 
-    def _check_room(self, lock: Lock) -> None:
+    def _check_limits(self, lock: Lock) -> None:
         """Raise ENOLCK if the table or the lock's client has reached its limit."""
         held, of_client = self._tally.held, self._tally.by_client.get(lock.client, 0)
         if held >= self._locks_max or of_client >= self._client_max:
@@ -628,12 +628,12 @@ class LockTable:
         if len(self._waiting) >= self._waiting_max or self._tally.by_client.get(lock.client, 0) >= self._client_max:
             raise fail(errno.ENOLCK, f"{len(self._waiting)} requests wait for locks")
         lock.answer, lock.reply = answer, reply
-        queue.await_turn(lock)
+        queue.enqueue(lock)
         self._waiting[lock] = queue
 
     def _withdraw(self, queue: Queue, lock: Lock) -> bool:
         """Withdraw the newest request that matches `lock`. Return False if there is none."""
-        found = next((each for each in reversed(queue.waiting) if each.covers_like(lock)), None)
+        found = next((each for each in reversed(queue.waiting) if each.same_request(lock)), None)
         if found is None:
             return False
         self._forget_request(queue, found)
@@ -659,7 +659,7 @@ class LockTable:
             if lock.answer is not None:
                 lock.answer.resolve(lock.reply)
         if granted and queue.waiting:
-            self._tell_new_holders(queue, granted)
+            self._notify_new_holders(queue, granted)
 
 
 def _all(queue: Queue) -> Iterator[Lock]:

@@ -21,7 +21,7 @@ import attrs
 from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Gfid, Iatt, Xdata, fail
 
 from ..common.missed_changes import (
-    EVERY_COPY,
+    ALL_REPLICAS,
     LACKED,
     MISSED_KEY,
     MOVED,
@@ -29,23 +29,23 @@ from ..common.missed_changes import (
     ONE_NAME_KEY,
     PAGE_BYTES,
     PART,
-    STOOD_KEY,
-    Missed,
+    PRE_IMAGE_KEY,
+    MissedChange,
+    PreImage,
     Standing,
-    Stood,
     addressee,
-    copy_tag,
-    is_copy_tag,
+    is_replica_tag,
     object_of,
     pack,
-    pack_standing,
+    pack_pre_image,
+    replica_tag,
     unpack,
 )
 from . import permissions
 from .base import check_name
 from .changelog import XATTROP, counts, index_of, marked
 
-Parts: TypeAlias = Mapping[str, Stood]
+Parts: TypeAlias = Mapping[str, PreImage]
 """The pre-images of one name, by replica tag."""
 
 NO_ROOM = frozenset(
@@ -56,17 +56,17 @@ NO_ROOM = frozenset(
 )
 """Errors after which an entry is omitted from the journal. The counters for its change are still updated."""
 
-FORGOTTEN_AT_ONCE = 2000
+FORGET_BATCH = 2000
 """The maximum number of names that one call deletes. Each takes about 100 µs on a disk."""
 
-FILES_FORGOTTEN_AT_ONCE = 200
+FORGET_FILES_BATCH = 200
 GONE_MAX = 1000
 """The number of removed objects that are remembered until the caller reports which replicas missed the removal."""
 NAMED_MAX = 20_000
 """The maximum number of files that are tracked because a replica has them under an old name."""
 
 
-class MissedRecord(ABC):
+class ChangeJournal(ABC):
     """The change journal of one brick, by object. Subclasses provide the storage."""
 
     _listing: tuple[Gfid, list[bytes]] | None = None
@@ -113,7 +113,7 @@ class MissedRecord(ABC):
 
     # --- for the fops of the brick ------------------------------------------------------------------------------------
 
-    def before_counting(
+    def before_xattrop(
         self,
         call: Call,
         gfid: Gfid,
@@ -129,7 +129,7 @@ class MissedRecord(ABC):
         if XATTROP in map(index_of, wanted):
             if not blaming:  # every replica has been healed
                 self._named = {}
-                for file in self.files()[:FILES_FORGOTTEN_AT_ONCE]:
+                for file in self.files()[:FORGET_FILES_BATCH]:
                     self._drop(file, b"")
             self.drop_leftovers(gfid, stored, wanted)
         if call.xdata and MISSED_KEY in call.xdata and permissions.exempt(call):
@@ -142,16 +142,16 @@ class MissedRecord(ABC):
         if not isinstance(name := call.asked(ONE_NAME_KEY), bytes):
             return self.page(gfid, after)
         check_name(NULL_GFID, name)  # the name becomes a path component, and a peer may send any bytes
-        return pack(Missed(name, copy, stood) for copy, stood in sorted(self._parts(gfid, name).items()))
+        return pack(MissedChange(name, copy, stood) for copy, stood in sorted(self._parts(gfid, name).items()))
 
-    def forget_asked(self, call: Call) -> None:
+    def forget_requested(self, call: Call) -> None:
         """Handle a removexattr of the root: delete the entries named in xdata.
 
         The work per call for one replica is limited, because it blocks other callers. Raises EAGAIN if entries remain
         and the call must be repeated, or EINVAL for a malformed request.
         """
         gfid, copy = object_of(call.asked(MISSED_KEY))
-        if not self.forget(gfid, copy.removeprefix(PART).decode("ascii", "replace"), FORGOTTEN_AT_ONCE):
+        if not self.forget(gfid, copy.removeprefix(PART).decode("ascii", "replace"), FORGET_BATCH):
             raise fail(errno.EAGAIN, gfid.text)
 
     def stood(self, gone: Iatt | None, moved: Iatt | None = None) -> Xdata:
@@ -164,34 +164,34 @@ class MissedRecord(ABC):
         told = b""
         for name, iatt in ((b"", gone), (MOVED, moved)):
             if iatt is not None:
-                told += pack_standing(name, iatt)
+                told += pack_pre_image(name, iatt)
                 if parts := self.contents(iatt.gfid):
                     told += pack(attrs.evolve(entry, name=name) for entry in parts)
-        return {STOOD_KEY: told}
+        return {PRE_IMAGE_KEY: told}
 
     # --- writing ------------------------------------------------------------------------------------------------------
 
-    def add(self, gfid: Gfid, missed: Iterable[Missed]) -> None:
+    def add(self, gfid: Gfid, missed: Iterable[MissedChange]) -> None:
         """Add entries to the journal.
 
         The first entry for a name and a replica wins. A later one replaces it only if the first says that the name did
         not exist, or if the later one says that the replica now holds contents written by the volume itself.
         """
         for entry in missed:
-            if not _is_sound(entry):
+            if not _is_valid_entry(entry):
                 continue
-            with _IfThereIsRoom():
+            with _IgnoreNoSpace():
                 if entry.name:
                     self._note_named(entry.copy, entry.stood)
                 parts = self._parts(gfid, entry.name)
-                known = parts.get(entry.copy, parts.get(EVERY_COPY))
+                known = parts.get(entry.copy, parts.get(ALL_REPLICAS))
                 if known is not None and entry.stood.gfid in self._gone:
                     self._keep_last_state(entry)
                 ours = entry.stood.is_ours and not entry.name
                 if known is None or (entry.stood != known and (known in (NOTHING, LACKED) or ours)):
                     self._replace(gfid, entry.name, parts, {**parts, entry.copy: entry.stood})
 
-    def _keep_last_state(self, removed: Missed) -> None:
+    def _keep_last_state(self, removed: MissedChange) -> None:
         """Journal the final state of a removed object under the object itself.
 
         The replica missed an earlier change to this name, and has now missed the removal of an object from it. What it
@@ -211,17 +211,17 @@ class MissedRecord(ABC):
         if not self._has_any(gfid):
             return
         copies = [
-            copy_tag(key)
+            replica_tag(key)
             for key, value in wanted.items()
             if index_of(key) == XATTROP and counts(value) != counts(stored.get(key, b""))
         ]
         if copies and XATTROP not in marked(stored):
-            copies = [EVERY_COPY]
+            copies = [ALL_REPLICAS]
         for copy in copies:
-            with _IfThereIsRoom():
+            with _IgnoreNoSpace():
                 self.forget(gfid, copy)
 
-    def forget(self, gfid: Gfid, copy: str = EVERY_COPY, most: int | None = None) -> bool:
+    def forget(self, gfid: Gfid, copy: str = ALL_REPLICAS, most: int | None = None) -> bool:
         """Delete the entries of one replica, or of all.
 
         For one replica, stop after `most` names and return False if entries remain.
@@ -257,8 +257,8 @@ class MissedRecord(ABC):
         of band, and the file would be resurrected from them.
         """
         if last is not None and not last.is_dir and (copies := self._under_old_name(gfid)):
-            known, now = self._parts(gfid, b""), Stood.of(last)
-            with _IfThereIsRoom():
+            known, now = self._parts(gfid, b""), PreImage.of(last)
+            with _IgnoreNoSpace():
                 self._replace(gfid, b"", known, {copy: _either(known.get(copy, now), now) for copy in copies})
         else:
             self._drop(gfid, b"")
@@ -281,7 +281,7 @@ class MissedRecord(ABC):
                     self._note_named(copy, stood)
         return self._named.pop(gfid, ())
 
-    def _note_named(self, copy: str, stood: Stood) -> None:
+    def _note_named(self, copy: str, stood: PreImage) -> None:
         if self._named is None or stood.gfid == NULL_GFID or stood.is_directory or stood.gfid in self._gone:
             return
         self._named[stood.gfid] = {copy, *self._named.pop(stood.gfid, ())}
@@ -301,9 +301,9 @@ class MissedRecord(ABC):
 
     # --- reading ------------------------------------------------------------------------------------------------------
 
-    def contents(self, gfid: Gfid) -> list[Missed]:
+    def contents(self, gfid: Gfid) -> list[MissedChange]:
         """Return the pre-images of a file's contents, one for each replica that missed a change."""
-        return [Missed(b"", copy, stood) for copy, stood in sorted(self._parts(gfid, b"").items())]
+        return [MissedChange(b"", copy, stood) for copy, stood in sorted(self._parts(gfid, b"").items())]
 
     def page(self, gfid: Gfid, after: bytes) -> bytes:
         """Return one packed page of the entries for the names that follow `after`."""
@@ -313,7 +313,7 @@ class MissedRecord(ABC):
         page = bytearray()
         for at in range(bisect_right(names, after) if after else 0, len(names)):
             parts = self._parts(gfid, names[at])
-            page += pack(Missed(names[at], copy, stood) for copy, stood in sorted(parts.items()))
+            page += pack(MissedChange(names[at], copy, stood) for copy, stood in sorted(parts.items()))
             if len(page) >= PAGE_BYTES:
                 break
         if not page:
@@ -321,7 +321,7 @@ class MissedRecord(ABC):
         return bytes(page)
 
 
-def _either(one: Stood, other: Stood) -> Stood:
+def _either(one: PreImage, other: PreImage) -> PreImage:
     """Merge two pre-images, keeping as much of both as can be stored."""
     return one.joined(other).each[0]
 
@@ -331,17 +331,17 @@ def is_meant(call: Call, gfid: Gfid, key: str) -> bool:
     return key == MISSED_KEY and gfid == ROOT_GFID and permissions.exempt(call) and call.asked(key) is not None
 
 
-def _is_sound(entry: Missed) -> bool:
+def _is_valid_entry(entry: MissedChange) -> bool:
     """Return whether the entry is safe to store. Its name and tag reach the disk, and a peer may send any bytes."""
     try:
         if entry.name:
             check_name(NULL_GFID, entry.name)
     except OSError:
         return False
-    return is_copy_tag(entry.copy)
+    return is_replica_tag(entry.copy)
 
 
-class _IfThereIsRoom:
+class _IgnoreNoSpace:
     """A context that suppresses the errors in `NO_ROOM`."""
 
     def __enter__(self) -> None:

@@ -142,7 +142,7 @@ READ, WRITE, EXECUTE = 4, 2, 1
 SEARCH = EXECUTE
 """On a directory, the execute bit grants search permission."""
 
-PRESENT_SLACK_NS = 300 * 10**9
+NOW_SLACK_NS = 300 * 10**9
 """Timestamps within this distance of the brick's clock count as the current time.
 
 "Now" reaches a brick as an explicit time from another clock, so that all replicas get the same value.
@@ -202,7 +202,7 @@ def check_open(call: Call, subject: Subject, flags: int) -> None:
         return
     check_access(call, subject, _RIGHTS_TO_OPEN[flags & os.O_ACCMODE] | (WRITE if flags & os.O_TRUNC else 0))
     if flags & os.O_NOATIME and call.uid != subject.st.st_uid:
-        raise _for_the_owner(call)
+        raise _not_owner_error(call)
 
 
 def check_anonymous(call: Call, subject: Subject, flags: int) -> None:
@@ -238,25 +238,25 @@ def check_search(call: Call, parent: Subject) -> None:
         check_access(call, parent, SEARCH)
 
 
-def check_make(call: Call, parent: Subject, kind: int = mode_bits.S_IFREG) -> None:
+def check_create(call: Call, parent: Subject, kind: int = mode_bits.S_IFREG) -> None:
     """Check the creation of an entry. Raises EACCES, or EPERM for a device, which only root may create."""
     if exempt(call):
         return
     check_access(call, parent, WRITE | SEARCH)
     if kind in (mode_bits.S_IFCHR, mode_bits.S_IFBLK):
-        raise _for_the_owner(call)
+        raise _not_owner_error(call)
 
 
-def check_made_xattrs(call: Call, names: Iterable[str]) -> None:
+def check_create_xattrs(call: Call, names: Iterable[str]) -> None:
     """Raise EPERM if a caller other than root sets a `security.` xattr on a new object.
 
     Such an xattr can give an executable more privileges than the caller has.
     """
     if not exempt(call) and any(name.startswith("security.") for name in names):
-        raise _for_the_owner(call)
+        raise _not_owner_error(call)
 
 
-def made_mode(call: Call, parent: StatLike, mode: int) -> int:
+def creation_mode(call: Call, parent: StatLike, mode: int) -> int:
     """Return the mode of a new file that is not a directory.
 
     In a set-group-id directory, a caller outside the group cannot create an executable that runs as that group.
@@ -278,7 +278,7 @@ def check_remove(call: Call, parent: Subject, victim: StatLike) -> None:
     check_access(call, parent, WRITE | SEARCH)
     sticky = parent.st.st_mode & mode_bits.S_ISVTX
     if sticky and call.uid not in (victim.st_uid, parent.st.st_uid):
-        raise _for_the_owner(call)
+        raise _not_owner_error(call)
 
 
 def check_rename(
@@ -292,7 +292,7 @@ def check_rename(
         return
     check_remove(call, source_parent, source.st)
     if replaced is None:
-        check_make(call, target_parent)
+        check_create(call, target_parent)
     else:
         check_remove(call, target_parent, replaced)
     if moves and mode_bits.S_ISDIR(source.st.st_mode):
@@ -308,8 +308,8 @@ def check_link(call: Call, old: Subject, parent: Subject) -> None:
     if exempt(call):
         return
     if call.uid != old.st.st_uid and not _safe_to_link(call, old):
-        raise _for_the_owner(call)
-    check_make(call, parent)
+        raise _not_owner_error(call)
+    check_create(call, parent)
 
 
 def _safe_to_link(call: Call, old: Subject) -> bool:
@@ -334,14 +334,14 @@ def check_attributes(call: Call, subject: Subject, new: NewAttributes, now_ns: i
         check_access(call, subject, WRITE)
     mine = call.uid == st.st_uid
     if new.uid is not None and not (mine and new.uid == st.st_uid):
-        raise _for_the_owner(call)
+        raise _not_owner_error(call)
     if new.gid is not None and not (mine and (new.gid == st.st_gid or in_group(call, new.gid))):
-        raise _for_the_owner(call)
+        raise _not_owner_error(call)
     if new.mode is not None and not mine:
-        raise _for_the_owner(call)
+        raise _not_owner_error(call)
     if not mine and (new.atime_ns is not None or new.mtime_ns is not None):
-        if not _is_present(new, now_ns):
-            raise _for_the_owner(call)
+        if not _sets_times_to_now(new, now_ns):
+            raise _not_owner_error(call)
         check_access(call, subject, WRITE)
     return _for_this_caller(call, st, new)
 
@@ -368,10 +368,10 @@ def mode_after_acl(call: Call, st: StatLike) -> int:
     return st.st_mode & ~mode_bits.S_ISGID if foreign else st.st_mode
 
 
-def _is_present(new: NewAttributes, now_ns: int) -> bool:
+def _sets_times_to_now(new: NewAttributes, now_ns: int) -> bool:
     """Return whether both times are set to now. Any caller with write permission may do that, not only the owner."""
     return all(
-        time is not None and (time == NOW_NS or abs(time - now_ns) <= PRESENT_SLACK_NS)
+        time is not None and (time == NOW_NS or abs(time - now_ns) <= NOW_SLACK_NS)
         for time in (new.atime_ns, new.mtime_ns)
     )
 
@@ -438,5 +438,5 @@ def shows_xattr(call: Call, subject: Subject, name: str, by_name: bool = False) 
     return not name.startswith("user.") or allows(call, subject, READ)
 
 
-def _for_the_owner(call: Call) -> OSError:
+def _not_owner_error(call: Call) -> OSError:
     return fail(errno.EPERM, f"uid {call.uid}")

@@ -10,9 +10,9 @@ membership  operator decisions: resolve conflicts; accept, forget or eject a rep
 pools       `cluster/unify`: consistency checks, recovery from a mirror, drain and balance
 """
 
-from .heal import OldNames, Progress, add_those_that_came_back, heal, names_only_on
+from .heal import OldDiskEntries, Progress, add_restored_entries, entries_only_on, heal
 from .membership import accept, children_of_mirrors, children_of_unifies, decisions, eject, forget, without_self_heal
-from .pools import balance, drain, look_over, not_entered, undo_drain
+from .pools import balance, drain, look_over, undo_drain, unknown_to_unify
 from .report import (
     explained,
     kept_out,
@@ -27,16 +27,17 @@ from .report import (
 )
 
 __all__ = [
-    "OldNames",
+    "OldDiskEntries",
     "Progress",
     "accept",
-    "add_those_that_came_back",
+    "add_restored_entries",
     "balance",
     "children_of_mirrors",
     "children_of_unifies",
     "decisions",
     "drain",
     "eject",
+    "entries_only_on",
     "explained",
     "forget",
     "heal",
@@ -44,12 +45,11 @@ __all__ = [
     "latest_change",
     "look_over",
     "mirrors_up",
-    "names_only_on",
     "narrowed",
-    "not_entered",
     "pending",
     "require_path",
     "undo_drain",
+    "unknown_to_unify",
     "versions_kept",
     "waiting",
     "with_paths",

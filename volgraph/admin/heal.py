@@ -32,16 +32,16 @@ from ..errors import StrPath
 from ..vfs import dirs
 from ..vfs.attr_ops import VolumeAttributes
 from ..vfs.resolver import Paths, as_bytes, components
-from .pools import make_way_for_copies
+from .pools import drop_recoverable_entries
 from .report import (
     explained,
-    gfid_on_a_copy,
-    keep_hidden_files,
+    gfid_on_any_replica,
     mirrors_up,
     name_link_files,
     objects_below,
+    rename_hidden_files,
     with_paths,
-    without_waiting_for_decisions,
+    without_blocked_items,
 )
 
 if TYPE_CHECKING:
@@ -55,7 +55,7 @@ ROUNDS_MAX = 100
 """The limit on rounds, after which the rest stays pending. Healing one afr can create work for another."""
 PASSES_MAX = 3
 """The limit on passes over the servers of a tree. A pass is repeated only if the last one healed something."""
-LOOKUPS_AT_ONCE = 64
+CONCURRENT_LOOKUPS = 64
 
 Progress: TypeAlias = "Callable[[HealReport], object]"
 Goal: TypeAlias = tuple[Gfid | None, bytes]
@@ -107,20 +107,20 @@ async def _heal(
 
     from .subtrees import Subtrees
 
-    await volume._caller.look_for_disks()
+    await volume._caller.check_for_disks()
     subtrees = Subtrees(volume.graph, os.fsdecode(path), rate, progress, passes)
     healed_below = await subtrees.heal(verify)
-    rounds = Rounds(volume.graph, await _goals(volume, path, bool(decided)), decided, progress, rate, subtrees)
+    rounds = HealRounds(volume.graph, await _goals(volume, path, bool(decided)), decided, progress, rate, subtrees)
     rounds.note_healed(healed_below)
     if decided:
         await rounds.list_conflicts()
     if verify:  # the comparison finds every conflict itself
         rounds.conflicts.clear()
-    lacking = await make_way_for_copies(volume.graph, verify) if None in rounds.names else []
-    with rounds.hearing_others():
+    lacking = await drop_recoverable_entries(volume.graph, verify) if None in rounds.names else []
+    with rounds.collecting_heals():
         report = await rounds.run(verify or bool(lacking))
         if rounds.decided_names:
-            await _let_unify_follow(rounds.decided_names)
+            await _propagate_to_unify(rounds.decided_names)
         if decided and None not in rounds.names and any(MOVED_ELSEWHERE in item.reason for item in report.pending):
             await _put_in_place(rounds, report)
     for pool in lacking if report.clean else ():
@@ -128,21 +128,21 @@ async def _heal(
     await _let_unify_heal(volume)
     if report.clean and volume.graph.top.state is State.DOWN:  # no mirror is up, so nothing was healed
         await volume.stat("/")
-    report = without_waiting_for_decisions(await with_paths(volume.graph, report))
+    report = without_blocked_items(await with_paths(volume.graph, report))
     report.split_brain = [item for item in report.split_brain if not decided or rounds.is_goal(item.gfid)]
     await name_link_files(volume.graph, report)
-    await keep_hidden_files(volume.graph, report, path if verify else None)
+    await rename_hidden_files(volume.graph, report, path if verify else None)
     subtrees.add_to(report)
     return report
 
 
-async def _put_in_place(rounds: Rounds, report: HealReport) -> None:
+async def _put_in_place(rounds: HealRounds, report: HealReport) -> None:
     """Run a full heal after a resolution has undone a rename.
 
     Only a full heal relinks the object, which has no path until then. Conflicts elsewhere are not reported to this
     caller.
     """
-    rest = await Rounds(rounds.graph, [(None, b"")], {}, rounds.progress, rounds.rate).run(False)
+    rest = await HealRounds(rounds.graph, [(None, b"")], {}, rounds.progress, rounds.rate).run(False)
     _keep_name_changes(report, rest)
     waiting = {item.gfid for item in report.pending}
     report.healed += rest.healed
@@ -151,7 +151,7 @@ async def _put_in_place(rounds: Rounds, report: HealReport) -> None:
 
 
 @define
-class Rounds:
+class HealRounds:
     """A heal in rounds. Each round heals every afr, lowest first, until a round heals nothing."""
 
     graph: Graph
@@ -183,7 +183,7 @@ class Rounds:
         self.names = dict(self.goals)
 
     @contextmanager
-    def hearing_others(self) -> Iterator[None]:
+    def collecting_heals(self) -> Iterator[None]:
         """Collect the results of all heals. The caller wants consistent replicas, whichever healer does the work."""
         from volgraph.translators.cluster.afr import Afr
 
@@ -266,10 +266,10 @@ class Rounds:
                     await note_undecided(afr, set(found).difference(await afr.crawler.marked() or ()))
 
     async def _heal(self, afr: Afr, compare: bool, found: HealReport) -> None:
-        from volgraph.translators.cluster.afr.heal.throttle import Pace
+        from volgraph.translators.cluster.afr.heal.throttle import Throttle
         from volgraph.translators.cluster.afr.report import HealReport
 
-        policy, known, pace = self.decided.get(afr.name), set[Gfid](), Pace(self.rate)
+        policy, known, pace = self.decided.get(afr.name), set[Gfid](), Throttle(self.rate)
         left = set[Gfid]()
 
         def healed(item: HealItem) -> None:
@@ -330,9 +330,9 @@ async def _possibly_unequal(afr: Afr, gfids: Sequence[Gfid]) -> list[Gfid]:
         if len(files) == len(children) and len({(f.size, f.mtime_ns, f.mode, f.uid, f.gid) for f in files}) == 1:
             equal.add(gfid)
 
-    for start in range(0, len(gfids), LOOKUPS_AT_ONCE):
+    for start in range(0, len(gfids), CONCURRENT_LOOKUPS):
         async with anyio.create_task_group() as tasks:
-            for gfid in gfids[start : start + LOOKUPS_AT_ONCE]:
+            for gfid in gfids[start : start + CONCURRENT_LOOKUPS]:
                 tasks.start_soon(look, gfid)
     return [gfid for gfid in gfids if gfid not in equal]
 
@@ -372,7 +372,7 @@ async def _goals(volume: VolumeAttributes, path: StrPath, decides: bool) -> list
 async def _hidden_goal(graph: Graph, above: bytes, name: bytes) -> Goal | None:
     """Return the goal for a path that only one replica has, because another moved it into a conflicting directory."""
     with suppress(FileNotFoundError):
-        parent, gfid = [await gfid_on_a_copy(graph, path) for path in (above, os.path.join(above, name))]
+        parent, gfid = [await gfid_on_any_replica(graph, path) for path in (above, os.path.join(above, name))]
         if NULL_GFID not in (parent, gfid):
             return (parent, name) if await _is_in_conflict(graph, Loc(parent=parent, name=name)) else (gfid, b"")
     return None
@@ -384,7 +384,7 @@ async def _is_in_conflict(graph: Graph, place: Loc) -> bool:
     return any(outcome.errno == errno.EIO for outcome in outcomes)
 
 
-async def _let_unify_follow(decided: Sequence[tuple[Afr, Loc]]) -> None:
+async def _propagate_to_unify(decided: Sequence[tuple[Afr, Loc]]) -> None:
     """Apply resolved entry conflicts to the unify above. A lookup through the unify before this would undo them."""
     from volgraph.translators.cluster.unify import Unify
     from volgraph.translators.cluster.unify.maintenance.adopt import follow_decision
@@ -422,7 +422,7 @@ async def _let_unify_heal(volume: VolumeAttributes) -> None:
 
 
 @frozen
-class OldNames:
+class OldDiskEntries:
     """The entries of one directory that only replica `copy` has, with their gfids."""
 
     mirror: str
@@ -431,11 +431,11 @@ class OldNames:
     names: dict[bytes, Gfid]
 
 
-async def names_only_on(graph: Graph, copy: str) -> Sequence[OldNames]:
+async def entries_only_on(graph: Graph, copy: str) -> Sequence[OldDiskEntries]:
     """List the entries that only `copy` has. Return none if it is already active, or no other client can heal it."""
     from volgraph.translators.cluster.afr import Afr
 
-    found = list[OldNames]()
+    found = list[OldDiskEntries]()
     for afr in graph.find(Afr):
         old, others = next((child for child in afr.children if child.name == copy), None), afr.copies.children_up()
         if old is None or old in others or not any(node.remote for node in children_first(old)):
@@ -448,11 +448,11 @@ async def names_only_on(graph: Graph, copy: str) -> Sequence[OldNames]:
             directories += [iatt.gfid for iatt in there.values() if iatt.is_dir]
             known = {name for other in others for name in await _names(afr, other, directory)} if there else set()
             if alone := {name: iatt.gfid for name, iatt in there.items() if name not in known}:
-                found.append(OldNames(afr.name, copy, directory, alone))
+                found.append(OldDiskEntries(afr.name, copy, directory, alone))
     return found
 
 
-async def add_those_that_came_back(graph: Graph, old: Sequence[OldNames], report: HealReport) -> None:
+async def add_restored_entries(graph: Graph, old: Sequence[OldDiskEntries], report: HealReport) -> None:
     """Add to a report the entries that other clients have restored."""
     from volgraph.translators.cluster.afr import Afr
     from volgraph.translators.cluster.afr.report import HealItem, NameChange

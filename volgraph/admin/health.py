@@ -74,14 +74,14 @@ OLDER_DISK = ("bring this one up to date", "joins them", "an older state of itse
 """Phrases that identify a previously used disk, which may have files that the volume has since deleted."""
 HAS_SUCCESSOR = "another disk has taken its place"
 BEHIND = re.compile(r"misses changes that (.+?) has: bring that back")
-IN_SHORT = re.compile(r"(?<!volgraph )\bheal --(?:(?:accept|forget) [^\s);,]+(?: --join)?|verify\b|adopt\b)")
+ABBREVIATED_COMMAND = re.compile(r"(?<!volgraph )\bheal --(?:(?:accept|forget) [^\s);,]+(?: --join)?|verify\b|adopt\b)")
 SERVER = re.compile(r"start the server on ([^\s)]+)")
 
 
-def spelled_out(advice: str, spec: SpecWords) -> str:
+def expand_commands(advice: str, spec: SpecWords) -> str:
     """Return the advice with each abbreviated command written out in full."""
     advice = HANGS.sub(r"\g<0>: `volgraph serve SPEC` on that machine names the process, and what helps", advice)
-    return IN_SHORT.sub(lambda found: spec.command(*found[0].split()), advice)
+    return ABBREVIATED_COMMAND.sub(lambda found: spec.command(*found[0].split()), advice)
 
 
 def commands_in(advice: str, names: Collection[str], spec: SpecWords) -> Iterator[NextCommand]:
@@ -369,33 +369,33 @@ def _findings(tree: NodeStatus, spec: SpecWords) -> Iterator[Finding]:
             "down",
             why.replace(IN_SPEC, f"in {spec.name}"),
             (
-                *_once_back(nodes, spec),
-                *_new_names(nodes, spec),
+                *_reconnect_hint(nodes, spec),
+                *_rebuild_namespace_hint(nodes, spec),
                 *commands_in(why, names, spec),
                 *_without_dead_servers(nodes, spec),
-                *_saves_read_only(nodes, spec),
+                *_rescue_hint(nodes, spec),
                 *(_takes_back(node, spec) for node in nodes if not node.children and _is_ejected(node)),
             ),
         )
-    if conflicts := _most_of(tree, lambda node: node.conflicts):
+    if conflicts := _count_over_tree(tree, lambda node: node.conflicts):
         look = NextCommand(spec.command("heal", "--info"), "shows the versions, and the command that keeps each")
         yield Finding("conflicts", _counted(conflicts, "conflict"), (look,))
-    if versions := _most_of(tree, lambda node: node.versions):
+    if versions := _count_over_tree(tree, lambda node: node.versions):
         # A conflict copy may be newer than its file, so the command that discards them all is shown only after the
         # list.
         look = NextCommand(spec.command("heal", "--versions"), "lists them, and says how to keep one or the other")
-        yield Finding("healthy", versions_wait(versions), (look,))
+        yield Finding("healthy", conflict_copies_notice(versions), (look,))
     for node in nodes:
         if node.progress is not None:
             if full := [child.name for child in node.children if _is_full(child)]:  # no time estimate is possible
                 words = f"{node.name} heals, and {' and '.join(full)} {'has' if len(full) == 1 else 'have'} no room"
-                yield found(words, "", _makes_room(spec), NextCommand(spec.command("heal"), "when there is room"))
+                yield found(words, "", _free_space_hint(spec), NextCommand(spec.command("heal"), "when there is room"))
             elif node.progress.fills:
                 yield Finding("healing", f"healing, {_counted(node.progress.done, 'object')} so far")
             else:
                 yield Finding("healing", f"healing {node.progress.percent} %{_time_left(node.progress)}")
-        yield from _of_copies(node, spec, found)
-        if node.type in UNIFY and (full := [each.name for each in nodes_of(node) if _has_no_room(each)]):
+        yield from _replica_findings(node, spec, found)
+        if node.type in UNIFY and (full := [each.name for each in nodes_of(node) if _is_nearly_full(each)]):
             words = f"{' and '.join(full)} {'is' if len(full) == 1 else 'are'} full: new files go to other disks"
             yield Finding("healthy", words, (balance,))
         told = [child.kept_out for child in node.children if child.kept_out]
@@ -408,17 +408,17 @@ def _findings(tree: NodeStatus, spec: SpecWords) -> Iterator[Finding]:
             elif warning != missed(node.misses) and not any(why in warning for why in told):
                 verify = NextCommand(spec.command("heal", "--verify"), "compares all files")
                 words = f"{node.name}: {warning}" if node.children else f"{node.name} is {warning}"
-                room = [balance, _makes_room(spec)] if node.name in pooled else [_makes_room(spec)]
+                room = [balance, _free_space_hint(spec)] if node.name in pooled else [_free_space_hint(spec)]
                 room *= tree.state == "up"  # else nothing can be removed or moved
-                helps = {"suspect": [verify], FULL: room, READ_ONLY: list(_makes_writable(node))}
+                helps = {"suspect": [verify], FULL: room, READ_ONLY: list(_remount_hint(node))}
                 yield found(words, warning, *helps.get(warning, ()))
         if node.behind is not None:
             yield from _at_server(node, node.behind, spec)
 
 
-def _most_of(node: NodeStatus, count: Callable[[NodeStatus], int]) -> int:
+def _count_over_tree(node: NodeStatus, count: Callable[[NodeStatus], int]) -> int:
     """Total a count over a tree. Nested mirrors may count the same file, so take the larger; siblings add up."""
-    return max(count(node), sum(_most_of(child, count) for child in node.children))
+    return max(count(node), sum(_count_over_tree(child, count) for child in node.children))
 
 
 def _at_server(client: NodeStatus, served: NodeStatus, spec: SpecWords) -> Iterator[Finding]:
@@ -430,7 +430,7 @@ def _at_server(client: NodeStatus, served: NodeStatus, spec: SpecWords) -> Itera
     there = spec_at_server(served)
     anywhere = [("status",), ("heal",), ("heal", "--verify"), ("heal", "--versions")]
     from_here = {there.command(*words): spec.command(*words) for words in anywhere}
-    from_here[_makes_room(there).line] = _makes_room(spec).line
+    from_here[_free_space_hint(there).line] = _free_space_hint(spec).line
     has_cluster = any(node.is_mirror or len(node.children) > 1 for node in with_served(served))
 
     def placed(command: NextCommand) -> NextCommand:
@@ -481,12 +481,12 @@ def _without_dead_servers(nodes: Sequence[NodeStatus], spec: SpecWords) -> Itera
     for node in nodes:
         if node.is_mirror and node.state != "up" and any(c.state == "up" and not c.kept_out for c in node.children):
             for child in node.children:
-                if child.state == "down" and not child.kept_out and SERVER.search(ways_back(child)):
+                if child.state == "down" and not child.kept_out and SERVER.search(remedies(child)):
                     lost = f"only if the server of {child.name} is lost for good: then leave it out of {spec.name}"
                     yield NextCommand(spec.command("heal", "--forget", child.name), lost)
 
 
-def _saves_read_only(nodes: Sequence[NodeStatus], spec: SpecWords) -> Iterator[NextCommand]:
+def _rescue_hint(nodes: Sequence[NodeStatus], spec: SpecWords) -> Iterator[NextCommand]:
     """Suggest copying the files off a read-only disk. A mirror will not use it, but it may be the last one."""
     for node in nodes:
         for child in node.children if node.is_mirror and node.state != "up" else ():
@@ -495,7 +495,7 @@ def _saves_read_only(nodes: Sequence[NodeStatus], spec: SpecWords) -> Iterator[N
                 yield NextCommand(spec.command("cp", "-r", "--copy", child.name, path="/", after="FOLDER"), saves)
 
 
-def _once_back(nodes: Sequence[NodeStatus], spec: SpecWords) -> Iterator[NextCommand]:
+def _reconnect_hint(nodes: Sequence[NodeStatus], spec: SpecWords) -> Iterator[NextCommand]:
     """Suggest bringing back the offline replica that could fill a quarantined one.
 
     This is listed first, because forgetting that replica instead would lose every file that the other lacks.
@@ -506,14 +506,14 @@ def _once_back(nodes: Sequence[NodeStatus], spec: SpecWords) -> Iterator[NextCom
     for node in nodes:
         away = [child for child in node.children if child.state == "down" and not child.kept_out]  # not forgotten
         for child in node.children if away else ():
-            back = "; ".join(f"bring {each.name} back ({ways_back(each) or each.reason})" for each in away)
+            back = "; ".join(f"bring {each.name} back ({remedies(each) or each.reason})" for each in away)
             if child.kept_out.startswith(NOT_COMPLETE):
                 yield NextCommand(spec.command("heal"), f"first {back}: then this finishes {child.name}")
             elif child.kept_out.startswith(UNKNOWN):
                 yield NextCommand(spec.command("status"), f"first {back}: then this says what {child.name} needs")
 
 
-def _new_names(nodes: Sequence[NodeStatus], spec: SpecWords) -> Iterator[NextCommand]:
+def _rebuild_namespace_hint(nodes: Sequence[NodeStatus], spec: SpecWords) -> Iterator[NextCommand]:
     """Suggest rebuilding a unify's lost namespace. A running client will not adopt an empty directory."""
     for node in nodes:
         if node.type in UNIFY and node.children and may_be_new(names := node.children[-1]):
@@ -527,16 +527,16 @@ def missing_children(tree: NodeStatus) -> list[tuple[NodeStatus, NodeStatus]]:
     return [(node, child) for node in clusters for child in node.children if child.state != "up" and not child.kept_out]
 
 
-def ways_back(away: NodeStatus) -> str:
+def remedies(away: NodeStatus) -> str:
     """Return the remedies for an offline node and those below it."""
     return "; ".join(dict.fromkeys(each.way_back for each in nodes_of(away) if each.state != "up" and each.way_back))
 
 
-def _of_copies(node: NodeStatus, spec: SpecWords, found: Callable[..., Finding]) -> Iterator[Finding]:
+def _replica_findings(node: NodeStatus, spec: SpecWords, found: Callable[..., Finding]) -> Iterator[Finding]:
     """Yield findings for a cluster's children that are offline, quarantined or stale."""
     heal = spec.command("heal")
-    if node.is_mirror and (words := _too_few_have_room(node)):
-        yield found(words, "", _makes_room(spec))
+    if node.is_mirror and (words := _space_quorum_finding(node)):
+        yield found(words, "", _free_space_hint(spec))
     for child in node.children if len(node.children) > 1 else ():
         what = f"{'copy' if node.is_mirror else 'part'} {child.name}"
         if child.state != "up" and node.state == "up":
@@ -560,7 +560,7 @@ def _of_copies(node: NodeStatus, spec: SpecWords, found: Callable[..., Finding])
                 again.append(NextCommand(spec.command("heal", "--accept", child.name), takes))
             if _is_ejected(child):
                 again.append(_takes_back(child, spec))
-            about = "" if child.kept_out else f"{child.reason} {ways_back(child)}"
+            about = "" if child.kept_out else f"{child.reason} {remedies(child)}"
             yield found(f"{what} is away{since}{why}", about, *again)
             if not child.kept_out:
                 yield from _may_be_newer(node, child)
@@ -576,21 +576,21 @@ def _of_copies(node: NodeStatus, spec: SpecWords, found: Callable[..., Finding])
                 behind += (
                     f", and has {_counted(child.removes, 'name')} that the volume has removed: a heal removes these"
                 )
-            if any(_makes_writable(child)):
-                yield found(behind, "", *_makes_writable(child), NextCommand(heal, f"when {child.name} can be written"))
+            if any(_remount_hint(child)):
+                yield found(behind, "", *_remount_hint(child), NextCommand(heal, f"when {child.name} can be written"))
                 continue
-            short = _short_of(child)
+            short = _bytes_lacking(child)
             if short > 0:
                 behind += f", and its disk lacks {human(short)} of room"
             if short > 0 or _is_full(child):
-                yield found(behind, "", _makes_room(spec), NextCommand(heal, f"when {child.name} has room"))
+                yield found(behind, "", _free_space_hint(spec), NextCommand(heal, f"when {child.name} has room"))
             else:
                 yield found(behind, "", NextCommand(heal, "brings it up to date"))
     if node.unfinished and node.progress is None:
         changed = _counted(node.unfinished, "object")
         if full := [child.name for child in node.children if _is_full(child)]:
             words = f"{node.name}: {' and '.join(full)} had no room while a program changed {changed}"
-            yield found(words, "", _makes_room(spec), NextCommand(heal, "when there is room"))
+            yield found(words, "", _free_space_hint(spec), NextCommand(heal, "when there is room"))
         else:
             ended = f"{node.name}: a change of {changed} was cut off"
             yield found(ended, "", NextCommand(heal, "makes the copies equal again"))
@@ -614,7 +614,7 @@ def _kept_out(node: NodeStatus, child: NodeStatus, what: str, spec: SpecWords) -
 def _may_be_newer(node: NodeStatus, child: NodeStatus) -> Iterator[Finding]:
     if child.may_be_newer and not _is_empty(node):
         left = " and ".join(each.name for each in node.children if each.state == "up" and not each.kept_out)
-        yield Finding("degraded", f"work goes on; {if_used_alone(child.name, left, node.last_change)}")
+        yield Finding("degraded", f"work goes on; {newer_files_warning(child.name, left, node.last_change)}")
 
 
 def _is_empty(mirror: NodeStatus) -> bool:
@@ -623,7 +623,7 @@ def _is_empty(mirror: NodeStatus) -> bool:
     return any(MAY_HAVE_ALL in warning for warning in mirror.health)
 
 
-def _short_of(copy: NodeStatus) -> int:
+def _bytes_lacking(copy: NodeStatus) -> int:
     """Return how many more free bytes a replica needs for its pending heals."""
     return 0 if copy.free is None else max(copy.lacks - copy.free, 0)
 
@@ -632,13 +632,13 @@ def _is_full(copy: NodeStatus) -> bool:
     return any(FULL in each.health or each.free == 0 for each in with_served(copy))
 
 
-def _too_few_have_room(mirror: NodeStatus) -> str:
+def _space_quorum_finding(mirror: NodeStatus) -> str:
     """Describe a mirror in which full and offline replicas leave no majority for new files, or return "".
 
     A mirror of two replicas can continue with one.
     """
     up = [copy for copy in mirror.children if copy.state == "up" and not copy.kept_out]
-    full = [copy.name for copy in up if _is_full(copy) or _has_no_room(copy) or _short_of(copy) > 0]
+    full = [copy.name for copy in up if _is_full(copy) or _is_nearly_full(copy) or _bytes_lacking(copy) > 0]
     away = [copy.name for copy in mirror.children if copy not in up]
     if len(mirror.children) < 3 or not full or not away or len(up) - len(full) > len(mirror.children) // 2:
         return ""
@@ -648,12 +648,12 @@ def _too_few_have_room(mirror: NodeStatus) -> str:
     )
 
 
-def _has_no_room(disk: NodeStatus) -> bool:
+def _is_nearly_full(disk: NodeStatus) -> bool:
     """Return whether a disk has under 1% free. One that reports `FULL` itself gets a separate finding."""
     return disk.free is not None and disk.free * 100 < (disk.size or 0) and FULL not in disk.health
 
 
-def _makes_writable(copy: NodeStatus) -> Iterator[NextCommand]:
+def _remount_hint(copy: NodeStatus) -> Iterator[NextCommand]:
     """Yield the command that remounts a read-only disk, which may be on a server."""
     for each in with_served(copy):
         if READ_ONLY in each.health and (point := each.way_back.partition(MAKE_WRITABLE)[2]):
@@ -668,7 +668,7 @@ def _repairs(copy: NodeStatus, spec: SpecWords) -> Iterator[NextCommand]:
     yield NextCommand(spec.command("heal"), f"when the disk is mounted again: gives {copy.name} these files anew")
 
 
-def _makes_room(spec: SpecWords) -> NextCommand:
+def _free_space_hint(spec: SpecWords) -> NextCommand:
     """Suggest `volgraph rm`. Deleting on the brick frees nothing, as `.glusterfs` holds a second link."""
     return NextCommand(spec.command("rm", path="/PATH"), "makes room: PATH is a file that you can spare")
 
@@ -677,7 +677,7 @@ def may_be_new(copy: NodeStatus) -> bool:
     """Return whether an offline replica's disk may have been replaced by a new one."""
     from volgraph.translators.storage.posix.disk.diagnose import EMPTY_DISK, NO_COPY
 
-    return NO_COPY in copy.reason or EMPTY_DISK in ways_back(copy)
+    return NO_COPY in copy.reason or EMPTY_DISK in remedies(copy)
 
 
 def fills_new_disk(copy: NodeStatus, spec: SpecWords) -> NextCommand:
@@ -704,7 +704,7 @@ def _is_ejected(copy: NodeStatus) -> bool:
 # --- formatting ------------------------------------------------------------------------------------------------------
 
 
-def if_used_alone(away: str, here: str, since: float | None) -> str:
+def newer_files_warning(away: str, here: str, since: float | None) -> str:
     """Word the warning that an offline replica may have newer files.
 
     The online replicas cannot know what it was sent since they were last together; only the operator knows whether it
@@ -720,7 +720,7 @@ def damaged_on_disk(paths: Sequence[str]) -> str:
     return f"cannot read {paths[0]}{more}: its file system is damaged"
 
 
-def versions_wait(count: int) -> str:
+def conflict_copies_notice(count: int) -> str:
     """Describe the conflict copies that heals have saved."""
     return (
         "1 other version of a file waits for your decision"

@@ -16,7 +16,7 @@ from volgraph.graph._attrs import field, frozen
 
 from ..sharing import owner_of, state_of
 from .pools import drop_old_blame
-from .report import changed_since, over_names, with_paths
+from .report import changed_since, entry_conflicts, with_paths
 
 if TYPE_CHECKING:
     from volgraph.translators import Posix
@@ -139,7 +139,7 @@ async def accept(graph: Graph, name: str, join: bool = False, anyway: bool = Tru
         await _refuse_if_behind_server(graph, name, "--accept")
         raise unknown("child", name, {*of_mirrors, *of_unifies}, cluster)
     for afr in () if anyway else above:
-        await _require_no_older_copies(graph, afr, name)
+        await _require_no_older_replicas(graph, afr, name)
         _require_own_place(afr, name)
     for copy in [child for cluster in (*above, *unifies) for child in cluster.children if child.name == name]:
         for leaf in children_first(copy):
@@ -160,7 +160,7 @@ async def accept(graph: Graph, name: str, join: bool = False, anyway: bool = Tru
     return report
 
 
-async def _require_no_older_copies(graph: Graph, afr: Afr, name: str) -> None:
+async def _require_no_older_replicas(graph: Graph, afr: Afr, name: str) -> None:
     """Raise ENODATA if other replicas (with `replicate`, some files) lack changes that only the former disk has."""
     older = await afr.older_than(name)
     if not older and afr.copies.up and name in afr.kept_out and not afr.wanted_copies.everywhere:
@@ -323,7 +323,7 @@ async def eject(graph: Graph, name: str, undo: bool = False) -> list[str]:
             await brick.take_back()
         return []
     for afr in above:
-        await _require_whole_copy(afr, copy)
+        await _require_complete_replica(afr, copy)
     points = [_mounted_at(brick) for brick in bricks]
     for afr in above:
         await afr.transactions.close_all()
@@ -332,10 +332,10 @@ async def eject(graph: Graph, name: str, undo: bool = False) -> list[str]:
     return sorted({point for point in points if point != "/"})
 
 
-async def _require_whole_copy(afr: Afr, leaving: Translator) -> None:
+async def _require_complete_replica(afr: Afr, leaving: Translator) -> None:
     """Raise EBUSY if, without this replica, the mirror would be down or would lack data."""
     from volgraph.translators.cluster.afr.heal.context import lacking
-    from volgraph.translators.cluster.afr.heal.pending import is_conflict, marked_copies
+    from volgraph.translators.cluster.afr.heal.pending import copies_with_counters, is_conflict
 
     copies = afr.copies
     if copies.index[leaving] not in copies.up:  # already inactive
@@ -345,14 +345,14 @@ async def _require_whole_copy(afr: Afr, leaving: Translator) -> None:
         raise fail(errno.EBUSY, f"{afr.name} needs {leaving.name}: too few other copies are up (volgraph status)")
     whole = others - copies.unfilled - afr.suspects.children - copies.keys.arbiters
     marked, has_conflict = sorted(await afr.crawler.candidates(False)), False
-    async for _, found in marked_copies(afr, marked):
+    async for _, found in copies_with_counters(afr, marked):
         whole -= lacking(found)
         has_conflict = has_conflict or is_conflict(afr, found)
     if any(others.isdisjoint(range(number)) for number in afr.wanted_copies.numbers):
         more = "option replicate can ask for more copies of them, and volgraph heal makes these"
         raise fail(errno.EBUSY, f"only {leaving.name} has the bytes of some files: {more}")
     if any(whole.isdisjoint(range(number)) for number in afr.wanted_copies.numbers):
-        if has_conflict or await over_names(afr, marked):
+        if has_conflict or await entry_conflicts(afr, marked):
             decide = "first decide it: volgraph heal --info lists the commands"
             raise fail(errno.EBUSY, f"{leaving.name} has a version of a file that is in conflict: {decide}")
         names = " and ".join(copies.name_of(child) for child in sorted(others))

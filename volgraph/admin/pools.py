@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 # comparison then restores it like a file that was deleted out of band.
 
 
-async def make_way_for_copies(graph: Graph, look: bool) -> list[Unify]:
+async def drop_recoverable_entries(graph: Graph, look: bool) -> list[Unify]:
     """Remove the entries of lost files that another replica has. With `look`, also check pools with no known loss.
 
     Return the pools that may now lack files. They stay flagged until `look_over` has checked them.
@@ -50,15 +50,15 @@ async def drop_old_blame(graph: Graph, name: str) -> None:
     That blame is outdated, and a heal that trusted it would overwrite current versions. Without it, files that differ
     become conflicts.
     """
-    from volgraph.translators.cluster.afr.membership.reconfigure import take_back_blame
+    from volgraph.translators.cluster.afr.membership.reconfigure import clear_disk_blame
     from volgraph.translators.cluster.unify.membership import ANOTHER_DISK, OLDER_DISK
 
     for afr, pool, _ in _mirrored_pools(graph):
         if pool.members.kept_out.get(name) in (ANOTHER_DISK, OLDER_DISK):
-            await take_back_blame(afr.copies, pool.members.by_name[name])
+            await clear_disk_blame(afr.copies, pool.members.by_name[name])
 
 
-def mirrors_pools(graph: Graph) -> bool:
+def has_mirrored_pools(graph: Graph) -> bool:
     from volgraph.translators.cluster.afr import Afr
     from volgraph.translators.cluster.unify import Unify
 
@@ -89,7 +89,7 @@ async def _spares(afr: Afr, copies: Sequence[int], gfid: Gfid, loc: Loc) -> dict
 # --- consistency checks -----------------------------------------------------------------------------------------------
 
 
-async def not_entered(graph: Graph, mirror: str, healed: Iterable[HealItem]) -> list[HealItem]:
+async def unknown_to_unify(graph: Graph, mirror: str, healed: Iterable[HealItem]) -> list[HealItem]:
     """Return the healed objects that the unify above a mirror does not know. They were put on a disk out of band."""
     from volgraph.translators.cluster.unify import Unify
 
@@ -128,7 +128,7 @@ async def look_over(
         raise OSError(errno.EINVAL, f"no cluster/unify has a child '{keep}': write one of {', '.join(sorted(names))}")
     for unify in unifies if discard else ():  # check all before any removes an entry
         await unify.require_every_disk()
-    if discard and await make_way_for_copies(graph, look=True):
+    if discard and await drop_recoverable_entries(graph, look=True):
         for afr in mirrors_up(graph):
             await afr.heal(full=True)
     below = b"/" + b"/".join(components(as_bytes(path)))

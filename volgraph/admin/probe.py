@@ -81,7 +81,7 @@ async def advice_of_cluster(watch: Translator) -> str:
 PROBE_SECONDS = 5.0
 
 
-async def present_state(graph: Graph) -> NodeStatus:
+async def current_state(graph: Graph) -> NodeStatus:
     """Return which nodes are up, without probing. If another process owns the bricks, ask it."""
     owner = owner_of(graph)
     return status_of(graph.top, {}, {}) if owner is None else await owner.status()

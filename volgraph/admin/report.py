@@ -3,7 +3,7 @@
 Building a report reads each replica directly, and skips any replica or directory that cannot be read. A lookup through
 the volume would record what it finds, and fails where replicas have different objects under one name.
 
-Reports are read-only. The exception in this module is `keep_hidden_files`, a heal step that renames files.
+Reports are read-only. The exception in this module is `rename_hidden_files`, a heal step that renames files.
 """
 
 from __future__ import annotations
@@ -72,10 +72,10 @@ async def paths_of(graph: Graph, wanted: Collection[Gfid]) -> dict[Gfid, bytes]:
 
 async def require_path(graph: Graph, path: StrPath) -> None:
     """Raise ENOENT unless the path exists on some replica."""
-    await gfid_on_a_copy(graph, path)
+    await gfid_on_any_replica(graph, path)
 
 
-async def gfid_on_a_copy(graph: Graph, path: StrPath) -> Gfid:
+async def gfid_on_any_replica(graph: Graph, path: StrPath) -> Gfid:
     """Return the gfid at a path on the first replica that has it, or raise ENOENT.
 
     The result is `NULL_GFID` for a file that was put on the brick out of band.
@@ -175,7 +175,7 @@ async def with_versions(afr: Afr, report: HealReport, asked: Collection[Gfid] = 
     from volgraph.translators.cluster.afr.superblock import history_of
 
     undecided = {ROOT_GFID, *(await history_of(afr)).undecided, *asked}  # the root appears in no listing
-    survey = Survey(afr, {item.gfid for item in report.items}, undecided)
+    survey = ConflictScan(afr, {item.gfid for item in report.items}, undecided)
     await survey.run()
     told = HealReport()
     items = {item.gfid: item for item in report.items} | {gfid: HealItem(gfid) for gfid in survey.unmarked}
@@ -206,10 +206,10 @@ async def _versions(afr: Afr, gfid: Gfid) -> Conflict:
     if contents:
         return Conflict.between("the versions differ" if whole else NOWHERE_WHOLE, versions)
     found = {name: each for name, each in _seen(afr, outcomes).items() if name in versions}
-    return Conflict.between(_other_attributes(afr, found) or "the attributes differ", versions)
+    return Conflict.between(_attribute_difference(afr, found) or "the attributes differ", versions)
 
 
-async def over_names(afr: Afr, marked: Collection[Gfid]) -> list[set[Gfid]]:
+async def entry_conflicts(afr: Afr, marked: Collection[Gfid]) -> list[set[Gfid]]:
     """Return the entry conflicts among the `marked` directories.
 
     Each is a set of gfids: the directory, the competing objects and their descendants. None of them can be healed until
@@ -218,11 +218,11 @@ async def over_names(afr: Afr, marked: Collection[Gfid]) -> list[set[Gfid]]:
     """
     from volgraph.translators.cluster.afr.changelog import Kind
     from volgraph.translators.cluster.afr.heal.pending import LOOKED_AT_MAX as DIRECTORIES_MAX
-    from volgraph.translators.cluster.afr.heal.pending import marked_copies
+    from volgraph.translators.cluster.afr.heal.pending import copies_with_counters
     from volgraph.translators.cluster.afr.quorum import direction
 
-    found, survey = list[set[Gfid]](), Survey(afr, marked)
-    async for gfid, copies in marked_copies(afr, sorted(marked)[:DIRECTORIES_MAX]):
+    found, survey = list[set[Gfid]](), ConflictScan(afr, marked)
+    async for gfid, copies in copies_with_counters(afr, sorted(marked)[:DIRECTORIES_MAX]):
         if direction(copies, Kind.ENTRY, afr.copies.quorum.majority).split:
             directory = {child.name: gfid for child in afr.copies.children_up()}
             for name, holding in (await survey.names_in(directory)).items():
@@ -231,7 +231,7 @@ async def over_names(afr: Afr, marked: Collection[Gfid]) -> list[set[Gfid]]:
     return found
 
 
-async def over_attributes(afr: Afr, gfid: Gfid) -> Conflict | None:
+async def attribute_conflict(afr: Afr, gfid: Gfid) -> Conflict | None:
     """Return an object's conflict over symlink target, owner, mode or extended attributes.
 
     Return None if the replicas agree, or if a heal can determine the right one.
@@ -242,11 +242,11 @@ async def over_attributes(afr: Afr, gfid: Gfid) -> Conflict | None:
 
     found = _seen(afr, await look(afr, afr.copies.own_call(), Loc(gfid), {"list-xattr": 1}))
     copies = {name: each.iatt for name, each in found.items()}
-    if why := await _other_targets(afr, copies):
+    if why := await _target_difference(afr, copies):
         return Conflict.between(why, copies)
     if any(has_all(afr.copies.keys, each, found.values()) for each in found.values()):
         return None
-    why = _other_attributes(afr, found)
+    why = _attribute_difference(afr, found)
     return Conflict.between(why, copies) if why else None
 
 
@@ -261,7 +261,7 @@ def _seen(afr: Afr, outcomes: Mapping[int, Outcome[LookedUp]]) -> dict[str, Seen
     }
 
 
-def _other_attributes(afr: Afr, found: Mapping[str, Seen]) -> str:
+def _attribute_difference(afr: Afr, found: Mapping[str, Seen]) -> str:
     """Describe how the replicas differ in owner, mode or extended attributes, or return ""."""
     from volgraph.translators.cluster.afr.heal.compare import difference_of_xattrs
     from volgraph.translators.cluster.afr.report import difference
@@ -273,7 +273,7 @@ def _other_attributes(afr: Afr, found: Mapping[str, Seen]) -> str:
     return ""
 
 
-async def _other_targets(afr: Afr, copies: Mapping[str, Iatt]) -> str:
+async def _target_difference(afr: Afr, copies: Mapping[str, Iatt]) -> str:
     """Describe how the replicas differ in symlink target or device number, or return "".
 
     A replica that is still being filled is ignored for symlinks: it may have come with old ones, which a heal replaces.
@@ -305,7 +305,7 @@ async def _some_below(afr: Afr, top: Iatt) -> list[Gfid]:
 
 
 @define
-class Survey:
+class ConflictScan:
     """A scan of every directory of an afr on every replica. A replica that cannot list a directory is skipped there."""
 
     afr: Afr
@@ -339,7 +339,7 @@ class Survey:
                 if directories:
                     todo.append((below, directories))
         for gfid in set(self.undecided).difference(self.marked, self.conflicts):
-            if conflict := await over_attributes(self.afr, gfid):
+            if conflict := await attribute_conflict(self.afr, gfid):
                 self.conflicts[gfid] = [conflict]
 
     def _note(self, gfid: Gfid, path: bytes, why: str, copies: Mapping[str, Iatt], name: bytes = b"") -> None:
@@ -383,7 +383,7 @@ class Survey:
         if first.gfid in self.marked or any(iatt.gfid != first.gfid for _, iatt in others):
             return ""
         differences = (difference(one, first, two, second) for two, second in others)
-        return await _other_targets(self.afr, copies) or next(filter(None, differences), "")
+        return await _target_difference(self.afr, copies) or next(filter(None, differences), "")
 
 
 # --- heal steps for cluster/distribute --------------------------------------------------------------------------------
@@ -391,7 +391,7 @@ class Survey:
 # under the same name, or that an empty file is a link to another mirror.
 
 
-async def keep_hidden_files(graph: Graph, report: HealReport, verified: StrPath | None) -> None:
+async def rename_hidden_files(graph: Graph, report: HealReport, verified: StrPath | None) -> None:
     """Where children have different files under one name, rename the hidden ones and add them to the report.
 
     Only the directories in which the report has healed an entry are scanned, plus the whole tree below `verified`.
@@ -406,17 +406,17 @@ async def keep_hidden_files(graph: Graph, report: HealReport, verified: StrPath 
     whole = dict[bytes, Gfid]()
     if verified is not None:
         with suppress(FileNotFoundError):
-            whole[b"/" + b"/".join(components(as_bytes(verified)))] = await gfid_on_a_copy(graph, verified)
+            whole[b"/" + b"/".join(components(as_bytes(verified)))] = await gfid_on_any_replica(graph, verified)
     for node in nodes:
         todo = list(whole.items())
         while todo:
             await anyio.lowlevel.checkpoint()  # yield to other tasks, since bricks may reply synchronously
-            todo += (await _look_through(node.dht, *todo.pop(), report)).items()
+            todo += (await _settle_duplicates(node.dht, *todo.pop(), report)).items()
         for path, directory in changed.items() if b"/" not in whole else ():
-            await _look_through(node.dht, path, directory, report)
+            await _settle_duplicates(node.dht, path, directory, report)
 
 
-async def _look_through(children: Children, path: bytes, directory: Gfid, report: HealReport) -> dict[bytes, Gfid]:
+async def _settle_duplicates(children: Children, path: bytes, directory: Gfid, report: HealReport) -> dict[bytes, Gfid]:
     """Settle the duplicate names in one directory. Return its subdirectories by path."""
     from volgraph.translators.cluster.afr.report import HealItem, NamedPath
     from volgraph.translators.cluster.distribute.lookup import settle_name
@@ -451,11 +451,15 @@ async def name_link_files(graph: Graph, report: HealReport) -> None:
         for conflict in item.conflicts:
             at = Loc(parent=item.gfid, name=conflict.name) if conflict.name else Loc(item.gfid)
             for version in conflict.versions:
-                if not version.size and version.copy in below and (place := await leads_to(below[version.copy], at)):
+                if (
+                    not version.size
+                    and version.copy in below
+                    and (place := await link_file_target(below[version.copy], at))
+                ):
                     version.kind = f"file on {place}"
 
 
-async def leads_to(copy: Translator, at: Loc) -> str:
+async def link_file_target(copy: Translator, at: Loc) -> str:
     """Return the distribute child that a link file points to, or "" if this replica has no link file there."""
     from volgraph.translators.cluster.distribute.layout import is_link, linkto_of
     from volgraph.translators.cluster.distribute.members import OF_FILES
@@ -517,10 +521,10 @@ async def _waiting_of(afr: Afr) -> Waiting:
     marked = await afr.crawler.candidates(False)
     lacking = afr.crawler.lacking
     noted = set((await history_of(afr)).undecided) - marked
-    undecided = len([gfid for gfid in noted if await over_attributes(afr, gfid)])
+    undecided = len([gfid for gfid in noted if await attribute_conflict(afr, gfid)])
     told = await count(afr, marked, lacking)
     if told.conflicts or len(told.missed) > 1:  # otherwise there can be no entry conflict
-        names = await over_names(afr, marked)
+        names = await entry_conflicts(afr, marked)
         told = await count(afr, marked.difference(*names), lacking) if names else told
         undecided += len(names)
     return attrs.evolve(told, pending=told.pending + undecided, conflicts=told.conflicts + undecided)
@@ -531,11 +535,11 @@ async def versions_kept(afr: Afr) -> int:
 
     A unify's namespace has none, because its entries stand for files in other mirrors.
     """
-    from volgraph.translators.cluster.afr.heal.conflict_copies import count_versions
+    from volgraph.translators.cluster.afr.heal.conflict_copies import count_conflict_copies
 
     if any(getattr(parent, "namespace", None) is afr for parent in afr.parents):
         return 0
-    return await count_versions(afr)
+    return await count_conflict_copies(afr)
 
 
 async def explained(graph: Graph, reports: Mapping[str, HealReport], asked: Collection[Gfid] = ()) -> HealReport:
@@ -550,7 +554,7 @@ async def explained(graph: Graph, reports: Mapping[str, HealReport], asked: Coll
         if afr.name in reports:
             whole.add(await with_versions(afr, reports[afr.name], asked))
     await name_link_files(graph, whole)
-    return without_waiting_for_decisions(whole)
+    return without_blocked_items(whole)
 
 
 async def with_paths(graph: Graph, report: HealReport) -> HealReport:
@@ -564,7 +568,7 @@ async def with_paths(graph: Graph, report: HealReport) -> HealReport:
     return report
 
 
-def without_waiting_for_decisions(report: HealReport) -> HealReport:
+def without_blocked_items(report: HealReport) -> HealReport:
     """Drop the `pending` items at or below an entry conflict. They wait on that conflict, which is already listed."""
     undecided = {
         tuple(components(os.path.join(item.path, conflict.name)))

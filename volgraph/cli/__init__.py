@@ -45,5 +45,5 @@ COMMANDS = {
     "demo": Command("demo", "show a mirror that loses one copy during a big copy, and heals"),
 }
 
-OTHER_NAMES = {"umount": "unmount"}
+COMMAND_ALIASES = {"umount": "unmount"}
 """Maps each alias to its command."""

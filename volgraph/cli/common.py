@@ -33,13 +33,13 @@ from volgraph.volspec.errors import printable
 from volgraph.volspec.reading import SCHEME, in_cluster, not_found
 from volgraph.volspec.source import FILE_SIZE_MAX
 
-from ..opening import YAML, fetched, fetched_when_started, graph_of, volume_on
+from ..opening import YAML, fetch_with_retry, fetched, graph_of, volume_on
 from ..text import quoted
 from ..vfs.bricks import bricks_of
 from ..vfs.portal import loop_options
 from ..vfs.resolver import components
 from ..volume import Volume
-from . import COMMANDS, OTHER_NAMES, startup
+from . import COMMAND_ALIASES, COMMANDS, startup
 
 if TYPE_CHECKING:
     from volgraph.translators.cluster.afr import HealReport
@@ -86,7 +86,7 @@ async def _until_signal(work: Callable[..., Awaitable[Any]], *args: object) -> A
 WAIT_SECONDS = 10.0
 
 
-class Usage(Exception):
+class UsageError(Exception):
     """An invalid command line. The message says what to run instead."""
 
 
@@ -176,19 +176,19 @@ def with_colon(text: str) -> str:
 
 
 def full_path(text: str) -> VolumePath:
-    """Parse `SPEC:/path`. Raise `Usage` if the `:/` is missing."""
+    """Parse `SPEC:/path`. Raise `UsageError` if the `:/` is missing."""
     found = any_path(text)
     if isinstance(found, str):
         meant = with_slash(text) or with_divider(text) or with_colon(text)
         meant = meant or f"{text if os.path.isfile(text) else 'SPEC'}:/path"
-        raise Usage(f"{text}: this is no path in a volume: write {meant}")
+        raise UsageError(f"{text}: this is no path in a volume: write {meant}")
     return found
 
 
 def require_spec_first(command: str, spec: str, other: str) -> None:
-    """Raise `Usage` for swapped arguments, as in `eject b photos.vol`."""
+    """Raise `UsageError` for swapped arguments, as in `eject b photos.vol`."""
     if os.path.isfile(other) and not os.path.isfile(spec):
-        raise Usage(f"{command}: the spec comes first: write volgraph {command} {quoted(other)} {quoted(spec)}")
+        raise UsageError(f"{command}: the spec comes first: write volgraph {command} {quoted(other)} {quoted(spec)}")
 
 
 # --- subcommands and shared options -----------------------------------------------------------------------------------
@@ -197,7 +197,7 @@ def require_spec_first(command: str, spec: str, other: str) -> None:
 def add_command(commands: Any, name: str, description: str = "") -> argparse.ArgumentParser:
     """Add a subcommand. Its help text is its summary from `COMMANDS`, followed by `description`."""
     help = COMMANDS[name].help
-    others = [other for other, meant in OTHER_NAMES.items() if meant == name]
+    others = [other for other, meant in COMMAND_ALIASES.items() if meant == name]
     parser: argparse.ArgumentParser = commands.add_parser(
         name, aliases=others, help=help, description=f"{help[0].upper()}{help[1:]}. {description}".strip()
     )
@@ -223,7 +223,7 @@ def add_spec_options(parser: argparse.ArgumentParser, *, waits: bool = True) -> 
         group.add_argument(
             "--wait",
             type=seconds,
-            action=WaitAsSaid,
+            action=WaitAction,
             default=WAIT_SECONDS,
             metavar="SECONDS",
             help=f"how long to wait for bricks and servers (default {WAIT_SECONDS:g}). If you say it, also for servers"
@@ -231,7 +231,7 @@ def add_spec_options(parser: argparse.ArgumentParser, *, waits: bool = True) -> 
         )
 
 
-class WaitAsSaid(argparse.Action):
+class WaitAction(argparse.Action):
     """An explicit `--wait` also sets `args.patient`, to wait for servers that have not started yet."""
 
     def __call__(
@@ -286,7 +286,7 @@ def params(args: argparse.Namespace) -> dict[str, str]:
     for name, equals, value in pairs:
         if not name or not equals:
             shown = re.sub(r"(\W).+", r"\1...", name + equals + value, flags=re.DOTALL)  # the rest may be a password
-            raise Usage(f"--set {shown}: write NAME=VALUE")
+            raise UsageError(f"--set {shown}: write NAME=VALUE")
     return {name: value for name, _, value in pairs}
 
 
@@ -300,7 +300,7 @@ def plugins(args: argparse.Namespace) -> dict[str, type[Translator]]:
         try:
             cls = load_class(reference)
         except ValueError as error:
-            raise Usage(f"--plugin {text}: {error}") from error
+            raise UsageError(f"--plugin {text}: {error}") from error
         found[name if equals else type_name(cls)] = cls
     return found
 
@@ -320,7 +320,7 @@ async def read(args: argparse.Namespace, spec: str) -> Spec:
     """Load a spec from a file, or fetch it from a server."""
     if spec.startswith(SCHEME):
         wait = getattr(args, "wait", WAIT_SECONDS)
-        fetch = fetched_when_started if patient(args) else fetched
+        fetch = fetch_with_retry if patient(args) else fetched
         return await fetch(spec, wait, params(args), plugins(args), args.dialect)
     return load(spec, params=params(args), dialect=args.dialect)
 
@@ -345,7 +345,7 @@ def from_stdin(args: argparse.Namespace) -> Graph:
     """Return the graph of the spec on stdin, not started. Relative paths resolve against the current directory."""
     text = sys.stdin.buffer.read(FILE_SIZE_MAX + 1)
     if not text.strip():
-        raise Usage("-: there is nothing on stdin: write `volgraph ... - <SPEC`, or name the file")
+        raise UsageError("-: there is nothing on stdin: write `volgraph ... - <SPEC`, or name the file")
     types, is_yaml = plugins(args), YAML.search(text.decode(errors="replace"))
     try:
         spec = parse(text, "<stdin>", args.dialect, params(args), "yaml" if is_yaml else "vol")
@@ -356,10 +356,10 @@ def from_stdin(args: argparse.Namespace) -> Graph:
 
 
 def one_volume(graph: Graph, spec: str) -> Graph:
-    """Return the graph, or raise `Usage` if its top is a server with several independent exports."""
+    """Return the graph, or raise `UsageError` if its top is a server with several independent exports."""
     if graph.top.listens:
         names = ", ".join(child.name for child in graph.top.children)
-        raise Usage(f"{spec}: {graph.top.name} exports several volumes: name one with --top: {names}")
+        raise UsageError(f"{spec}: {graph.top.name} exports several volumes: name one with --top: {names}")
     return graph
 
 
@@ -387,7 +387,7 @@ async def volumes(args: argparse.Namespace) -> AsyncIterator[Callable[[str], Awa
 
 # --- output -----------------------------------------------------------------------------------------------------------
 
-NODE_MATTERS = (errno.ENOTCONN, errno.EIO, errno.ENOSPC)
+ERRORS_WITH_NODE = (errno.ENOTCONN, errno.EIO, errno.ENOSPC)
 """Errors that are printed with the node that raised them, so that the user knows where to look."""
 
 
@@ -411,7 +411,7 @@ def describe(error: OSError) -> str:
     if names:
         text = f"{' -> '.join(names)}: {text}"
     notes: list[str] = getattr(error, "__notes__", [])
-    if error.errno not in NODE_MATTERS:
+    if error.errno not in ERRORS_WITH_NODE:
         notes = [note for note in notes if not note.startswith("from ")]
     text += "".join(f" ({note})" for note in notes)
     return printable(text)
@@ -492,11 +492,11 @@ def at_work(title: str, elsewhere: Callable[[str], None] = lambda text: None) ->
 
 # --- counts per directory ---------------------------------------------------------------------------------------------
 
-FOLDERS_SHOWN = 20
+DIRECTORIES_SHOWN = 20
 """With more directories than this, the deepest are merged into their parents."""
 
 
-class ByFolder:
+class DirectoryCounts:
     """Counts objects of one kind by directory and `about`, the rest of their line, such as the blamed replica."""
 
     def __init__(self, title: str) -> None:
@@ -508,7 +508,7 @@ class ByFolder:
 
     def lines(self) -> Iterator[str]:
         counts = self._counts
-        while len(counts) > FOLDERS_SHOWN and (deepest := max(folder.count("/") for folder, _ in counts)) > 1:
+        while len(counts) > DIRECTORIES_SHOWN and (deepest := max(folder.count("/") for folder, _ in counts)) > 1:
             above = Counter[tuple[str, str]]()
             for (folder, about), count in counts.items():
                 above[os.path.dirname(folder) if folder.count("/") == deepest else folder, about] += count
@@ -526,7 +526,7 @@ COMPARED_MAX = 5000
 """In larger directories fuzzy matching would take seconds, so only differences in case or accents are found."""
 
 
-async def say_what_is_meant(volume: Volume, where: VolumePath, error: OSError) -> None:
+async def suggest_similar_path(volume: Volume, where: VolumePath, error: OSError) -> None:
     """If `error` is an ENOENT for this path, add a suggestion to its message."""
     if error.errno != errno.ENOENT or await _is_there(volume, where.path):
         return
@@ -537,15 +537,15 @@ async def say_what_is_meant(volume: Volume, where: VolumePath, error: OSError) -
 
 
 @asynccontextmanager
-async def saying_what_is_meant(volume: Volume, where: VolumePath) -> AsyncIterator[None]:
+async def suggesting_similar_path(volume: Volume, where: VolumePath) -> AsyncIterator[None]:
     try:
         yield
     except OSError as error:
-        await say_what_is_meant(volume, where, error)
+        await suggest_similar_path(volume, where, error)
         raise
 
 
-async def say_what_to_make(volume: Volume, new: VolumePath, error: OSError) -> None:
+async def suggest_mkdir(volume: Volume, new: VolumePath, error: OSError) -> None:
     """If a new path failed because its directory is missing, say so in the error's message."""
     path = new.path.rstrip("/")
     if error.errno == errno.ENOTDIR and path != new.path and not await volume.exists(path):
@@ -621,7 +621,7 @@ async def warn_if_new(graph: Graph, spec: str) -> None:
 REFUSED = (os.strerror(errno.EPERM), os.strerror(errno.EACCES))
 
 
-def strange_owners(graph: Graph, report: HealReport) -> Iterator[str]:
+def foreign_owner_hints(graph: Graph, report: HealReport) -> Iterator[str]:
     """For each local brick with such failures, yield the files' owner and the `chown` command that fixes them."""
     paths = [item.path for item in report.failed if item.path and item.reason.rstrip(")").endswith(REFUSED)]
     if not paths or not os.geteuid():

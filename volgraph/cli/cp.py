@@ -17,7 +17,7 @@ from volgraph.volspec.errors import printable
 from volgraph.volspec.reading import YAML_SUFFIXES
 
 from ..admin import children_of_mirrors
-from ..admin.report import leads_to
+from ..admin.report import link_file_target
 from ..copy import Copy, LocalTree, Tree
 from ..copy.copy import IN_A_BRICK
 from ..copy.trees import VolumeReader, VolumeTree
@@ -27,7 +27,7 @@ from ..volume import Volume
 from .common import (
     NOT_MADE,
     NOT_MADE_ABOVE,
-    Usage,
+    UsageError,
     VolumePath,
     add_command,
     add_spec_options,
@@ -38,8 +38,8 @@ from .common import (
     one_volume,
     progress,
     run,
-    say_what_is_meant,
     spec_options_of,
+    suggest_similar_path,
     volumes,
     warn_if_new,
     with_colon,
@@ -52,7 +52,7 @@ from .files import is_directory, last_name
 # The replica is read without its mirror, which would refuse an incomplete file.
 
 
-def marks_of_parts(graph: Graph, copy: str) -> list[str]:
+def incomplete_file_keys(graph: Graph, copy: str) -> list[str]:
     """Return the xattr keys with which the mirrors above a replica flag an incomplete file."""
     from volgraph.translators import Afr
     from volgraph.translators.cluster.afr.changelog import Field
@@ -75,7 +75,7 @@ class OneCopy(VolumeTree):
     @asynccontextmanager
     async def reading(self, path: str, follow: bool) -> AsyncIterator[VolumeReader]:
         async with VolumeTree.reading(self, path, follow) as reader:
-            if not reader.size and (place := await leads_to(self.volume.graph.top, Loc(reader.file._fd.gfid))):
+            if not reader.size and (place := await link_file_target(self.volume.graph.top, Loc(reader.file._fd.gfid))):
                 told = f"{self.volume.graph.top.name} has only a link to this file, which stands on {place}"
                 raise OSError(errno.ENODATA, f"{told}: read it with --copy {place}", self.named(path))
             if self.marks and await self._is_part(reader.file._fd.gfid):
@@ -124,27 +124,27 @@ async def cp(args: argparse.Namespace) -> int:
         texts = [args.target, *args.sources]
         hints = (*map(with_slash, texts), *map(with_divider, texts), *map(with_colon, texts), *map(_as_volume, texts))
         meant = next(filter(None, hints), "SPEC:/path")
-        raise Usage(f"both are local paths: write one of them as {meant}, or use the cp of your system")
+        raise UsageError(f"both are local paths: write one of them as {meant}, or use the cp of your system")
     if isinstance(target, str) and (meant := _meant(target, sources)):
-        raise Usage(f"cp: write {meant} for a path in the volume, or ./{target} for a file here")
+        raise UsageError(f"cp: write {meant} for a path in the volume, or ./{target} for a file here")
     marks = [key for source in sources if args.copy is not None for key in await _require_copy(args, source, target)]
     copies = argparse.Namespace(**{**vars(args), "top": args.copy})
     status = 0
     async with volumes(args) as volume_of, volumes(copies) as copy_of:
         read_from = volume_of if args.copy is None else copy_of
-        there, goal_of = await _target(volume_of, target, len(sources) > 1)
+        there, destination_of = await _target(volume_of, target, len(sources) > 1)
         for source in sources:
             here: Tree = LocalTree()
             if isinstance(source, VolumePath):
                 volume = await read_from(source.spec)
                 here = VolumeTree(volume) if args.copy is None else OneCopy(volume, marks)
             try:
-                failed = await _copy(args, here, source, there, goal_of(source))
+                failed = await _copy(args, here, source, there, destination_of(source))
             except OSError as error:
                 if error.strerror == IN_A_BRICK and isinstance(target, VolumePath) and isinstance(source, str):
-                    error.strerror += _way_out(args, (await volume_of(target.spec)).graph, source, target.spec)
+                    error.strerror += _brick_path_hint(args, (await volume_of(target.spec)).graph, source, target.spec)
                 if isinstance(source, VolumePath) and error.filename == str(source):
-                    await say_what_is_meant(await read_from(source.spec), source, error)
+                    await suggest_similar_path(await read_from(source.spec), source, error)
                 complain(error)
                 failed = 1
             status |= failed > 0 or (args.r and isinstance(here, OneCopy) and here.parts > 0)
@@ -170,7 +170,7 @@ def _is_spec(name: str) -> bool:
     return not name.startswith("./") and name.lower().endswith((".vol", *YAML_SUFFIXES))
 
 
-def _way_out(args: argparse.Namespace, graph: Graph, source: str, spec: str) -> str:
+def _brick_path_hint(args: argparse.Namespace, graph: Graph, source: str, spec: str) -> str:
     """Return a hint to use `--copy` for a source that was given as a path inside a brick, or ""."""
     path = os.path.realpath(source)
     for copy, directory in bricks_of(graph).items():
@@ -185,23 +185,23 @@ def _way_out(args: argparse.Namespace, graph: Graph, source: str, spec: str) -> 
 async def _require_copy(args: argparse.Namespace, source: VolumePath | str, target: VolumePath | str) -> list[str]:
     """Validate `--copy`. Return the xattr keys that flag an incomplete file on that replica."""
     if isinstance(source, str):
-        raise Usage(f"{source}: --copy reads one copy of a volume: write SPEC:/path")
+        raise UsageError(f"{source}: --copy reads one copy of a volume: write SPEC:/path")
     if isinstance(target, VolumePath) and is_same_spec(target.spec, source.spec):
-        raise Usage(
+        raise UsageError(
             f"{target}: with --copy the volume itself is not open: copy to a local path first, then from there to the"
             " volume"
         )
     graph = one_volume(await linked(args, source.spec), source.spec)
     if all(node.name != args.copy for node in graph.nodes):
         known = ", ".join(children_of_mirrors(graph)) or "none"
-        raise Usage(
+        raise UsageError(
             f"{source.spec} has no copy '{args.copy}' (it has: {known}). A copy below a server can be read only on that"
             " machine, with the spec that is served"
         )
     if passed := _readers_above(graph, args.copy):
         how = f"{args.copy} is read as it is stored, without what {' and '.join(passed)} above it makes of the bytes"
         print(printable(f"volgraph: {how}"), file=sys.stderr)
-    return marks_of_parts(graph, args.copy)
+    return incomplete_file_keys(graph, args.copy)
 
 
 def _readers_above(graph: Graph, copy: str) -> list[str]:
@@ -238,13 +238,13 @@ async def _target(
     if several and not into:
         raise OSError(errno.ENOTDIR, "Not a directory" if is_there else NOT_MADE, str(target))
 
-    def goal_of(source: VolumePath | str) -> VolumePath | str:
+    def destination_of(source: VolumePath | str) -> VolumePath | str:
         if not into:
             return target
         name = last_name(source)
         return target.join(name) if isinstance(target, VolumePath) else os.path.join(target, name)
 
-    return tree, goal_of
+    return tree, destination_of
 
 
 def _may_be_there(path: str) -> bool:

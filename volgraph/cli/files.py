@@ -20,7 +20,7 @@ from ..vfs.file import IO_BYTES_MAX
 from ..volume import Volume
 from .common import (
     NOT_MADE_ABOVE,
-    Usage,
+    UsageError,
     VolumePath,
     add_command,
     add_spec_options,
@@ -31,9 +31,9 @@ from .common import (
     opened,
     path_or_root,
     run,
-    say_what_is_meant,
-    say_what_to_make,
     strokes,
+    suggest_mkdir,
+    suggest_similar_path,
     volumes,
     warn_if_new,
 )
@@ -96,7 +96,7 @@ async def at_each(args: argparse.Namespace, parse: Callable[[str], VolumePath], 
             except OSError as error:
                 if error.filename is None:  # not from the volume: stdout is closed, or its disk is full
                     raise
-                await say_what_is_meant(volume, where, error)
+                await suggest_similar_path(volume, where, error)
                 complain(error)
                 status = 1
     return status
@@ -114,14 +114,14 @@ async def ls(args: argparse.Namespace, volume: Volume, where: VolumePath) -> Non
         if len(args.places) > 1:
             print(f"{name_of(str(where))}:")
         if not listed and not broken_off:
-            await warn_if_empty_copy(volume, where)
+            await warn_if_empty_replica(volume, where)
     for name, each in sorted(listed):
         print(await _long(volume, where.join(name), name, each, args.N) if args.l else name_of(name, args.N))
     if broken_off:
         raise broken_off
 
 
-async def warn_if_empty_copy(volume: Volume, where: VolumePath) -> None:
+async def warn_if_empty_replica(volume: Volume, where: VolumePath) -> None:
     """Print advice when the root is empty, since the mirror may have one empty replica and one full one."""
     if (await volume.stat(where)).st_ino == ROOT_GFID.ino:
         for name, what in (await advice(volume.graph)).items():
@@ -148,7 +148,7 @@ async def tree(args: argparse.Namespace, volume: Volume, where: VolumePath) -> N
     counts = [0, 0]
     todo, broken_off = await _branches(volume, where.path, "")
     if not todo and not broken_off:
-        await warn_if_empty_copy(volume, where)
+        await warn_if_empty_replica(volume, where)
     print(name_of(str(where)))
     while todo:
         lead, last, entry = todo.pop()
@@ -261,19 +261,19 @@ async def mv(args: argparse.Namespace) -> None:
 
     old, new = full_path(args.old), full_path(args.new)
     if not is_same_spec(old.spec, new.spec):
-        raise Usage("mv works within one volume: use cp, then rm")
+        raise UsageError("mv works within one volume: use cp, then rm")
     async with opened(args, old.spec) as volume:
         try:
-            goal = await goal_of(volume, old, new)
+            goal = await destination_of(volume, old, new)
             await refuse_link_onto_its_file(volume, old, goal)
             await volume.rename(old, goal)
         except OSError as error:
-            await say_what_is_meant(volume, old, error)
-            await say_what_to_make(volume, new, error)
+            await suggest_similar_path(volume, old, error)
+            await suggest_mkdir(volume, new, error)
             raise
 
 
-async def goal_of(volume: Volume, source: VolumePath, target: VolumePath) -> VolumePath:
+async def destination_of(volume: Volume, source: VolumePath, target: VolumePath) -> VolumePath:
     """Return the destination. As in cp(1) and mv(1), a directory as target gets the source's name appended."""
     return target.join(last_name(source)) if await is_directory(volume, target) else target
 

@@ -19,53 +19,53 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import anyio
 
 from volgraph.graph import Graph, State
-from volgraph.graph.errors import CopiesDiffer
+from volgraph.graph.errors import ReplicasDiffer
 from volgraph.volspec.errors import printable
 
 from ..admin import (
-    OldNames,
+    OldDiskEntries,
     accept,
-    add_those_that_came_back,
+    add_restored_entries,
     children_of_mirrors,
     children_of_unifies,
+    entries_only_on,
     forget,
     kept_out,
     latest_change,
     look_over,
-    names_only_on,
     with_paths,
     without_self_heal,
 )
 from ..admin.health import commands_for_servers, commands_in, is_tiered, missing_children, progress_of
 from ..admin.membership import ONLY_FORMER_DISK, TAKES_THE_PLACE, Remaining
-from ..admin.pools import mirrors_pools
-from ..admin.probe import advice, present_state
-from ..opening import entered, not_connected, started, warn_of_missing_copies
+from ..admin.pools import has_mirrored_pools
+from ..admin.probe import advice, current_state
+from ..opening import entered, not_connected, started, warn_of_missing_replicas
 from ..sharing import owner_of, state_of
 from ..text import SpecWords
 from ..vfs.dirs import stat_result
 from ..volume import Volume
 from .common import (
-    Usage,
+    UsageError,
     VolumePath,
     add_command,
     add_spec_options,
     at_work,
     byte_rate,
+    foreign_owner_hints,
     linked,
     name_of,
     opened,
     path_or_root,
     run,
-    saying_what_is_meant,
     spec_options_of,
-    strange_owners,
+    suggesting_similar_path,
     warn_if_new,
 )
 from .files import when
 from .heal_output import (
     HealedLines,
-    NowAndThen,
+    PeriodicProgress,
     ProgressLine,
     found_as_json,
     found_lines,
@@ -95,7 +95,7 @@ async def heal_forget(args: argparse.Namespace, where: VolumePath) -> int:
     complete one.
     """
     if args.info or args.verify or args.resolve is not None or args.accept:
-        raise Usage("heal --forget does nothing else: type the other options without it")
+        raise UsageError("heal --forget does nothing else: type the other options without it")
     in_spec, spec = without_self_heal(await linked(args, where.spec)), SpecWords(where.spec, spec_options_of(args))
     of_unify = args.forget in children_of_unifies(in_spec) or not children_of_mirrors(in_spec)
     async with entered(in_spec, args.wait, brief=True) as graph:
@@ -156,8 +156,8 @@ class Risk(NamedTuple):
     of_many: str
 
 
-async def kept_versions(args: argparse.Namespace, where: VolumePath) -> int:
-    async with opened(args, where.spec) as volume, saying_what_is_meant(volume, where):
+async def list_conflict_copies(args: argparse.Namespace, where: VolumePath) -> int:
+    async with opened(args, where.spec) as volume, suggesting_similar_path(volume, where):
         found = await _below(volume, where.path)
         risks = {path: risk for path, st in found if (risk := await _risk_of(volume, path, st))}
         for path, st in found:
@@ -180,7 +180,7 @@ async def kept_versions(args: argparse.Namespace, where: VolumePath) -> int:
     print(f"{len(found):,} {'discarded' if args.discard else 'kept'}")
     if found and not args.discard:
         print(*_advice(found, risks.values(), file, own_name, where, words), sep="\n")
-    for line in found_lines([each for each in strays if versions_among([each])], words):
+    for line in found_lines([each for each in strays if count_conflict_copies_among([each])], words):
         print(line)  # a unify lists its mirrors' conflict copies only after its next heal
     return 0
 
@@ -250,22 +250,22 @@ def _file_of(version: str) -> str:
 
 async def _real_file_of(volume: Volume, version: str) -> str:
     """Return the path of a conflict copy's original, even if the copy's name was truncated."""
-    from volgraph.translators.common.cluster import may_be_shortened, may_be_version_of
+    from volgraph.translators.common.cluster import may_be_conflict_copy_of, may_be_shortened
 
     above, name = os.path.split(version)
     if may_be_shortened(os.fsencode(name)) and not await volume.exists(_file_of(version)):
         names = await volume.listdir(above)
-        files = [each for each in names if may_be_version_of(os.fsencode(name), os.fsencode(each))]
+        files = [each for each in names if may_be_conflict_copy_of(os.fsencode(name), os.fsencode(each))]
         if len(files) == 1:
             return os.path.join(above, files[0])
     return _file_of(version)
 
 
-def versions_among(healed: Iterable[HealItem | Finding]) -> int:
+def count_conflict_copies_among(healed: Iterable[HealItem | Finding]) -> int:
     """Count the conflict copies among these objects."""
-    from volgraph.translators.common.cluster import is_kept_version
+    from volgraph.translators.common.cluster import is_conflict_copy
 
-    return sum(is_kept_version(os.path.basename(item.path)) for item in healed if item.path is not None)
+    return sum(is_conflict_copy(os.path.basename(item.path)) for item in healed if item.path is not None)
 
 
 async def _below(volume: Volume, path: str) -> Sequence[tuple[str, os.stat_result]]:
@@ -273,17 +273,17 @@ async def _below(volume: Volume, path: str) -> Sequence[tuple[str, os.stat_resul
 
     A directory that was saved as a whole counts as one.
     """
-    from volgraph.translators.common.cluster import is_kept_version
+    from volgraph.translators.common.cluster import is_conflict_copy
 
     st = await volume.lstat(path)
-    if is_kept_version(os.fsencode(os.path.basename(path))):
+    if is_conflict_copy(os.fsencode(os.path.basename(path))):
         return [(path, st)]
     is_directory = stat.S_ISDIR(st.st_mode)
     found, todo = [], [path if is_directory else os.path.dirname(path)]
     while todo:
-        with suppress(CopiesDiffer):  # skip a directory until its own conflict is resolved
+        with suppress(ReplicasDiffer):  # skip a directory until its own conflict is resolved
             async for entry in volume.scandir(todo.pop()):
-                if is_kept_version(os.fsencode(entry.name)):
+                if is_conflict_copy(os.fsencode(entry.name)):
                     if is_directory or _file_of(entry.path) == path:
                         found.append((entry.path, stat_result(entry.iatt)))
                 elif is_directory and entry.is_dir():
@@ -304,7 +304,7 @@ async def lost_files(args: argparse.Namespace, where: VolumePath) -> int:
             if args.discard and error.errno == errno.ENOTCONN:
                 error.strerror = "nothing is removed, as a disk that is away may have the files"
             raise
-        missing = missing_children(await present_state(volume.graph))
+        missing = missing_children(await current_state(volume.graph))
     kind = "discarded" if args.discard else "lost"
     for line in found_lines([each for each in found if each.kind in (kind, "failed")], words, where.path):
         print(line)
@@ -420,36 +420,36 @@ def _add_decisions(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def _refuse_what_does_not_go_together(args: argparse.Namespace, where: VolumePath) -> None:
+def _refuse_conflicting_options(args: argparse.Namespace, where: VolumePath) -> None:
     others = (args.info, args.verify, args.resolve is not None, args.accept, args.forget, args.adopt, args.keep)
     for option, is_set in (("--versions", args.versions), ("--lost", args.lost)):
         if is_set and (any(others) or args.format == "json" or args.versions is args.lost):
-            raise Usage(f"heal {option} does nothing else: type it alone, or with --discard")
+            raise UsageError(f"heal {option} does nothing else: type it alone, or with --discard")
     if args.versions or args.lost:
         return
     if args.info and (args.verify or args.resolve is not None or args.discard or args.accept):
-        raise Usage("heal --info changes nothing: leave it out, or the other options")
+        raise UsageError("heal --info changes nothing: leave it out, or the other options")
     if args.discard and args.resolve is None:
-        raise Usage(
+        raise UsageError(
             "heal --discard: say with --resolve which version counts, or what else to remove: --versions or --lost"
         )
     if args.info and (args.adopt or args.keep):
-        raise Usage("heal --info changes nothing: leave it out, or the other options")
+        raise UsageError("heal --info changes nothing: leave it out, or the other options")
     if args.keep and where.path in ("", "/"):
-        raise Usage("heal --keep: say of which file, as SPEC:/path")
+        raise UsageError("heal --keep: say of which file, as SPEC:/path")
     if args.join and not args.accept:
-        raise Usage("heal --join: say with --accept which disk's files are to be joined")
+        raise UsageError("heal --join: say with --accept which disk's files are to be joined")
     if args.anyway and not (args.forget or args.accept):
-        raise Usage("heal --anyway: say with --forget or --accept which copy is lost for good")
+        raise UsageError("heal --anyway: say with --forget or --accept which copy is lost for good")
     if args.forget and args.format == "json":
-        raise Usage("heal --forget has no --format json: leave one of them out")
+        raise UsageError("heal --forget has no --format json: leave one of them out")
 
 
 async def heal(args: argparse.Namespace) -> int:
     where = path_or_root(args.spec)
-    _refuse_what_does_not_go_together(args, where)
+    _refuse_conflicting_options(args, where)
     if args.versions:
-        return await kept_versions(args, where)
+        return await list_conflict_copies(args, where)
     if args.lost:
         return await lost_files(args, where)
     if args.forget:
@@ -460,15 +460,15 @@ async def heal(args: argparse.Namespace) -> int:
     adopted = await _namespaces_built(args, where) if args.adopt else []
     limit = SHOWN if (args.accept or sys.stdout.isatty()) and not args.list else math.inf
     healed = HealedLines(limit)
-    async with opened_to_look(args, where.spec) if args.info else opened_to_heal(args, where.spec) as volume:
-        async with saying_what_is_meant(volume, where):
-            with _saying_how_to_go_on(args):
+    async with opened_to_inspect(args, where.spec) if args.info else opened_to_heal(args, where.spec) as volume:
+        async with suggesting_similar_path(volume, where):
+            with _with_resume_hint(args):
                 report = await (volume.pending(where) if args.info else _healed(args, volume, where, healed))
         if before is not None:
             report.healed = [*(await with_paths(volume.graph, before)).healed, *report.healed]
-            await add_those_that_came_back(volume.graph, old, report)
+            await add_restored_entries(volume.graph, old, report)
         try:
-            with _saying_how_to_go_on(args):
+            with _with_resume_hint(args):
                 found = adopted + await look_over(volume.graph, where.path, args.adopt, args.keep, not args.info)
                 if not args.info and any(each.kind == "adopted" for each in found):
                     # Only now can the mirrors below see these files and find that their replicas differ.
@@ -483,7 +483,7 @@ async def heal(args: argparse.Namespace) -> int:
             raise
         # Query while the volume is open: a protocol client goes down as soon as it is closed.
         out, advised, away = kept_out(volume.graph), await advice(volume.graph), _away(volume.graph)
-        tree = await present_state(volume.graph)
+        tree = await current_state(volume.graph)
         missing = missing_children(tree)
         if (missing or not report.clean) and any(node.remote for node in volume.graph.nodes):
             tree = await state_of(volume.graph)  # includes the volumes behind servers
@@ -498,7 +498,7 @@ async def heal(args: argparse.Namespace) -> int:
     waiting = limit if args.info or args.list else SHOWN  # keep the hints below from being buried
     for line in lines_of(report, words, healed=False, limit=limit, all_names=args.list, pending=waiting):
         print(line)
-    if not args.info and (count := versions_among(report.healed)):
+    if not args.info and (count := count_conflict_copies_among(report.healed)):
         print(f"{count:,} kept beside as another version. To list all such: {words.command('heal', '--versions')}")
     for line in _what_helps(report, away, words, "heal again" if args.resolve is None else "type this again"):
         print(printable(line))
@@ -508,7 +508,7 @@ async def heal(args: argparse.Namespace) -> int:
         print(printable(f"{'':11}  {each.line}  # {each.purpose}"))
     for line in found_lines(found, words, where.path, limit):
         print(line)
-    for line in strange_owners(volume.graph, report):
+    for line in foreign_owner_hints(volume.graph, report):
         print(line)
     for name, why in out.items():
         print(printable(f"{'kept out':11}  {name}: {why}"))
@@ -521,12 +521,12 @@ async def heal(args: argparse.Namespace) -> int:
 
 async def _accepted(
     args: argparse.Namespace, where: VolumePath, words: SpecWords
-) -> tuple[HealReport, Sequence[OldNames]]:
+) -> tuple[HealReport, Sequence[OldDiskEntries]]:
     """Accept a replica. Return what that healed, and the entries that only its disk had beforehand."""
     async with entered(without_self_heal(await linked(args, where.spec)), args.wait, brief=True) as graph:
         try:
-            with _saying_how_to_go_on(args):
-                old = await names_only_on(graph, args.accept)
+            with _with_resume_hint(args):
+                old = await entries_only_on(graph, args.accept)
                 return await accept(graph, args.accept, args.join, args.anyway), old
         except OSError as error:
             if error.errno == errno.ENOTCONN and "--forget" in str(error) and (known := await latest(graph)):
@@ -549,7 +549,7 @@ async def _accepted(
 async def _namespaces_built(args: argparse.Namespace, where: VolumePath) -> list[Finding]:
     """Rebuild lost namespaces before opening the volume. A mirror of pools that all lost theirs is down."""
     spec = without_self_heal(await linked(args, where.spec))
-    if not mirrors_pools(spec):
+    if not has_mirrored_pools(spec):
         return []
     async with entered(spec, args.wait, brief=True) as graph:
         found = [] if graph.top.state is State.UP else await look_over(graph, adopt=True)
@@ -560,21 +560,21 @@ def _what_helps(report: HealReport, away: Sequence[str], words: SpecWords, go_on
     """Yield advice on fixing the disks before the next heal. `go_on` is the step to take after freeing space."""
     if report.split_brain and away:
         yield f"before you decide, bring back {', '.join(away)}: a copy that is away may have the right version"
-    if unwritable := _that_say(report, errno.EROFS):
+    if unwritable := _replicas_with_errno(report, errno.EROFS):
         yield f"{', '.join(unwritable)} cannot be written: {words.command('status')} says what helps; then heal again"
     if _has_damage(report):
         yield f"unmount the damaged disk, repair it with fsck, mount it again, and then: {words.command('heal')}"
-    if failing := _that_cannot(report):
+    if failing := _replicas_with_eio(report):
         yield (
             f"the disk of {', '.join(failing)} is failing (dmesg tells more): replace it once the other copies have all"
             " files. A file that no copy can read: restore it from a backup, or rescue it from the disk with ddrescue"
         )
-    if crowded := _that_say(report, errno.E2BIG):
+    if crowded := _replicas_with_errno(report, errno.E2BIG):
         yield (
             f"the extended attributes of a file exceed the limit of the file system of {', '.join(crowded)}: remove"
             " the largest (getfattr -d -m - lists them), then heal again"
         )
-    if full := _that_say(report, errno.ENOSPC, errno.EDQUOT):
+    if full := _replicas_with_errno(report, errno.ENOSPC, errno.EDQUOT):
         room = words.command("rm", path="/PATH")
         yield f"{', '.join(full)} has no room: make some first, such as by {room}; then {go_on}"
 
@@ -586,13 +586,13 @@ def _has_damage(report: HealReport) -> bool:
     return any(DAMAGED_ON in item.reason for item in report.failed)
 
 
-def _that_cannot(report: HealReport) -> list[str]:
+def _replicas_with_eio(report: HealReport) -> list[str]:
     """Return the replicas whose disks failed with EIO while reading or writing file data."""
     said = re.compile(rf"\b(?:not read|not healed|;) on (\S+): {re.escape(os.strerror(errno.EIO))}")
     return sorted({copy for item in report.failed for copy in said.findall(item.reason)})
 
 
-def _that_say(report: HealReport, *codes: int) -> list[str]:
+def _replicas_with_errno(report: HealReport, *codes: int) -> list[str]:
     """Return the replicas on which the heal hit one of these errnos."""
     found = set[str]()
     for item in (*report.failed, *report.pending):
@@ -615,7 +615,7 @@ def _away(graph: Graph) -> list[str]:
 
 
 @contextmanager
-def _saying_how_to_go_on(args: argparse.Namespace) -> Iterator[None]:
+def _with_resume_hint(args: argparse.Namespace) -> Iterator[None]:
     """If filling a replica is interrupted, print that it is incomplete and how to resume."""
     try:
         yield
@@ -650,7 +650,7 @@ def _progress_shown(volume: Volume, title: str) -> Iterator[ProgressLine]:
             line.progressed(progress_of(volume.status()))
             await anyio.sleep(PROGRESS_SECONDS)
 
-    with at_work(title, NowAndThen(title, time.monotonic).say) as say:
+    with at_work(title, PeriodicProgress(title, time.monotonic).say) as say:
         line = ProgressLine(say, time.monotonic)
         volume.graph.tasks.start_daemon(look(line))
         try:
@@ -671,12 +671,12 @@ async def opened_to_heal(args: argparse.Namespace, spec: str) -> AsyncIterator[V
 
 
 @asynccontextmanager
-async def opened_to_look(args: argparse.Namespace, spec: str) -> AsyncIterator[Volume]:
+async def opened_to_inspect(args: argparse.Namespace, spec: str) -> AsyncIterator[Volume]:
     """Open a volume for inspection, with background healing off."""
     async with entered(without_self_heal(await linked(args, spec)), args.wait, brief=True) as graph:
         if graph.top.state is not State.UP:
             raise not_connected(graph, args.wait)
-        await warn_of_missing_copies(graph)
+        await warn_of_missing_replicas(graph)
         await warn_if_new(graph, spec)
         volume = Volume(graph, label=spec)
         try:

@@ -21,9 +21,9 @@ from volgraph.graph.status import HealProgress
 from volgraph.graph.translator import IN_SPEC
 from volgraph.volspec.errors import printable
 
-from ..admin.health import commands_in, duration, fills_new_disk, may_be_new, ways_back
+from ..admin.health import commands_in, duration, fills_new_disk, may_be_new, remedies
 from ..text import SpecWords, human
-from .common import ByFolder
+from .common import DirectoryCounts
 from .files import when
 
 if TYPE_CHECKING:
@@ -48,7 +48,7 @@ def lines_of(
     conflicts = list(_conflicts(report.split_brain))
     done = report.healed if healed else ()
     for title, items in (("healed", done), ("pending", report.pending), ("failed", report.failed)):
-        more = ByFolder(title)
+        more = DirectoryCounts(title)
         for number, item in enumerate(items):
             if number < (min(limit, pending) if title == "pending" else limit):
                 yield line_of(title, item)
@@ -72,16 +72,16 @@ def missing_lines(missing: Iterable[tuple[NodeStatus, NodeStatus]], spec: SpecWo
     """
     for parent, child in missing:
         reason = f": {child.reason}" if child.reason else ""
-        back = f" ({ways_back(child).replace(IN_SPEC, f'in {spec.name}')})" if ways_back(child) else ""
+        back = f" ({remedies(child).replace(IN_SPEC, f'in {spec.name}')})" if remedies(child) else ""
         yield printable(f"{'away':11}  {'copy' if parent.is_mirror else 'part'} {child.name}{reason}{back}")
         new = [fills_new_disk(child, spec)] if parent.is_mirror and may_be_new(child) else []
-        for each in (*commands_in(f"{child.reason} {ways_back(child)}", [child.name], spec), *new):
+        for each in (*commands_in(f"{child.reason} {remedies(child)}", [child.name], spec), *new):
             yield printable(f"{'':11}  {each.line}  # {each.purpose}")
 
 
 def _name_lines(title: str, word: str, names: Sequence[tuple[HealItem, NameChange]], limit: float) -> Iterator[str]:
     """Yield lines for entries that a heal removed from a replica or restored from it: `removed  /x.jpg  on b`."""
-    more = ByFolder(title)
+    more = DirectoryCounts(title)
     found = sorted((os.path.join(_path(item), os.fsdecode(each.path)), f"  {word} {each.copy}") for item, each in names)
     for number, (path, about) in enumerate(found):
         if number < limit:
@@ -99,7 +99,7 @@ class HealedLines:
     """Beyond this many lines, objects are counted by directory."""
     _printed: Counter[str] = field(init=False, factory=Counter)
     _count: int = field(init=False, default=0)
-    _more: ByFolder = field(init=False, factory=lambda: ByFolder("healed"))
+    _more: DirectoryCounts = field(init=False, factory=lambda: DirectoryCounts("healed"))
 
     def show(self, item: HealItem) -> None:
         """Print or count an object that has just been healed."""
@@ -146,7 +146,7 @@ class ConflictAt:
 
     @property
     def of_attributes(self) -> bool:
-        return self.conflict.reason.startswith(tuple(OF_MANY))
+        return self.conflict.reason.startswith(tuple(PLURAL_REASONS))
 
     @property
     def kind(self) -> tuple[str, str]:
@@ -156,7 +156,7 @@ class ConflictAt:
 
 MANY = 5
 """More conflicts of one kind than this are printed and resolved as a group. Attribute conflicts always are."""
-OF_MANY = {"it belongs to ": "belong to ", "its mode is ": "have the mode "}
+PLURAL_REASONS = {"it belongs to ": "belong to ", "its mode is ": "have the mode "}
 """Maps the start of an attribute conflict's reason from its singular form to its plural form."""
 
 
@@ -224,8 +224,8 @@ def _of_many(group: Sequence[ConflictAt]) -> str:
         return f"names ({group[0].conflict.reason}); heal --info with the path of one shows its versions"
     kinds = {version.kind for each in group for version in each.conflict.versions}
     reason = group[0].conflict.reason
-    start = next(start for start in OF_MANY if reason.startswith(start))
-    return f"{'files' if kinds == {'file'} else 'names'} {OF_MANY[start]}{reason.removeprefix(start)}"
+    start = next(start for start in PLURAL_REASONS if reason.startswith(start))
+    return f"{'files' if kinds == {'file'} else 'names'} {PLURAL_REASONS[start]}{reason.removeprefix(start)}"
 
 
 # --- --format json ----------------------------------------------------------------------------------------------------
@@ -271,7 +271,7 @@ def _conflict(conflict: Conflict) -> dict[str, Any]:
 # For example: `42 %, 1,234 of 2,900, 18.3 MiB/s, 3 min left`.
 
 LINE_SECONDS = 60.0
-LOOKED_BACK = 20
+SPEED_SAMPLES = 20
 """The number of samples over which the speed is averaged, since heals are bursty."""
 
 
@@ -280,7 +280,7 @@ class Speed:
 
     def __init__(self, now: Callable[[], float]) -> None:
         self._now = now
-        self._seen: deque[tuple[float, int]] = deque(maxlen=LOOKED_BACK)
+        self._seen: deque[tuple[float, int]] = deque(maxlen=SPEED_SAMPLES)
 
     def of(self, count: int) -> float:
         if self._seen and count < self._seen[-1][1]:  # a new heal has started
@@ -290,7 +290,7 @@ class Speed:
         return (count - before) / (now - began) if now > began else 0.0
 
 
-class NowAndThen:
+class PeriodicProgress:
     """Prints progress to stderr once a minute, for output that is not a terminal."""
 
     def __init__(self, title: str, now: Callable[[], float]) -> None:

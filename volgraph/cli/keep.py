@@ -37,7 +37,7 @@ def register(commands: Any) -> None:
     parser.add_argument(
         "spec", metavar="SPEC", help="a file, or gluster://HOST[:PORT]/ID; - reads the text of a spec from stdin"
     )
-    add_keeping_options(parser)
+    add_daemon_options(parser)
     parser.add_argument(
         "--until-idle",
         type=_time,
@@ -48,7 +48,7 @@ def register(commands: Any) -> None:
     parser.set_defaults(run=lambda args: run(keep, args))
 
 
-def add_keeping_options(parser: argparse.ArgumentParser) -> None:
+def add_daemon_options(parser: argparse.ArgumentParser) -> None:
     """Add the options common to `keep` and `serve`."""
     parser.add_argument(
         "--on-event",
@@ -90,7 +90,7 @@ async def keep(args: argparse.Namespace) -> int:
     with logging_to_stderr(), anyio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
         if args.until_idle is None and _describes_server(graph):
             log.warning("keep exports nothing: to serve %s as well, run volgraph serve instead", args.spec)
-        if args.until_idle is None and not await _has_turn(args, graph, signals):
+        if args.until_idle is None and not await _wait_for_ownership(args, graph, signals):
             return 0
         async with keeping(args, graph), anyio.create_task_group() as ends:
 
@@ -110,7 +110,7 @@ def _describes_server(graph: Graph) -> bool:
     return graph.spec is not None and any(each.type.text == "protocol/server" for each in graph.spec.volumes.values())
 
 
-async def _has_turn(args: argparse.Namespace, graph: Graph, signals: AsyncIterator[signal.Signals]) -> bool:
+async def _wait_for_ownership(args: argparse.Namespace, graph: Graph, signals: AsyncIterator[signal.Signals]) -> bool:
     """Wait while another process owns the bricks. Return False if a signal arrives first."""
     from ..daemon.daemon import ServiceManager
     from ..sharing.acquire import turn

@@ -121,8 +121,8 @@ def start(args: argparse.Namespace) -> int:
 
 async def mount(args: argparse.Namespace, ready: Callable[[], None]) -> int:
     """Serve the mount until it is unmounted or a signal arrives."""
-    from ..daemon.daemon import tell_states
-    from ..daemon.schedule import look_for_stale_copies
+    from ..daemon.daemon import log_state_changes
+    from ..daemon.schedule import start_heal_triggers
     from ..fuse.mount import mounted
     from ..fuse.mountpoint import usable
     from ..opening import SCHEME, volume_on
@@ -137,8 +137,10 @@ async def mount(args: argparse.Namespace, ready: Callable[[], None]) -> int:
     with ExitStack() as last:
         async with volume_on(graph, args.wait, args.spec) as volume:
             await warn_if_new(volume.graph, args.spec)
-            look_for_stale_copies(volume.graph)
-            volume.graph.tasks.start_daemon(tell_states(volume.graph, SpecWords(args.spec, spec_options_of(args))))
+            start_heal_triggers(volume.graph)
+            volume.graph.tasks.start_daemon(
+                log_state_changes(volume.graph, SpecWords(args.spec, spec_options_of(args)))
+            )
             with anyio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
                 async with (
                     mounted(volume.graph, args.directory, source=source, options=spec_options_of(args), **how) as mount,

@@ -10,10 +10,10 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from volgraph.graph.registry import BUILT_IN, KEEPERS_OF_DATA, KNOWN_TO_GLUSTERFS
+from volgraph.graph.registry import BUILT_IN, DATA_LAYOUT_TYPES, KNOWN_TO_GLUSTERFS
 
 from . import new_program
-from .common import Usage, add_command
+from .common import UsageError, add_command
 
 NAME = re.compile(r"[a-z][a-z0-9]*(-[a-z0-9]+)*")
 NAME_MAX = 60
@@ -168,9 +168,9 @@ def new(args: argparse.Namespace) -> None:
     """Create a package with a translator, or with a program that survives power loss."""
     name: str = args.name
     if not NAME.fullmatch(name) or len(name) > NAME_MAX:
-        raise Usage(f"{name}: write a name in small letters, digits and single hyphens, such as my-cipher")
+        raise UsageError(f"{name}: write a name in small letters, digits and single hyphens, such as my-cipher")
     if args.program and name in sys.stdlib_module_names:
-        raise Usage(f"{name}: Python has a module of this name; choose another")
+        raise UsageError(f"{name}: Python has a module of this name; choose another")
     folder = Path(name if args.program else f"volgraph-{name}")
     try:
         folder.mkdir()
@@ -187,7 +187,7 @@ def new(args: argparse.Namespace) -> None:
 def type_of(name: str) -> str:
     """Return a type name that is not already in use. A built-in type of the same name would shadow the new one."""
     plain = f"features/{name}"
-    return f"features/my-{name}" if plain in (*BUILT_IN, *KNOWN_TO_GLUSTERFS, *KEEPERS_OF_DATA) else plain
+    return f"features/my-{name}" if plain in (*BUILT_IN, *KNOWN_TO_GLUSTERFS, *DATA_LAYOUT_TYPES) else plain
 
 
 def files_of(name: str) -> dict[str, str]:

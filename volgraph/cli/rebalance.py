@@ -74,7 +74,7 @@ async def drain_command(args: argparse.Namespace) -> int:
             print(printable(f"{args.child} gets new files again"))
             return 0
         with (
-            _saying_how_to_go_on(words.command("drain", after=args.child)),
+            _with_resume_hint(words.command("drain", after=args.child)),
             _progress(f"{args.spec}: emptying {args.child}", has_end=True) as step,
         ):
             moved = await drain(graph, args.child, step)
@@ -91,7 +91,7 @@ async def balance_command(args: argparse.Namespace) -> int:
     async with _opened(args) as graph:
         words = SpecWords(args.spec, spec_options_of(args))
         with (
-            _saying_how_to_go_on(words.command("balance")),
+            _with_resume_hint(words.command("balance")),
             _progress(f"{args.spec}: balancing", has_end=False) as step,
         ):
             moved = await balance(graph, step, args.fewer_copies)
@@ -123,7 +123,7 @@ def _print(moved: Moved) -> None:
 
 
 @contextmanager
-def _saying_how_to_go_on(command: str) -> Iterator[None]:
+def _with_resume_hint(command: str) -> Iterator[None]:
     """If the work is interrupted, print the command that resumes it."""
     try:
         yield

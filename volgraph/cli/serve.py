@@ -14,8 +14,8 @@ import anyio
 from volgraph.graph import Graph
 from volgraph.graph.redaction import redacted
 
-from .common import Usage, add_command, add_spec_options, linked, run, spec_options_of
-from .keep import add_keeping_options, keeping
+from .common import UsageError, add_command, add_spec_options, linked, run, spec_options_of
+from .keep import add_daemon_options, keeping
 
 log = logging.getLogger("volgraph")
 
@@ -29,7 +29,7 @@ def register(commands: Any) -> None:
         "The spec needs a volume of type protocol/server, as examples/served.vol has one.",
     )
     parser.add_argument("spec", metavar="SPEC", help="a file, or gluster://HOST[:PORT]/ID")
-    add_keeping_options(parser)
+    add_daemon_options(parser)
     add_spec_options(parser, waits=False)
     parser.set_defaults(run=lambda args: run(serve, args))
 
@@ -43,7 +43,7 @@ async def serve(args: argparse.Namespace) -> int:
     graph = await linked(args, args.spec, serve=True)
     servers = graph.find(Server)
     if not servers:
-        raise Usage(
+        raise UsageError(
             f"{args.spec}: nothing to serve: add a volume of type protocol/server above {graph.top.name}, or name one"
             " with --top"
         )
@@ -53,7 +53,7 @@ async def serve(args: argparse.Namespace) -> int:
             server.spec_words = (args.spec, *redacted(spec_options_of(args)))
     with logging_to_stderr(), anyio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
         async with keeping(args, graph):
-            for warning in unsaid_warnings(graph):  # only now, so that they cannot obscure a startup error
+            for warning in unlogged_warnings(graph):  # only now, so that they cannot obscure a startup error
                 log.warning("%s", _abridged(warning))
             for server in servers:
                 exports = ", ".join(child.name for child in server.children)
@@ -71,7 +71,7 @@ def _abridged(warning: str) -> str:
     return textwrap.shorten(warning, WARNING_CHARS_MAX // 2, placeholder=" ...") + " (see volgraph check)"
 
 
-def unsaid_warnings(graph: Graph) -> list[str]:
+def unlogged_warnings(graph: Graph) -> list[str]:
     """Return the spec's warnings, except those about passwords, which clients logged when they started."""
     from volgraph.translators.protocol.auth import SHOWN_PASSWORD
     from volgraph.translators.protocol.client.client import Client

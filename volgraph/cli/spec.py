@@ -17,7 +17,7 @@ from volgraph.volspec import Spec, SpecError
 
 from ..vfs.bricks import Overlap, bricks_of, overlaps, same_exports
 from .common import (
-    Usage,
+    UsageError,
     add_command,
     add_plugin_option,
     add_spec_options,
@@ -132,14 +132,14 @@ def explain(args: argparse.Namespace) -> int:
     types = Types(plugins(args))
     if args.type is None:
         if args.format == "markdown":
-            raise Usage("explain --format markdown describes one type: name it, such as storage/posix")
+            raise UsageError("explain --format markdown describes one type: name it, such as storage/posix")
         table(("TYPE", "WHAT IT DOES"), [(name, _summary(types, name)) for name in types])
         return 0
     name = _full_name(args.type, types)
     try:
         cls = types[name]
     except ValueError as error:
-        raise Usage(str(error)) from error
+        raise UsageError(str(error)) from error
     if args.format == "markdown":
         print(page(name, [name], cls), end="")
     else:
@@ -155,10 +155,10 @@ def _full_name(asked: str, types: Types) -> str:
     if len(ending) == 1:
         return ending[0]
     if ending:
-        raise Usage(f"several types are called {asked}: write {' or '.join(ending)}")
+        raise UsageError(f"several types are called {asked}: write {' or '.join(ending)}")
     close = nearest(asked, [*types, *(name.rpartition("/")[2] for name in types)])
     hint = f"did you mean '{close}'?" if close else "`volgraph explain` lists all types"
-    raise Usage(f"unknown type '{asked}'; {hint}")
+    raise UsageError(f"unknown type '{asked}'; {hint}")
 
 
 def _summary(types: Types, name: str) -> str:

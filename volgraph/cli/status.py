@@ -18,7 +18,17 @@ from ..admin import without_self_heal
 from ..admin.health import Health, health_of, with_served
 from ..admin.render import lines_of
 from ..opening import entered
-from .common import Usage, add_command, add_spec_options, describe, linked, run, spec_options_of, strokes, warn_if_new
+from .common import (
+    UsageError,
+    add_command,
+    add_spec_options,
+    describe,
+    linked,
+    run,
+    spec_options_of,
+    strokes,
+    warn_if_new,
+)
 
 WATCH_SECONDS = 2.0
 HOME, CLEAR_LINE, CLEAR_BELOW = "\x1b[H", "\x1b[K", "\x1b[K\x1b[J"
@@ -56,7 +66,7 @@ async def status(args: argparse.Namespace) -> int:
     check = args.check or args.strict
     if check + args.watch + (args.format != "tree") > 1:
         flag = "--strict" if args.strict else "--check"
-        raise Usage(f"status: {flag}, --watch and --format json exclude each other: type one of them")
+        raise UsageError(f"status: {flag}, --watch and --format json exclude each other: type one of them")
     if args.spec.endswith(":/") and not os.path.lexists(args.spec):  # accept `SPEC:/`, like the other commands
         args.spec = args.spec.removesuffix(":/")
     if args.watch:

@@ -34,7 +34,7 @@ def register(commands: Any) -> None:
 def unmount(args: argparse.Namespace) -> int:
     from ..fuse import mountpoint
     from ..fuse.mountpoint import TYPE, mount_points, mounted_at, real_path, users_of
-    from ..fuse.status import is_dead, signs_of_life
+    from ..fuse.status import is_dead, liveness_sockets
 
     place = real_path(args.directory)
     point = mounted_at(place)
@@ -44,7 +44,7 @@ def unmount(args: argparse.Namespace) -> int:
         raise OSError(errno.EINVAL, f"this is a mount of type {point.type}: type `umount`", args.directory)
     if f"{os.getcwd()}/".startswith(f"{place}/"):
         os.chdir("/")  # otherwise this process would keep the mount busy
-    dead, servers = is_dead(point), signs_of_life(point)
+    dead, servers = is_dead(point), liveness_sockets(point)
     try:
         mountpoint.unmount(place, detach=dead or args.force, abort=dead or args.force)
     except OSError as error:
@@ -75,10 +75,10 @@ def _wait_for_end(point: MountPoint, servers: set[bytes], directory: str) -> Non
 
 
 def _have_ended(point: MountPoint, servers: set[bytes], within: float) -> bool:
-    from ..fuse.status import signs_of_life
+    from ..fuse.status import liveness_sockets
 
     until = time.monotonic() + within
-    while servers & signs_of_life(point):
+    while servers & liveness_sockets(point):
         if time.monotonic() > until:
             return False
         time.sleep(0.02)

@@ -5,7 +5,7 @@ fifos, sockets and devices. When run as root, it also preserves owners.
 
 Copying a file may fail midway. A file that the copy created is then removed, because a partial file looks complete
 under its name. A file that already existed is left incomplete, and the error says so. It is not touched if the new
-contents are known not to fit (see `require_room`).
+contents are known not to fit (see `require_free_space`).
 
 If the source or target is remote, the new small files of a directory are copied concurrently. A file that replaces
 another is always copied on its own, as other files could otherwise use up the space that was checked for it.
@@ -24,9 +24,9 @@ import anyio
 import attrs
 
 from volgraph.graph._attrs import define, field, frozen
-from volgraph.graph.features import WHOLE_MAX
+from volgraph.graph.features import INLINE_BYTES_MAX
 
-from ..vfs.client import side_by_side
+from ..vfs.client import run_concurrently
 from .trees import CLEAN_UP_SECONDS, Identity, Reader, Tree, Writer, bytes_in, identity_of
 
 Choose = Callable[[str], bool]
@@ -42,10 +42,10 @@ IN_A_BRICK = "Is a brick of the volume, or lies in one"
 PROGRESS_BYTES = 16 << 20
 """For a large file, `progress` is called at intervals of this many bytes."""
 
-SMALL_BYTES_MAX = WHOLE_MAX
+SMALL_BYTES_MAX = INLINE_BYTES_MAX
 """Larger files are copied sequentially. Otherwise a unify would place them all before any had used space."""
 
-BETTER_ALONE = frozenset((errno.EEXIST, errno.ENOSPC, errno.EDQUOT))
+RETRY_ALONE = frozenset((errno.EEXIST, errno.ENOSPC, errno.EDQUOT))
 """A file that fails with one of these errors in a concurrent batch is retried on its own."""
 
 COMPARED_BYTES = 1 << 17
@@ -119,7 +119,7 @@ class Copy:
     _bricks: frozenset[Identity] = field(init=False, default=frozenset())
     _goal: int = field(init=False, default=0)
     """The inode number of the top directory in the target."""
-    _unsure_bytes: Counter[str] = field(init=False, factory=Counter)
+    _batch_bytes: Counter[str] = field(init=False, factory=Counter)
     """The bytes copied so far for each file in a concurrent batch, by path.
 
     They are counted only once the file is complete, as it may be copied again.
@@ -144,7 +144,7 @@ class Copy:
             try:
                 await (self._several(item, todo) if item.only_new else self._one(item, todo))
             except BaseException:  # an error or a cancellation
-                await self._finish_begun([*todo, item])
+                await self._finish_open_directories([*todo, item])
                 raise
         return self.count
 
@@ -153,7 +153,7 @@ class Copy:
         files, alone = [first], list[_Item]()
         while todo[-1].only_new:
             files.append(todo.pop())
-        await side_by_side(lambda item: self._one(item, alone), files)
+        await run_concurrently(lambda item: self._one(item, alone), files)
         todo += sorted(alone, key=lambda each: each.here, reverse=True)
 
     async def _one(self, item: _Item, todo: list[_Item]) -> None:
@@ -163,7 +163,7 @@ class Copy:
             elif mode_bits.S_ISDIR(item.st.st_mode):
                 await self._directory(item, todo)
             elif item.only_new:
-                await self._beside_others(item, todo)
+                await self._copy_in_batch(item, todo)
             elif item.st.st_nlink or item.is_top:
                 await self._other(item)
             else:  # listed without attributes; its disk may be back online by now
@@ -174,19 +174,19 @@ class Copy:
                 raise
             self.on_error(error)
 
-    async def _beside_others(self, item: _Item, alone: list[_Item]) -> None:
+    async def _copy_in_batch(self, item: _Item, alone: list[_Item]) -> None:
         try:
             await self._file(item)
         except OSError as error:
-            if error.errno not in BETTER_ALONE:
+            if error.errno not in RETRY_ALONE:
                 raise
             alone.append(attrs.evolve(item, only_new=False))
         else:
             self.count.files += 1
-            self.count.bytes += self._unsure_bytes[item.there]
+            self.count.bytes += self._batch_bytes[item.there]
             self._report_progress(item)
         finally:
-            del self._unsure_bytes[item.there]
+            del self._batch_bytes[item.there]
 
     async def _finish(self, item: _Item) -> None:
         """Set the attributes of a directory. If its xattrs cannot be read, it still gets its mode and times."""
@@ -196,7 +196,7 @@ class Copy:
         finally:
             await self.target.finish(item.there, item.st, xattrs)
 
-    async def _finish_begun(self, todo: list[_Item]) -> None:
+    async def _finish_open_directories(self, todo: list[_Item]) -> None:
         """After an abort, set the modes of the unfinished directories. Until then only their owner can enter them."""
         with anyio.move_on_after(CLEAN_UP_SECONDS, shield=True):
             for item in reversed(todo):
@@ -292,14 +292,16 @@ class Copy:
     async def _file(self, item: _Item) -> None:
         async with self.source.reading(item.here, item.is_top) as reader:
             try:
-                if not await self._made_whole(item, reader):
-                    await refuse_second_way(item.st, self.source.named(item.here), self.target, item.there, item.is_top)
+                if not await self._create_whole(item, reader):
+                    await refuse_aliased_source(
+                        item.st, self.source.named(item.here), self.target, item.there, item.is_top
+                    )
                     await self._filled(item, reader)
             except PermissionError:
-                if not await self._is_there_already(item, reader):
+                if not await self._is_identical(item, reader):
                     raise
 
-    async def _is_there_already(self, item: _Item, reader: Reader) -> bool:
+    async def _is_identical(self, item: _Item, reader: Reader) -> bool:
         """Return whether the target is already identical.
 
         A repeated copy cannot write to the read-only files that it created earlier, and does not need to.
@@ -324,7 +326,7 @@ class Copy:
             return offset == st.st_size
         return False
 
-    async def _made_whole(self, item: _Item, reader: Reader) -> bool:
+    async def _create_whole(self, item: _Item, reader: Reader) -> bool:
         """Create a small file atomically if the target supports that. Return whether it was created."""
         st, most = item.st, self.target.whole_max
         if st.st_size > most or st.st_blocks * 512 < st.st_size:
@@ -406,7 +408,7 @@ class Copy:
             await writer.write(data, offset)
             offset += len(data)
             if item.only_new:
-                self._unsure_bytes[item.there] += len(data)
+                self._batch_bytes[item.there] += len(data)
                 continue
             self.count.bytes += len(data)
             if self.count.bytes - self._reported_bytes >= PROGRESS_BYTES:
@@ -431,7 +433,7 @@ class Copy:
         if mode_bits.S_ISLNK(top.st.st_mode):  # a symlink is copied as such, so check its directory, not its target
             await self._refuse_link_onto_itself(top)
             here, there = os.path.dirname(here) or ".", os.path.dirname(there) or "."
-        elif self.source == self.target and await _lies_in(self.target, there, {identity_of(top.st)}):
+        elif self.source == self.target and await _is_inside(self.target, there, {identity_of(top.st)}):
             raise self._itself(top)
         await refuse_brick(self.target, there, self.source)
         await refuse_brick(self.source, here, self.target)
@@ -460,11 +462,11 @@ class Copy:
 
 async def refuse_brick(tree: Tree, path: str, other: Tree) -> None:
     """Raise EINVAL if `path` is inside a brick of `other`. The file that is truncated could be the one being read."""
-    if await _lies_in(tree, path, other.bricks()):
+    if await _is_inside(tree, path, other.bricks()):
         raise _in_a_brick(tree, path)
 
 
-async def refuse_second_way(st: os.stat_result, name: str, target: Tree, path: str, follow: bool = True) -> None:
+async def refuse_aliased_source(st: os.stat_result, name: str, target: Tree, path: str, follow: bool = True) -> None:
     """Raise EINVAL if the target `path` is the source file `st`, reached through a mount or another spec.
 
     The inode number shows this. A backup of a disk has the same inode numbers, so between two volumes the size and
@@ -489,7 +491,7 @@ async def _found(tree: Tree, path: str, follow: bool) -> os.stat_result | None:
         return None
 
 
-async def _lies_in(tree: Tree, path: str, places: Collection[Identity]) -> bool:
+async def _is_inside(tree: Tree, path: str, places: Collection[Identity]) -> bool:
     """Return whether `path` or one of its ancestors is in `places`."""
     if not places:
         return False

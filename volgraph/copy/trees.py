@@ -21,7 +21,7 @@ import anyio
 
 from volgraph.graph import Buffer, Call, Gfid, Loc, NewAttributes, State
 from volgraph.graph._attrs import define
-from volgraph.graph.features import WHOLE_MAX, WholeFile
+from volgraph.graph.features import INLINE_BYTES_MAX, InlineFile
 from volgraph.graph.helpers import bytes_at_once
 from volgraph.graph.status import UNIFY
 from volgraph.graph.xdata import HOLDER_KEY
@@ -62,18 +62,18 @@ def free_in(space: os.statvfs_result) -> float:
     return blocks * space.f_frsize if space.f_blocks else math.inf
 
 
-def most_for_a_file(node: NodeStatus, holder: str = "") -> float:
+def max_file_space(node: NodeStatus, holder: str = "") -> float:
     """Return the most space that one file can use, which may be more than statfs reports.
 
     A volume reports the space of its smallest replica. But a mirror continues without a full replica while most of its
     replicas have space; one of two is enough. In a unify, the file stays on the child `holder`, if that is known.
     """
     if node.behind is not None:
-        return most_for_a_file(node.behind, holder)
+        return max_file_space(node.behind, holder)
     children = node.children
     if node.type in UNIFY:  # its last child is the namespace
         children = tuple(child for child in children if child.name == holder) or children[:-1]
-    rooms = sorted((most_for_a_file(child, holder) for child in children if child.state == "up"), reverse=True)
+    rooms = sorted((max_file_space(child, holder) for child in children if child.state == "up"), reverse=True)
     if not rooms:
         return math.inf if node.free is None or not node.size else node.free
     return rooms[: (len(node.children) + 1) // 2][-1] if node.is_mirror else sum(rooms)
@@ -359,7 +359,7 @@ class LocalTree:
             except FileExistsError:
                 if only_new:
                     raise
-                require_room(path, follow, needs)
+                require_free_space(path, follow, needs)
                 fd = stack.enter_context(opened(path, os.O_WRONLY | os.O_CREAT | (0 if keeps else os.O_TRUNC), follow))
             begun(made)
             yield LocalWriter(path, fd)
@@ -412,7 +412,7 @@ def opened(path: str, flags: int, follow: bool) -> Iterator[int]:
         os.close(fd)
 
 
-def require_room(path: str, follow: bool, needs: int) -> None:
+def require_free_space(path: str, follow: bool, needs: int) -> None:
     """Raise ENOSPC if `needs` bytes are known not to fit in place of the existing file."""
     try:
         old = os.stat(path, follow_symlinks=follow)
@@ -551,13 +551,13 @@ class VolumeTree:
 
     async def _require_bytes(self, gfid: Gfid) -> None:
         """Raise ENODATA if the volume is one replica of a mirror, opened alone, and only an arbiter for this file."""
-        from volgraph.translators.storage.changelog import says_it_stands_in
+        from volgraph.translators.storage.changelog import is_arbiter_marker
 
         top, counters = self.volume.graph.top, b""
         key = f"trusted.afr.{top.name}"
         with suppress(OSError):  # the xattr is absent unless a mirror wrote it
             counters = (await top.getxattr(Call(), Loc(gfid), key)).values.get(key, b"") if not top.below else b""
-        if says_it_stands_in(counters):
+        if is_arbiter_marker(counters):
             raise OSError(errno.ENODATA, f"{top.name} has only the name of this file: other copies hold its bytes")
 
     @asynccontextmanager
@@ -571,7 +571,7 @@ class VolumeTree:
         """
         top = self.volume.graph.top
         was_up = top.state is State.UP  # if it goes down meanwhile, the open may succeed and only its reply be lost
-        opening = self.volume.graph.tasks.start(self._made_or_emptied(path, follow, needs, only_new, keeps))
+        opening = self.volume.graph.tasks.start(self._create_or_truncate(path, follow, needs, only_new, keeps))
         try:
             file, made = await opening
         except OSError as error:
@@ -589,7 +589,7 @@ class VolumeTree:
         async with file:
             yield VolumeWriter(file)
 
-    async def _made_or_emptied(
+    async def _create_or_truncate(
         self, path: str, follow: bool, needs: int, only_new: bool, keeps: bool
     ) -> tuple[File, Identity | None]:
         try:
@@ -598,15 +598,15 @@ class VolumeTree:
         except FileExistsError:
             if only_new:
                 raise
-            await self.require_room(path, follow, needs)
+            await self.require_free_space(path, follow, needs)
             return await self.volume._open(path, OVER if keeps else WRITE, PRIVATE, follow), None
 
-    async def require_room(self, path: str, follow: bool, needs: int) -> None:
+    async def require_free_space(self, path: str, follow: bool, needs: int) -> None:
         """Raise ENOSPC if `needs` bytes are known not to fit in place of the existing file."""
-        if (lacking := await self._lacks_room(path, follow, needs)) > 0:
+        if (lacking := await self._space_shortfall(path, follow, needs)) > 0:
             raise no_room(self.named(path), lacking) from None
 
-    async def _lacks_room(self, path: str, follow: bool, needs: int) -> float:
+    async def _space_shortfall(self, path: str, follow: bool, needs: int) -> float:
         """Return how many bytes are known to be lacking to replace this file; zero or less if none."""
         with suppress(OSError):
             old = await self.stat(path, follow)
@@ -617,12 +617,12 @@ class VolumeTree:
                 if more > (free := free_in_volume(space)):
                     holder = (space.xdata or {}).get(HOLDER_KEY)
                     name = holder.decode(errors="replace") if isinstance(holder, bytes) else ""
-                    return more - max(free, most_for_a_file(await state_of(self.volume.graph), name))
+                    return more - max(free, max_file_space(await state_of(self.volume.graph), name))
         return 0
 
     @property
     def whole_max(self) -> int:
-        return WHOLE_MAX if self.volume.graph.top.whole_files else -1
+        return INLINE_BYTES_MAX if self.volume.graph.top.whole_files else -1
 
     async def make_whole(
         self, path: str, follow: bool, st: os.stat_result, contents: Buffer, xattrs: Mapping[str, bytes]
@@ -633,9 +633,9 @@ class VolumeTree:
         if mode & ~0o777 or any(not name.startswith("user.") for name in wanted):
             return False
         uid, gid = owner or (None, None)
-        file = WholeFile(contents, uid, gid, st.st_atime_ns, st.st_mtime_ns)
+        file = InlineFile(contents, uid, gid, st.st_atime_ns, st.st_mtime_ns)
         try:
-            return await self.volume._made_whole(path, file, mode, wanted, follow)
+            return await self.volume._create_whole(path, file, mode, wanted, follow)
         except PermissionError:  # the owner or an xattr was refused: fall back to a copy without it
             return False
 

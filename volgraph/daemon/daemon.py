@@ -21,8 +21,8 @@ from volgraph.graph.translator import IN_SPEC
 
 from ..admin.health import commands_in
 from ..text import SpecWords
-from .events import Heals, OnEvent, heard_by, tell
-from .schedule import Scrubs, look_for_stale_copies
+from .events import EventHook, HealReporter, events_sent_to, tell
+from .schedule import ScrubSchedule, start_heal_triggers
 
 if TYPE_CHECKING:
     from volgraph.translators.cluster.afr import Afr
@@ -33,7 +33,7 @@ ACCEPTING_SECONDS = 1.0
 """The delay before reporting a quarantine. A new disk is quarantined briefly during `heal --accept`."""
 
 
-async def tell_states(graph: Graph, spec: SpecWords, changed: Callable[[], object] = lambda: None) -> None:
+async def log_state_changes(graph: Graph, spec: SpecWords, changed: Callable[[], object] = lambda: None) -> None:
     """Log state changes for as long as the graph runs. Call `changed` after each one."""
     from volgraph.translators.cluster.afr import Afr
 
@@ -46,7 +46,7 @@ async def tell_states(graph: Graph, spec: SpecWords, changed: Callable[[], objec
                 await graph.seams.clock.sleep(ACCEPTING_SECONDS)
             kept_out[afr] = set(afr.kept_out)
             for copy in sorted(kept_out[afr] - before):
-                _tell_kept_out(afr, copy, spec)
+                _log_quarantine(afr, copy, spec)
         for node in dict.fromkeys([*mirrors, graph.top]):
             ways = _ways_back(node) if node.state is State.DOWN else []
             if node.state is State.DOWN and not (node in down and down[node].issuperset(ways)):
@@ -60,7 +60,7 @@ async def tell_states(graph: Graph, spec: SpecWords, changed: Callable[[], objec
         await graph.next_change()
 
 
-def _tell_kept_out(afr: Afr, copy: str, spec: SpecWords) -> None:
+def _log_quarantine(afr: Afr, copy: str, spec: SpecWords) -> None:
     """Log a quarantine with the command that ends it, since only the operator can."""
     reason = afr.kept_out[copy]
     commands = list(commands_in(reason, [copy], spec))
@@ -135,8 +135,12 @@ async def kept(graph: Graph, plan: Plan) -> AsyncIterator[str]:
 
     Enter this right after the graph, with no `await` in between, or the first heals go unreported.
     """
-    manager, heals, on_event = ServiceManager(), Heals(graph, plan.spec), OnEvent(plan.on_event, plan.spec.name)
-    with heard_by(on_event):
+    manager, heals, on_event = (
+        ServiceManager(),
+        HealReporter(graph, plan.spec),
+        EventHook(plan.on_event, plan.spec.name),
+    )
+    with events_sent_to(on_event):
         async with _shown(graph, plan, heals) as url:
             for daemon in (heals.run(), on_event.run(), _keep(graph, plan, manager, heals)):
                 graph.tasks.start_daemon(daemon)
@@ -144,12 +148,12 @@ async def kept(graph: Graph, plan: Plan) -> AsyncIterator[str]:
                 yield url
             finally:
                 manager.stopping()
-                heals.tell_rest()
+                heals.log_remaining()
                 await on_event.rest()
 
 
 @asynccontextmanager
-async def _shown(graph: Graph, plan: Plan, heals: Heals) -> AsyncIterator[str]:
+async def _shown(graph: Graph, plan: Plan, heals: HealReporter) -> AsyncIterator[str]:
     """Serve the status page if the plan asks for it."""
     if plan.http is None:
         yield ""
@@ -158,7 +162,7 @@ async def _shown(graph: Graph, plan: Plan, heals: Heals) -> AsyncIterator[str]:
 
     page = HealthPage(graph, plan.spec, heals)
     server = HttpServer(graph, *plan.http, page.pages)
-    with heard_by(page):
+    with events_sent_to(page):
         await server.start()
         try:
             yield server.url
@@ -166,21 +170,21 @@ async def _shown(graph: Graph, plan: Plan, heals: Heals) -> AsyncIterator[str]:
             server.stop()
 
 
-async def _keep(graph: Graph, plan: Plan, manager: ServiceManager, heals: Heals) -> None:
+async def _keep(graph: Graph, plan: Plan, manager: ServiceManager, heals: HealReporter) -> None:
     from volgraph.translators.cluster.afr import Afr
 
     mirrors = graph.find(Afr)
-    look_for_stale_copies(graph)
+    start_heal_triggers(graph)
     await graph.heard_from_all(plan.wait)
     manager.ready()
     for afr in mirrors:
-        afr.absences.tell_missing(afr.kept_out, partial(_why_missing, afr))
+        afr.absences.log_missing(afr.kept_out, partial(_why_missing, afr))
         if not afr.self_heal_daemon:
             log.warning("%s does not heal by itself: its option self-heal-daemon is off", afr.name)
         if plan.verify_every is not None:
-            graph.tasks.start_daemon(Scrubs(afr, plan.verify_every, plan.rate).run())
-    await heals.tell_versions()
-    await tell_states(graph, plan.spec, lambda: manager.status(_status(graph, mirrors)))
+            graph.tasks.start_daemon(ScrubSchedule(afr, plan.verify_every, plan.rate).run())
+    await heals.log_conflict_copies()
+    await log_state_changes(graph, plan.spec, lambda: manager.status(_status(graph, mirrors)))
 
 
 def _why_missing(afr: Afr, name: str) -> str:
@@ -196,7 +200,7 @@ def _status(graph: Graph, mirrors: Sequence[Afr]) -> str:
 
 # --- idle shutdown of a process that was started only to serve clients ------------------------------------------------
 
-LOOKS = 10
+IDLE_CHECKS = 10
 """The number of checks for clients per idle period."""
 
 _wanted: WeakSet[Graph] = WeakSet()
@@ -220,4 +224,4 @@ async def until_idle(graph: Graph, seconds: float) -> None:
         before, accepted = accepted, sum(server.accepted for server in servers)
         if accepted != before or any(server.clients for server in servers):
             used_at = clock.monotonic()
-        await clock.sleep(seconds / LOOKS)
+        await clock.sleep(seconds / IDLE_CHECKS)

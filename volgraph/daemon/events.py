@@ -35,8 +35,8 @@ import anyio
 from volgraph.graph import Gfid, Graph, ReplyFuture
 from volgraph.graph._attrs import define, field, frozen
 
-from ..admin import mirrors_up, not_entered, versions_kept, with_paths
-from ..admin.health import versions_wait
+from ..admin import mirrors_up, unknown_to_unify, versions_kept, with_paths
+from ..admin.health import conflict_copies_notice
 from ..text import SpecWords
 
 if TYPE_CHECKING:
@@ -51,7 +51,7 @@ def tell(level: int, text: str, event: str, **facts: str) -> None:
     log.log(level, "%s", text, extra={"facts": {"event": event, **facts}})
 
 
-def facts_of(record: logging.LogRecord) -> Mapping[str, str] | None:
+def event_fields(record: logging.LogRecord) -> Mapping[str, str] | None:
     """Return the fields of an event, or None for any other record."""
     facts: Mapping[str, str] | None = getattr(record, "facts", None)
     return facts
@@ -68,7 +68,7 @@ def _escape(char: str) -> str:
     return char.encode("unicode_escape").decode()
 
 
-class _Dated(logging.Formatter):
+class _TimestampFormatter(logging.Formatter):
     def __init__(self) -> None:
         super().__init__("%(asctime)s %(levelname)s %(message)s")
 
@@ -77,13 +77,13 @@ class _Dated(logging.Formatter):
         return super().formatMessage(record)
 
 
-class _Once(logging.Filter):
+class _DuplicateFilter(logging.Filter):
     """Passes events and warnings, except a brick's warning that repeats the reason in the preceding event."""
 
     _reason = ""
 
     def filter(self, record: logging.LogRecord) -> bool:
-        if (facts := facts_of(record)) is not None:
+        if (facts := event_fields(record)) is not None:
             self._reason = facts.get("reason", "")
             return True
         repeats = bool(self._reason) and record.getMessage().endswith(f": {self._reason}")
@@ -91,7 +91,7 @@ class _Once(logging.Filter):
 
 
 @contextmanager
-def heard_by(handler: logging.Handler, logger: logging.Logger = log) -> Iterator[None]:
+def events_sent_to(handler: logging.Handler, logger: logging.Logger = log) -> Iterator[None]:
     """Send all events to a handler, whatever the configured log level."""
     level = log.level
     if not log.isEnabledFor(logging.INFO):
@@ -107,9 +107,9 @@ def heard_by(handler: logging.Handler, logger: logging.Logger = log) -> Iterator
 def logging_to_stderr() -> AbstractContextManager[None]:
     """Log events and warnings to stderr, with timestamps."""
     handler = logging.StreamHandler()
-    handler.setFormatter(_Dated())
-    handler.addFilter(_Once())
-    return heard_by(handler, logging.getLogger())
+    handler.setFormatter(_TimestampFormatter())
+    handler.addFilter(_DuplicateFilter())
+    return events_sent_to(handler, logging.getLogger())
 
 
 # --- --on-event -------------------------------------------------------------------------------------------------------
@@ -126,7 +126,7 @@ LAST_SECONDS = 10.0
 """The time allowed for the remaining commands when the volume is closed."""
 
 
-class OnEvent(logging.Handler):
+class EventHook(logging.Handler):
     """A log handler that queues events. `run` executes the command for one event at a time."""
 
     def __init__(self, command: Sequence[str], spec: str) -> None:
@@ -139,7 +139,7 @@ class OnEvent(logging.Handler):
         """Resolved when the queue has drained."""
 
     def emit(self, record: logging.LogRecord) -> None:
-        facts = facts_of(record)
+        facts = event_fields(record)
         if facts is not None and self._command:
             when = time.strftime("%Y-%m-%dT%H:%M:%S%z", time.localtime(record.created))
             told = {**facts, "text": visible(record.getMessage()), "time": when, "spec": self._spec}
@@ -179,14 +179,14 @@ class OnEvent(logging.Handler):
 # --- heal events ------------------------------------------------------------------------------------------------------
 # These report what a graph's healers did and what they left for the operator. Each is reported once.
 
-REST_SECONDS, TOGETHER_SECONDS = 1.0, 60.0
+REST_SECONDS, BATCH_SECONDS_MAX = 1.0, 60.0
 """Heals are reported in a batch once the healer has been idle for the first duration, or busy for the second."""
 SEARCH_SECONDS = 10.0
 """The time limit for finding paths. An object does not record its path, and the tree may be large."""
 NAMED = 3
 """The number of healed files that an event names. The rest are counted."""
 ERRNO = re.compile(r"^\[Errno \d+\] ")
-CONFLICTS_TOLD = 20
+CONFLICT_EVENTS_MAX = 20
 """The number of conflicts per heal that get their own event."""
 
 
@@ -206,7 +206,7 @@ class OpenConflict:
 
 
 @define
-class Untold:
+class UnreportedHeals:
     """What has happened in one mirror since its last events."""
 
     healed: list[HealItem] = field(factory=list)
@@ -217,16 +217,16 @@ class Untold:
 
 
 @define(eq=False)
-class Heals:
+class HealReporter:
     """Collects the results of every healer. `run` logs them as events."""
 
     graph: Graph
     spec: SpecWords
     conflicts: dict[tuple[str, Gfid, bytes], OpenConflict] = field(init=False, factory=dict)
     """Keyed by afr name, gfid and, for an entry conflict, the entry's name."""
-    _new: dict[str, Untold] = field(init=False, factory=dict)
+    _new: dict[str, UnreportedHeals] = field(init=False, factory=dict)
     """Unreported results, by afr name."""
-    _nameless: dict[str, Untold] = field(init=False, factory=dict)
+    _nameless: dict[str, UnreportedHeals] = field(init=False, factory=dict)
     """The unreported results whose paths are being looked up."""
     _troubles: set[tuple[str, str]] = field(init=False, factory=set)
     """The errors that have been reported and still persist."""
@@ -241,7 +241,7 @@ class Heals:
             afr.crawler.listeners.append(partial(self._heard, afr.name))
 
     def _heard(self, afr: str, gfid: Gfid | None, compared: bool, report: HealReport) -> None:
-        new = self._new.setdefault(afr, Untold())
+        new = self._new.setdefault(afr, UnreportedHeals())
         new.healed += report.healed
         new.unlisted += report.unlisted
         new.conflicts += self._new_conflicts(afr, gfid, compared, report)
@@ -278,7 +278,7 @@ class Heals:
         while True:
             await self._news
             began = clock.monotonic()
-            while clock.monotonic() - began < TOGETHER_SECONDS:
+            while clock.monotonic() - began < BATCH_SECONDS_MAX:
                 self._news = ReplyFuture()
                 if not await clock.within(REST_SECONDS, self._news):
                     break
@@ -288,11 +288,11 @@ class Heals:
                 with anyio.move_on_after(SEARCH_SECONDS):
                     await with_paths(self.graph, HealReport(new.healed, [], in_conflict, new.failed))
             healed = {afr: [item for item in new.healed if item.path] for afr, new in self._nameless.items()}
-            self._tell_all(self._nameless)
-            await self._tell_strays(healed)
-            await self.tell_versions()
+            self._log_all(self._nameless)
+            await self._log_strays(healed)
+            await self.log_conflict_copies()
 
-    async def _tell_strays(self, healed: Mapping[str, Collection[HealItem]]) -> None:
+    async def _log_strays(self, healed: Mapping[str, Collection[HealItem]]) -> None:
         """Report healed files that the `cluster/unify` above the mirror does not list.
 
         A file put on a brick out of band is replicated, but stays hidden: only the operator can confirm that it is not
@@ -300,7 +300,7 @@ class Heals:
         """
         for afr, items in healed.items():
             with suppress(OSError):  # the namespace is offline; `volgraph heal` finds them too
-                if not (strays := await not_entered(self.graph, afr, items)):
+                if not (strays := await unknown_to_unify(self.graph, afr, items)):
                     continue
                 names, command = [path_of(item) for item in strays], self.spec.command("heal", "--adopt")
                 more = f" and {len(names) - NAMED:,} more" if len(names) > NAMED else ""
@@ -310,7 +310,7 @@ class Heals:
                 facts = {"count": str(len(names)), "paths": "\n".join(map(visible, names[:NAMED])), "command": command}
                 tell(logging.WARNING, text, "strays", mirror=afr, **facts)
 
-    async def tell_versions(self) -> None:
+    async def log_conflict_copies(self) -> None:
         """Warn if the number of conflict copies has grown.
 
         Otherwise an operator who reads only warnings would not learn that a file was edited on two replicas.
@@ -320,28 +320,28 @@ class Heals:
                 count = await versions_kept(afr)
                 if count > self._versions[afr.name]:
                     command = self.spec.command("heal", "--versions")
-                    text = f"{afr.name}: {versions_wait(count)}. To list them: {command}"
+                    text = f"{afr.name}: {conflict_copies_notice(count)}. To list them: {command}"
                     tell(logging.WARNING, text, "versions", mirror=afr.name, count=str(count), command=command)
                 self._versions[afr.name] = count
 
-    def tell_rest(self) -> None:
+    def log_remaining(self) -> None:
         """Report everything outstanding, before the volume is closed."""
-        self._tell_all(self._nameless)
-        self._tell_all(self._new)
+        self._log_all(self._nameless)
+        self._log_all(self._new)
 
-    def _tell_all(self, news: dict[str, Untold]) -> None:
+    def _log_all(self, news: dict[str, UnreportedHeals]) -> None:
         while news:
             self._tell(*news.popitem())
 
-    def _tell(self, afr: str, new: Untold) -> None:
+    def _tell(self, afr: str, new: UnreportedHeals) -> None:
         if new.healed:
-            self._tell_healed(afr, new.healed, new.unlisted)
-        for each in new.conflicts[:CONFLICTS_TOLD]:
+            self._log_healed(afr, new.healed, new.unlisted)
+        for each in new.conflicts[:CONFLICT_EVENTS_MAX]:
             path, reason = each.path, each.conflict.reason
             command = self.spec.command("heal", "--info", path=path)
             text = f"{afr} has a conflict at {path}: {reason}. To decide it: {command}"
             tell(logging.WARNING, text, "conflict", mirror=afr, path=path, reason=reason, command=command)
-        others = len(new.conflicts) - CONFLICTS_TOLD
+        others = len(new.conflicts) - CONFLICT_EVENTS_MAX
         if others > 0:
             command = self.spec.command("heal", "--info")
             text = f"{afr} has {others:,} more conflicts. To see them: {command}"
@@ -351,7 +351,7 @@ class Heals:
             text = f"{afr} cannot heal {path} now: {reason}"
             tell(logging.WARNING, text, "failing", mirror=afr, path=path, reason=reason)
 
-    def _tell_healed(self, afr: str, items: Iterable[HealItem], unlisted: int) -> None:
+    def _log_healed(self, afr: str, items: Iterable[HealItem], unlisted: int) -> None:
         """Log one event for each set of healed replicas.
 
         In a single event, one file that came back from a restored disk would be lost among thousands that the disk
@@ -365,14 +365,14 @@ class Heals:
                 groups.setdefault(tuple(sorted(item.blamed)), []).append(item)
         *small, (copies, most) = sorted(groups.items(), key=lambda group: len(group[1]))
         for each, few in small:
-            self._tell_group(afr, ", ".join(each), few, 0)
-        self._tell_group(afr, ", ".join(copies), most, unlisted)
+            self._log_group(afr, ", ".join(each), few, 0)
+        self._log_group(afr, ", ".join(copies), most, unlisted)
         for copy, count in sorted(Counter(each.copy for item in items for each in item.removed).items()):
             what = f"{count:,} name{'' if count == 1 else 's'}"
             text = f"{afr} has removed {what} on {copy} that the volume had removed"
             tell(logging.INFO, text, "removed", mirror=afr, copy=copy, count=str(count))
 
-    def _tell_group(self, afr: str, copies: str, items: Sequence[HealItem], unlisted: int) -> None:
+    def _log_group(self, afr: str, copies: str, items: Sequence[HealItem], unlisted: int) -> None:
         """Log one `healed` event. Objects without a path are only counted; most have been deleted since."""
         names = list(dict.fromkeys(path_of(item) for item in items if item.path is not None))[:NAMED]
         count = len({item.gfid for item in items}) + unlisted

@@ -17,7 +17,7 @@ import anyio
 
 from volgraph.graph import ROOT_LOC, Call, Gfid, Graph, Loc, State, Translator, children_first
 from volgraph.graph._attrs import define, field
-from volgraph.translators.cluster.afr.heal.throttle import PAUSE_SECONDS, Pace
+from volgraph.translators.cluster.afr.heal.throttle import PAUSE_SECONDS, Throttle
 from volgraph.translators.cluster.afr.replica_set import ReplicaSet
 
 from .events import tell
@@ -32,7 +32,7 @@ SCRUB_RETRY_SECONDS = 60.0
 
 
 @define(eq=False)
-class Scrubs:
+class ScrubSchedule:
     """The scrub schedule of one mirror."""
 
     afr: Afr
@@ -44,7 +44,7 @@ class Scrubs:
 
     async def run(self) -> None:
         while True:
-            await self._all_copies_up(True)
+            await self._wait_all_active(True)
             await self.afr.crawler.rest()
             left = await self._seconds_left()
             if left > 0:
@@ -67,11 +67,11 @@ class Scrubs:
             async def compare() -> None:
                 nonlocal report
                 with suppress(OSError):
-                    report = await self.afr.crawler.heal(None, True, pace=Unhurried(self.rate))
+                    report = await self.afr.crawler.heal(None, True, pace=ScrubThrottle(self.rate))
                 tasks.cancel_scope.cancel()
 
             tasks.start_soon(compare)
-            await self._all_copies_up(False)
+            await self._wait_all_active(False)
             tasks.cancel_scope.cancel()
         if report is None:
             await self.afr.seams.clock.sleep(SCRUB_RETRY_SECONDS)
@@ -84,7 +84,7 @@ class Scrubs:
     def _now(self) -> float:
         return self.afr.seams.clock.time_ns() / 1e9
 
-    async def _all_copies_up(self, up: bool) -> None:
+    async def _wait_all_active(self, up: bool) -> None:
         """Wait until all replicas are active or, if `up` is false, until one is not."""
         while (len(self.afr.copies.up) == len(self.afr.children)) is not up:
             await self.afr.graph.next_change()
@@ -98,7 +98,7 @@ class Scrubs:
 FULL = (os.strerror(errno.ENOSPC), os.strerror(errno.EDQUOT))
 LOOK_SECONDS = 5.0
 """How often the bricks are polled for objects with pending counters."""
-SECONDS_A_MARK = 0.001
+SECONDS_PER_PENDING = 0.001
 """Added to the polling interval per pending object: one second per thousand.
 
 The interval must not depend on how long a poll took, or a busy machine or network would delay heals by minutes.
@@ -108,22 +108,22 @@ AGAIN_SECONDS = 60.0
 
 A file that is written continuously is dirty at every poll, and each heal would stall the writer.
 """
-ROOM_SECONDS = 30.0
+FULL_RETRY_SECONDS = 30.0
 """The delay before retrying a heal that hit a full disk."""
 HEAL_RETRY_SECONDS = 600.0
 """How often the healer retries what it could not heal."""
 
 
-def look_for_stale_copies(graph: Graph) -> None:
+def start_heal_triggers(graph: Graph) -> None:
     """Start polling every mirror, for as long as the graph is open."""
     from volgraph.translators.cluster.afr import Afr
 
     for afr in graph.find(Afr):
-        graph.tasks.start_daemon(Staleness(afr).run())
+        graph.tasks.start_daemon(HealTrigger(afr).run())
 
 
 @define(eq=False)
-class Staleness:
+class HealTrigger:
     afr: Afr
     _left: set[Gfid] = field(init=False, factory=set)
     """The objects that the healer could not heal."""
@@ -172,14 +172,14 @@ class Staleness:
             # An object may be dirty because it is being changed right now. Count only those seen in two polls.
             stale = (marked & before) - self._left - recent.keys()
             waited = now - tried_at
-            if stale or waited >= HEAL_RETRY_SECONDS or (waited >= ROOM_SECONDS and await self._has_more_room()):
+            if stale or waited >= HEAL_RETRY_SECONDS or (waited >= FULL_RETRY_SECONDS and await self._gained_space()):
                 self._woken |= dict.fromkeys(stale, now)
                 tried_at = now
                 self.afr.crawler.wake()
-            await self._look_for_more_conflicts()
-            pause = LOOK_SECONDS + SECONDS_A_MARK * len(marked)
+            await self._recheck_entry_conflicts()
+            pause = LOOK_SECONDS + SECONDS_PER_PENDING * len(marked)
 
-    async def _look_for_more_conflicts(self) -> None:
+    async def _recheck_entry_conflicts(self) -> None:
         """Heal each directory with an entry conflict again if it has changed on any replica.
 
         Its pending counters stay until the operator decides, so they cannot signal a further conflict.
@@ -196,7 +196,7 @@ class Staleness:
         copies = [await child.lookup(Call(), Loc(directory)) for child in self.afr.copies.children_up()]
         return tuple(copy.iatt.mtime_ns for copy in copies)
 
-    async def _has_more_room(self) -> bool:
+    async def _gained_space(self) -> bool:
         """Return whether any brick has gained free space since a heal hit a full disk."""
         if not self._no_room:
             return False
@@ -220,7 +220,7 @@ SHARE = 5
 
 
 @define(eq=False)
-class Unhurried(Pace):
+class ScrubThrottle(Throttle):
     """Sleeps four times as long as it has worked, or longer if the rate limit requires."""
 
     async def rest(self, afr: ReplicaSet) -> None:

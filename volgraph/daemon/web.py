@@ -34,7 +34,7 @@ from ..admin import waiting
 from ..admin.health import VERDICTS, Health, NextCommand, judged, nodes_of
 from ..admin.probe import probe
 from ..text import SpecWords
-from .events import Heals, OpenConflict, facts_of, visible
+from .events import HealReporter, OpenConflict, event_fields, visible
 
 if TYPE_CHECKING:
     from volgraph.translators.cluster.afr.heal.pending import Waiting
@@ -78,7 +78,7 @@ class Refusal(Exception):
 class HttpServer:
     def __init__(self, graph: Graph, host: str, port: int, pages: Pages) -> None:
         self.graph, self.pages = graph, pages
-        self.visits: dict[Visit, None] = {}
+        self.visits: dict[HttpConnection, None] = {}
         self._host, self._port = host, port
         self._listener: Listener | None = None
 
@@ -103,7 +103,7 @@ class HttpServer:
         host = f"[{self._host}]" if ":" in self._host else self._host
         return f"http://{host}:{self._listener.port}/"
 
-    def require_own(self, host: str) -> None:
+    def check_host(self, host: str) -> None:
         """Reject a Host header that could be another site's name."""
         name = host[1:].partition("]")[0] if host.startswith("[") else host.rpartition(":")[0] or host
         if name.lower() in ("localhost", self._host.lower()):
@@ -114,8 +114,8 @@ class HttpServer:
             advice = f"open {self.url}, or start volgraph with --http and the name that you want to use"
             raise Refusal(HTTPStatus.MISDIRECTED_REQUEST, advice) from None
 
-    def _accept(self, connection: Connection) -> Visit:
-        visit = Visit(self, connection, self.graph.seams.clock.monotonic())
+    def _accept(self, connection: Connection) -> HttpConnection:
+        visit = HttpConnection(self, connection, self.graph.seams.clock.monotonic())
         self.visits[visit] = None
         if len(self.visits) > CONNECTIONS_MAX:
             connection.close()
@@ -130,7 +130,7 @@ class HttpServer:
                     visit.connection.close()
 
 
-class Visit:
+class HttpConnection:
     """The `Receiver` for one connection."""
 
     def __init__(self, server: HttpServer, connection: Connection, began_at: float) -> None:
@@ -160,7 +160,7 @@ class Visit:
     async def _answer(self, head: str) -> None:
         try:
             method, path, host = _read(head)
-            self._server.require_own(host)
+            self._server.check_host(host)
             if path not in self._server.pages:
                 raise Refusal(HTTPStatus.NOT_FOUND, f"there are {', '.join(self._server.pages)}")
             self._send(HTTPStatus.OK, await self._server.pages[path](), method == "HEAD")
@@ -207,7 +207,7 @@ PATIENCE_SECONDS = 1.0
 
 
 @define(eq=False)
-class Latest(Generic[R]):
+class CachedResult(Generic[R]):
     """A cached result of `work`. Await a call to get it.
 
     If the result is stale, a refresh starts and the caller waits for it. After `PATIENCE_SECONDS` the caller gets the
@@ -253,7 +253,7 @@ class Latest(Generic[R]):
 
 # --- metrics in the Prometheus text format ----------------------------------------------------------------------------
 
-OF_NODES: dict[str, tuple[str, Callable[[NodeStatus], float | None]]] = {
+NODE_METRICS: dict[str, tuple[str, Callable[[NodeStatus], float | None]]] = {
     "volgraph_up": (
         "1 if the node is up, and not kept out",
         lambda node: int(node.state == "up" and not node.kept_out),
@@ -287,7 +287,7 @@ def _lines(health: Health) -> Iterator[str]:
     for verdict in VERDICTS:
         yield f'volgraph_verdict{{verdict="{verdict}"}} {int(verdict == health.verdict)}'
     nodes = nodes_of(health.tree)
-    for name, (text, value_of) in OF_NODES.items():
+    for name, (text, value_of) in NODE_METRICS.items():
         told = [(node, value) for node in nodes if (value := value_of(node)) is not None]
         if told:
             yield f"# HELP {name} {text}"
@@ -318,11 +318,11 @@ CONFLICTS_SHOWN = 100
 class HealthPage(logging.Handler):
     """The status pages, and a log handler that collects recent events for them."""
 
-    def __init__(self, graph: Graph, spec: SpecWords, heals: Heals) -> None:
+    def __init__(self, graph: Graph, spec: SpecWords, heals: HealReporter) -> None:
         super().__init__()
         self._graph, self._spec, self._heals = graph, spec, heals
         self._events: deque[dict[str, Any]] = deque(maxlen=EVENTS_SHOWN)
-        self._answers: Latest[Answers] = Latest(graph, self._ask, ({}, {}))
+        self._answers: CachedResult[Answers] = CachedResult(graph, self._ask, ({}, {}))
 
     @property
     def pages(self) -> Pages:
@@ -330,7 +330,7 @@ class HealthPage(logging.Handler):
         return {**files, "/health.json": self._as_json, "/metrics": self._metrics}
 
     def emit(self, record: logging.LogRecord) -> None:
-        facts = facts_of(record)
+        facts = event_fields(record)
         if facts is not None:
             told = {"time": record.created, "event": facts["event"], "text": visible(record.getMessage())}
             self._events.appendleft(told)

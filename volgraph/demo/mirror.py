@@ -151,7 +151,7 @@ class Server:
 
 
 @attrs.define
-class Staying:
+class BackgroundCommand:
     """A long-running command, whose output is shown as the demo waits for it."""
 
     process: anyio.abc.Process
@@ -326,7 +326,7 @@ async def _mount(folder: Path, server: Server, verdicts: Verdicts) -> None:
 @asynccontextmanager
 async def _staying(
     folder: Path, port: int, command: str, *options: str, directory: Path | None = None
-) -> AsyncIterator[Staying]:
+) -> AsyncIterator[BackgroundCommand]:
     (folder / SPEC.name).write_text(MIRROR)
     _typed(*options, command=command, directory=directory)
     settings = (f"--set=dir={folder}", f"--set=port={port}")
@@ -336,11 +336,11 @@ async def _staying(
 
 
 @asynccontextmanager
-async def _running(command: str, *words: str) -> AsyncIterator[Staying]:
+async def _running(command: str, *words: str) -> AsyncIterator[BackgroundCommand]:
     line = [sys.executable, "-m", "volgraph", command, *words]
     async with await anyio.open_process(line, stdin=subprocess.DEVNULL, stderr=subprocess.STDOUT) as process:
         try:
-            yield Staying(process, command)
+            yield BackgroundCommand(process, command)
         finally:
             with suppress(ProcessLookupError):  # it has exited already
                 process.terminate()

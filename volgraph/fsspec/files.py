@@ -14,7 +14,7 @@ from functools import cache
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, BinaryIO
 
-from ..copy.trees import require_room
+from ..copy.trees import require_free_space
 from ..sync.file import BUFFER_BYTES, Writer, buffered, layers_above
 from ..sync.volume import VolumeSync
 from ..vfs.file import IO_BYTES_MAX, File
@@ -75,17 +75,17 @@ def _closing_below(kind: type[io.IOBase]) -> type[io.IOBase]:
 
 
 HIDDEN = re.compile(r"/\.[^/]+\.[0-9a-f]{12}(?:\.removed)?(?:/|\Z)")
-"""Matches a path component created by `hidden_beside`."""
+"""Matches a path component created by `hidden_sibling`."""
 
 
-def hidden_beside(path: str, ending: str = "") -> str:
+def hidden_sibling(path: str, ending: str = "") -> str:
     folder, name = os.path.split(path)
     # A character takes up to 4 of the 255 bytes. Keep the suffix, since a unify may choose the disk by it.
     short = name if len(name) <= 50 else name[:38] + name[-12:]
     return os.path.join(folder, f".{short}.{os.urandom(6).hex()}{ending}")
 
 
-class Held:
+class PendingWrite:
     """A transaction's pending write to one file.
 
     The data goes to a hidden file beside the target, which `commit` renames or appends. The transaction records it
@@ -102,7 +102,7 @@ class Held:
     def __init__(self, shared: SharedVolume, volume: VolumeSync, path: str, mode: str) -> None:
         self.shared, self.volume, self.path, self.mode = shared, volume, path, mode
         self.leave = shared.in_use_by(self)
-        self.temp = hidden_beside(path)
+        self.temp = hidden_sibling(path)
 
     async def check(self) -> None:
         """Raise EEXIST or EISDIR as an immediate write would.
@@ -122,7 +122,7 @@ class Held:
         if not self.is_whole:
             self.discard()
             return
-        close_whole([self])
+        close_all_layers([self])
         if "a" in self.mode:
             with self.volume.open(self.temp) as new, self.volume.open(self.path, "ab") as file:
                 shutil.copyfileobj(new, file, IO_BYTES_MAX)
@@ -166,7 +166,7 @@ class Held:
         self.leave()
 
 
-def close_whole(held: Iterable[Held]) -> None:
+def close_all_layers(held: Iterable[PendingWrite]) -> None:
     """Close the files that the application left open, starting with their text and compression layers."""
     files = [each.file for each in held if each.file is not None and not each.file.closed]
     for layer in reversed([*files, *layers_above(files)]):
@@ -176,10 +176,10 @@ def close_whole(held: Iterable[Held]) -> None:
 class Uncommitted(Writer):
     """An open file of a transaction."""
 
-    def __init__(self, held: Held, making: Callable[[], Coroutine[Any, Any, File]]) -> None:
+    def __init__(self, held: PendingWrite, making: Callable[[], Coroutine[Any, Any, File]]) -> None:
         async def made() -> File:
             await held.check()
-            return await made_or_removed(volume._wrapped, making(), held.temp)
+            return await create_or_clean_up(volume._wrapped, making(), held.temp)
 
         volume, self._held = held.volume, held
         self.path, self.temp = held.path, held.temp
@@ -187,7 +187,7 @@ class Uncommitted(Writer):
         held.file, held.is_whole = self, True
 
     def commit(self) -> None:
-        """Commit, at most once: the transaction may refer to both this file and its `Held`."""
+        """Commit, at most once: the transaction may refer to both this file and its `PendingWrite`."""
         if self._held.is_whole:
             self._held.commit()
 
@@ -195,7 +195,7 @@ class Uncommitted(Writer):
         self._held.discard()
 
 
-async def made_or_removed(volume: Volume, making: Coroutine[Any, Any, File], path: str) -> File:
+async def create_or_clean_up(volume: Volume, making: Coroutine[Any, Any, File], path: str) -> File:
     """Create a file. If the caller is interrupted, the creation still completes, and the file is then removed."""
     tasks = volume.graph.tasks
     coming = tasks.start(making)
@@ -256,7 +256,7 @@ def copying_to(path: str, size: int) -> Iterator[BinaryIO]:
     try:
         file, is_new = open(path, "xb"), True  # noqa: SIM115 (closed below)
     except FileExistsError:
-        require_room(path, True, size)
+        require_free_space(path, True, size)
         file, is_new = open(path, "wb"), False  # noqa: SIM115
     made = os.fstat(file.fileno())
     try:

@@ -26,10 +26,10 @@ from fsspec.config import apply_config
 from fsspec.core import get_compression
 from fsspec.utils import isfilelike, stringify_path
 
-from volgraph.graph.features import WHOLE_MAX, WholeFile
+from volgraph.graph.features import INLINE_BYTES_MAX, InlineFile
 
 from ..copy import LocalTree, VolumeTree
-from ..copy.copy import ONTO_ITSELF, refuse_brick, refuse_second_way
+from ..copy.copy import ONTO_ITSELF, refuse_aliased_source, refuse_brick
 from ..sync.volume import VolumeSync
 from ..text import encoded
 from ..vfs.dirs import stat_result
@@ -37,12 +37,21 @@ from ..vfs.entry_ops import NO_OBJECT
 from ..vfs.file import IO_BYTES_MAX, File, octets
 from ..vfs.resolver import SYMLINKS_MAX
 from ..volume import Volume
-from .files import Held, Reader, StreamedFile, Uncommitted, closing_below, copying_to, made_or_removed, remove_if_same
-from .names import CopiesInOrder, FileSystemNames, blocking_twin, on_its_loop, with_blocking_twins
-from .transaction import Moved, Removed, WholeTransaction, started_by_hand, transaction_of
+from .files import (
+    PendingWrite,
+    Reader,
+    StreamedFile,
+    Uncommitted,
+    closing_below,
+    copying_to,
+    create_or_clean_up,
+    remove_if_same,
+)
+from .names import CopyQueue, NamespaceOps, blocking_method, on_volume_loop, with_blocking_methods
+from .transaction import Moved, Removed, VolumeTransaction, manual_transaction, transaction_of
 from .urls import OPTIONS, PROTOCOL, SpecOfUrl, divided, is_same, spec_of_chain, url_of, usable, whole
 from .volumes import SharedVolume
-from .workarounds import first_of_list, makes_parents, of_one_folder_for_pyarrow, read_by_dask_write
+from .workarounds import consistent_find, first_of_list, makes_parents, read_by_dask_write
 
 R = TypeVar("R")
 
@@ -79,8 +88,8 @@ class Remembered(type(AsyncFileSystem)):  # type: ignore[misc]  # fsspec has no 
         return threading.get_ident()
 
 
-@with_blocking_twins
-class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
+@with_blocking_methods
+class VolumeFileSystem(NamespaceOps, metaclass=Remembered):
     """An fsspec file system for one volume.
 
     Each process opens the volume on first use, and closes it on `close` or at exit. If an edit changes the meaning of
@@ -96,7 +105,7 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
 
     protocol = PROTOCOL
     root_marker = "/"
-    transaction_type = WholeTransaction
+    transaction_type = VolumeTransaction
     _extra_tokenize_attributes = ("thread",)
 
     def __init__(
@@ -128,7 +137,7 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
         self.spec = os.fspath(spec)
         self.auto_mkdir = auto_mkdir
         self._how = (top, wait, tuple(sorted((params or {}).items())))
-        self._copies = CopiesInOrder()
+        self._copies = CopyQueue()
         self._strip_protocol = self._path_here  # type: ignore[method-assign]
 
     def __repr__(self) -> str:
@@ -179,17 +188,17 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
         """Ignore the assignment. fsspec stores this per file system, but here it depends on the caller."""
 
     @property
-    def transaction(self) -> WholeTransaction:
+    def transaction(self) -> VolumeTransaction:
         """The transaction: `with fs.transaction:` commits a block's changes at its end, or rolls back on an error.
 
         Writes stay hidden until the commit. Removals and moves are visible immediately, and are undone by a rollback.
         What cannot be undone, such as opening a file with `r+`, raises EOPNOTSUPP. The commit replaces files one at a
         time, so it is not atomic across files.
         """
-        own: WholeTransaction = transaction_of(self) or super().transaction
+        own: VolumeTransaction = transaction_of(self) or super().transaction
         return own
 
-    def start_transaction(self) -> WholeTransaction:
+    def start_transaction(self) -> VolumeTransaction:
         """Begin a transaction without a `with` block, and return it."""
         transaction = self.transaction_type(self)
         transaction.start()
@@ -197,7 +206,7 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
 
     def end_transaction(self) -> None:
         """Commit the transaction begun by `start_transaction`."""
-        (transaction_of(self) or started_by_hand(self) or self.transaction).complete()
+        (transaction_of(self) or manual_transaction(self) or self.transaction).complete()
 
     async def _set_aside(self, path: str) -> None:
         transaction, seen = self.transaction, self._seen(path)
@@ -221,7 +230,7 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
                 return await vol.rename(old, new)
 
     @asynccontextmanager
-    async def _saving(self, transaction: WholeTransaction, path: str) -> AsyncIterator[None]:
+    async def _saving(self, transaction: VolumeTransaction, path: str) -> AsyncIterator[None]:
         """Save a file that is about to be replaced. A hard link keeps the replacement atomic for readers."""
         vol, saved = self._vol, Removed(self._shared, self.volume, path, False)
         with transaction.making(saved):
@@ -247,7 +256,7 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
         transaction = transaction_of(self) if self.asynchronous else None
         return path if transaction is None else transaction.pending.newest(path)
 
-    def _listed_as(self, transaction: WholeTransaction | None, entry: str) -> str | None:
+    def _listed_as(self, transaction: VolumeTransaction | None, entry: str) -> str | None:
         """Return the path under which the caller sees a directory entry, or None if it is hidden."""
         if transaction is None:
             return entry
@@ -295,7 +304,7 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
 
     # --- attributes and listings -----------------------------------------------------------------------------------
 
-    @on_its_loop
+    @on_volume_loop
     async def _info(self, path: str, **kwargs: Any) -> Info:
         path = self._strip_protocol(path)
         return await self._told(path, await self._vol.lstat(self._seen(path)))
@@ -313,15 +322,15 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
                 raise
         return described(path, found) | link
 
-    @on_its_loop
+    @on_volume_loop
     async def _exists(self, path: str, **kwargs: Any) -> bool:
         return await self._vol.exists(self._seen(self._strip_protocol(path)))
 
-    @on_its_loop
+    @on_volume_loop
     async def _isdir(self, path: str) -> bool:
         return await self._vol.isdir(self._strip_protocol(path))
 
-    @on_its_loop
+    @on_volume_loop
     async def _isfile(self, path: str) -> bool:
         return await self._vol.isfile(self._seen(self._strip_protocol(path)))
 
@@ -370,7 +379,7 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
         if not topdown:
             yield path, *found
 
-    @on_its_loop
+    @on_volume_loop
     async def _ls(self, path: str, detail: bool = True, **kwargs: Any) -> list[Any]:
         path, transaction = self._strip_protocol(path), transaction_of(self)
         try:
@@ -381,7 +390,7 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
             found = [await self._info(path)]
         return found if detail else [each["name"] for each in found]
 
-    find = of_one_folder_for_pyarrow(blocking_twin("_find", AbstractFileSystem.find))
+    find = consistent_find(blocking_method("_find", AbstractFileSystem.find))
 
     def created(self, path: str) -> datetime:
         """Return the ctime, the time of the last attribute change. Creation times are not available."""
@@ -392,7 +401,7 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
 
     # --- removals --------------------------------------------------------------------------------------------------
 
-    _blocking_rm = blocking_twin("_rm", AbstractFileSystem.rm)
+    _blocking_rm = blocking_method("_rm", AbstractFileSystem.rm)
 
     def rm(self, path: Any, recursive: bool = False, maxdepth: int | None = None, **kwargs: Any) -> None:
         """Remove files or, with `recursive`, whole trees.
@@ -423,7 +432,7 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
 
     # --- contents --------------------------------------------------------------------------------------------------
 
-    @on_its_loop
+    @on_volume_loop
     async def _cat_file(self, path: str, start: int | None = None, end: int | None = None, **kwargs: Any) -> bytes:
         path = self._seen(self._strip_protocol(path))
         if start is None and end is None:
@@ -432,24 +441,24 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
             first, last, _ = slice(start, end).indices((await file.stat()).st_size)
             return await file.pread(max(0, last - first), first)
 
-    @on_its_loop
+    @on_volume_loop
     async def _pipe_file(self, path: str, value: bytes, mode: str = "overwrite", **kwargs: Any) -> None:
         data = octets(value)
-        if not await self._made_whole(path, data):
+        if not await self._create_whole(path, data):
             async with self._copying_to(path, len(data), mode) as file:
                 await file.write(data)
 
-    async def _made_whole(self, path: str, data: memoryview) -> bool:
+    async def _create_whole(self, path: str, data: memoryview) -> bool:
         """Create a small new file in one fop. Return False if it must be written the normal way."""
         if self._intrans:
             return False
         vol = self._vol
         try:
-            return await vol._made_whole(self._strip_protocol(path), WholeFile(data), 0o666 & ~vol._caller.umask)
+            return await vol._create_whole(self._strip_protocol(path), InlineFile(data), 0o666 & ~vol._caller.umask)
         except FileNotFoundError:  # its parent may have to be created first
             return False
 
-    @on_its_loop
+    @on_volume_loop
     async def _cp_file(self, path1: str, path2: str, **kwargs: Any) -> None:
         async with self._copies.turn(*self._strip_protocol([path1, path2])):
             await self._copy_inside(path1, path2)
@@ -461,7 +470,7 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
         if data is None:
             await self._makedirs(path2, exist_ok=True)
             return
-        if data and await self._made_whole(path2, memoryview(data)):
+        if data and await self._create_whole(path2, memoryview(data)):
             return
         async with self._vol.open(self._strip_protocol(path1)) as source:
             found = await source.stat()
@@ -481,7 +490,7 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
             return b""  # opening it will raise the error
         if S_ISDIR(found.st_mode):
             return None
-        return await self._vol.read_bytes(path) if S_ISREG(found.st_mode) and found.st_size <= WHOLE_MAX else b""
+        return await self._vol.read_bytes(path) if S_ISREG(found.st_mode) and found.st_size <= INLINE_BYTES_MAX else b""
 
     async def _refuse_itself(self, source: str, found: os.stat_result, path: str) -> None:
         """Raise EINVAL if `path` is the source under another name. The copy would truncate it before reading."""
@@ -489,7 +498,7 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
             if os.path.samestat(found, await self._vol.stat(self._strip_protocol(path))):
                 raise OSError(errno.EINVAL, ONTO_ITSELF, source, None, path)
 
-    @on_its_loop
+    @on_volume_loop
     async def _put_file(
         self, lpath: str, rpath: str, mode: str = "overwrite", callback: Any = DEFAULT_CALLBACK, **kwargs: Any
     ) -> None:
@@ -504,18 +513,20 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
         with open(lpath, "rb") as source:
             size = os.fstat(source.fileno()).st_size
             callback.set_size(size)
-            if size <= WHOLE_MAX and await self._made_whole(rpath, memoryview(data := source.read(WHOLE_MAX + 1))):
+            if size <= INLINE_BYTES_MAX and await self._create_whole(
+                rpath, memoryview(data := source.read(INLINE_BYTES_MAX + 1))
+            ):
                 callback.relative_update(len(data))
                 return
             source.seek(0)
             here, there = os.fsdecode(lpath), self._strip_protocol(rpath)
-            await refuse_second_way(os.fstat(source.fileno()), here, VolumeTree(self._vol), there)
+            await refuse_aliased_source(os.fstat(source.fileno()), here, VolumeTree(self._vol), there)
             async with self._copying_to(rpath, size, mode) as target:
                 while data := source.read(IO_BYTES_MAX):
                     await target.write(data)
                     callback.relative_update(len(data))
 
-    @on_its_loop
+    @on_volume_loop
     async def _get_file(self, rpath: str, lpath: Any, callback: Any = DEFAULT_CALLBACK, **kwargs: Any) -> None:
         async with self._copies.turn(("local", id(lpath) if isfilelike(lpath) else os.path.abspath(lpath))):
             await self._copy_out(self._seen(self._strip_protocol(rpath)), lpath, callback)
@@ -537,7 +548,7 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
             st = await source.stat()
             size = st.st_size
             if not isfilelike(lpath):
-                await refuse_second_way(st, rpath, LocalTree(), os.fsdecode(lpath))
+                await refuse_aliased_source(st, rpath, LocalTree(), os.fsdecode(lpath))
             callback.set_size(size)
             with nullcontext(lpath) if isfilelike(lpath) else copying_to(lpath, size) as target:
                 while data := await source.read(IO_BYTES_MAX):
@@ -553,7 +564,7 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
             async with self._copying_now(path, size, mode) as file:
                 yield file
             return
-        held = Held(self._shared, self.volume, self._strip_protocol(path), "xb" if mode == "create" else "wb")
+        held = PendingWrite(self._shared, self.volume, self._strip_protocol(path), "xb" if mode == "create" else "wb")
         with transaction.making(held):
             await held.check()
             async with self._copying_now(held.temp, size, "create") as file:
@@ -565,11 +576,11 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
         """Like `copying_to`, for a file in the volume."""
         path = self._strip_protocol(path)
         try:
-            file, is_new = await made_or_removed(self._vol, self._opened_file(path, "xb"), path), True
+            file, is_new = await create_or_clean_up(self._vol, self._opened_file(path, "xb"), path), True
         except FileExistsError:
             if mode == "create":
                 raise
-            await VolumeTree(self._vol).require_room(path, True, size)
+            await VolumeTree(self._vol).require_free_space(path, True, size)
             file, is_new = await self._opened_file(path, "wb"), False
         try:
             async with file:
@@ -637,7 +648,7 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
         return self._shared.run(lambda volume: self._uncommitted(volume, path, mode))
 
     def _uncommitted(self, volume: VolumeSync, path: str, mode: str) -> Uncommitted:
-        held, transaction = Held(self._shared, volume, path, mode), transaction_of(self)
+        held, transaction = PendingWrite(self._shared, volume, path, mode), transaction_of(self)
         if transaction is None:  # `autocommit=False`
             self.transaction.files.append(held)
             return Uncommitted(held, lambda: self._opened_file(held.temp, "xb"))
@@ -662,7 +673,7 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
         """
         return await self._streamed(path, mode)
 
-    @on_its_loop
+    @on_volume_loop
     async def _streamed(self, path: str, mode: str) -> StreamedFile:
         self._refuse_in_place(mode)
         path = self._seen(self._strip_protocol(path))
@@ -689,7 +700,7 @@ class VolumeFileSystem(FileSystemNames, metaclass=Remembered):
         self.volume.makedirs(self._parent(path), exist_ok=True)
         return make()
 
-    @on_its_loop
+    @on_volume_loop
     async def _touch(self, path: str, truncate: bool = True, **kwargs: Any) -> None:
         if truncate and self._intrans:
             return await self._pipe_file(path, b"")

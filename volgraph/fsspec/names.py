@@ -31,7 +31,7 @@ from ..sync.volume import VolumeSync
 from ..vfs.portal import await_on
 from ..volume import Volume, refuse_link_onto_its_file
 from .files import HIDDEN
-from .transaction import around, blocks_here
+from .transaction import around, current_blocks
 from .urls import copied_to, looks_like_a_pattern, only_stars, outermost, refuse_loss, with_named_directory
 
 if TYPE_CHECKING:
@@ -46,7 +46,7 @@ _begun: ContextVar[WeakSet[asyncio.Task[Any]]] = ContextVar("begun")
 """The tasks of one call. fsspec starts one per file, and leaves them running when the call is cancelled."""
 
 
-def on_its_loop(method: M) -> M:
+def on_volume_loop(method: M) -> M:
     """Run a coroutine method on the event loop of the volume, whichever loop awaits it."""
 
     @functools.wraps(method)
@@ -66,7 +66,7 @@ def on_its_loop(method: M) -> M:
     return run  # type: ignore[return-value]
 
 
-def with_blocking_twins(cls: C) -> C:
+def with_blocking_methods(cls: C) -> C:
     """Add a blocking method `name` for each coroutine method `_name` that fsspec defines in both forms.
 
     On Ctrl-C, fsspec's own wrappers only stop waiting: the work continues, and an `rm` removes the remaining files.
@@ -75,14 +75,14 @@ def with_blocking_twins(cls: C) -> C:
         public = name.removeprefix("_")
         usual = getattr(AbstractFileSystem, public, None)
         if public != name and usual is not None and getattr(cls, public) is usual:
-            setattr(cls, public, blocking_twin(name, usual))
+            setattr(cls, public, blocking_method(name, usual))
     return cls
 
 
-def blocking_twin(name: str, usual: Callable[..., Any]) -> Callable[..., Any]:
+def blocking_method(name: str, usual: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(usual)
     def call(self: VolumeFileSystem, *args: Any, timeout: float | None = None, **kwargs: Any) -> Any:
-        blocks = blocks_here()
+        blocks = current_blocks()
 
         async def work() -> Any:
             around.set(blocks)
@@ -105,7 +105,7 @@ def blocking_twin(name: str, usual: Callable[..., Any]) -> Callable[..., Any]:
 ONLY_A_STAR = "No such file or directory (only * makes a removal a pattern; else write fs.rm(fs.glob(pattern)))"
 
 
-class FileSystemNames(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no types
+class NamespaceOps(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no types
     auto_mkdir: bool
 
     @property
@@ -128,16 +128,16 @@ class FileSystemNames(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no t
         """Return where the caller's view of a path is stored."""
         raise NotImplementedError
 
-    @on_its_loop
+    @on_volume_loop
     async def _mkdir(self, path: str, create_parents: bool = True, **kwargs: Any) -> None:
         path = self._strip_protocol(path)
         await (self._vol.makedirs(path) if create_parents else self._vol.mkdir(path))
 
-    @on_its_loop
+    @on_volume_loop
     async def _makedirs(self, path: str, exist_ok: bool = False) -> None:
         await self._vol.makedirs(self._strip_protocol(path), exist_ok=exist_ok)
 
-    @on_its_loop
+    @on_volume_loop
     async def _rmdir(self, path: str) -> None:
         path = self._strip_protocol(path)
         if self._intrans and path != "/" and await self._is_directory(path) and not await self._ls(path, detail=False):
@@ -145,7 +145,7 @@ class FileSystemNames(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no t
         else:
             await self._vol.rmdir(path)
 
-    @on_its_loop
+    @on_volume_loop
     async def _rm_file(self, path: str, **kwargs: Any) -> None:
         path = self._strip_protocol(path)
         if self._intrans and not await self._is_directory(path):
@@ -156,7 +156,7 @@ class FileSystemNames(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no t
     async def _is_directory(self, path: str) -> bool:
         return S_ISDIR((await self._vol.lstat(self._seen(path))).st_mode)
 
-    @on_its_loop
+    @on_volume_loop
     async def _rm(self, path: Any, recursive: bool = False, maxdepth: int | None = None, **kwargs: Any) -> None:
         """Remove files and, with `recursive`, directories and their contents.
 
@@ -200,18 +200,18 @@ class FileSystemNames(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no t
                     raise
                 continue
             given = os.path.dirname(each if is_name else each.partition("*")[0])
-            found.update(await self._without_those_behind_links(meant, given))
+            found.update(await self._drop_behind_symlinks(meant, given))
         if path and not found:
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), str(path))
         return sorted(found)
 
-    async def _without_those_behind_links(self, paths: list[str], given: str) -> list[str]:
+    async def _drop_behind_symlinks(self, paths: list[str], given: str) -> list[str]:
         """Drop the paths reached through a symlink below `given`, the directory that the caller named."""
         passed = {str(above) for path in paths for above in PurePosixPath(path).parents if len(str(above)) > len(given)}
         links = {each for each in passed if S_ISLNK((await self._vol.lstat(each)).st_mode)}
         return [path for path in paths if not links or links.isdisjoint(map(str, PurePosixPath(path).parents))]
 
-    @on_its_loop
+    @on_volume_loop
     async def _mv(self, path1: Any, path2: Any, **kwargs: Any) -> None:
         """Rename, into `path2` if that is a directory.
 
@@ -246,7 +246,7 @@ class FileSystemNames(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no t
         into = not is_one or path2.endswith("/") or await self._vol.isdir(new)
         return sources, other_paths(sources, new, exists=into and len(sources) == 1, flatten=not isinstance(path1, str))
 
-    @on_its_loop
+    @on_volume_loop
     async def _expand_path(
         self, path: Any, recursive: bool = False, maxdepth: int | None = None, assume_literal: bool = False
     ) -> list[str]:
@@ -377,7 +377,7 @@ def _goes_into(source: str, target: str, is_directory: bool) -> bool:
 # it is being read, and two sources for one target would be interleaved.
 
 
-class CopiesInOrder:
+class CopyQueue:
     """A FIFO queue of copies per path. Use it only on the volume's event loop."""
 
     def __init__(self) -> None:

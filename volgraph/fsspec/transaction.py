@@ -25,12 +25,12 @@ from typing import Any, TypeAlias
 
 from fsspec.transaction import Transaction
 
-from volgraph.graph.errors import CopiesDiffer
+from volgraph.graph.errors import ReplicasDiffer
 
 from ..sync.volume import VolumeSync
-from .files import Held, close_whole, hidden_beside
+from .files import PendingWrite, close_all_layers, hidden_sibling
 from .volumes import SharedVolume
-from .workarounds import Owner, ctrl_c_put_off, stack_of, waiting_for_this_thread
+from .workarounds import Owner, deferred_signals, stack_of, waiting_for_this_thread
 
 # --- undo records for removals and moves ------------------------------------------------------------------------------
 # A removed entry is hidden in its directory until the transaction ends.
@@ -41,10 +41,10 @@ class Removed:
 
     def __init__(self, shared: SharedVolume, volume: VolumeSync, path: str, is_directory: bool) -> None:
         self.shared, self.volume, self.path, self.is_directory = shared, volume, path, is_directory
-        self.temp = hidden_beside(path, ".removed")
+        self.temp = hidden_sibling(path, ".removed")
         self.leave = shared.in_use_by(self)
         self.is_hidden = True
-        self.written: list[Held] = []
+        self.written: list[PendingWrite] = []
         """The transaction's earlier writes there. They apply again if only the removal is rolled back."""
         self.displaced: dict[str, str] = {}
         """What cannot be restored because its name is taken, as a map from current to original path."""
@@ -60,7 +60,7 @@ class Removed:
             (self.volume.rmtree if is_dir else self.volume.unlink)(self.temp)
         except FileNotFoundError:
             pass  # removed along with its parent
-        except CopiesDiffer:
+        except ReplicasDiffer:
             if self._found(self.path) is None:
                 self.volume.rename(self.temp, self.path)
                 self.is_hidden = False
@@ -126,15 +126,15 @@ class Moved(Removed):
 
 class Pending:
     def __init__(self) -> None:
-        self._written: dict[str, list[Held]] = {}
+        self._written: dict[str, list[PendingWrite]] = {}
         self._removed: list[Removed] = []
         self._removed_temps: set[str] = set()
-        self._written_temps: dict[str, Held] = {}
-        self._unlisted: set[Held] = set()
+        self._written_temps: dict[str, PendingWrite] = {}
+        self._unlisted: set[PendingWrite] = set()
         """The writes that a listing has shown only under their hidden name."""
 
-    def add(self, change: Held | Removed) -> None:
-        if isinstance(change, Held):
+    def add(self, change: PendingWrite | Removed) -> None:
+        if isinstance(change, PendingWrite):
             change.seems_free = not self._unlisted.isdisjoint(self._at(change.path))
             self._written.setdefault(change.path, []).append(change)
             self._written_temps[change.temp] = change
@@ -180,10 +180,10 @@ class Pending:
         whole = [each.temp for each in self._at(path) if "a" not in each.mode]
         return path if entry == (whole[-1] if whole else path) else None
 
-    def _at(self, path: str) -> list[Held]:
+    def _at(self, path: str) -> list[PendingWrite]:
         return [each for each in self._written.get(path, ()) if each.is_whole]
 
-    def _within(self, top: str) -> list[Held]:
+    def _within(self, top: str) -> list[PendingWrite]:
         return [each for path in list(self._written) if path == top or _is_below(path, top) for each in self._at(path)]
 
 
@@ -194,11 +194,11 @@ def _is_below(path: str, top: str) -> bool:
 # --- rollback ---------------------------------------------------------------------------------------------------------
 # Whatever cannot be undone is reported with a recovery command and retried later.
 
-Change: TypeAlias = Held | Removed
+Change: TypeAlias = PendingWrite | Removed
 
 log = logging.getLogger("volgraph")
 
-NEEDLESS_MAX = 10
+LEFTOVERS_SHOWN = 10
 """How many leftover hidden files a message lists. Files that need restoring are always listed."""
 AGAIN = (
     "This program tries again with each call on the volume. If it ends before, type the commands in this order, but"
@@ -216,7 +216,7 @@ def take_back(changes: deque[Change]) -> OSError | None:
         while changes:
             each = changes[-1]
             try:
-                if hidden and any(_lies_in(path, hidden) for path in _paths(each)):  # it would falsely succeed
+                if hidden and any(_is_inside(path, hidden) for path in _paths(each)):  # it would falsely succeed
                     left.appendleft(each)
                 else:
                     each.discard()
@@ -235,13 +235,13 @@ def _paths(change: Change) -> tuple[str, ...]:
     return (change.path, change.temp) if isinstance(change, Moved) else (change.path,)
 
 
-def _lies_in(path: str, tops: set[str]) -> bool:
+def _is_inside(path: str, tops: set[str]) -> bool:
     return path in tops or any(str(above) in tops for above in PurePosixPath(path).parents)
 
 
-def put_off(changes: Iterable[Change]) -> str:
+def defer_rollback(changes: Iterable[Change]) -> str:
     """Schedule changes to be undone by the next call on their volume. Return a message for the user."""
-    left = [each for each in changes if isinstance(each, Held | Removed)]
+    left = [each for each in changes if isinstance(each, PendingWrite | Removed)]
     again = [each for each in left if not _is_displaced(each) and not each.volume.closed]
     for each in left:
         each.leave()  # recovering from the outage may need a spec edit
@@ -264,18 +264,18 @@ def _is_displaced(change: Change) -> bool:
 
 
 def _told(changes: list[Change]) -> str:
-    written = [each for each in reversed(changes) if isinstance(each, Held)]
+    written = [each for each in reversed(changes) if isinstance(each, PendingWrite)]
     removed = [line for each in reversed(changes) if isinstance(each, Removed) for line in _ways_back(each)]
-    return "\n".join(["The transaction could not be taken back in full:", *needless(written), *removed])
+    return "\n".join(["The transaction could not be taken back in full:", *leftover_lines(written), *removed])
 
 
-def needless(changes: list[Held] | list[Removed]) -> Iterator[str]:
+def leftover_lines(changes: list[PendingWrite] | list[Removed]) -> Iterator[str]:
     """Yield message lines about leftover hidden files that only waste space."""
-    for each in changes[:NEEDLESS_MAX]:
+    for each in changes[:LEFTOVERS_SHOWN]:
         command = each.shared.words.command("rm", "-rf" if isinstance(each, Removed) else "-f", path=each.temp)
         yield f"  a hidden copy of {each.path} is not needed: {command}"
-    if len(changes) > NEEDLESS_MAX:
-        yield f"  nor are {len(changes) - NEEDLESS_MAX:,} more, each beside its place"
+    if len(changes) > LEFTOVERS_SHOWN:
+        yield f"  nor are {len(changes) - LEFTOVERS_SHOWN:,} more, each beside its place"
 
 
 def _ways_back(removed: Removed) -> Iterator[str]:
@@ -304,13 +304,13 @@ FOR_WHOM = (
 )
 LOOK_SECONDS = 0.001
 
-around: ContextVar[tuple[WholeTransaction, ...]] = ContextVar("around", default=())
+around: ContextVar[tuple[VolumeTransaction, ...]] = ContextVar("around", default=())
 """The blocks that this code runs in or was started from, innermost last."""
-_open: dict[WholeTransaction, None] = {}
+_open: dict[VolumeTransaction, None] = {}
 """All open transactions, oldest first."""
 
 
-def blocks_here() -> tuple[WholeTransaction, ...]:
+def current_blocks() -> tuple[VolumeTransaction, ...]:
     """Return `around`, or its equivalent in a pyarrow thread. Raise EBUSY if that thread's caller is ambiguous."""
     if (blocks := around.get()) or not _open:
         return blocks
@@ -323,22 +323,22 @@ def blocks_here() -> tuple[WholeTransaction, ...]:
     return found.pop() if found else ()
 
 
-def transaction_of(fs: Any) -> WholeTransaction | None:
+def transaction_of(fs: Any) -> VolumeTransaction | None:
     """Return the current transaction on this volume, whichever of its file systems began it.
 
     A forked child gets None: only the parent ends the transaction, so the child's files would stay hidden.
     """
-    blocks = [each for each in blocks_here() if each.state is not State.IDLE and each.owner.is_in_this_process]
+    blocks = [each for each in current_blocks() if each.state is not State.IDLE and each.owner.is_in_this_process]
     volume = fs._which_volume() if blocks else None
     return _last([each for each in blocks if each.volume == volume])
 
 
-def started_by_hand(fs: Any) -> WholeTransaction | None:
+def manual_transaction(fs: Any) -> VolumeTransaction | None:
     """Return the latest transaction begun with `start` on this file system, in any thread."""
     return _last([each for each in list(_open) if each.fs is fs and each.function is None])
 
 
-def _last(blocks: list[WholeTransaction]) -> WholeTransaction | None:
+def _last(blocks: list[VolumeTransaction]) -> VolumeTransaction | None:
     return blocks[-1] if blocks else None
 
 
@@ -352,7 +352,7 @@ class State(Enum):
     """
 
 
-class WholeTransaction(Transaction):  # type: ignore[misc]  # fsspec has no types
+class VolumeTransaction(Transaction):  # type: ignore[misc]  # fsspec has no types
     """A transaction. Each `with` begins a new one; a nested one hands its changes to the outer one at its end.
 
     If Ctrl-C prevents a transaction from ending, the next one rolls back what it left.
@@ -368,15 +368,15 @@ class WholeTransaction(Transaction):  # type: ignore[misc]  # fsspec has no type
         self.pending = Pending()
         self.function: FrameType | None = None
         """The frame that contains the `with` statement."""
-        self._outer: WholeTransaction | None = None
-        self._entered: list[WholeTransaction] = []
+        self._outer: VolumeTransaction | None = None
+        self._entered: list[VolumeTransaction] = []
         """The blocks entered through this object, which threads and tasks share via `fs.transaction`."""
         self._under_way: set[object] = set()
         self._handing_over = threading.Lock()
 
     # --- begin -----------------------------------------------------------------------------------------------------
 
-    def __enter__(self) -> WholeTransaction:
+    def __enter__(self) -> VolumeTransaction:
         block = type(self)(self.fs)
         block._begin(sys._getframe(1))
         self._entered.append(block)
@@ -455,7 +455,7 @@ class WholeTransaction(Transaction):  # type: ignore[misc]  # fsspec has no type
         after = State.STOPPED if self.state is State.OPEN and self.owner.runs_here() else State.IDLE
         others, failed = tuple(each for each in around.get() if each is not self), None
         try:
-            with ctrl_c_put_off(sys._getframe()):
+            with deferred_signals(sys._getframe()):
                 try:
                     self._stop()
                     if commit:
@@ -501,7 +501,7 @@ class WholeTransaction(Transaction):  # type: ignore[misc]  # fsspec has no type
     def _commit(self) -> None:
         """Commit the writes first and the removals last, so that an error can still restore what was removed."""
         written = [each for each in self.files if not isinstance(each, Removed)]
-        close_whole(each for each in written if isinstance(each, Held) and each.is_whole)
+        close_all_layers(each for each in written if isinstance(each, PendingWrite) and each.is_whole)
         paths = list(dict.fromkeys(each.path for each in written))
         for each in written:
             try:
@@ -522,12 +522,12 @@ class WholeTransaction(Transaction):  # type: ignore[misc]  # fsspec has no type
         except BaseException as error:
             back = [f"  {each.path} is not removed" for each in removed if not each.is_hidden]
             hidden = [each for each in removed if each.is_hidden]
-            error.add_note("\n".join(["The transaction counts in full, but:", *back, *needless(hidden)]))
+            error.add_note("\n".join(["The transaction counts in full, but:", *back, *leftover_lines(hidden)]))
             raise
 
     def _tell(self, error: BaseException | None) -> None:
         """Defer the remaining rollback and report it. It is also logged, since the error may be caught."""
-        told = put_off(self.files)
+        told = defer_rollback(self.files)
         self.files.clear()
         log.warning("%s", told)
         if error is not None:

@@ -186,7 +186,7 @@ class SharedVolume:
 
     def _meaning(self) -> object:
         """Return a value that is equal for all specs of the same graph. May raise `SpecError`."""
-        return {node.name: _meaning_of(node) for node in graph_of(self.spec, self.top, self.params).nodes}
+        return {node.name: _graph_key(node) for node in graph_of(self.spec, self.top, self.params).nodes}
 
     def _version(self) -> object:
         """Return the spec file's stat signature, or None if there is no file. The volume is then kept as it is."""
@@ -197,7 +197,7 @@ class SharedVolume:
         return found.st_dev, found.st_ino, found.st_size, found.st_mtime_ns, found.st_ctime_ns
 
 
-def _meaning_of(node: Translator) -> object:
+def _graph_key(node: Translator) -> object:
     """`options_set` redacts secrets, but a changed secret makes a different graph."""
     secrets = [getattr(node, each.field) for each in options_of(type(node)) if each.secret]
     return type(node), options_set(node), secrets, [child.name for child in node.children]

@@ -166,7 +166,7 @@ def _wraps(module: ModuleType, value: object, handler: object) -> bool:
     return isinstance(value, module.PyFileSystem) and value.handler is handler
 
 
-def of_one_folder_for_pyarrow(find: Callable[..., Any]) -> Callable[..., Any]:
+def consistent_find(find: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap `find` so that pyarrow gets either ENOENT or the full listing of one and the same directory.
 
     fsspec's `find` treats a missing directory as empty. If another client moved it during the listing, pyarrow would
@@ -192,7 +192,7 @@ ENDING = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
 @contextmanager
-def ctrl_c_put_off(within: FrameType) -> Iterator[None]:
+def deferred_signals(within: FrameType) -> Iterator[None]:
     """Defer the first Ctrl-C to the end of the block, so that a data set is not left half updated.
 
     A second one is delivered immediately. The same applies to SIGTERM and SIGHUP if the application handles them.

@@ -76,7 +76,7 @@ ANSWER = Struct("=IiQ")
 
 INIT = Struct("=IIII")
 """Major version, minor version, maximum readahead, feature flags."""
-INIT_ANSWER = Struct("=IIIIHHIIHH8I")
+INIT_REPLY = Struct("=IIIIHHIIHH8I")
 """The four fields of `INIT`, followed by the limits.
 
 These are the maximum number of background requests, the congestion threshold, the maximum write size, the time
@@ -120,7 +120,7 @@ FEATURES = (
 """The features that are requested if the kernel offers them."""
 
 
-def init_answer(minor: int, read_ahead: int, offered: int) -> bytes:
+def init_reply(minor: int, read_ahead: int, offered: int) -> bytes:
     """Reply to INIT.
 
     With KILLPRIV the bricks and `Attributes.setattr` clear set-id bits. Without it the kernel would send a chmod in the
@@ -129,7 +129,7 @@ def init_answer(minor: int, read_ahead: int, offered: int) -> bytes:
     killpriv = HANDLE_KILLPRIV_V2 if offered & HANDLE_KILLPRIV_V2 else HANDLE_KILLPRIV
     features = (FEATURES | killpriv) & offered
     limits = (WAITING_MAX, HOLD_BACK_FROM, WRITE_BYTES_MAX, 1, PAGES_MAX)
-    return INIT_ANSWER.pack(MAJOR, min(minor, MINOR), read_ahead, features, *limits, *[0] * 9)
+    return INIT_REPLY.pack(MAJOR, min(minor, MINOR), read_ahead, features, *limits, *[0] * 9)
 
 
 # --- request bodies ---------------------------------------------------------------------------------------------------
@@ -164,7 +164,7 @@ GETXATTR = Struct("=II")
 """Size, padding. The reply to a size query has the same layout."""
 LOCK = Struct("=QQQQIIII")
 """File handle, lock owner, first byte, last byte, type, pid, flags, padding."""
-LOCK_ANSWER = Struct("=QQII")
+LOCK_REPLY = Struct("=QQII")
 """First and last byte, type, pid."""
 INTERRUPT = Struct("=Q")
 """The ID of the request to interrupt."""
@@ -293,13 +293,13 @@ def space(found: Space) -> bytes:
 
 # --- notifications to the kernel --------------------------------------------------------------------------------------
 
-INODE_OUTDATED, NAME_OUTDATED = 2, 3
+NOTIFY_INVAL_INODE, NOTIFY_INVAL_ENTRY = 2, 3
 """Notification codes. They take the place of the errno in a message with request ID 0."""
 OUTDATED = Struct("=Qqq")
 """Node ID, offset and length of the data to invalidate. Offset 0 with length 0 means all of it."""
-OUTDATED_NAME = Struct("=QII")
+INVAL_ENTRY = Struct("=QII")
 """Directory, name length, flags. The NUL-terminated name follows."""
-ASK_AGAIN = 1 << 0
+EXPIRE_ONLY = 1 << 0
 """Expire the entry instead of dropping it, so that the kernel revalidates it before its next use.
 
 Dropping it would detach the working directory of a process below it. Linux before 6.2 drops it regardless.
@@ -308,12 +308,12 @@ Dropping it would detach the working directory of a process below it. Linux befo
 
 def outdated(number: int) -> bytes:
     """Return the notification that invalidates an object's cached attributes and data."""
-    return ANSWER.pack(ANSWER.size + OUTDATED.size, INODE_OUTDATED, 0) + OUTDATED.pack(number, 0, 0)
+    return ANSWER.pack(ANSWER.size + OUTDATED.size, NOTIFY_INVAL_INODE, 0) + OUTDATED.pack(number, 0, 0)
 
 
-def outdated_name(directory: int, name: bytes, flags: int = ASK_AGAIN) -> bytes:
-    body = OUTDATED_NAME.pack(directory, len(name), flags) + name + b"\0"
-    return ANSWER.pack(ANSWER.size + len(body), NAME_OUTDATED, 0) + body
+def invalidate_entry(directory: int, name: bytes, flags: int = EXPIRE_ONLY) -> bytes:
+    body = INVAL_ENTRY.pack(directory, len(name), flags) + name + b"\0"
+    return ANSWER.pack(ANSWER.size + len(body), NOTIFY_INVAL_ENTRY, 0) + body
 
 
 # --- names -----------------------------------------------------------------------------------------------------------

@@ -20,8 +20,8 @@ from typing import Any, TypeAlias
 
 from volgraph.graph import Buffer, ReplyFuture
 from volgraph.graph._attrs import define, field
-from volgraph.graph.errors import CopiesDiffer, errno_of
-from volgraph.graph.reply_checks import fault_in_words
+from volgraph.graph.errors import ReplicasDiffer, errno_of
+from volgraph.graph.reply_checks import describe_fault
 from volgraph.graph.runtime.tasks import rest_of
 from volgraph.volspec.errors import printable
 
@@ -43,7 +43,7 @@ MISSES_MAX = 3
 TRY_AGAIN = 16
 
 
-class Lingering:
+class BusyPoller:
     """Polls `file`, the open `/dev/fuse`."""
 
     def __init__(self, file: int) -> None:
@@ -67,11 +67,11 @@ class Lingering:
 
 # --- the handler table ------------------------------------------------------------------------------------------------
 
-Answering: TypeAlias = Callable[[Caller, Node, Any], Awaitable[Buffer | int]]
+RequestHandler: TypeAlias = Callable[[Caller, Node, Any], Awaitable[Buffer | int]]
 """A handler. It returns the reply body, or an errno that every new file encounters, because raising is slower."""
 
 
-def answering(session: Session) -> dict[int, Answering]:
+def answering(session: Session) -> dict[int, RequestHandler]:
     """Return the handler for each request that needs fops.
 
     Unsupported requests get ENOSYS, after which the kernel does without them and never sends them again.
@@ -149,7 +149,7 @@ DESCRIBING = frozenset(
     (Request.LOOKUP, Request.GETATTR, Request.SETATTR, Request.READDIRPLUS, Request.GETXATTR, Request.LINK)
 ) | {Request.CREATE, Request.MKNOD, Request.MKDIR, Request.SYMLINK}
 """The requests whose replies contain cacheable directory entries or attributes."""
-REQUESTS_AT_ONCE = 64
+REQUESTS_BEFORE_YIELD = 64
 SECONDS_AT_ONCE = 0.0005
 """Limits on the number of requests handled, and on the time spent, before yielding to other tasks."""
 ENDED = object()
@@ -187,11 +187,11 @@ class Device:
     """Settled once the kernel's INIT has been answered and the mount is usable."""
     ended: ReplyFuture[None] = field(init=False, factory=ReplyFuture)
     """Settled when the file system is unmounted."""
-    _answering: dict[int, Answering] = field(init=False)
+    _answering: dict[int, RequestHandler] = field(init=False)
     _buffers: Buffers = field(init=False)
     _room: list[memoryview] = field(init=False, factory=list)
     """The buffer for the next request. The list is empty if a write has taken over the previous buffer."""
-    _lingering: Lingering = field(init=False)
+    _busy_poller: BusyPoller = field(init=False)
     _loop: asyncio.AbstractEventLoop = field(init=False)
     _tasks: set[asyncio.Task[None]] = field(init=False, factory=set)
     _waiting: dict[int, asyncio.Task[None]] = field(init=False, factory=dict)
@@ -204,7 +204,7 @@ class Device:
     def __attrs_post_init__(self) -> None:
         self._answering = answering(self.session)
         self._buffers = Buffers(MESSAGE_BYTES_MAX)
-        self._lingering = Lingering(self.file)
+        self._busy_poller = BusyPoller(self.file)
         self._loop = asyncio.get_running_loop()
 
     def start(self) -> None:
@@ -240,13 +240,13 @@ class Device:
 
     async def _lead(self) -> None:
         now = self._loop.time
-        turn_ends, left = now() + SECONDS_AT_ONCE, REQUESTS_AT_ONCE
+        turn_ends, left = now() + SECONDS_AT_ONCE, REQUESTS_BEFORE_YIELD
         while True:
             work = self._next()
             if work is None:
                 if self.ended.settled:
                     return
-                if len(self._tasks) == 1 and self._lingering.until_request():
+                if len(self._tasks) == 1 and self._busy_poller.until_request():
                     continue
                 self._news = self._loop.create_future()
                 await self._news
@@ -259,7 +259,7 @@ class Device:
                 self._start_leader()
                 await rest_of(work, awaited)
                 return
-            turn_ends, left = now() + SECONDS_AT_ONCE, REQUESTS_AT_ONCE
+            turn_ends, left = now() + SECONDS_AT_ONCE, REQUESTS_BEFORE_YIELD
 
     def _next(self) -> Coroutine[Any, Any, None] | None:
         """Return the coroutine for the next request that needs fops, or None if no request is pending."""
@@ -288,7 +288,7 @@ class Device:
                 body = room[0][BODY_AT:length].tobytes()
             if kind in self._answering:
                 return self._answer(kind, unique, number, (uid, gid, pid), body)
-            self._answer_at_once(kind, unique, number, body)
+            self._handle_inline(kind, unique, number, body)
 
     # --- replies ------------------------------------------------------------------------------------------------------
 
@@ -303,9 +303,9 @@ class Device:
         try:
             answer = await self._answering[kind](session.callers.of(who), session.nodes[number], body)
         except OSError as error:
-            if isinstance(error, CopiesDiffer):
+            if isinstance(error, ReplicasDiffer):
                 self._log_conflict(error, kind, number, body)
-            self._send(unique, _known_to_kernel(error))
+            self._send(unique, _kernel_errno(error))
         except asyncio.CancelledError:
             self._send(unique, errno.EINTR)
         except Exception as error:
@@ -326,10 +326,10 @@ class Device:
                 del self._waiting[unique]
 
     def _send_fault(self, kind: int, unique: int, bug: Exception) -> None:
-        log.error("%s: %s", Request(kind).name, fault_in_words(bug), exc_info=bug)
+        log.error("%s: %s", Request(kind).name, describe_fault(bug), exc_info=bug)
         self._send(unique, errno.EIO)
 
-    def _log_conflict(self, error: CopiesDiffer, kind: int, number: int, body: Buffer) -> None:
+    def _log_conflict(self, error: ReplicasDiffer, kind: int, number: int, body: Buffer) -> None:
         """Log a conflict once per file, because the application only sees an I/O error."""
         subject = self._path(kind, number, body) or str(error.filename)
         if subject not in self._conflicts and len(self._conflicts) < CONFLICTS_MAX:
@@ -346,7 +346,7 @@ class Device:
             path = None if place is None else nodes.path(*place)
         return "" if path is None else printable("/" + os.fsdecode(path))
 
-    def _answer_at_once(self, kind: int, unique: int, number: int, body: Buffer) -> None:
+    def _handle_inline(self, kind: int, unique: int, number: int, body: Buffer) -> None:
         """Handle a request that needs no fop. FORGET, BATCH_FORGET and INTERRUPT get no reply."""
         if kind == Request.FORGET:
             self.session.nodes.forgotten(number, *abi.FORGET.unpack_from(body))
@@ -359,7 +359,7 @@ class Device:
                 task.cancel()
         elif kind == Request.INIT:
             _, minor, read_ahead, offered = abi.INIT.unpack_from(body)
-            self._send(unique, 0, abi.init_answer(minor, read_ahead, offered))
+            self._send(unique, 0, abi.init_reply(minor, read_ahead, offered))
             self.ready.resolve(None)
         else:
             self._send(unique, 0 if kind == Request.DESTROY else errno.ENOSYS)
@@ -376,7 +376,7 @@ class Device:
                 raise
 
 
-def _known_to_kernel(error: OSError) -> int:
+def _kernel_errno(error: OSError) -> int:
     """Return an errno that is safe to send to the kernel.
 
     The kernel takes ENOSYS to mean "never send this request again", and rejects a reply whose errno is out of range.

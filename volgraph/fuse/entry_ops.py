@@ -51,10 +51,10 @@ class Names:
             self.session.nodes.gone(node, name)
             return errno.ENOENT
         if iatt.is_dir:
-            await self._leave_old_place(iatt.gfid, node)
+            await self._drop_old_entries(iatt.gfid, node)
         return self.session.found(iatt, node, name)
 
-    async def _leave_old_place(self, gfid: Gfid, parent: Node) -> None:
+    async def _drop_old_entries(self, gfid: Gfid, parent: Node) -> None:
         """Drop the kernel's entries for a directory that another client has moved here from another parent.
 
         During a rename, the kernel cannot move a cached directory between parents and fails with ESTALE.
@@ -204,13 +204,13 @@ class Names:
             await self.session.top.unlink(caller.brief, Loc(moved.gfid, node.gfid, old))
         except OSError as error:
             if error.errno in (errno.ENOENT, errno.ESTALE) and not is_outcome_unknown(error):
-                await self._take_back_link(caller, Loc(moved.gfid, target.gfid, new))
+                await self._undo_link(caller, Loc(moved.gfid, target.gfid, new))
             raise
         nodes.moved(node, old, target, new)
         await self.session.sync_entries(target, node)
         return b""
 
-    async def _take_back_link(self, caller: Caller, new: Loc) -> None:
+    async def _undo_link(self, caller: Caller, new: Loc) -> None:
         """Undo the link after another client has moved the file first, so that only one of the renames succeeds.
 
         The link is kept if it is the file's last one.
@@ -265,7 +265,7 @@ class Directories:
             bare, iatt = self._bare(node, entry), entry.iatt
             if not shown.has_room(len(abi.NO_ENTRY) + len(bare)):
                 return shown.text
-            if iatt is None or self._may_be_of_another_copy(iatt):
+            if iatt is None or self._may_differ_from_stat(iatt):
                 shown.add(abi.NO_ENTRY + bare)
             else:
                 shown.add(self.session.found(iatt, node, entry.name) + bare)
@@ -275,7 +275,7 @@ class Directories:
             self._add_dots(shown, file, offset, listing.entries, abi.NO_ENTRY)
         return shown.text
 
-    def _may_be_of_another_copy(self, iatt: Iatt) -> bool:
+    def _may_differ_from_stat(self, iatt: Iatt) -> bool:
         """Return whether a listed entry's attributes may differ from what a stat of the object would return.
 
         A whole listing comes from one replica, which is not always the one that serves the object itself. The mtimes of
@@ -342,9 +342,9 @@ class Shown:
 # An unlinked file is reachable only through an fd, so the handlers use an object's fd while it is open.
 
 KERNELS_KEYS = ("security.", "system.")
-"""The xattr namespaces that the kernel interprets. Of these, only `KEPT_KEYS` are supported."""
+"""The xattr namespaces that the kernel interprets. Of these, only `SUPPORTED_KEYS` are supported."""
 CAPABILITY = "security.capability"
-KEPT_KEYS = frozenset((ACCESS, DEFAULT, CAPABILITY))
+SUPPORTED_KEYS = frozenset((ACCESS, DEFAULT, CAPABILITY))
 """POSIX ACLs and file capabilities."""
 RAW_ACCESS, RAW_CAPABILITY = ACCESS.encode(), CAPABILITY.encode()
 
@@ -514,13 +514,13 @@ def _time(given: int, now: int, seconds: int, ns: int) -> int | None:
 
 
 def _is_shown(name: str) -> bool:
-    return name in KEPT_KEYS or not name.startswith((HIDDEN_KEYS, *KERNELS_KEYS))
+    return name in SUPPORTED_KEYS or not name.startswith((HIDDEN_KEYS, *KERNELS_KEYS))
 
 
 def _settable(raw: bytes) -> str:
     """Decode the name of an xattr to modify. Raise EOPNOTSUPP if it is unsupported and EPERM if it is internal."""
     name = os.fsdecode(raw)
-    if name.startswith(KERNELS_KEYS) and name not in KEPT_KEYS:
+    if name.startswith(KERNELS_KEYS) and name not in SUPPORTED_KEYS:
         raise fail(errno.EOPNOTSUPP, name)
     if name.startswith((HIDDEN_KEYS, *BRICKS_KEYS)):
         raise fail(errno.EPERM, name)

@@ -38,7 +38,7 @@ class Locks:
         file, call, flock = self._asked(caller, body)
         found = (await self.session.top.lk(call, file.fd, LockCommand.GET, flock)).flock
         end = found.start + found.length - 1 if found.length else abi.OFFSET_MAX
-        return abi.LOCK_ANSWER.pack(found.start, end, found.type, max(found.pid, 0))
+        return abi.LOCK_REPLY.pack(found.start, end, found.type, max(found.pid, 0))
 
     async def setlk(self, caller: Caller, node: Node, body: bytes) -> bytes:
         file, call, flock = self._asked(caller, body)
@@ -67,7 +67,7 @@ class Locks:
         else:
             self._held.taken(call, call.lk_owner, file.fd, flock)
             if self.session.outdated is not None:  # the application is about to read what the previous holder wrote
-                await self.session.outdated.all_told()
+                await self.session.outdated.wait_until_sent()
 
     async def _withdraw(self, call: Call, file: OpenFile, flock: Flock) -> None:
         """Withdraw a blocked lock request by unlocking twice.
@@ -97,7 +97,7 @@ class Locks:
         """Forget the locks taken through a closed fd, which the bricks release."""
         self._held.released(fd)
 
-    async def give_back_flock(self, caller: Caller, file: OpenFile, owner: int) -> None:
+    async def release_flock(self, caller: Caller, file: OpenFile, owner: int) -> None:
         call = self._owned(caller, owner, b"flock")
         self._held.given_back(call.client, call.lk_owner, file.fd.gfid)
         with suppress(OSError):  # releasing the fd also releases the lock
@@ -114,7 +114,7 @@ class Locks:
 
 KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE = 1, 2, 16
 """Flags of fallocate(2)."""
-COPIED_AT_ONCE = 16 << 20
+COPY_RANGE_BYTES_MAX = 16 << 20
 """Maximum number of bytes that one request copies, so that other requests are not starved."""
 SOUGHT = {os.SEEK_DATA: SEEK_DATA, os.SEEK_HOLE: SEEK_HOLE}
 
@@ -131,7 +131,7 @@ class Files:
         try:
             await self.session.top.open(caller.brief, node.loc, flags, fd)
         except OSError as error:
-            shared = _that_can(node, flags)
+            shared = _file_with_access(node, flags)
             if error.errno != errno.ESTALE or shared is None:
                 raise
             fd = shared.fd  # the file is unlinked and is being reopened through /proc/self/fd
@@ -192,7 +192,7 @@ class Files:
         file = self.session.nodes.file(number)
         try:
             if how & abi.RELEASE_FLOCK:
-                await self.locks.give_back_flock(caller, file, owner)
+                await self.locks.release_flock(caller, file, owner)
         finally:
             for fd in self.memory.closed(file):
                 self.locks.released(fd)
@@ -250,13 +250,13 @@ class Files:
         source, start, _, target, end, length, _ = abi.COPY_FILE_RANGE.unpack_from(body)
         files = self.session.nodes.file(source), self.session.nodes.file(target)
         files[1].node.written = True
-        length = min(length, COPIED_AT_ONCE)
+        length = min(length, COPY_RANGE_BYTES_MAX)
         reply = await self.session.top.copy_file_range(caller.brief, files[0].fd, start, files[1].fd, end, length)
         await self.session.sync_inode(files[1].node)
         return abi.WRITTEN.pack(reply.count, 0)
 
 
-def _that_can(node: Node, flags: int) -> OpenFile | None:
+def _file_with_access(node: Node, flags: int) -> OpenFile | None:
     """Return an open file whose access mode covers that of `flags`, or None."""
     wanted = flags & os.O_ACCMODE
     return next((file for file in node.opened if file.fd.flags & os.O_ACCMODE in (wanted, os.O_RDWR)), None)

@@ -26,15 +26,15 @@ import anyio.to_thread
 
 from volgraph.graph import NULL_GFID, Gfid, Graph, ObjectsChanged
 from volgraph.graph._attrs import frozen
-from volgraph.graph.helpers import hear_changes, hear_no_more
-from volgraph.graph.net.sockopts import about_to_close, keep_from_children
+from volgraph.graph.helpers import subscribe_changes, unsubscribe_changes
+from volgraph.graph.net.sockopts import drop_on_fork, unregister_socket
 
 from ..text import SpecWords
 from . import CACHE_SECONDS, abi
 from .channel import Device
 from .mountpoint import TYPE, MountPoint, mount, mounted_at, unmount, usable
 from .session import Place, Session
-from .status import sign_of_life
+from .status import liveness_socket
 
 # --- kernel cache invalidation ----------------------------------------------------------------------------------------
 
@@ -58,7 +58,7 @@ TOLD_SECONDS = 5.0
 """How long a lock grant waits for pending invalidations, which a process that hangs in a directory can block."""
 
 
-class Outdated:
+class Invalidator:
     """Sends invalidations to the kernel from a separate thread.
 
     An invalidation can block on a process that holds the directory's lock, while that process waits for a reply from
@@ -76,16 +76,16 @@ class Outdated:
         self._thread = threading.Thread(target=self._work, name="volgraph mount", daemon=True)
         self._thread.start()
         self._session.outdated = self
-        hear_changes(self._session.top, self._heard, self._session.callers.client)
+        subscribe_changes(self._session.top, self._heard, self._session.callers.client)
 
     async def stop(self) -> None:
         """Stop the thread. Call this while the event loop still serves requests, or the thread may block forever."""
-        hear_no_more(self._session.top, self._heard)
+        unsubscribe_changes(self._session.top, self._heard)
         self._session.outdated = None
         self._queue.put(None)
         await anyio.to_thread.run_sync(self._thread.join)
 
-    async def all_told(self, seconds: float = TOLD_SECONDS) -> None:
+    async def wait_until_sent(self, seconds: float = TOLD_SECONDS) -> None:
         """Wait at most `seconds` until the kernel has received the invalidations queued so far."""
         if self._done < self._given:
             reached = asyncio.Event()
@@ -95,8 +95,8 @@ class Outdated:
 
     async def drop_name(self, place: Place) -> None:
         """Make the kernel drop an entry that no longer exists, with everything cached below it."""
-        self._give(partial(self._send, abi.outdated_name(*place, flags=0)))
-        await self.all_told(DROP_SECONDS)
+        self._give(partial(self._send, abi.invalidate_entry(*place, flags=0)))
+        await self.wait_until_sent(DROP_SECONDS)
 
     def _heard(self, event: ObjectsChanged) -> None:
         if not self._device.ready.settled:
@@ -105,9 +105,9 @@ class Outdated:
         for each in event.objects or (ANYTHING,):
             if (node := self._session.nodes.known(each[0])) is not None:
                 node.ask_again()
-            self._tell_soon(each)
+            self._schedule_invalidation(each)
 
-    def _tell_soon(self, changed: tuple[Gfid, bytes], is_last_try: bool = False) -> None:
+    def _schedule_invalidation(self, changed: tuple[Gfid, bytes], is_last_try: bool = False) -> None:
         if changed not in self._queued:
             self._queued.add(changed)
             self._give(partial(self._tell, changed, is_last_try))
@@ -127,7 +127,9 @@ class Outdated:
         self._queued.discard(changed)  # before sending, so that any later change is queued again
         known = [self._send(message) for message in self._messages(*changed)]
         if changed != ANYTHING and known[:1] == [False] and not is_last_try:
-            self._loop.call_soon_threadsafe(self._loop.call_later, AGAIN_SECONDS, self._tell_soon, changed, True)
+            self._loop.call_soon_threadsafe(
+                self._loop.call_later, AGAIN_SECONDS, self._schedule_invalidation, changed, True
+            )
 
     def _send(self, message: bytes) -> bool:
         """Send a notification. Return False if the kernel does not currently know the object or entry."""
@@ -146,19 +148,19 @@ class Outdated:
             for number in nodes.numbers:
                 yield abi.outdated(number)
             for number, each in nodes.names:
-                yield abi.outdated_name(number, each)
+                yield abi.invalidate_entry(number, each)
             time.sleep(PAUSE_SECONDS)
         elif (node := nodes.known(gfid)) is not None:
             yield abi.outdated(node.number)
             if name:
-                yield abi.outdated_name(node.number, name)
+                yield abi.invalidate_entry(node.number, name)
                 return
             for place in node.places:  # GlusterFS reports a rename only as a change to the object
-                yield abi.outdated_name(*place)
+                yield abi.invalidate_entry(*place)
             if node.is_directory:
                 for number, each in nodes.names:
                     if number == node.number:
-                        yield abi.outdated_name(number, each)
+                        yield abi.invalidate_entry(number, each)
                 time.sleep(PAUSE_SECONDS)
 
 
@@ -205,29 +207,29 @@ async def mounted(
     all_flags = frozenset((*flags, "ro") if read_only else flags)
     session = Session(graph, min(cache, FOR_EVER), SpecWords(source, options), all_flags)
     file = mount(place, source, all_flags, allow_other=allow_other)
-    keep_from_children(file)  # if a child inherited it, the kernel would wait for replies after this process exits
-    _start_programs_by_fork()
+    drop_on_fork(file)  # if a child inherited it, the kernel would wait for replies after this process exits
+    _disable_vfork()
     try:
         point = mounted_at(place) or MountPoint("", place, TYPE, source)
         device = Device(session, file)
         device.start()
-        with sign_of_life(point) as sign:
-            outdated = Outdated(device)
+        with liveness_socket(point) as sign:
+            outdated = Invalidator(device)
             try:
                 await device.ready
                 yield Mount(point, device.ended, sign)
             finally:
                 with anyio.CancelScope(shield=True):
-                    await _taken_away(device, point)
+                    await _ensure_unmounted(device, point)
                     await outdated.stop()
                     await device.stop()
     finally:
-        about_to_close(file)
+        unregister_socket(file)
         os.close(file)
         session.end()
 
 
-def _start_programs_by_fork() -> None:
+def _disable_vfork() -> None:
     """Make `subprocess` use fork.
 
     A child that starts in the mounted directory needs a reply from this process. With vfork or posix_spawn, this
@@ -237,7 +239,7 @@ def _start_programs_by_fork() -> None:
     subprocess._USE_POSIX_SPAWN = False  # type: ignore[misc]
 
 
-async def _taken_away(device: Device, point: MountPoint) -> None:
+async def _ensure_unmounted(device: Device, point: MountPoint) -> None:
     """Unmount, unless that has already been done externally.
 
     The call runs in a thread, because the kernel may still send requests that the event loop must answer.
@@ -276,14 +278,14 @@ def in_background(work: Callable[[Callable[[], None]], int]) -> int:
     os.setsid()
 
     def ready() -> None:
-        _leave_terminal()
+        _detach_streams()
         os.write(sending, b"ready")
         os.close(sending)
 
     return work(ready)
 
 
-def _leave_terminal() -> None:
+def _detach_streams() -> None:
     """Detach the standard streams, or a process that reads the command's output would block until the mount ends."""
     sys.stdout.flush()
     sys.stderr.flush()

@@ -201,7 +201,7 @@ class Nodes:
         self._by_gfid = {ROOT_GFID: self.root}
         self._seen: dict[Place, Node] = {}
         self._files: dict[int, OpenFile] = {}
-        self._files_ever = 0
+        self._file_counter = 0
 
     def __len__(self) -> int:
         return len(self._by_number)
@@ -329,8 +329,8 @@ class Nodes:
             raise fail(errno.EBADF, f"file {number}") from None
 
     def opened(self, node: Node, fd: Fd) -> OpenFile:
-        self._files_ever += 1
-        file = self._files[self._files_ever] = OpenFile(self._files_ever, node, fd)
+        self._file_counter += 1
+        file = self._files[self._file_counter] = OpenFile(self._file_counter, node, fd)
         node.opened += (file,)
         return file
 
@@ -362,10 +362,10 @@ def _fds_of(node: Node) -> set[Fd]:
 NOT_CACHED = abi.Answers(0)
 
 
-class Telling(Protocol):
-    """The part of `Outdated` that the handlers use."""
+class InvalidatorProtocol(Protocol):
+    """The part of `Invalidator` that the handlers use."""
 
-    async def all_told(self) -> None: ...
+    async def wait_until_sent(self) -> None: ...
     async def drop_name(self, place: Place) -> None: ...
 
 
@@ -386,7 +386,7 @@ class Session:
     now: Callable[[], float] = field(init=False)
     nodes: Nodes = field(init=False)
     callers: Callers = field(init=False)
-    outdated: Telling | None = field(init=False, default=None)
+    outdated: InvalidatorProtocol | None = field(init=False, default=None)
     describing: set[int] = field(init=False, factory=set)
     """The IDs of the in-flight requests whose replies contain attributes."""
     overtaken: set[int] = field(init=False, factory=set)

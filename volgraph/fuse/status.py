@@ -30,23 +30,23 @@ from .mountpoint import MountPoint, mounted_at, real_path
 # --- liveness sockets -------------------------------------------------------------------------------------------------
 
 
-def sign_of_life(point: MountPoint) -> socket.socket:
+def liveness_socket(point: MountPoint) -> socket.socket:
     """Return a bound abstract socket that other processes can look for.
 
     It exists while this process serves the mount and finishes its pending work afterwards.
     """
     sign = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
-    sign.bind(f"\0{_begin_of_signs(point)}{os.getpid()}-{secrets.token_hex(8)}")
+    sign.bind(f"\0{_liveness_prefix(point)}{os.getpid()}-{secrets.token_hex(8)}")
     return sign
 
 
-def signs_of_life(point: MountPoint) -> set[bytes]:
+def liveness_sockets(point: MountPoint) -> set[bytes]:
     """Return the names of a mount's liveness sockets.
 
     Linux reuses a mount's device number immediately, while the old server may still be finishing, so each server has a
     unique name.
     """
-    begin = b"@" + _begin_of_signs(point).encode()
+    begin = b"@" + _liveness_prefix(point).encode()
     with open("/proc/net/unix", "rb") as table:
         return {name for line in table if (name := line.split()[-1]).startswith(begin)}
 
@@ -57,8 +57,8 @@ def servers(point: MountPoint, among: set[bytes] | None = None) -> list[int]:
     `among` limits the result to sockets seen before the unmount, because another mount may have reused the device
     number.
     """
-    begin = b"@" + _begin_of_signs(point).encode()
-    signs = signs_of_life(point) if among is None else signs_of_life(point) & among
+    begin = b"@" + _liveness_prefix(point).encode()
+    signs = liveness_sockets(point) if among is None else liveness_sockets(point) & among
     return sorted({int(name.removeprefix(begin).split(b"-")[0]) for name in signs})
 
 
@@ -67,7 +67,7 @@ def is_dead(point: MountPoint) -> bool:
 
     The directory is accessed only if there is no liveness socket, in which case the call returns immediately.
     """
-    if signs_of_life(point):
+    if liveness_sockets(point):
         return False
     try:
         os.lstat(point.directory)
@@ -76,7 +76,7 @@ def is_dead(point: MountPoint) -> bool:
     return False
 
 
-def _begin_of_signs(point: MountPoint) -> str:
+def _liveness_prefix(point: MountPoint) -> str:
     return f"volgraph-mount-{point.device}-"
 
 

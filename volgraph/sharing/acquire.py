@@ -26,38 +26,38 @@ from volgraph.translators.storage.posix.disk.lockfile import FOLDER, Taken
 from volgraph.volspec import Spec
 
 from ..text import spec_words
-from ..vfs.bricks import bricks_of, is_stopped, overlaps, why_silent
+from ..vfs.bricks import bricks_of, is_stopped, overlaps, why_unresponsive
 from .fingerprint import settings_of, warn_of_uncompared
-from .rpc import waits_for_server
+from .rpc import on_network_filesystem
 
 log = logging.getLogger("volgraph")
 
 FIRST_PAUSE_SECONDS = 0.005
 PAUSE_SECONDS_MAX = 0.1
-TELL_SECONDS = 0.5
+REPORT_WAIT_SECONDS = 0.5
 _owning: WeakSet[Graph] = WeakSet()
 """The graphs in this process that own bricks."""
 BRIEF_SECONDS = 1.0
 """How long a command delays opening its control sockets. Most commands have exited by then."""
 
 
-async def entered_or_attached(stack: AsyncExitStack, graph: Graph, wait: float, brief: bool) -> Graph:
+async def enter_or_attach(stack: AsyncExitStack, graph: Graph, wait: float, brief: bool) -> Graph:
     """Enter a graph that has local bricks, or a graph attached to their owner. Return the one entered."""
-    prepare_door(graph)
+    prepare_sharing(graph)
     used = await taken(graph, wait)
     try:
         await stack.enter_async_context(used)
     except Taken as busy:  # a new brick, or one that may hang, is locked only when it is opened
-        used = await _attached_late(graph, busy, wait)
+        used = await _attach_with_retry(graph, busy, wait)
         await stack.enter_async_context(used)
     if used is graph:
         _owning.add(graph)
         stack.callback(_owning.discard, graph)
-        _open_door(graph, BRIEF_SECONDS if brief else 0)
+        _start_listener(graph, BRIEF_SECONDS if brief else 0)
     return used
 
 
-async def _attached_late(graph: Graph, busy: Taken, wait: float) -> Graph:
+async def _attach_with_retry(graph: Graph, busy: Taken, wait: float) -> Graph:
     """Return a graph attached to the owner. Retry for `wait` seconds, as the owner may not be listening yet."""
     clock = graph.seams.clock
     until = clock.monotonic() + wait
@@ -74,10 +74,10 @@ async def _attached_late(graph: Graph, busy: Taken, wait: float) -> Graph:
 async def owned(graph: Graph, wait: float) -> AsyncIterator[None]:
     """Enter a graph as the owner of its bricks, for a long-running process such as `volgraph keep`.
 
-    A command may hold the bricks briefly, so this waits, and logs the holder after `TELL_SECONDS`. Raise EBUSY if they
-    are still in use after `wait` seconds, or if the holder is suspended.
+    A command may hold the bricks briefly, so this waits, and logs the holder after `REPORT_WAIT_SECONDS`. Raise EBUSY
+    if they are still in use after `wait` seconds, or if the holder is suspended.
     """
-    prepare_door(graph)
+    prepare_sharing(graph)
     clock = graph.seams.clock
     began, told = clock.monotonic(), False
     until = began + wait
@@ -88,20 +88,20 @@ async def owned(graph: Graph, wait: float) -> AsyncIterator[None]:
         except Taken as busy:
             refuse_own(graph, busy)
             if clock.monotonic() >= until or is_stopped(_pid(busy)):
-                raise refused_for_good(busy) from None
-            if not told and clock.monotonic() >= began + TELL_SECONDS:
+                raise ownership_error(busy) from None
+            if not told and clock.monotonic() >= began + REPORT_WAIT_SECONDS:
                 told = True
                 log.warning("%s; this program waits %g s for its end", busy.filename, wait)
         await clock.sleep(PAUSE_SECONDS_MAX)
     async with graph:
-        _open_door(graph)
+        _start_listener(graph)
         yield
 
 
-def refused_for_good(busy: Taken) -> OSError:
+def ownership_error(busy: Taken) -> OSError:
     """Return the EBUSY error for a process that must own the bricks itself."""
     pid = _pid(busy)
-    return _refusal(busy, why_silent(pid) if is_stopped(pid) else "let that program end first")
+    return _refusal(busy, why_unresponsive(pid) if is_stopped(pid) else "let that program end first")
 
 
 def _pid(busy: Taken) -> int:
@@ -110,17 +110,17 @@ def _pid(busy: Taken) -> int:
     return int(pid) if here and pid.isascii() and pid.isdecimal() else 0
 
 
-def prepare_door(graph: Graph) -> None:
+def prepare_sharing(graph: Graph) -> None:
     """Prepare a graph for sharing. Call it before the start: it records the settings that clients compare with."""
     graph.has_door = True
     for node in graph.nodes:
         settings_of(node)
 
 
-def _open_door(graph: Graph, after: float = 0) -> None:
+def _start_listener(graph: Graph, after: float = 0) -> None:
     from .rpc import Door
 
-    graph.tasks.start_daemon(Door(graph).stand_open(after))
+    graph.tasks.start_daemon(Door(graph).keep_listening(after))
 
 
 async def taken(graph: Graph, wait: float) -> Graph:
@@ -153,25 +153,25 @@ async def attach(graph: Graph, busy: Taken, seconds: float) -> Graph | None:
         raise _refusal(busy, "it runs an earlier version of volgraph, which shares its disks by `volgraph serve` only")
     if busy.record.get("door") != "1":
         return None
-    from .client import Outliving
+    from .client import FailoverClient
     from .fingerprint import described, difference
-    from .rpc import NO_DOOR, ask
+    from .rpc import NOT_LISTENING, ask
 
     try:
         with anyio.fail_after(max(seconds, 1.0)):
             there = await ask(graph.seams, list(bricks_of(graph).values()), "volume")
     except TimeoutError:
-        raise _refusal(busy, f"it does not answer: {why_silent(_pid(busy))}") from None
+        raise _refusal(busy, f"it does not answer: {why_unresponsive(_pid(busy))}") from None
     except PermissionError:
         raise _refusal(busy, "another user runs it, who lets others in by `volgraph mount --allow-other`") from None
     except OSError as error:
-        if error.errno in (*NO_DOOR, errno.ENOTCONN):
+        if error.errno in (*NOT_LISTENING, errno.ENOTCONN):
             return None
         raise
     if what := difference(described(exported_volume(graph.top)), there):
         raise _refusal(busy, f"its spec is another one: {what}. Open it with the same spec, or let that program end")
     warn_of_uncompared(graph.nodes)
-    return Outliving.instead_of(graph, busy.record.get("pid", "0"))
+    return FailoverClient.instead_of(graph, busy.record.get("pid", "0"))
 
 
 def _refusal(busy: Taken, why: str) -> OSError:
@@ -234,7 +234,7 @@ class Successor:
         """Return the successor for a graph, or None if it has no spec from which another process could open it."""
         if graph.spec is None:
             return None
-        safe = [directory for directory in bricks_of(graph).values() if not waits_for_server(directory)]
+        safe = [directory for directory in bricks_of(graph).values() if not on_network_filesystem(directory)]
         return cls(graph.spec, exported_volume(graph.top).name, safe)
 
     def start(self) -> bool:
@@ -256,10 +256,10 @@ class Successor:
             os.close(lock)
         return False
 
-    def finds_a_disk(self) -> bool:
+    def has_available_brick(self) -> bool:
         return any(os.path.isdir(os.path.join(directory, FOLDER)) for directory in self.directories)
 
-    def take_place(self) -> bool:
+    def reserve_role(self) -> bool:
         """Reserve the successor's role for this process until it exits. Return False if that is not possible."""
         lock = self._open_lock()[1]
         if lock < 0:
@@ -316,7 +316,7 @@ async def turn(graph: Graph, wait: float, waits_for: Callable[[Taken], object]) 
     `waits_for` is called for each other owner that has the same volume. Raise EBUSY, with the reason, if the owner will
     never accept this process or has not responded within `wait` seconds.
     """
-    prepare_door(graph)
+    prepare_sharing(graph)
     clock = graph.seams.clock
     until, asked_at = clock.monotonic() + wait, -ASK_SECONDS
     successor, told, has_place = Successor.of(graph), "", False
@@ -331,15 +331,15 @@ async def turn(graph: Graph, wait: float, waits_for: Callable[[Taken], object]) 
                 waits_for(busy)
                 told = pid
             elif not told and now >= until:
-                raise refused_for_good(busy) from None
-            has_place = has_place or (successor is not None and successor.take_place())
+                raise ownership_error(busy) from None
+            has_place = has_place or (successor is not None and successor.reserve_role())
             if told and now - asked_at >= ASK_SECONDS:
                 asked_at = now
-                await _ask_to_make_way(graph)
+                await _ask_successor_to_exit(graph)
         await clock.sleep(PAUSE_SECONDS_MAX)
 
 
-async def _ask_to_make_way(graph: Graph) -> None:
+async def _ask_successor_to_exit(graph: Graph) -> None:
     from .rpc import ask
 
     with suppress(OSError):  # the owner has just exited, or is an older version

@@ -1,7 +1,7 @@
 """The client nodes that replace a graph whose bricks another process on this machine owns.
 
-`Attached` is the connection to the owner. `Outliving`, its parent, fails over between owners: calls wait for the next
-owner and are retried where that is safe.
+`OwnerClient` is the connection to the owner. `FailoverClient`, its parent, fails over between owners: calls wait for
+the next owner and are retried where that is safe.
 
 An interrupted call may already have been executed, so it is retried only if it is idempotent. A retried namespace
 operation recognises its own first attempt, for example because the existing entry has the gfid that the call asked for.
@@ -38,7 +38,7 @@ from volgraph.graph import (
     Translator,
     fail,
 )
-from volgraph.graph.errors import CopiesDiffer
+from volgraph.graph.errors import ReplicasDiffer
 from volgraph.graph.graph import exported_volume
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.translators.protocol.client.client import Client
@@ -46,11 +46,11 @@ from volgraph.translators.protocol.client.connection import Calls
 from volgraph.translators.protocol.wire.xdr import Reader
 
 from ..text import spec_words
-from ..vfs.bricks import bricks_of, why_silent
+from ..vfs.bricks import bricks_of, why_unresponsive
 from .acquire import Successor
 from .fingerprint import Description, described, difference
-from .remote_admin import ATTACHED, OwnersVolume
-from .rpc import STALE, Progress, ask, connect_to_door, waits_for_server
+from .remote_admin import ATTACHED, OwnerProxy
+from .rpc import STALE, Progress, ask, connect_to_owner, on_network_filesystem
 
 log = logging.getLogger("volgraph")
 
@@ -62,7 +62,7 @@ ANSWER_SECONDS_MAX = 1800.0
 
 
 @attrs.define(eq=False, repr=False)
-class Attached(Client):
+class OwnerClient(Client):
     """A `protocol/client` connected to the owner's control socket.
 
     There is no ping timeout. The owner is alive as long as the connection is, and no other process can acquire its
@@ -80,7 +80,7 @@ class Attached(Client):
     """The stale replicas, as the last owner reported them. The next owner gets them before any fop."""
 
     @classmethod
-    def of(cls, graph: Graph, pid: str) -> Attached:
+    def of(cls, graph: Graph, pid: str) -> OwnerClient:
         """Create a client for the volume owned by process `pid`, to be used instead of `graph`."""
         top = exported_volume(graph.top)
         node = cls(
@@ -123,18 +123,20 @@ class Attached(Client):
     def way_back(self) -> str:
         pid = self.remote_host.removeprefix("pid-")
         if self.has_owner:  # the owner responds, but its volume is down
-            from volgraph.translators.storage.posix.disk.diagnose import way_back_of
+            from volgraph.translators.storage.posix.disk.diagnose import remedy_for_missing
 
-            away = [each for each in self.bricks.values() if not waits_for_server(each) and not os.path.isdir(each)]
+            away = [
+                each for each in self.bricks.values() if not on_network_filesystem(each) and not os.path.isdir(each)
+            ]
             assert isinstance(self.graph, Graph)
             status = spec_words(self.graph).command("status")
             back = f"pid {pid} opens its disks again: try again in a few seconds, or see what this says: {status}"
-            return "; ".join(dict.fromkeys(way_back_of(Disk(), each) for each in away)) or back
-        return f"pid {pid} has the disks: {why_silent(int(pid) if pid.isdecimal() else 0)}"
+            return "; ".join(dict.fromkeys(remedy_for_missing(Disk(), each) for each in away)) or back
+        return f"pid {pid} has the disks: {why_unresponsive(int(pid) if pid.isdecimal() else 0)}"
 
     def notify(self, event: Event) -> None:
         if isinstance(event, ParentUp) and not self._attempts:
-            self.tasks.start_daemon(self._say_why_silent())
+            self.tasks.start_daemon(self._log_unresponsive())
         super().notify(event)
 
     def called_back(self, procedure: int, reader: Reader) -> None:
@@ -144,7 +146,7 @@ class Attached(Client):
         with suppress(ValueError, RecursionError):
             self._stale = json.loads(bytes(reader.rest()))
 
-    async def _say_why_silent(self) -> None:
+    async def _log_unresponsive(self) -> None:
         """Log why the owner does not respond, once per owner and reason.
 
         A user who suspended the owner, with Ctrl-Z for example, may not know that other processes are waiting for it.
@@ -154,7 +156,7 @@ class Attached(Client):
             await self.seams.clock.sleep(SILENT_SECONDS)
             if self._ready is None or self._ready.silent_seconds < SILENT_SECONDS:
                 continue
-            pid, why = self.pid, why_silent(self.pid)
+            pid, why = self.pid, why_unresponsive(self.pid)
             if (pid, why) not in told:
                 told.add((pid, why))
                 log.warning("%s waits for pid %d, which has the disks: %s", self.remote_subvolume, pid, why)
@@ -169,7 +171,7 @@ class Attached(Client):
             await self.ask("inherit_stale", self._stale)
         calls = self._new_calls()
         try:
-            await connect_to_door(self.seams, list(self.bricks.values()), calls)
+            await connect_to_owner(self.seams, list(self.bricks.values()), calls)
         except BaseException:
             calls.end("not attached")
             raise
@@ -198,8 +200,8 @@ NEW_NAMES = frozenset(("mknod", "mkdir", "symlink", "link", "create"))
 
 
 @attrs.define(eq=False, repr=False)
-class Outliving(Translator):
-    """The parent of `Attached`. It stays up while ownership passes from one process to the next."""
+class FailoverClient(Translator):
+    """The parent of `OwnerClient`. It stays up while ownership passes from one process to the next."""
 
     children_allowed: ClassVar[tuple[int, int | None]] = (1, 1)
 
@@ -212,7 +214,7 @@ class Outliving(Translator):
     @classmethod
     def instead_of(cls, graph: Graph, pid: str) -> Graph:
         """Return a graph that uses the volume of process `pid` instead of `graph`, which has not been started."""
-        client = Attached.of(graph, pid)
+        client = OwnerClient.of(graph, pid)
         node = cls(client.remote_subvolume, [client])
         node.type_name, node._successor = ATTACHED, Successor.of(graph)
         attached = Graph(node, graph.seams)
@@ -220,9 +222,9 @@ class Outliving(Translator):
         return attached
 
     @property
-    def client(self) -> Attached:
+    def client(self) -> OwnerClient:
         client = self.child
-        assert isinstance(client, Attached)
+        assert isinstance(client, OwnerClient)
         return client
 
     # --- failover ----------------------------------------------------------------------------------------------------
@@ -251,7 +253,7 @@ class Outliving(Translator):
 
     async def _warn_of_missing_replicas(self) -> None:
         """The next owner may have other replicas than the last one, and the log of `volgraph keep` is discarded."""
-        if missing := await OwnersVolume(self.client).missing():
+        if missing := await OwnerProxy(self.client).missing():
             log.warning("%s", "; ".join(missing))
 
     @property
@@ -264,7 +266,7 @@ class Outliving(Translator):
         Starting is retried, because the previous successor may still hold the lock while it exits.
         """
         clock = self.seams.clock
-        had_no_disk = self._successor is not None and not self._successor.finds_a_disk()
+        had_no_disk = self._successor is not None and not self._successor.has_available_brick()
         await clock.within(LOOK_SECONDS, back)  # the owner may only have closed one of its sockets
         last = clock.monotonic() + OWNER_SECONDS_MAX
         until, starts = clock.monotonic() + OWNER_SECONDS, 0
@@ -283,7 +285,7 @@ class Outliving(Translator):
         reason = f"the program that had the disks has ended, and no other one lets this one in ({why})"
         self.rise(ChildDown(self, f"{reason}: open the volume again"))
         back.resolve(None)
-        if self._successor is not None and (had_no_disk or not self._successor.finds_a_disk()):
+        if self._successor is not None and (had_no_disk or not self._successor.has_available_brick()):
             await self._wait_for_disks()
 
     async def _wait_for_disks(self) -> None:
@@ -293,7 +295,7 @@ class Outliving(Translator):
             await self.seams.clock.sleep(DISK_SECONDS)
             if self.state is State.UP:
                 return
-            if not self.client.has_owner and self._successor.finds_a_disk() and not self._successor.start():
+            if not self.client.has_owner and self._successor.has_available_brick() and not self._successor.start():
                 starts += 1
 
     # --- calls -------------------------------------------------------------------------------------------------------
@@ -312,14 +314,14 @@ class Outliving(Translator):
             except OSError as error:
                 # An owner that is shutting down also replies ENOTCONN, and closes the connection soon after.
                 if error.errno != errno.ENOTCONN or not await self.seams.clock.within(LOOK_SECONDS, connection.ended):
-                    if cut_off and (done := await self._done_before(fop.__name__, error, args)) is not None:
+                    if cut_off and (done := await self._first_attempt_reply(fop.__name__, error, args)) is not None:
                         return done  # type: ignore[return-value]
                     if error.errno == errno.EIO:  # the wire carries only the errno, not the reason
-                        raise CopiesDiffer(self.name, "if the copies differ") from None
+                        raise ReplicasDiffer(self.name, "if the copies differ") from None
                     if error.errno == errno.ENOTCONN and (why := await self._why_unreachable()):
                         raise OSError(errno.ENOTCONN, why) from None
                     raise
-            if not _may_be_repeated(fop.__name__, args):
+            if not _is_retryable(fop.__name__, args):
                 raise OSError(errno.EIO, "the program that had the disks has ended: this may have been written, or not")
             cut_off = True
 
@@ -330,7 +332,7 @@ class Outliving(Translator):
                 return f"{os.strerror(errno.ENOTCONN)} ({reasons})"
         return ""
 
-    async def _done_before(self, fop: str, error: OSError, args: tuple[Any, ...]) -> object | None:
+    async def _first_attempt_reply(self, fop: str, error: OSError, args: tuple[Any, ...]) -> object | None:
         """Return the reply for a retried fop if `error` shows that the first attempt succeeded, otherwise None."""
         call = args[0]
         if fop in ("unlink", "rmdir") and error.errno == errno.ENOENT:
@@ -355,7 +357,7 @@ class Outliving(Translator):
         return Made(found.iatt, None, found.postparent) if found.iatt.gfid == wanted else None
 
 
-def _may_be_repeated(fop: str, args: tuple[Any, ...]) -> bool:
+def _is_retryable(fop: str, args: tuple[Any, ...]) -> bool:
     """Return whether a fop is safe to retry."""
     if fop == "writev":
         return not args[1].flags & os.O_APPEND

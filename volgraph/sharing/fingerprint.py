@@ -24,7 +24,7 @@ from volgraph.graph.class_checks import is_plugin, plugin_classes, source_of
 from volgraph.graph.graph import own_nodes
 from volgraph.graph.render import options_set
 
-from .rpc import read, waits_for_server
+from .rpc import on_network_filesystem, read
 
 # --- plugin code ------------------------------------------------------------------------------------------------------
 # The source text is hashed, because bytecode differs between Python versions.
@@ -55,12 +55,12 @@ def _text_of(cls: type) -> str:
         each for each in ast.walk(module) if isinstance(each, ast.ClassDef) and each.name == cls.__name__
     ]
     for statement in used:  # the list grows during iteration
-        names = _taken_from_outside(statement)
+        names = _external_names(statement)
         used += [each for each in module.body if each not in used and names & _defined_by(each)]
     return "".join(line for each in used for line in lines[_first_line(each) - 1 : each.end_lineno])
 
 
-def _taken_from_outside(statement: ast.stmt) -> set[str]:
+def _external_names(statement: ast.stmt) -> set[str]:
     parts = list(ast.walk(statement))
     read = {part.id for part in parts if isinstance(part, ast.Name) and isinstance(part.ctx, ast.Load)}
     return read - _assigned_in(statement) - {part.arg for part in parts if isinstance(part, ast.arg)}
@@ -85,10 +85,10 @@ def _first_line(statement: ast.stmt) -> int:
 
 log = logging.getLogger("volgraph")
 
-FOLDER_KEY = "directory"
+DIRECTORY_OPTION = "directory"
 """This option is compared as a location on disk, however the path is spelled."""
-KEPT_AS = "_settings_at_start"
-TOOLS = frozenset(("_io", "_thread", "_queue", "socket"))
+SETTINGS_ATTRIBUTE = "_settings_at_start"
+RESOURCE_MODULES = frozenset(("_io", "_thread", "_queue", "socket"))
 """The modules of open files, locks and the like. Such objects are per-process resources, not settings."""
 
 
@@ -114,17 +114,17 @@ def settings_of(node: Translator) -> Mapping[str, Setting]:
     """
     if not plugin_classes(type(node)):
         return {}
-    if KEPT_AS not in vars(node):
+    if SETTINGS_ATTRIBUTE not in vars(node):
         given = {**_arguments(node), **{each.key: getattr(node, each.field) for each in plugin_options(type(node))}}
-        vars(node)[KEPT_AS] = {name: _setting(value) for name, value in given.items()}
-    kept: Mapping[str, Setting] = vars(node)[KEPT_AS]
+        vars(node)[SETTINGS_ATTRIBUTE] = {name: _setting(value) for name, value in given.items()}
+    kept: Mapping[str, Setting] = vars(node)[SETTINGS_ATTRIBUTE]
     return kept
 
 
 def plugin_options(cls: type[Translator]) -> list[Option]:
     """Return the options that a class does not inherit from one of volgraph's classes."""
     base = next(each for each in cls.__mro__ if issubclass(each, Translator) and not is_plugin(each.__module__))
-    inherited = {FOLDER_KEY, *(each.key for each in options_of(base))}
+    inherited = {DIRECTORY_OPTION, *(each.key for each in options_of(base))}
     return [each for each in options_of(cls) if each.key not in inherited]
 
 
@@ -210,7 +210,7 @@ def _parts(value: Any, closed: list[object]) -> list[object]:
     except RecursionError:
         raise
     except Exception:  # a class may raise anything to refuse pickling
-        if type(value).__module__ not in TOOLS:
+        if type(value).__module__ not in RESOURCE_MODULES:
             closed.append(value)
         return []
 
@@ -222,7 +222,7 @@ Description: TypeAlias = Sequence[Mapping[str, Any]]
 
 NOT_COMPARED = frozenset(("self-heal-daemon",))
 """Options that control a process's background work and do not define the volume."""
-OF_THE_CLUSTER = frozenset(("bricks",))
+CLUSTER_OPTIONS = frozenset(("bricks",))
 """Options that track a GlusterFS cluster as it changes, like the nodes below it."""
 
 
@@ -232,9 +232,9 @@ def described(top: Translator) -> Description:
 
 def _node(node: Translator) -> Mapping[str, Any]:
     left_out = NOT_COMPARED | {each.key for each in plugin_options(type(node))}
-    left_out |= OF_THE_CLUSTER if node.has_other_users else frozenset()
+    left_out |= CLUSTER_OPTIONS if node.has_other_users else frozenset()
     options = {key: value for key, value in options_set(node).items() if key not in left_out}
-    directory = options.pop(FOLDER_KEY, None)
+    directory = options.pop(DIRECTORY_OPTION, None)
     return {
         "name": node.name,
         "type": f"{type(node).__module__}.{type(node).__qualname__}",
@@ -252,7 +252,7 @@ def _folder(directory: str) -> Sequence[Any]:
     A lost or replaced disk keeps its path, and a disk that is mounted twice keeps its inode. A disk that may hang is
     not accessed.
     """
-    if waits_for_server(directory):
+    if on_network_filesystem(directory):
         return [os.path.abspath(directory), 0, 0]
     path = os.path.realpath(directory)
     try:
@@ -299,12 +299,12 @@ def _difference(ours: Mapping[str, Any], theirs: Mapping[str, Any]) -> str:
     for name in sorted({*ours["settings"], *settings}):
         if ours["settings"].get(name) != settings.get(name):
             return f"has another value of {name} there than here"
-    if not _same_folder(ours["folder"], theirs["folder"]):
+    if not _same_directory(ours["folder"], theirs["folder"]):
         return f"is the directory {theirs['folder'][0]} there, {ours['folder'][0]} here"
     return ""
 
 
-def _same_folder(ours: Sequence[Any] | None, theirs: Sequence[Any] | None) -> bool:
+def _same_directory(ours: Sequence[Any] | None, theirs: Sequence[Any] | None) -> bool:
     if ours is None or theirs is None:
         return ours is theirs
     return ours[0] == theirs[0] or (ours[1:] == theirs[1:] and ours[1:] != [0, 0])

@@ -17,21 +17,21 @@ if TYPE_CHECKING:
 
     from ..admin.membership import Remaining
     from ..errors import StrPath
-    from .client import Attached
+    from .client import OwnerClient
     from .rpc import Progress
 
 ATTACHED = "attached"
 """The type name of the node that stands for another process's whole graph."""
 
 
-def owner_of(graph: Graph) -> OwnersVolume | None:
+def owner_of(graph: Graph) -> OwnerProxy | None:
     """Return a proxy for the owner's volume, or None if the graph is not attached to another process."""
     if graph.top.type_name != ATTACHED:
         return None
-    from .client import Outliving
+    from .client import FailoverClient
 
-    assert isinstance(graph.top, Outliving)
-    return OwnersVolume(graph.top.client)
+    assert isinstance(graph.top, FailoverClient)
+    return OwnerProxy(graph.top.client)
 
 
 async def state_of(graph: Graph) -> NodeStatus:
@@ -43,14 +43,14 @@ async def state_of(graph: Graph) -> NodeStatus:
     return await asked(graph.top)
 
 
-class OwnersVolume:
+class OwnerProxy:
     """A proxy for the owner's volume.
 
     Its methods mirror those of `Volume` and the functions of `admin`, which delegate here when the volume is
     attached.
     """
 
-    def __init__(self, node: Attached) -> None:
+    def __init__(self, node: OwnerClient) -> None:
         self._node, self._ask = node, node.ask
 
     async def status(self) -> NodeStatus:

@@ -25,7 +25,7 @@ import attrs
 from volgraph.graph import Gfid, Graph, ProtocolError, Seams, State, fail
 from volgraph.graph._attrs import define
 from volgraph.graph.net.base import Connection, Listener, Peer, Receiver
-from volgraph.graph.runtime.syscalls import Disk, folder_of, own_folder
+from volgraph.graph.runtime.syscalls import Disk, folder_of, runtime_dir
 from volgraph.translators.cluster.afr.report import Conflict, HealItem, HealReport, NameChange, NamedPath, Version
 from volgraph.translators.cluster.unify.maintenance.migrate import Left, Moved
 from volgraph.translators.protocol.client.connection import Calls
@@ -36,7 +36,7 @@ from volgraph.translators.storage.posix.disk.lockfile import FOLDER, SOCKET_NAME
 from volgraph.translators.storage.posix.disk.paths import may_hang
 
 if TYPE_CHECKING:
-    from .server import DoorServer, DoorSession
+    from .server import ControlServer, ControlSession
 
 log = logging.getLogger("volgraph")
 
@@ -54,7 +54,7 @@ def socket_of(directory: str) -> Iterator[str]:
         os.close(folder)
 
 
-def waits_for_server(directory: str) -> bool:
+def on_network_filesystem(directory: str) -> bool:
     """Return whether a brick is on a file system that may hang, such as NFS.
 
     Serving the control socket must never access such a brick: the owner would hang, and its clients with it.
@@ -62,20 +62,20 @@ def waits_for_server(directory: str) -> bool:
     return may_hang(Disk(), directory)
 
 
-def path_elsewhere(directory: str, uid: int) -> str:
+def fallback_socket_path(directory: str, uid: int) -> str:
     """Return the socket path, in a per-user directory, for a brick that may hang or has no sockets (exFAT)."""
-    place = os.path.abspath(directory) if waits_for_server(directory) else os.path.realpath(directory)
+    place = os.path.abspath(directory) if on_network_filesystem(directory) else os.path.realpath(directory)
     return f"{folder_of(uid)}/{hashlib.sha256(os.fsencode(place)).hexdigest()[:32]}.sock"
 
 
 @define(eq=False)
-class Entrance:
+class ControlSocket:
     """The control socket of one brick."""
 
     path: str
     listener: Listener
     inode: int
-    guests: list[DoorSession]
+    guests: list[ControlSession]
     """The sessions that connected through this socket."""
 
     def close(self) -> None:
@@ -90,11 +90,11 @@ class Door:
 
     def __init__(self, graph: Graph) -> None:
         self._graph = graph
-        self._entrances: dict[Posix, Entrance] = {}
-        self._server: DoorServer | None = None
+        self._control_sockets: dict[Posix, ControlSocket] = {}
+        self._server: ControlServer | None = None
         self._process = os.getpid()
 
-    async def stand_open(self, after: float) -> None:
+    async def keep_listening(self, after: float) -> None:
         """Keep the control sockets open. Runs as a daemon task of the graph.
 
         Listening starts after `after` seconds, once the top node is known to be up or down. If it is down, clients are
@@ -108,7 +108,7 @@ class Door:
             with anyio.move_on_after(HEAL_SECONDS):
                 await self._finish_interrupted()
             while True:
-                self._close_useless()
+                self._close_ejected()
                 await self._open_missing()
                 await self._graph.next_change()
         finally:
@@ -131,27 +131,27 @@ class Door:
 
     async def _open_missing(self) -> None:
         for brick in self._graph.find(Posix):
-            if brick in self._entrances or brick.state is not State.UP:
+            if brick in self._control_sockets or brick.state is not State.UP:
                 continue
             try:
-                self._entrances[brick] = await self._entrance(brick)
+                self._control_sockets[brick] = await self._open_socket(brick)
             except OSError as error:
                 log.info("%s: other programs cannot come in through %s: %s", brick.name, brick.directory, error)
 
-    def _close_useless(self) -> None:
+    def _close_ejected(self) -> None:
         """Close the socket of each ejected brick, provided another socket remains.
 
         A socket prevents unmounting, as does every connection through it. The clients reconnect through another brick.
         """
-        left = [brick for brick in self._entrances if not brick.holds_disk]
-        if len(left) < len(self._entrances):
+        left = [brick for brick in self._control_sockets if not brick.holds_disk]
+        if len(left) < len(self._control_sockets):
             for brick in left:
-                entrance = self._entrances.pop(brick)
+                entrance = self._control_sockets.pop(brick)
                 entrance.close()
                 for guest in entrance.guests:
-                    guest.use_other_door()
+                    guest.use_other_socket()
 
-    async def _entrance(self, brick: Posix) -> Entrance:
+    async def _open_socket(self, brick: Posix) -> ControlSocket:
         if not brick.works_apart:
             try:
                 return await self._beside(brick.directory)
@@ -159,36 +159,36 @@ class Door:
                 log.info("%s: its disk takes no socket: %s", brick.name, error)
         return await self._elsewhere(brick.directory)
 
-    async def _elsewhere(self, directory: str) -> Entrance:
-        own_folder()
-        path = path_elsewhere(directory, os.geteuid())
+    async def _elsewhere(self, directory: str) -> ControlSocket:
+        runtime_dir()
+        path = fallback_socket_path(directory, os.geteuid())
         with suppress(FileNotFoundError):
             os.unlink(path)
-        guests: list[DoorSession] = []
+        guests: list[ControlSession] = []
         with anyio.CancelScope(shield=True):
-            listener = await self._graph.seams.network.listen(path, 0, partial(self._come_in, guests))
-        return Entrance(path, listener, _inode(path), guests)
+            listener = await self._graph.seams.network.listen(path, 0, partial(self._on_connect, guests))
+        return ControlSocket(path, listener, _inode(path), guests)
 
-    async def _beside(self, directory: str) -> Entrance:
+    async def _beside(self, directory: str) -> ControlSocket:
         """Listen inside the brick. We hold its lock, so a socket left by an earlier owner can be removed."""
         path = os.path.join(directory, FOLDER, os.fsdecode(SOCKET_NAME))
         with suppress(FileNotFoundError):
             os.unlink(path)
         folder = os.stat(os.path.dirname(path))
-        guests: list[DoorSession] = []
+        guests: list[ControlSession] = []
         with socket_of(directory) as short, anyio.CancelScope(shield=True):  # cancelling `listen` would leak a socket
-            listener = await self._graph.seams.network.listen(short, 0, partial(self._come_in, guests))
+            listener = await self._graph.seams.network.listen(short, 0, partial(self._on_connect, guests))
         if os.geteuid() == 0 and folder.st_uid:  # let the brick's user connect too
             with suppress(OSError):
                 os.chown(path, folder.st_uid, folder.st_gid)
-        return Entrance(path, listener, _inode(path), guests)
+        return ControlSocket(path, listener, _inode(path), guests)
 
-    def _come_in(self, guests: list[DoorSession], connection: Connection) -> Receiver:
+    def _on_connect(self, guests: list[ControlSession], connection: Connection) -> Receiver:
         if self._server is None:
-            from .server import DoorServer
+            from .server import ControlServer
 
-            self._server = DoorServer.above(self._graph)
-        guest = self._server.come_in(connection)
+            self._server = ControlServer.above(self._graph)
+        guest = self._server.accept_client(connection)
         guests[:] = [*(each for each in guests if not each.ended), guest]
         return guest
 
@@ -196,8 +196,8 @@ class Door:
         """Stop accepting clients, and finish the calls in flight."""
         if os.getpid() != self._process:  # a forked child must not close its parent's sockets
             return
-        while self._entrances:
-            self._entrances.popitem()[1].close()
+        while self._control_sockets:
+            self._control_sockets.popitem()[1].close()
         if self._server is not None:
             self._server.stop_serving()
 
@@ -226,22 +226,22 @@ CONNECT_SECONDS = 5.0
 
 Progress: TypeAlias = Callable[[Any], object]
 
-NO_DOOR = frozenset((errno.ENOENT, errno.ECONNREFUSED, errno.ECONNRESET, errno.ENOTDIR))
+NOT_LISTENING = frozenset((errno.ENOENT, errno.ECONNREFUSED, errno.ECONNRESET, errno.ENOTDIR))
 """Errors that mean the owner is not listening yet, or has exited."""
 
 
-async def connect_to_door(seams: Seams, directories: Sequence[str], calls: Calls) -> None:
+async def connect_to_owner(seams: Seams, directories: Sequence[str], calls: Calls) -> None:
     """Connect to the first control socket that accepts.
 
     Raise EACCES if the listener belongs to an untrusted user, and ECONNREFUSED if no socket accepts.
     """
     for directory in directories:
-        for door in _doors_of(directory):
+        for door in _socket_paths(directory):
             try:
                 with door as path:
                     calls.connection = await seams.network.connect(path, 0, calls)
             except OSError as error:
-                if error.errno not in NO_DOOR:
+                if error.errno not in NOT_LISTENING:
                     raise
                 continue
             _check_owner(directory, calls.connection.process)
@@ -249,15 +249,15 @@ async def connect_to_door(seams: Seams, directories: Sequence[str], calls: Calls
     raise fail(errno.ECONNREFUSED, "no program shares these disks")
 
 
-def _doors_of(directory: str) -> Iterator[AbstractContextManager[str]]:
+def _socket_paths(directory: str) -> Iterator[AbstractContextManager[str]]:
     """Yield a context manager for each path at which the brick's owner may be listening."""
     users = {os.geteuid()}
-    if not waits_for_server(directory):
+    if not on_network_filesystem(directory):
         yield socket_of(directory)
         if os.geteuid() == 0:  # only root can enter another user's directory
             users.add(_user_of(directory))
     for user in sorted(users):
-        yield nullcontext(path_elsewhere(directory, user))
+        yield nullcontext(fallback_socket_path(directory, user))
 
 
 def _user_of(directory: str) -> int:
@@ -269,7 +269,7 @@ def _user_of(directory: str) -> int:
 
 def _check_owner(directory: str, process: Peer | None) -> None:
     """Raise EACCES unless the peer runs as root, this user or the brick's user. Others could serve forged files."""
-    trusted = {0, os.geteuid()} | (set() if waits_for_server(directory) else {_user_of(directory)})
+    trusted = {0, os.geteuid()} | (set() if on_network_filesystem(directory) else {_user_of(directory)})
     if process is None or process.uid not in trusted:
         raise fail(errno.EACCES, f"brick {directory}: a process of another user answers for it")
 
@@ -286,12 +286,12 @@ async def ask(
     An `OSError` in the owner is raised again here. Raise ENOTCONN if the owner exits during the request, EPROTO if the
     reply is malformed, and ETIMEDOUT if connecting times out.
     """
-    asker = _Asker(progress)
+    asker = _CallbackReceiver(progress)
     calls = Calls(asker, seams.clock.monotonic, 0, 0)
     asker.calls = calls
     try:
         with anyio.fail_after(CONNECT_SECONDS):
-            await connect_to_door(seams, directories, calls)
+            await connect_to_owner(seams, directories, calls)
         request = json.dumps({"question": question, "arguments": arguments or {}}).encode()
         last = await calls.ask(PROGRAM, VERSION, ASK, request, lambda reader: bytes(reader.rest()))
         answer = json.loads(b"".join([*asker.parts, last]))
@@ -319,7 +319,7 @@ def read(value_of: Callable[[Any], T], told: Any) -> T:
         raise fail(errno.EPROTO, f"the answer of the program that has the disks: {error!r:.200}") from None
 
 
-class _Asker:
+class _CallbackReceiver:
     """Receives the callbacks of one request."""
 
     name = "the program that has the disks"

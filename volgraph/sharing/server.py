@@ -30,7 +30,7 @@ from volgraph.translators.storage.posix import Posix
 
 from ..admin import accept, balance, children_of_mirrors, drain, eject, forget, kept_out, look_over, undo_drain
 from ..admin.probe import advice, asked
-from ..opening import missing_copies
+from ..opening import missing_replicas
 from ..vfs.client import what_is_down
 from ..volume import Volume
 from .fingerprint import described
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from volgraph.translators.cluster.unify.maintenance.migrate import Moved
 
 # --- control request handlers -----------------------------------------------------------------------------------------
-# `OwnersVolume` sends these requests. Each handler returns a JSON value.
+# `OwnerProxy` sends these requests. Each handler returns a JSON value.
 
 PROGRESS_SECONDS = 0.5
 
@@ -85,7 +85,7 @@ async def _look_over(volume: Volume, arguments: Mapping[str, Any], progress: Pro
 
 
 async def _drain(volume: Volume, arguments: Mapping[str, Any], progress: Progress) -> Any:
-    return moved_as_json(await drain(volume.graph, arguments["name"], _at_intervals(volume, progress)))
+    return moved_as_json(await drain(volume.graph, arguments["name"], _rate_limited(volume, progress)))
 
 
 async def _undo_drain(volume: Volume, arguments: Mapping[str, Any], progress: Progress) -> Any:
@@ -94,11 +94,11 @@ async def _undo_drain(volume: Volume, arguments: Mapping[str, Any], progress: Pr
 
 async def _balance(volume: Volume, arguments: Mapping[str, Any], progress: Progress) -> Any:
     knows_copies = "fewer_copies" in arguments  # older clients omit it and cannot parse a count of copies
-    moved = await balance(volume.graph, _at_intervals(volume, progress), arguments.get("fewer_copies", False))
+    moved = await balance(volume.graph, _rate_limited(volume, progress), arguments.get("fewer_copies", False))
     return moved_as_json(moved, with_copies=knows_copies)
 
 
-def _at_intervals(volume: Volume, progress: Progress) -> Callable[[Moved], None]:
+def _rate_limited(volume: Volume, progress: Progress) -> Callable[[Moved], None]:
     """Return a callback that forwards progress at most every `PROGRESS_SECONDS`, not for every chunk copied."""
     next_at = 0.0
 
@@ -119,7 +119,7 @@ async def _copies(volume: Volume, arguments: Mapping[str, Any], progress: Progre
 
 
 async def _missing(volume: Volume, arguments: Mapping[str, Any], progress: Progress) -> Any:
-    return await missing_copies(volume.graph)
+    return await missing_replicas(volume.graph)
 
 
 async def _down(volume: Volume, arguments: Mapping[str, Any], progress: Progress) -> Any:
@@ -147,14 +147,14 @@ async def _inherit_stale(volume: Volume, arguments: Mapping[str, Any], progress:
         afr.inherit_stale_replicas(arguments.get(afr.name, {}))
 
 
-async def _make_way(volume: Volume, arguments: Mapping[str, Any], progress: Progress) -> Any:
+async def _release_bricks(volume: Volume, arguments: Mapping[str, Any], progress: Progress) -> Any:
     """Release the bricks to a long-running process, if this one was only started as a successor."""
     from ..daemon.daemon import make_way
 
     make_way(volume.graph)
 
 
-QUESTIONS: Mapping[str, Callable[[Volume, Mapping[str, Any], Progress], Awaitable[Any]]] = {
+CONTROL_HANDLERS: Mapping[str, Callable[[Volume, Mapping[str, Any], Progress], Awaitable[Any]]] = {
     "volume": _volume,
     "status": _status,
     "pending": _pending,
@@ -171,7 +171,7 @@ QUESTIONS: Mapping[str, Callable[[Volume, Mapping[str, Any], Progress], Awaitabl
     "down": _down,
     "advice": _advice,
     "inherit_stale": _inherit_stale,
-    "make_way": _make_way,
+    "make_way": _release_bricks,
 }
 
 
@@ -180,10 +180,10 @@ QUESTIONS: Mapping[str, Callable[[Volume, Mapping[str, Any], Progress], Awaitabl
 log = logging.getLogger("volgraph")
 
 
-class DoorSession(Session):
+class ControlSession(Session):
     """One connection to a control socket. It either attaches as a client or sends control requests."""
 
-    _server: DoorServer
+    _server: ControlServer
     _answering = False
     _scope: anyio.CancelScope | None = None
     """The scope of the running request. It must be created in a task: anyio cannot detect asyncio in a callback."""
@@ -215,15 +215,15 @@ class DoorSession(Session):
             super().answer_other(header, reader)
             return
         self._answering = True
-        self._server.tasks.start_daemon(self._answer_question(header.xid, bytes(reader.rest())))
+        self._server.tasks.start_daemon(self._handle_control_request(header.xid, bytes(reader.rest())))
 
-    async def _answer_question(self, xid: int, asked: bytes) -> None:
+    async def _handle_control_request(self, xid: int, asked: bytes) -> None:
         if self.ended:
             return
         with anyio.CancelScope() as self._scope, self._server.volume() as volume:
             try:
                 request = json.loads(asked)
-                work = QUESTIONS[request["question"]]
+                work = CONTROL_HANDLERS[request["question"]]
                 self._server.look_at_disks()
                 answer: Any = {"answer": await work(volume, request["arguments"], self._progress)}
             except OSError as error:
@@ -244,7 +244,7 @@ class DoorSession(Session):
     def _progress(self, step: Any) -> None:
         self._call_back(PROGRESS, json.dumps(step).encode())
 
-    def use_other_door(self) -> None:
+    def use_other_socket(self) -> None:
         """Disconnect, because the disk with this socket is being ejected.
 
         A client with a control request in flight gets its reply first, and then disconnects by itself.
@@ -268,16 +268,16 @@ def _subject(error: OSError) -> str | None:
 
 
 @attrs.define(eq=False, repr=False)
-class DoorServer(Server):
+class ControlServer(Server):
     """A server placed above the top of a graph that is already running."""
 
-    session_type: ClassVar[type[Session]] = DoorSession
+    session_type: ClassVar[type[Session]] = ControlSession
     listens: ClassVar[bool] = False
 
     mirrors: Sequence[Afr] = attrs.field(init=False, default=())
 
     @classmethod
-    def above(cls, graph: Graph) -> DoorServer:
+    def above(cls, graph: Graph) -> ControlServer:
         server = cls("door", [exported_volume(graph.top)])
         server.mirrors = list(graph.find(Afr))
         graph.put_above(server)
@@ -305,9 +305,9 @@ class DoorServer(Server):
             if isinstance(node, Posix):
                 node.look_at_place()
 
-    def come_in(self, connection: Connection) -> DoorSession:
+    def accept_client(self, connection: Connection) -> ControlSession:
         session = self._accept(connection)
-        assert isinstance(session, DoorSession)
+        assert isinstance(session, ControlSession)
         return session
 
     def notify(self, event: Event) -> None:

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, ParamSpec, Protocol, TypeAlias,
 
 from volgraph.graph._attrs import frozen
 
-from ..errors import OfOneProcess, StrPath
+from ..errors import StrPath, Unpicklable
 from ..vfs.file import IO_BYTES_MAX, File, octets
 from ..vfs.portal import Blocking, blocking
 
@@ -52,7 +52,7 @@ class Ended:
     closed = True
 
 
-class FileSync(OfOneProcess, Blocking, io.RawIOBase):
+class FileSync(Unpicklable, Blocking, io.RawIOBase):
     """A blocking, unbuffered binary file, as returned by `VolumeSync.open`. Close it, or use it in `with`.
 
     Each call reads from one replica or writes to all. For small reads and writes, and for lines, open the file with
@@ -143,12 +143,12 @@ class FileSync(OfOneProcess, Blocking, io.RawIOBase):
             self._left_behind.append((self.tell(), kept))
             self.seek(len(kept), os.SEEK_CUR)
             return len(kept)
-        return sum(self._wait(self._wrapped.write, piece) for piece in unchanging(data))
+        return sum(self._wait(self._wrapped.write, piece) for piece in immutable_chunks(data))
 
     def pwrite(self, data: ReadableBuffer, offset: int) -> int:
         """Write all of `data` at `offset`, or at the end in append mode. Return its length in bytes."""
         done = 0
-        for piece in unchanging(data):
+        for piece in immutable_chunks(data):
             done += self._wait(self._wrapped.pwrite, piece, offset + done)
         return done
 
@@ -252,7 +252,7 @@ def layers_above(files: Sequence[object]) -> list[io.IOBase]:
     return found
 
 
-def unchanging(data: ReadableBuffer) -> Iterator[bytes]:
+def immutable_chunks(data: ReadableBuffer) -> Iterator[bytes]:
     """Yield the data as immutable `bytes`, in chunks of one fop each. Raise TypeError for a non-buffer.
 
     A slow replica may receive the data after the call has returned and the caller has reused or freed its buffer.

@@ -19,7 +19,7 @@ from volgraph.graph import Graph, State
 from volgraph.graph.runtime.futures import running_loop
 from volgraph.graph.status import NodeStatus
 
-from ..errors import OfOneProcess, StrPath
+from ..errors import StrPath, Unpicklable
 from ..sharing import owner_of
 from ..vfs.file import File
 from ..vfs.portal import Blocking, OtherLoop, Steps, blocking, calling_back, entering, iterating
@@ -39,7 +39,7 @@ TextMode: TypeAlias = Literal[
 ]
 
 
-class VolumeSync(OfOneProcess, Blocking):
+class VolumeSync(Unpicklable, Blocking):
     """A `Volume` with blocking methods: `with volgraph.open_sync("mirror.vol") as vol`.
 
     Any thread may use it. Parameters, results and errors are those of `Volume`. Callbacks such as `progress` run on the

@@ -37,7 +37,7 @@ class VolumeAttributes:
 
     @retry_stale
     async def _find(self, path: StrPath, follow: bool) -> Iatt:
-        if self._caller.owes_a_yield():
+        if self._caller.yield_due():
             await self._caller.yield_now()
         return (self._paths.at_once(path, follow) or await self._paths.find(path, follow=follow)).found
 
@@ -47,7 +47,7 @@ class VolumeAttributes:
 
         Raise ENOENT, ENOTDIR or ELOOP if the path cannot be resolved.
         """
-        if self._caller.owes_a_yield():
+        if self._caller.yield_due():
             await self._caller.yield_now()
         place = self._paths.at_once(path, follow_symlinks) or await self._paths.find(path, follow=follow_symlinks)
         return stat_result(place.found)

@@ -68,7 +68,7 @@ def _identity(path: str) -> object:
 # --- diagnosing an unresponsive owner from its process state ----------------------------------------------------------
 
 
-def why_silent(pid: int) -> str:
+def why_unresponsive(pid: int) -> str:
     """Return the likely cause and its remedy. `pid` is 0 if the process is in another container."""
     if is_stopped(pid):
         return f"it was stopped, and `kill -CONT {pid}` lets it go on"

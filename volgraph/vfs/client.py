@@ -19,7 +19,7 @@ import anyio.lowlevel
 
 from volgraph.graph import Call, Fd, Graph, ReadyReply, ReplyFuture, State, Translator, Xdata, started
 from volgraph.graph._attrs import define, field
-from volgraph.graph.errors import CopiesDiffer, with_errno
+from volgraph.graph.errors import ReplicasDiffer, with_errno
 from volgraph.graph.runtime.futures import running_loop
 from volgraph.graph.runtime.seams import monotonic_here
 
@@ -40,11 +40,11 @@ SECONDS_BEFORE_YIELD = 500e-6
 
 def what_is_down(graph: Graph) -> str:
     """List the nodes that are down, with their reasons, or return ""."""
-    down = [node for node in graph.nodes if node.state is State.DOWN and _tells_why(node)]
+    down = [node for node in graph.nodes if node.state is State.DOWN and _has_own_reason(node)]
     return "; ".join(f"{node.name}: {node.down_reason or 'down'}" for node in down)
 
 
-def _tells_why(node: Translator) -> bool:
+def _has_own_reason(node: Translator) -> bool:
     """Return whether a down node's reason says more than that its children are down.
 
     If some child is up, the node explains why that is not enough, for example because that replica may be stale.
@@ -105,13 +105,13 @@ class Caller:
     def explained(self, error: OSError) -> OSError:
         """Add the cause and a hint to an error, and return it.
 
-        ENOTCONN gets the nodes that are down, `CopiesDiffer` the command that lists the conflict, and EROFS the process
-        that has the whole volume open.
+        ENOTCONN gets the nodes that are down, `ReplicasDiffer` the command that lists the conflict, and EROFS the
+        process that has the whole volume open.
         """
         with_errno(error)
         if error.errno == errno.ENOTCONN and self._ended:
             error.strerror = self._ended  # another thread may have closed the volume in mid-call
-        if isinstance(error, CopiesDiffer) and error.strerror == os.strerror(errno.EIO):
+        if isinstance(error, ReplicasDiffer) and error.strerror == os.strerror(errno.EIO):
             error.strerror = f"{error.strerror} ({error.why}: {self.spec.command('heal', '--info')})"
         if error.errno == errno.EROFS and error.strerror == os.strerror(errno.EROFS):
             owner = owner_of(self.graph)
@@ -141,11 +141,11 @@ class Caller:
 
     async def wind(self, fop: Callable[P, Awaitable[R]], *args: P.args, **kwargs: P.kwargs) -> R:
         """Call a fop of the top node and return its reply."""
-        if self.owes_a_yield():
+        if self.yield_due():
             await self.yield_now()
         return await fop(*args, **kwargs)
 
-    def owes_a_yield(self) -> bool:
+    def yield_due(self) -> bool:
         """Count one fop. Return True if the caller must first await `yield_now`, which may also reject the call."""
         self._fops += 1
         if self._fops >= FOPS_BEFORE_YIELD or get_ident() != self._thread:
@@ -159,10 +159,10 @@ class Caller:
             raise OSError(errno.EDEADLK, OTHER_LOOP)
         await self.checkpoint()
         if self.graph.top.state is State.DOWN:
-            await self.look_for_disks()
+            await self.check_for_disks()
         self._fops, self._yield_at = 0, self._now() + SECONDS_BEFORE_YIELD
 
-    async def look_for_disks(self) -> None:
+    async def check_for_disks(self) -> None:
         """Check for disks that have come back, and start using them."""
         from volgraph.translators.storage.posix import Posix
 
@@ -185,8 +185,8 @@ class Caller:
         release and leak it.
         """
         if self.forgotten:
-            self.release_forgotten()
-        if self.owes_a_yield():
+            self.release_leaked()
+        if self.yield_due():
             await self.yield_now()
         answer = fop(*args, **kwargs)
         if isinstance(answer, ReadyReply) or self.graph.top.gives_back_fds:
@@ -207,7 +207,7 @@ class Caller:
             self.forgotten.append((call, fd))
             warnings.warn(f"unclosed <open File {name!r}>", ResourceWarning, stacklevel=1)
 
-    def release_forgotten(self) -> None:
+    def release_leaked(self) -> None:
         """Release each leaked fd, after a flush that drops its locks."""
         while self.forgotten:
             self.graph.tasks.start(self._flush_and_release(*self.forgotten.popleft()))
@@ -249,7 +249,7 @@ AT_ONCE = 16
 """The number of items processed concurrently."""
 
 
-async def side_by_side(work: Callable[[T], Awaitable[object]], items: Sequence[T]) -> None:
+async def run_concurrently(work: Callable[[T], Awaitable[object]], items: Sequence[T]) -> None:
     """Run `work` on each item, starting them in order, `AT_ONCE` at a time.
 
     After an error no more items start, and those running finish. The first error is then raised directly, not in an

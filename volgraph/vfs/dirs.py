@@ -18,12 +18,12 @@ from .resolver import Paths
 T = TypeVar("T")
 
 SLASH = ord("/")
-LOOKUPS_AT_ONCE = 64
+CONCURRENT_LOOKUPS = 64
 """The number of concurrent lookups over a network. Local bricks gain nothing from concurrency."""
 
 
 @define(eq=False)
-class OnlyKind(Iatt):
+class TypeOnlyIatt(Iatt):
     """A placeholder for unavailable attributes. Only the gfid and type are set; even the link count is 0."""
 
     why: int = errno.EIO
@@ -44,7 +44,7 @@ class DirEntry(Generic[AnyStr]):
     @property
     def has_attributes(self) -> bool:
         """False if only the file type is known, because its disk is offline or damaged, or it is in conflict."""
-        return type(self.iatt) is not OnlyKind
+        return type(self.iatt) is not TypeOnlyIatt
 
     def is_dir(self, *, follow_symlinks: bool = False) -> bool:
         self._require_unfollowed(follow_symlinks)
@@ -63,7 +63,7 @@ class DirEntry(Generic[AnyStr]):
     def stat(self, *, follow_symlinks: bool = False) -> os.stat_result:
         """Return the attributes from the listing. Raise ENOTCONN if the entry's disk is offline."""
         self._require_unfollowed(follow_symlinks)
-        if type(self.iatt) is OnlyKind and self.iatt.why == errno.ENOTCONN:
+        if type(self.iatt) is TypeOnlyIatt and self.iatt.why == errno.ENOTCONN:
             raise OSError(errno.ENOTCONN, "Its disk is away", self.path)
         return stat_result(self.iatt)
 
@@ -153,7 +153,7 @@ async def with_attributes(caller: Caller, directory: Gfid) -> Listed[tuple[bytes
     an offline disk, only the type is known.
     """
     listed, paths = await entries(caller, directory), Paths(caller)
-    at_once = LOOKUPS_AT_ONCE if caller.waits_for_others else 1
+    at_once = CONCURRENT_LOOKUPS if caller.waits_for_others else 1
     found: dict[bytes, Iatt | None] = {entry.name: entry.iatt for entry in listed.entries}
     unknown = [entry for entry in listed.entries if entry.iatt is None or entry.iatt.gfid == NULL_GFID]
     for start in range(0, len(unknown), at_once):
@@ -172,4 +172,4 @@ async def _looked_up(paths: Paths, directory: Gfid, entry: Entry) -> Iatt | None
     except OSError as error:
         if error.errno not in (errno.EIO, errno.ENOTCONN, *DAMAGED, *UNUSABLE):
             raise
-        return OnlyKind(entry.gfid or NULL_GFID, Stat(entry.kind << 12, st_nlink=0), why=error.errno or errno.EIO)
+        return TypeOnlyIatt(entry.gfid or NULL_GFID, Stat(entry.kind << 12, st_nlink=0), why=error.errno or errno.EIO)

@@ -15,7 +15,7 @@ from volgraph.graph import ROOT_GFID, Iatt, fail
 from ..errors import StrPath, at_path, retry_stale, retry_stale_pair
 from . import dirs
 from .attr_ops import VolumeAttributes
-from .client import is_mode, side_by_side
+from .client import is_mode, run_concurrently
 from .dirs import DirEntry
 from .resolver import ENCODING, ERRORS, as_bytes, as_given
 
@@ -27,7 +27,7 @@ def _raise(error: OSError) -> None:
     raise error
 
 
-class VolumeNames(VolumeAttributes):
+class VolumeEntries(VolumeAttributes):
     async def exists(self, path: StrPath) -> bool:
         """Return whether a path exists, following symlinks.
 
@@ -247,7 +247,7 @@ class VolumeNames(VolumeAttributes):
         either path is the root or ends in `.` or `..`.
         """
         caller, paths = self._caller, self._paths
-        if caller.owes_a_yield():
+        if caller.yield_due():
             await caller.yield_now()
         if (source := paths.at_once(old)) is None or (target := paths.at_once(new)) is None:
             source, target = await paths.to_move(old, new)
@@ -269,7 +269,7 @@ class VolumeNames(VolumeAttributes):
     async def unlink(self, path: StrPath) -> None:
         """Remove a file or any other non-directory. Raise ENOENT if it is absent, and EISDIR for a directory."""
         caller = self._caller
-        if caller.owes_a_yield():
+        if caller.yield_due():
             await caller.yield_now()
         place = self._paths.at_once(path)
         if place is None:
@@ -322,7 +322,7 @@ class VolumeNames(VolumeAttributes):
         async for above, _, others in self.walk(top, topdown=False, onerror=_raise):
             files = [os.path.join(above, name) for name in others]
             if self._caller.waits_for_others:
-                await side_by_side(self.unlink, files)
+                await run_concurrently(self.unlink, files)
             else:
                 for file in files:
                     await self.unlink(file)

@@ -30,7 +30,7 @@ from volgraph.graph import (
 from volgraph.graph._attrs import frozen
 from volgraph.graph.helpers import bytes_at_once
 
-from ..errors import OfOneProcess, StrPath, at_path
+from ..errors import StrPath, Unpicklable, at_path
 from .client import Caller
 from .dirs import stat_result
 
@@ -96,7 +96,7 @@ def octets(data: ReadableBuffer) -> memoryview:
     return view.cast("B") if view.nbytes else memoryview(b"")
 
 
-class File(OfOneProcess):
+class File(Unpicklable):
     """An open, unbuffered binary file of a volume, with its own position and lock owner.
 
     Use `async with vol.open(path, mode) as file`, or `file = await vol.open(path, mode)` followed by `await
@@ -387,7 +387,7 @@ class File(OfOneProcess):
     async def _wind(self, fop: Callable[Concatenate[Call, P], Awaitable[R]], *args: P.args, **kwargs: P.kwargs) -> R:
         """Like `Caller.wind`, with this file's call. Errors name the file."""
         try:
-            if self._caller.owes_a_yield():
+            if self._caller.yield_due():
                 await self._caller.yield_now()
             return await fop(self._call, *args, **kwargs)
         except OSError as error:

@@ -11,21 +11,21 @@ from typing import Self
 from weakref import WeakSet
 
 from volgraph.graph import Fd, Gfid, Graph, Loc, Xdata, fail, is_outcome_unknown
-from volgraph.graph.features import WHOLE_MAX, WholeFile
+from volgraph.graph.features import INLINE_BYTES_MAX, InlineFile
 
-from ..errors import CLOSED, FORKED, OfOneProcess, StrPath, retry_stale
+from ..errors import CLOSED, FORKED, StrPath, Unpicklable, retry_stale
 from ..text import decoded, encoded
 from .client import NO_XDATA, Caller
-from .entry_ops import VolumeNames
+from .entry_ops import VolumeEntries
 from .file import File, Mode, Opening, octets
-from .portal import may_keep_locks
+from .portal import track_eager_locks
 from .resolver import Place, as_bytes, wants_directory
 
 NO_XATTRS: Mapping[str, bytes] = {}
 READ = Mode.parse("rb")
 
 
-class VolumeFiles(OfOneProcess, VolumeNames):
+class VolumeFiles(Unpicklable, VolumeEntries):
     _leave: Callable[[VolumeFiles], Awaitable[None]] | None = None
     """Notifies the graph's keeper that this volume is no longer in use."""
 
@@ -33,7 +33,7 @@ class VolumeFiles(OfOneProcess, VolumeNames):
         super().__init__(graph, umask, label)
         _callers.add(self._caller)
         if self._caller.waits_for_others:
-            may_keep_locks(graph)
+            track_eager_locks(graph)
 
     async def write_bytes(self, path: StrPath, data: bytes | bytearray | memoryview) -> int:
         """Create a file or overwrite its contents. Return the number of bytes written.
@@ -42,7 +42,7 @@ class VolumeFiles(OfOneProcess, VolumeNames):
         missing, EISDIR for a directory, ENOSPC if the volume is full, and TypeError if `data` is not bytes-like.
         """
         view = octets(data)
-        if await self._made_whole(path, WholeFile(view), 0o666 & ~self._caller.umask):
+        if await self._create_whole(path, InlineFile(view), 0o666 & ~self._caller.umask):
             return len(view)
         async with self.open(path, "wb") as file:
             return await file.write(view)
@@ -109,7 +109,7 @@ class VolumeFiles(OfOneProcess, VolumeNames):
     async def _open(self, path: StrPath, mode: Mode, permissions: int, follow: bool = True) -> File:
         """Open or create a file. If `follow` is false, a symlink raises ELOOP."""
         follow = follow and not mode.exclusive
-        if self._caller.owes_a_yield():
+        if self._caller.yield_due():
             await self._caller.yield_now()
         place = self._paths.at_once(path, follow)
         if place is None:
@@ -145,17 +145,17 @@ class VolumeFiles(OfOneProcess, VolumeNames):
         return file
 
     @retry_stale
-    async def _made_whole(
-        self, path: StrPath, file: WholeFile, mode: int, xattrs: Mapping[str, bytes] = NO_XATTRS, follow: bool = True
+    async def _create_whole(
+        self, path: StrPath, file: InlineFile, mode: int, xattrs: Mapping[str, bytes] = NO_XATTRS, follow: bool = True
     ) -> bool:
         """Create a small file with its contents in one atomic fop. May raise ENOENT or ENOSPC.
 
         Return False if the path exists or the volume cannot do this. The caller then opens the file and writes it.
         """
         caller = self._caller
-        if len(file.contents) > WHOLE_MAX or not caller.top.whole_files:
+        if len(file.contents) > INLINE_BYTES_MAX or not caller.top.whole_files:
             return False
-        if caller.owes_a_yield():
+        if caller.yield_due():
             await caller.yield_now()
         place, mode = self._paths.at_once(path, follow), mode_bits.S_IFREG | mode
         if place is None:
@@ -178,10 +178,10 @@ class VolumeFiles(OfOneProcess, VolumeNames):
     async def _read(self, path: StrPath) -> bytes:
         """Read a whole file. A small one is read from one replica without being opened."""
         caller = self._caller
-        if caller.owes_a_yield():
+        if caller.yield_due():
             await caller.yield_now()
         place = self._paths.at_once(path, True) or await self._paths.place(path, follow=True)
-        small = place.iatt if place.iatt and place.iatt.is_file and place.iatt.size <= WHOLE_MAX else None
+        small = place.iatt if place.iatt and place.iatt.is_file and place.iatt.size <= INLINE_BYTES_MAX else None
         if small is not None and caller.top.whole_files and not wants_directory(as_bytes(path)):
             reply = await caller.top.readv(caller.call, Fd(small.gfid), small.size + 1, 0)
             if len(reply.data) == small.size:  # otherwise it changed concurrently

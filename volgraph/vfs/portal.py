@@ -31,13 +31,13 @@ from ..errors import CLOSED, FORKED, OWN_CALLBACK
 _graphs: WeakKeyDictionary[AbstractEventLoop, WeakSet[Graph]] = WeakKeyDictionary()
 
 
-def may_keep_locks(graph: Graph) -> None:
+def track_eager_locks(graph: Graph) -> None:
     """Register a graph that has servers and runs on the current event loop."""
     if (loop := running_loop()) is not None:
         _graphs.setdefault(loop, WeakSet()).add(graph)
 
 
-def give_back_kept_locks(loop: AbstractEventLoop) -> None:
+def release_eager_locks(loop: AbstractEventLoop) -> None:
     """Release the eager locks of all graphs on this thread's event loop, which is about to block."""
     from volgraph.translators import Afr, Client  # imported late: many clients use neither
 
@@ -128,7 +128,7 @@ class OtherLoop:
             if running_loop() is self.loop:
                 raise OSError(errno.EDEADLK, OWN_CALLBACK)
             if (blocked := running_loop()) is not None:
-                give_back_kept_locks(blocked)
+                release_eager_locks(blocked)
             self._soon(start)
             while not ended.acquire(timeout=LOOK_SECONDS):
                 if self.loop.is_closed():
@@ -227,7 +227,7 @@ class blocking(Generic[A, P, R]):
         return call
 
 
-class _Leaving(Exception):
+class _CallbackExit(Exception):
     """Stands in for a callback's `SystemExit` or `KeyboardInterrupt`, which would stop the event loop."""
 
 
@@ -262,7 +262,7 @@ def _guarded(leaving: list[BaseException], argument: object) -> object:
             return argument(*args)
         except (SystemExit, KeyboardInterrupt) as error:
             leaving.append(error)
-            raise _Leaving from None
+            raise _CallbackExit from None
 
     return callback
 

@@ -17,7 +17,7 @@ from typing import AnyStr
 from volgraph.graph import NULL_GFID, ROOT_GFID, ROOT_LOC, Gfid, Iatt, Loc, ReplyFuture, Xdata, fail
 from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import errno_of
-from volgraph.graph.features import FREE_PATH_KEY, NO_OBJECT, PATHS_MAX, Seen, is_short
+from volgraph.graph.features import CHECKED_CREATE_KEY, NO_OBJECT, PATHS_MAX, Seen, within_path_limits
 from volgraph.graph.features import Paths as PathBatch
 
 from ..errors import StrPath
@@ -27,11 +27,11 @@ from .client import Caller
 # A lone caller sends its query immediately. If others are waiting too, it waits until the end of this event loop
 # iteration and includes the queries that arrive meanwhile. So no result is older than its query.
 
-NO_ANSWERS: Seen = [None] * PATHS_MAX
+NO_RESULTS: Seen = [None] * PATHS_MAX
 
 
 @define(eq=False)
-class GatheredGlances:
+class ResolveBatcher:
     caller: Caller
     _callers: int = field(init=False, default=0)
     """The number of callers waiting for results."""
@@ -41,7 +41,7 @@ class GatheredGlances:
     """The results of that batch."""
 
     @property
-    def are_taken(self) -> bool:
+    def is_supported(self) -> bool:
         """Whether the volume currently supports batched resolution."""
         return self._unsent is not None or self.caller.graph.top.takes_glances
 
@@ -65,7 +65,7 @@ class GatheredGlances:
         try:
             return await self.caller.graph.top.glances(self.caller.call, paths)
         except OSError:
-            return NO_ANSWERS
+            return NO_RESULTS
 
     async def _gathered(self, paths: list[tuple[Gfid, bytes]]) -> Seen:
         """Send these paths and any that others add. If this caller is cancelled, the others get None."""
@@ -79,7 +79,7 @@ class GatheredGlances:
                     self._unsent = None
             answers.resolve(await self.at_each(paths))
         finally:
-            answers.resolve(NO_ANSWERS)
+            answers.resolve(NO_RESULTS)
         return answers.result()
 
 
@@ -173,18 +173,18 @@ class Paths:
     caller: Caller
     _directories: dict[bytes, Gfid] = field(init=False, factory=lambda: {b"": ROOT_GFID})
     """The directory last seen at each path, relative to the root."""
-    _glances: GatheredGlances = field(init=False)
+    _glances: ResolveBatcher = field(init=False)
     _filling: Gfid | None = field(init=False, default=None)
     """The directory of the last file creation, if that name was free."""
 
     def __attrs_post_init__(self) -> None:
-        self._glances = GatheredGlances(self.caller)
+        self._glances = ResolveBatcher(self.caller)
 
     def at_once(self, path: StrPath, follow: bool = False) -> Place | None:
         """The fast path: resolve a plain path synchronously on local bricks.
 
         Return None if that is not possible, and the caller falls back to `find` or `place`. This never yields, so the
-        caller checks `Caller.owes_a_yield` first.
+        caller checks `Caller.yield_due` first.
         """
         text = os.fspath(path)
         if self.caller.waits_for_others or not isinstance(text, str) or text[-1:] in "/" or text[0] == ".":
@@ -197,7 +197,7 @@ class Paths:
     async def find(self, path: StrPath, *, follow: bool = True) -> Place:
         """Resolve a path to an existing object. Raise ENOENT, ENOTDIR or ELOOP."""
         raw = as_bytes(path)
-        if self.caller.owes_a_yield():
+        if self.caller.yield_due():
             await self.caller.yield_now()
         place = await self._asked(raw, follow) if self.caller.waits_for_others else self._told(raw, follow)
         if place is None:
@@ -213,7 +213,7 @@ class Paths:
         With `file`, the caller may create a file there, so a trailing slash raises EISDIR even if the entry is absent.
         """
         raw = as_bytes(path)
-        if self.caller.owes_a_yield():
+        if self.caller.yield_due():
             await self.caller.yield_now()
         place = await self._asked(raw, follow) if self.caller.waits_for_others else self._told(raw, follow)
         place = place or await self._walk(raw, follow, file)
@@ -231,14 +231,14 @@ class Paths:
         if question is None or question[0] != self._filling or not self.caller.top.checks_free_paths:
             return None
         parent, below = question
-        return Loc(NULL_GFID, parent, below.rpartition(b"/")[2]), {FREE_PATH_KEY: below}
+        return Loc(NULL_GFID, parent, below.rpartition(b"/")[2]), {CHECKED_CREATE_KEY: below}
 
     async def _both(self, old: StrPath, new: StrPath) -> tuple[Place, Place]:
         """Resolve two paths, concurrently if servers are involved."""
         if not self.caller.waits_for_others:
             return await self.place(old), await self.place(new)
         raw_old, raw_new = as_bytes(old), as_bytes(new)
-        if self._glances.are_taken and (one := self._question(raw_old)) and (two := self._question(raw_new)):
+        if self._glances.is_supported and (one := self._question(raw_old)) and (two := self._question(raw_new)):
             seen = await self._glances.at_each([one, two])
             source = self._answered(*one, seen[0]) if seen[0] else await self._walk(raw_old, False, False)
             return source, self._answered(*two, seen[1]) if seen[1] else await self._walk(raw_new, False, False)
@@ -255,7 +255,7 @@ class Paths:
 
     async def _asked(self, raw: bytes, follow: bool) -> Place | None:
         """Like `_told`, for a volume with servers: resolve the whole path in one request, if they support it."""
-        if not self._glances.are_taken:
+        if not self._glances.is_supported:
             return self._told(raw, follow)
         question = self._question(raw)
         if question is None:
@@ -270,7 +270,7 @@ class Paths:
         """
         path = plain(raw)
         parent = self._directories.get(path.rpartition(b"/")[0])
-        return None if parent is None or path in self._directories or not is_short(path) else (parent, path)
+        return None if parent is None or path in self._directories or not within_path_limits(path) else (parent, path)
 
     def _answered(self, parent: Gfid, path: bytes, iatt: Iatt) -> Place:
         place = Place(parent, path.rpartition(b"/")[2], None if iatt is NO_OBJECT else iatt)
@@ -291,7 +291,7 @@ class Paths:
         """Like `place`, one component at a time."""
         path = plain(raw) if self.caller.waits_for_others else b""
         depth = path.count(b"/")
-        directories, found = await self._along_remembered(path) if depth else ([], None)
+        directories, found = await self._lookup_cached_path(path) if depth else ([], None)
         if found is not None and len(directories) == depth and not (follow and found.is_symlink):
             return found
         todo = deque(steps(raw, slash=file))
@@ -333,7 +333,7 @@ class Paths:
             trail.append(place.loc)
         return await self._directory(trail)
 
-    async def _along_remembered(self, path: bytes) -> tuple[list[Loc], Place | None]:
+    async def _lookup_cached_path(self, path: bytes) -> tuple[list[Loc], Place | None]:
         """Look up a plain path in one round trip, as far as its directories are cached.
 
         Return those directories and the entry after them, or `([], None)` if none are cached or they have moved.

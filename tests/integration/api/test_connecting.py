@@ -20,7 +20,7 @@ import volgraph
 from tests.support.mirrors import disk_mirror
 from tests.support.waiting import HANG_SECONDS
 from volgraph import SpecError
-from volgraph.connecting import _keepers
+from volgraph.connecting import _graph_holders
 from volgraph.translators import Afr, Client, Memory, Posix
 
 pytestmark = pytest.mark.anyio
@@ -72,7 +72,7 @@ async def test_a_volume_is_opened_by_one_task_and_closed_by_another(tmp_path: Pa
         tasks.start_soon(end)
 
     assert file.closed
-    assert not _keepers
+    assert not _graph_holders
     with pytest.raises(OSError, match="the volume is closed: open it again") as caught:
         await opened[0].read_bytes("/f")
     assert (caught.value.errno, caught.value.filename) == (errno.ENOTCONN, "/f")
@@ -86,11 +86,11 @@ async def test_a_cell_that_runs_twice_works_on_the_disks_that_are_open(tmp_path:
         vol = await volgraph.connect(mirror_below(tmp_path))
         await vol.write_bytes(f"/{number}", b"")
     assert vol is not None
-    assert len(_keepers) == 1
+    assert len(_graph_holders) == 1
     assert sorted(await vol.listdir("/")) == ["0", "1", "2"]
     await vol.aclose()  # the volumes of the first two runs are forgotten
 
-    assert not _keepers
+    assert not _graph_holders
 
 
 CELL = """
@@ -121,7 +121,7 @@ async def test_shared_disks_are_closed_with_the_last_volume(tmp_path: Path, anyi
     await file.close()
     await two.aclose()
 
-    assert not _keepers
+    assert not _graph_holders
     with pytest.raises(OSError, match="opens once"):
         await volgraph.connect(top)
 
@@ -135,7 +135,7 @@ async def test_a_file_keeps_its_disks_open(tmp_path: Path, anyio_backend: str) -
     del file
     await (await volgraph.connect(mirror_below(tmp_path))).aclose()
 
-    assert not _keepers
+    assert not _graph_holders
 
 
 @pytest.mark.both_loops
@@ -148,7 +148,7 @@ async def test_many_tasks_connect_at_once(tmp_path: Path, anyio_backend: str) ->
     async with anyio.create_task_group() as tasks:
         for number in range(10):
             tasks.start_soon(use, number)
-    assert not _keepers
+    assert not _graph_holders
     assert len([name for name in os.listdir(tmp_path / "a") if name != ".glusterfs"]) == 10
 
 
@@ -173,7 +173,7 @@ async def test_what_cannot_be_opened_is_an_error_and_leaves_nothing(tmp_path: Pa
         await volgraph.connect(Client("far", remote_host="127.0.0.1", remote_port=port, remote_subvolume="x"), wait=0.1)
 
     assert caught.value.errno == errno.ENOTCONN
-    assert not _keepers
+    assert not _graph_holders
 
 
 @pytest.mark.both_loops
@@ -185,7 +185,7 @@ async def test_a_connect_that_is_cancelled_leaves_nothing(anyio_backend: str) ->
         )
     assert scope.cancelled_caught
     with anyio.fail_after(HANG_SECONDS):
-        for keeper in list(_keepers):
+        for keeper in list(_graph_holders):
             await keeper._end_awaited()
 
 
@@ -197,7 +197,7 @@ def test_the_end_of_the_loop_closes_what_is_open(tmp_path: Path, backend: str) -
 
     anyio.run(main, backend=backend)
 
-    assert not _keepers
+    assert not _graph_holders
     assert b"clean 1" in (tmp_path / "a/.glusterfs/volgraph.owner").read_bytes()
 
 
@@ -213,7 +213,7 @@ def test_connect_sync_works_in_a_running_loop_and_shares_its_disks(tmp_path: Pat
 
     assert asyncio.run(cell()) == asyncio.run(cell()) == b"text"
     volgraph.connect_sync(mirror_below(tmp_path)).close()
-    assert not _keepers
+    assert not _graph_holders
     assert not threads()
 
 

@@ -41,7 +41,7 @@ import volgraph
 from tests.support.scenarios.serving import Served
 from tests.support.volumes import MIRROR
 from tests.support.waiting import until, wait_until
-from volgraph.fsspec.files import Held
+from volgraph.fsspec.files import PendingWrite
 from volgraph.fsspec.filesystem import Info, VolumeFileSystem, _volumes
 from volgraph.translators import DelayGen
 
@@ -818,12 +818,12 @@ def test_a_transaction_moves_and_copies_no_old_bytes(fs: VolumeFileSystem) -> No
 def test_ctrl_c_waits_for_the_last_file_of_a_transaction(
     fs: VolumeFileSystem, monkeypatch: pytest.MonkeyPatch, number: int
 ) -> None:
-    def commit(held: Held, usual=Held.commit) -> None:
+    def commit(held: PendingWrite, usual=PendingWrite.commit) -> None:
         usual(held)
         if held.path == "/a":
             signal.raise_signal(number)
 
-    monkeypatch.setattr(Held, "commit", commit)
+    monkeypatch.setattr(PendingWrite, "commit", commit)
     usual = signal.signal(number, signal.default_int_handler)
     try:
         with pytest.raises(KeyboardInterrupt), fs.transaction:

@@ -26,7 +26,7 @@ import pytest
 import zarr
 
 from volgraph import Volume
-from volgraph.fsspec.files import Held
+from volgraph.fsspec.files import PendingWrite
 from volgraph.fsspec.filesystem import VolumeFileSystem
 
 MEMORY = "volume a\n  type storage/memory\nend-volume\n"
@@ -220,12 +220,12 @@ def test_work_that_outlasts_a_failed_transaction_changes_nothing(fs: VolumeFileS
 def test_a_transaction_waits_for_a_write_that_is_under_way(
     fs: VolumeFileSystem, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def check(held: Held) -> None:
+    async def check(held: PendingWrite) -> None:
         begun.set()
         await asyncio.sleep(0.05)
 
     begun = threading.Event()
-    monkeypatch.setattr(Held, "check", check)
+    monkeypatch.setattr(PendingWrite, "check", check)
     with ThreadPoolExecutor(1) as pool, fs.transaction:
         writing = pool.submit(copy_context().run, fs.pipe, "/a", b"new")
         assert begun.wait(30)

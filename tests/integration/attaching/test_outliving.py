@@ -8,7 +8,7 @@ import pytest
 
 from volgraph.graph import ROOT_LOC, Call, ChildDown, ChildUp, Graph, Loc
 from volgraph.sharing import client
-from volgraph.sharing.client import Attached, Outliving
+from volgraph.sharing.client import FailoverClient, OwnerClient
 from volgraph.testing import run
 from volgraph.translators.protocol.client.connection import Calls
 
@@ -24,13 +24,13 @@ def on_the_virtual_clock(test):
 
 
 class WithDisks:
-    def finds_a_disk(self) -> bool:
+    def has_available_brick(self) -> bool:
         return True
 
 
-def attached() -> Outliving:
+def attached() -> FailoverClient:
     """It has no bricks, and so never finds an owner by itself."""
-    return Outliving("mirror", [Attached("owner", remote_host="pid-0", remote_subvolume="mirror")])
+    return FailoverClient("mirror", [OwnerClient("owner", remote_host="pid-0", remote_subvolume="mirror")])
 
 
 @on_the_virtual_clock
@@ -101,7 +101,7 @@ async def test_an_answer_counts_though_the_owner_has_ended_since(monkeypatch: py
         raise FileNotFoundError(errno.ENOENT, "no such file")
 
     async with Graph(node):
-        monkeypatch.setattr(Attached, "connection", calls)
+        monkeypatch.setattr(OwnerClient, "connection", calls)
         monkeypatch.setitem(node.client.__dict__, "unlink", unlink)
         with pytest.raises(FileNotFoundError):
             await node.unlink(Call(), ROOT_LOC)
@@ -127,11 +127,11 @@ async def test_a_disk_that_returns_just_as_the_volume_goes_down_is_used(monkeypa
     node, starts_with_a_disk = attached(), []
 
     class Successor:
-        def finds_a_disk(self) -> bool:
+        def has_available_brick(self) -> bool:
             return "open the volume again" in node.down_reason
 
         def start(self) -> bool:
-            starts_with_a_disk.append(self.finds_a_disk())
+            starts_with_a_disk.append(self.has_available_brick())
             return False
 
     node._successor = Successor()

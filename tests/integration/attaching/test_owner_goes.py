@@ -82,8 +82,8 @@ def test_calls_wait_for_the_next_owner_and_files_stay_open(spec: str, killed: bo
 
 
 HEALS_LATE = """
-from volgraph.translators.cluster.afr.heal.daemon import Crawler
-Crawler.wake = lambda self: None
+from volgraph.translators.cluster.afr.heal.daemon import HealDaemon
+HealDaemon.wake = lambda self: None
 """
 
 
@@ -190,13 +190,13 @@ def test_a_file_that_was_made_read_only_meanwhile_stays_open(spec: str) -> None:
 
 DIES_AFTER = """
 import os
-from volgraph.translators.protocol.server.dispatch import Serving
-succeed = Serving._succeed
+from volgraph.translators.protocol.server.dispatch import Dispatcher
+succeed = Dispatcher._succeed
 def succeed_or_die(self, xid, procedure, args, answer):
     if procedure.fop == "{fop}":
         os._exit(9)
     succeed(self, xid, procedure, args, answer)
-Serving._succeed = succeed_or_die
+Dispatcher._succeed = succeed_or_die
 """
 
 

@@ -169,7 +169,7 @@ def test_a_mirror_whose_disks_may_hang_or_take_no_sockets_is_shared(spec: str, t
         assert not list(tmp_path.glob("*/.glusterfs/*.sock"))
         with volgraph.open_sync(spec) as vol:
             assert vol.read_bytes("/hello") == b"hello"
-        mine = {Path(rpc.path_elsewhere(str(tmp_path / name), os.geteuid())) for name in "ab"}
+        mine = {Path(rpc.fallback_socket_path(str(tmp_path / name), os.geteuid())) for name in "ab"}
         assert mine <= set(doors.iterdir())
     assert not mine & set(doors.iterdir())
 

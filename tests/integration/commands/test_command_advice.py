@@ -14,7 +14,7 @@ from tests.support.commands import Runner, interrupted_command, runner
 from tests.support.storage.bricks import AS_ROOT
 from tests.support.storage.ordinary_user import USER, in_a_process_of_its_own
 from volgraph.cli import heal
-from volgraph.cli.common import ByFolder
+from volgraph.cli.common import DirectoryCounts
 from volgraph.command import main
 from volgraph.graph import fail
 from volgraph.translators import Afr
@@ -164,7 +164,7 @@ def test_each_object_has_a_line_if_a_person_wants_the_list(run: Runner, tmp_path
 
 
 def test_deep_folders_are_counted_as_part_of_those_above_if_there_are_many() -> None:
-    some = ByFolder("pending")
+    some = DirectoryCounts("pending")
     for number in range(50):
         some.add(f"/photos/{number}/trip/x.jpg", "  on b")
     some.add("/top", "  on b")

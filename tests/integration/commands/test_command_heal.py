@@ -16,7 +16,7 @@ from tests.support.commands import Runner, runner, shell
 from tests.support.paths import ROOT
 from volgraph import HealItem, HealReport, Volume
 from volgraph.cli.files import when
-from volgraph.cli.heal_output import NowAndThen, ProgressLine
+from volgraph.cli.heal_output import PeriodicProgress, ProgressLine
 from volgraph.graph import ROOT_GFID
 from volgraph.graph.status import HealProgress
 
@@ -503,7 +503,7 @@ def test_a_program_gets_the_report_as_json(run: Runner, tmp_path: Path) -> None:
 
 def test_where_no_terminal_is_a_line_a_minute_tells_the_progress(capsys: pytest.CaptureFixture[str]) -> None:
     clock = iter([0.0, 1.0, 60.0, 60.0, 61.0, 119.0])
-    line = NowAndThen("m.vol:/: healing", lambda: next(clock))
+    line = PeriodicProgress("m.vol:/: healing", lambda: next(clock))
     for count in range(4):
         line.say(f"{count} healed")
 

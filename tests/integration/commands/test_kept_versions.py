@@ -23,7 +23,7 @@ from volgraph.graph.status import NodeStatus, node_as_json, node_from_json
 from volgraph.text import SpecWords
 from volgraph.translators import Afr, Memory, Posix, Unify
 from volgraph.translators.cluster.afr.heal import conflict_copies
-from volgraph.translators.common.cluster import file_of, is_kept_version, version_of
+from volgraph.translators.common.cluster import file_of, is_conflict_copy, version_of
 
 pytestmark = pytest.mark.anyio
 KEY = "trusted.afr.mirror.versions.volgraph-id"
@@ -61,7 +61,7 @@ async def disks(tmp_path: Path, anyio_backend: str) -> Path:
 
 
 def version(disk: Path) -> str:
-    (name,) = (each for each in os.listdir(disk / "trip") if is_kept_version(os.fsencode(each)))
+    (name,) = (each for each in os.listdir(disk / "trip") if is_conflict_copy(os.fsencode(each)))
     return f"/trip/{name}"
 
 
@@ -146,7 +146,7 @@ async def test_the_folder_is_on_record_before_the_version_has_its_name(tmp_path:
 
     class Watch(Translator):
         async def rename(self, call: Call, old: Any, new: Any) -> Any:
-            if is_kept_version(new.name):
+            if is_conflict_copy(new.name):
                 found = (await self.child.getxattr(call, ROOT_LOC, None)).values
                 known.append(conflict_copies._unpacked(found.get(KEY, b"")) == [(new.parent, new.name)])
             return await self.child.rename(call, old, new)
@@ -188,7 +188,7 @@ async def test_a_list_that_is_too_long_names_folders_and_all_versions_there_are_
             gfid = (await vol._find(folder, follow=False)).gfid
             for name in names[: 100 if folder == "/one" else 2]:
                 await vol.write_bytes(f"{folder}/{name}", b"")
-                await conflict_copies.remember_versions(afr, gfid, [name.encode()])
+                await conflict_copies.record_conflict_copies(afr, gfid, [name.encode()])
         for child in afr.children:
             stored = (await child.getxattr(Call(), ROOT_LOC, KEY)).values[KEY]
             assert len(stored) <= conflict_copies.LIST_BYTES_MAX
@@ -262,7 +262,7 @@ def test_of_a_mirror_of_mirrors_both_levels_count_the_same_file() -> None:
     ],
 )
 def test_a_version_has_the_name_of_its_file(name: bytes, file: bytes) -> None:
-    assert is_kept_version(name)
+    assert is_conflict_copy(name)
     assert file_of(name) == file
 
 
@@ -288,7 +288,7 @@ def test_a_client_decides_about_versions_that_the_mirror_of_its_server_has_kept(
 def test_the_name_of_a_version_tells_its_file(name: str, version: str) -> None:
     tag = ".conflict-b-2026-01-01-2"
     kept = version_of(name.encode(), tag)
-    assert (kept.decode(), is_kept_version(kept), file_of(kept)) == (version.format(tag), True, name.encode())
+    assert (kept.decode(), is_conflict_copy(kept), file_of(kept)) == (version.format(tag), True, name.encode())
 
 
 async def test_another_version_of_a_part_is_not_read_as_rows_of_its_table(tmp_path: Path) -> None:

@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.volumes import MIRROR
-from volgraph.cli.serve import unsaid_warnings
+from volgraph.cli.serve import unlogged_warnings
 from volgraph.command import main
 from volgraph.graph import link
 from volgraph.volspec import parse
@@ -232,4 +232,4 @@ def test_serve_repeats_no_warning_that_a_client_has_logged() -> None:
     graph = link(parse(client + server))
 
     assert any(text.startswith("volume far: the password") for text in graph.warnings)
-    assert [text.partition(": the password")[0] for text in unsaid_warnings(graph)] == ["volume server"]
+    assert [text.partition(": the password")[0] for text in unlogged_warnings(graph)] == ["volume server"]

@@ -21,7 +21,7 @@ from tests.support.waiting import HANG_SECONDS, until
 from volgraph import Graph, Volume
 from volgraph.admin.health import health_of
 from volgraph.daemon.daemon import kept
-from volgraph.daemon.events import facts_of, logging_to_stderr
+from volgraph.daemon.events import event_fields, logging_to_stderr
 from volgraph.daemon.web import metrics
 from volgraph.graph import ROOT_GFID, Call, Gfid, Loc, State, fail
 from volgraph.testing import run
@@ -47,13 +47,13 @@ def told(caplog: pytest.LogCaptureFixture) -> Told:
 
         with caplog.at_level(logging.INFO, "volgraph"):
             run(main, seed=1)
-        return [record.getMessage() for record in caplog.records if facts_of(record)]
+        return [record.getMessage() for record in caplog.records if event_fields(record)]
 
     return play
 
 
 def events(caplog: pytest.LogCaptureFixture) -> list[Mapping[str, str]]:
-    return list(filter(None, map(facts_of, caplog.records)))
+    return list(filter(None, map(event_fields, caplog.records)))
 
 
 def refusing(code: int) -> Callable[[str, tuple[Any, ...]], OSError | None]:
@@ -119,13 +119,13 @@ def test_what_a_copy_missed_in_another_program_is_healed_while_both_stay_up(told
 def test_what_a_copy_missed_is_healed_soon_each_time_also_if_bricks_answer_slowly(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    marked = daemon.Crawler.marked
+    marked = daemon.HealDaemon.marked
 
-    async def slowly(self: daemon.Crawler, *indices: Any, **options: Any) -> set[Gfid] | None:
+    async def slowly(self: daemon.HealDaemon, *indices: Any, **options: Any) -> set[Gfid] | None:
         await anyio.sleep(0.9)
         return await marked(self, *indices, **options)
 
-    monkeypatch.setattr(daemon.Crawler, "marked", slowly)
+    monkeypatch.setattr(daemon.HealDaemon, "marked", slowly)
 
     async def main() -> list[bool]:
         healed = list[bool]()
@@ -296,7 +296,7 @@ def test_a_volume_that_is_down_says_what_brings_it_back(tmp_path: Path, caplog: 
     with caplog.at_level(logging.WARNING, "volgraph"):
         anyio.run(main)
 
-    (down,) = [record.getMessage() for record in caplog.records if (facts_of(record) or {}).get("event") == "down"]
+    (down,) = [record.getMessage() for record in caplog.records if (event_fields(record) or {}).get("event") == "down"]
     holding = "mount the disk that holds the folder"
     assert down.endswith(f"({holding} a at {tmp_path}; {holding} b at {tmp_path})")
 

@@ -12,12 +12,12 @@ import attrs
 import pytest
 
 from tests.support.keeping.scene import PLAN, Scene, program, scene
-from volgraph.daemon.events import facts_of
+from volgraph.daemon.events import event_fields
 from volgraph.graph import ROOT_GFID, Call, Fd, Loc, fail
 from volgraph.graph.xdata import OUT_OF_BAND
 from volgraph.testing import run
 from volgraph.translators import Afr, Memory
-from volgraph.translators.cluster.afr.heal.throttle import Pace
+from volgraph.translators.cluster.afr.heal.throttle import Throttle
 from volgraph.translators.cluster.afr.replica_set import ReplicaSet
 
 EVERY = 600.0
@@ -36,7 +36,7 @@ def told(caplog: pytest.LogCaptureFixture, act: Callable[[Scene], Awaitable[None
 
     with caplog.at_level(logging.INFO, "volgraph"):
         run(main, seed=1)
-    return sorted(facts["event"] for record in caplog.records if (facts := facts_of(record)))
+    return sorted(facts["event"] for record in caplog.records if (facts := event_fields(record)))
 
 
 async def edit(disk: Memory, name: bytes) -> None:
@@ -79,7 +79,7 @@ def test_a_copy_that_goes_away_meanwhile_is_healed_first_and_then_compared(caplo
     assert told(caplog, act) == ["back", "healed", "lost", "verified"]
 
 
-class Slow(Pace):
+class Slow(Throttle):
     async def rest(self, afr: ReplicaSet) -> None:
         await anyio.sleep(3600)
 

@@ -20,7 +20,7 @@ from volgraph.admin.health import health_of
 from volgraph.graph import ROOT_GFID, State, Translator
 from volgraph.opening import graph_of, volume_on
 from volgraph.translators import Afr, Posix, Unify
-from volgraph.translators.cluster.afr.heal.daemon import Crawler
+from volgraph.translators.cluster.afr.heal.daemon import HealDaemon
 from volgraph.translators.cluster.afr.membership import outdated
 from volgraph.translators.protocol.client.handshake import QUICK_SECONDS
 
@@ -167,7 +167,7 @@ async def test_a_change_outlives_the_second_server_after_another_program_has_hea
     serve: Serve, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The program has seen that the first copy was blamed, and must not remember that."""
-    monkeypatch.setattr(Crawler, "wake", lambda self: None)
+    monkeypatch.setattr(HealDaemon, "wake", lambda self: None)
     monkeypatch.setattr(outdated, "ASK_SECONDS", 0.02)
     one, two = serve("one"), serve("two")
     async with volgraph.open(client_mirror(one, two)) as volume:

@@ -13,7 +13,11 @@ from tests.support.paths import ROOT
 from tests.support.storage.bricks import in_both_modes, running
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.translators.storage.posix.disk import diagnose
-from volgraph.translators.storage.posix.disk.diagnose import check_no_copy_inside, make_on_empty_disk, way_back_of
+from volgraph.translators.storage.posix.disk.diagnose import (
+    check_no_nested_brick,
+    create_on_empty_disk,
+    remedy_for_missing,
+)
 
 
 class WithMounts(Disk):
@@ -37,19 +41,19 @@ def usb(tmp_path: Path) -> Path:
 def test_the_mount_point_is_named_and_not_the_folder_on_the_disk(usb: Path) -> None:
     for folder in ("photos", "backup/photos"):
         wanted = f"mount the disk that holds the folder {folder} at {usb}"
-        assert way_back_of(WithMounts(), f"{usb}/{folder}") == wanted
+        assert remedy_for_missing(WithMounts(), f"{usb}/{folder}") == wanted
 
 
 def test_a_mount_point_that_is_missing_itself(usb: Path) -> None:
     usb.rmdir()
 
-    assert way_back_of(WithMounts(), str(usb)) == f"mount the disk at {usb}"
+    assert remedy_for_missing(WithMounts(), str(usb)) == f"mount the disk at {usb}"
 
 
 def test_a_symlink_that_leads_to_a_disk(usb: Path) -> None:
     (link := usb.parent / "link").symlink_to(usb / "photos")
 
-    assert way_back_of(WithMounts(), str(link)) == f"mount the disk that holds the folder photos at {usb}"
+    assert remedy_for_missing(WithMounts(), str(link)) == f"mount the disk that holds the folder photos at {usb}"
 
 
 @pytest.mark.parametrize(
@@ -62,7 +66,7 @@ def test_a_symlink_that_leads_to_a_disk(usb: Path) -> None:
 )
 def test_a_desktop_makes_the_mount_point(directory: str, point: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(diagnose.pwd, "getpwnam", {"anna": 1}.__getitem__)
-    told = way_back_of(WithMounts(), directory)
+    told = remedy_for_missing(WithMounts(), directory)
 
     assert not point or told.startswith(f"mount the disk that holds the folder {os.path.relpath(directory, point)} at")
     assert told.endswith("; if it is elsewhere now, correct its directory in the spec") or not point
@@ -71,7 +75,7 @@ def test_a_desktop_makes_the_mount_point(directory: str, point: str, monkeypatch
 def test_who_has_moved_everything_corrects_the_spec(usb: Path) -> None:
     usb.rmdir()
 
-    told = way_back_of(WithMounts(), f"{usb}/photos")
+    told = remedy_for_missing(WithMounts(), f"{usb}/photos")
     assert (
         told == "mount the disk so that this path is there; if it is elsewhere now, correct its directory in the spec"
     )
@@ -79,22 +83,22 @@ def test_who_has_moved_everything_corrects_the_spec(usb: Path) -> None:
 
 def test_the_folder_is_made_on_an_empty_disk_and_nowhere_else(usb: Path) -> None:
     wanted = f"{usb}/backup/photos"
-    make_on_empty_disk(WithMounts(), wanted)
-    make_on_empty_disk(WithMounts(usb.parent), wanted)
+    create_on_empty_disk(WithMounts(), wanted)
+    create_on_empty_disk(WithMounts(usb.parent), wanted)
     assert os.listdir(usb) == []
 
     (usb / "lost+found").mkdir()
-    assert way_back_of(WithMounts(usb), wanted).startswith(f"the disk at {usb} is empty")
-    make_on_empty_disk(WithMounts(usb), wanted)
+    assert remedy_for_missing(WithMounts(usb), wanted).startswith(f"the disk at {usb} is empty")
+    create_on_empty_disk(WithMounts(usb), wanted)
     assert os.path.isdir(wanted)
 
 
 def test_the_folder_is_not_made_beside_other_files(usb: Path) -> None:
     (usb / "letters").mkdir()
-    make_on_empty_disk(WithMounts(usb), f"{usb}/photos")
+    create_on_empty_disk(WithMounts(usb), f"{usb}/photos")
 
     assert os.listdir(usb) == ["letters"]
-    told = way_back_of(WithMounts(usb), f"{usb}/photos")
+    told = remedy_for_missing(WithMounts(usb), f"{usb}/photos")
     assert told == f"mount the disk at {usb}/photos, or mkdir it if {usb} is its new disk"
 
 
@@ -121,7 +125,7 @@ def test_a_disk_that_is_mounted_at_the_place_of_its_folder(folder: str, usb: Pat
     fd = os.open(place, os.O_RDONLY)
     try:
         with pytest.raises(OSError) as caught:
-            check_no_copy_inside(WithMounts(place), str(place), fd)
+            check_no_nested_brick(WithMounts(place), str(place), fd)
     finally:
         os.close(fd)
 

@@ -100,7 +100,7 @@ def forgets_locks_and_says_nothing() -> AbstractContextManager[object]:
     def forget(self: Leaf) -> None:
         self.locks = self._new_locks()
 
-    return mock.patch.object(Leaf, "_forget_locks", forget)
+    return mock.patch.object(Leaf, "_reset_locks", forget)
 
 
 async def a_brick_that_goes_down_and_comes_back() -> None:

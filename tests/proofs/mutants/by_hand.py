@@ -21,16 +21,16 @@ from volgraph.testing.sweeps.injection import Fate, FateKind
 from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.cluster.afr.heal import compare as comparing
 from volgraph.translators.cluster.afr.heal import data as healing_contents
-from volgraph.translators.cluster.afr.heal.context import Healing
+from volgraph.translators.cluster.afr.heal.context import HealContext
 from volgraph.translators.cluster.afr.heal.entry_actions import Places
-from volgraph.translators.cluster.afr.listing import ASIDE
+from volgraph.translators.cluster.afr.listing import PARKED_PREFIX
 from volgraph.translators.cluster.afr.membership import monitor
-from volgraph.translators.cluster.afr.membership.generations import Milestones
-from volgraph.translators.cluster.afr.membership.monitor import KnownChildren
+from volgraph.translators.cluster.afr.membership.generations import Generations
+from volgraph.translators.cluster.afr.membership.monitor import MembershipMonitor
 from volgraph.translators.cluster.afr.membership.outdated import LastUse
 from volgraph.translators.cluster.afr.membership.state import Copies
 from volgraph.translators.cluster.afr.read.readdir import JoinedListing
-from volgraph.translators.cluster.afr.reconcile.entry import Judge
+from volgraph.translators.cluster.afr.reconcile.entry import EntryJudge
 from volgraph.translators.cluster.afr.reconcile.policy import Policy
 from volgraph.translators.cluster.afr.txn import transaction
 from volgraph.translators.cluster.afr.txn.dir_write import NameChange
@@ -70,10 +70,10 @@ def nothing_of(target: object, name: str, answer: Any = None) -> AbstractContext
 
 
 def what_a_blamed_copy_alone_has_is_removed() -> AbstractContextManager[object]:
-    async def stale(self: Judge, name: bytes, child: int, iatt: Any) -> bool:
+    async def stale(self: EntryJudge, name: bytes, child: int, iatt: Any) -> bool:
         return child not in self.sources
 
-    return mock.patch.object(Judge, "_is_stale", stale)
+    return mock.patch.object(EntryJudge, "_is_stale", stale)
 
 
 async def a_file_put_into_a_copy_that_is_away() -> None:
@@ -87,7 +87,7 @@ async def a_file_put_into_a_copy_that_is_away() -> None:
 
 
 def nobody_says_which_names_were_missed() -> AbstractContextManager[object]:
-    return mock.patch.object(NameChange, "note_missed", return_value=None)
+    return mock.patch.object(NameChange, "journal_missed", return_value=None)
 
 
 async def a_file_removed_while_a_copy_is_away() -> None:
@@ -130,7 +130,7 @@ async def a_file_that_only_the_second_copy_has() -> None:
 
 
 def equal_gfids_are_hard_links() -> AbstractContextManager[object]:
-    return nothing_of(Places, "renamed_by_hand", False)
+    return nothing_of(Places, "renamed_out_of_band", False)
 
 
 async def a_file_renamed_on_one_copy() -> None:
@@ -152,7 +152,7 @@ def what_a_killed_heal_has_hidden_may_go() -> AbstractContextManager[object]:
 async def a_file_that_only_a_killed_heal_has_left() -> None:
     async with stage(2, quorum_type="none") as (one,):
         fd = await one.make(b"f", BY_HAND)
-        await one.bricks[1].rename(Call(), one.at(b"f"), one.at(ASIDE + fd.gfid.hex().encode() + b"-f"))
+        await one.bricks[1].rename(Call(), one.at(b"f"), one.at(PARKED_PREFIX + fd.gfid.hex().encode() + b"-f"))
         await one.bricks[0].unlink(Call(), one.at(b"f"))
         must((await one.afr.heal(full=True)).clean and one.alike, "I07", "it is not healed")
         must(kept(one), "I29", "a file that a killed heal had hidden is gone")
@@ -162,7 +162,7 @@ async def a_file_that_only_a_killed_heal_has_left() -> None:
 
 
 def a_blamed_copy_is_overwritten() -> AbstractContextManager[object]:
-    return nothing_of(healing_contents, "_changed_by_hand", ([], set()))
+    return nothing_of(healing_contents, "_check_edited_sinks", ([], set()))
 
 
 async def an_edit_on_a_copy_that_is_away() -> None:
@@ -177,7 +177,7 @@ async def an_edit_on_a_copy_that_is_away() -> None:
 
 
 def nobody_says_what_a_heal_has_begun() -> AbstractContextManager[object]:
-    return nothing_of(Healing, "say_it_is_ours")
+    return nothing_of(HealContext, "journal_heal_targets")
 
 
 async def a_heal_that_is_broken_off() -> None:
@@ -195,7 +195,7 @@ async def a_heal_that_is_broken_off() -> None:
 
 
 def a_copy_that_is_back_is_written_without_a_look() -> AbstractContextManager[object]:
-    return mock.patch.object(transaction, "look_at_returned", return_value=())
+    return mock.patch.object(transaction, "check_stale_copies", return_value=())
 
 
 async def a_write_before_the_heal_of_an_edited_copy() -> None:
@@ -210,7 +210,7 @@ async def a_write_before_the_heal_of_an_edited_copy() -> None:
 
 
 def who_removes_a_conflict_takes_all_versions() -> AbstractContextManager[object]:
-    return nothing_of(Afr, "_spare_versions")
+    return nothing_of(Afr, "_protect_versions")
 
 
 async def conflicting(one: Person) -> Fd:
@@ -228,7 +228,7 @@ async def a_conflict_that_is_removed() -> None:
 
 
 def the_loser_of_a_conflict_is_gone() -> AbstractContextManager[object]:
-    return nothing_of(healing_contents, "keep_bytes_beside", ROOT_GFID)
+    return nothing_of(healing_contents, "save_data_as_conflict", ROOT_GFID)
 
 
 async def a_conflict_that_is_decided() -> None:
@@ -242,9 +242,9 @@ async def a_conflict_that_is_decided() -> None:
 def a_file_that_is_still_being_copied_is_a_version() -> AbstractContextManager[object]:
     compare = comparing.compare_bytes
 
-    async def compared(*arguments: Any) -> comparing.Compared:
+    async def compared(*arguments: Any) -> comparing.Comparison:
         found = await compare(*arguments)
-        return found if found.alike else comparing.Compared(found.groups, frozenset())
+        return found if found.alike else comparing.Comparison(found.groups, frozenset())
 
     return mock.patch("volgraph.translators.cluster.afr.reconcile.inode.compare_bytes", compared)
 
@@ -310,7 +310,7 @@ async def a_copy_with_a_new_name() -> None:
 
 
 def a_disk_is_never_older_than_it_was() -> AbstractContextManager[object]:
-    return mock.patch.object(Milestones, "_knows_better", return_value=False)
+    return mock.patch.object(Generations, "_knows_better", return_value=False)
 
 
 async def a_disk_that_is_restored() -> None:
@@ -325,10 +325,10 @@ async def a_disk_that_is_restored() -> None:
 
 
 def each_copy_keeps_its_place_for_ever() -> AbstractContextManager[object]:
-    def by_the_spec(known: KnownChildren, child: int) -> Sequence[str]:
-        return known._afr.copies.keys.milestones
+    def by_the_spec(known: MembershipMonitor, child: int) -> Sequence[str]:
+        return known._afr.copies.keys.generation_numbers
 
-    return mock.patch.object(KnownChildren, "milestones_on", by_the_spec)
+    return mock.patch.object(MembershipMonitor, "generation_keys_on", by_the_spec)
 
 
 async def a_copy_that_is_forgotten_beside_a_program() -> None:
@@ -345,7 +345,7 @@ async def a_copy_that_is_forgotten_beside_a_program() -> None:
 
 
 def a_copy_that_is_back_passes_no_milestone() -> AbstractContextManager[object]:
-    return mock.patch.object(Milestones, "came_up")
+    return mock.patch.object(Generations, "came_up")
 
 
 async def a_snapshot_that_is_put_back_soon() -> None:
@@ -386,13 +386,13 @@ async def an_edit_on_a_disk_that_is_restored() -> None:
 
 
 def a_disk_that_is_being_filled_knows_all_names() -> AbstractContextManager[object]:
-    begin = Judge.__attrs_post_init__
+    begin = EntryJudge.__attrs_post_init__
 
-    def with_all(self: Judge) -> None:
+    def with_all(self: EntryJudge) -> None:
         self.sources |= self.healing.afr.copies.unfilled & set(self.healing.members)
         begin(self)
 
-    return mock.patch.object(Judge, "__attrs_post_init__", with_all)
+    return mock.patch.object(EntryJudge, "__attrs_post_init__", with_all)
 
 
 async def old_files_on_a_disk_that_is_accepted() -> None:

@@ -50,12 +50,12 @@ def acks_without_post_op_quorum() -> Iterator[None]:
 
 @contextmanager
 def goes_on_without_pre_op_quorum() -> Iterator[None]:
-    may = Transaction._may_go_on
+    may = Transaction._may_proceed
 
     def heedless(self: Transaction) -> bool:
         return self.announced or may(self)
 
-    with mock.patch.object(Transaction, "_may_go_on", heedless):
+    with mock.patch.object(Transaction, "_may_proceed", heedless):
         yield
 
 
@@ -163,7 +163,7 @@ def post_op_on_children_that_failed() -> Iterator[None]:
 
 
 def forgets_what_ended_in_the_dark() -> AbstractContextManager[object]:
-    return mock.patch.object(Transaction, "leave_unknown", return_value=None)
+    return mock.patch.object(Transaction, "set_outcome_unknown", return_value=None)
 
 
 @contextmanager
@@ -256,7 +256,7 @@ def takes_back_more_pre_ops_than_it_made() -> Iterator[None]:
 def skips_the_pre_op_whoever_is_there() -> AbstractContextManager[object]:
     return mock.patch.object(
         Transaction,
-        "_may_go_unannounced",
+        "_may_skip_pre_op",
         lambda self: self.kind is not Kind.DATA and self.afr.optimistic_change_log,
     )
 

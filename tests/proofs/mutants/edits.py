@@ -10,7 +10,7 @@ import anyio
 from tests.proofs.mutants.hunts import Mutant, by_scenario, must
 from tests.proofs.mutants.stage import Person, stage
 from volgraph.graph import Call, Fd, Loc, NewAttributes
-from volgraph.translators.cluster.afr.heal.context import MANY, CountedEdits
+from volgraph.translators.cluster.afr.heal.context import MANY, EditLimit
 from volgraph.translators.cluster.afr.reconcile import inode
 
 
@@ -21,7 +21,7 @@ async def edited(one: Person, child: int, fd: Fd, data: bytes) -> None:
 
 
 def no_number_of_edits_is_too_many() -> AbstractContextManager[object]:
-    return mock.patch.object(CountedEdits, "are_too_many", return_value=False)
+    return mock.patch.object(EditLimit, "are_too_many", return_value=False)
 
 
 async def a_folder_is_encrypted_on_one_disk() -> None:
@@ -37,10 +37,10 @@ async def a_folder_is_encrypted_on_one_disk() -> None:
 
 
 def whatever_a_brick_remembers_counts() -> AbstractContextManager[object]:
-    def rows(states: dict[int, inode.CopyState]) -> dict[int, inode.Equality]:
+    def rows(states: dict[int, inode.BaselineState]) -> dict[int, inode.Baseline]:
         return {child: state.last for child, state in states.items() if state.last is not None}
 
-    return mock.patch.object(inode, "_rows_of_one_time", rows)
+    return mock.patch.object(inode, "_common_baselines", rows)
 
 
 async def a_disk_is_put_back_together_with_what_it_remembers() -> None:
@@ -65,7 +65,7 @@ async def a_disk_is_put_back_together_with_what_it_remembers() -> None:
 
 
 def nobody_writes_for_long() -> AbstractContextManager[object]:
-    return mock.patch.object(inode, "_has_rested", mock.AsyncMock(return_value=True))
+    return mock.patch.object(inode, "_wait_until_quiet", mock.AsyncMock(return_value=True))
 
 
 async def a_file_is_copied_to_one_disk_for_a_while() -> None:

@@ -17,9 +17,9 @@ from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Graph, Loc, NewAttributes,
 from volgraph.testing.runtime.network import simulated
 from volgraph.testing.sweeps.injection import OK, Fated, failing, short
 from volgraph.translators.cluster.afr import Afr, quorum
-from volgraph.translators.cluster.afr.changelog import Kind, Record, taken_back
+from volgraph.translators.cluster.afr.changelog import Changelog, Kind, taken_back
 from volgraph.translators.cluster.afr.heal import batch, context, entry
-from volgraph.translators.cluster.afr.heal.context import Healing
+from volgraph.translators.cluster.afr.heal.context import HealContext
 from volgraph.translators.cluster.afr.membership import outdated, reconfigure
 from volgraph.translators.cluster.afr.membership.outdated import Filling
 from volgraph.translators.cluster.afr.read.inspection import look
@@ -29,20 +29,20 @@ from volgraph.translators.storage.memory import Memory, MemoryStore
 @contextmanager
 def heals_without_those_who_are_away() -> Iterator[None]:
     """Those that are there are alike, so what they say of the third is taken back, and the index is emptied."""
-    inspect = Healing.inspect
+    inspect = HealContext.inspect
 
-    async def with_those_there(self: Healing) -> None:
+    async def with_those_there(self: HealContext) -> None:
         if len(self.afr.copies.up) == len(self.afr.children):
             await inspect(self)
             return
         for child, outcome in (await look(self.afr, self.call, self.loc)).items():
             if outcome.value is not None:
-                record = Record.read(self.afr.copies.keys, outcome.value.xdata)
+                record = Changelog.read(self.afr.copies.keys, outcome.value.xdata)
                 said = dict(zip(self.afr.copies.keys.pending, record.pending, strict=True))
                 await self.add(child, self.loc, {key: taken_back(counters) for key, counters in said.items()})
         self.copies = {}
 
-    with mock.patch.object(Healing, "inspect", with_those_there):
+    with mock.patch.object(HealContext, "inspect", with_those_there):
         yield
 
 
@@ -60,12 +60,12 @@ async def a_heal_while_one_is_away() -> None:
 
 @contextmanager
 def only_one_copy_blames_the_new_one() -> Iterator[None]:
-    owing = reconfigure.owe_everything
+    owing = reconfigure.blame_everything
 
     async def owe(afr: Any, child: int, witnesses: Collection[int], **how: bool) -> None:
         await owing(afr, child, {min(witnesses)}, **how)
 
-    with mock.patch.object(reconfigure, "owe_everything", owe):
+    with mock.patch.object(reconfigure, "blame_everything", owe):
         yield
 
 
@@ -140,7 +140,7 @@ async def a_half_filled_disk_whose_only_accuser_goes_away() -> None:
 
 
 def a_part_of_a_file_counts_as_whole() -> AbstractContextManager[object]:
-    return mock.patch.object(Record, "lacks", return_value=False)
+    return mock.patch.object(Changelog, "lacks", return_value=False)
 
 
 async def a_full_disk_that_is_left_alone() -> None:

@@ -16,11 +16,11 @@ from volgraph.translators.cluster.afr import Afr, quorum
 from volgraph.translators.cluster.afr.changelog import Kind
 from volgraph.translators.cluster.afr.heal import context
 from volgraph.translators.cluster.afr.heal import data as healing_contents
-from volgraph.translators.cluster.afr.heal.context import Healing
-from volgraph.translators.cluster.afr.membership.monitor import KnownChildren
+from volgraph.translators.cluster.afr.heal.context import HealContext
+from volgraph.translators.cluster.afr.membership.monitor import MembershipMonitor
 from volgraph.translators.cluster.afr.quorum import Quorum
 from volgraph.translators.cluster.afr.txn.eager_lock import OpenTransactions
-from volgraph.translators.cluster.afr.txn.inode_write import ContentChanges
+from volgraph.translators.cluster.afr.txn.inode_write import DataWriter
 from volgraph.translators.cluster.afr.txn.transaction import Transaction
 from volgraph.translators.storage.memory import Memory, MemoryStore
 
@@ -104,13 +104,13 @@ async def a_file_that_is_closed() -> None:
 
 @contextmanager
 def appends_where_any_copy_ends() -> Iterator[None]:
-    async def end_of_file(self: ContentChanges, transaction: Any, fd: Any) -> int:
+    async def end_of_file(self: DataWriter, transaction: Any, fd: Any) -> int:
         ends: list[int] = [
             (await self._afr.children[child].fstat(transaction.call, fd)).iatt.size for child in transaction.live
         ]
         return min(ends)
 
-    with mock.patch.object(ContentChanges, "_end_of_file", end_of_file):
+    with mock.patch.object(DataWriter, "_end_of_file", end_of_file):
         yield
 
 
@@ -134,12 +134,12 @@ def short_writes_heal() -> AbstractContextManager[object]:
 
 @contextmanager
 def takes_back_the_blame_of_copies_not_healed() -> Iterator[None]:
-    absolve = Healing.absolve
+    clear_pending = HealContext.clear_pending
 
-    async def all_of_it(self: Healing, kind: Kind, good: Collection[int]) -> None:
-        await absolve(self, kind, self.copies.keys())
+    async def all_of_it(self: HealContext, kind: Kind, good: Collection[int]) -> None:
+        await clear_pending(self, kind, self.copies.keys())
 
-    with mock.patch.object(Healing, "absolve", all_of_it):
+    with mock.patch.object(HealContext, "clear_pending", all_of_it):
         yield
 
 
@@ -167,7 +167,7 @@ async def two_copies_against_one() -> None:
 
 
 def takes_any_disk_for_a_copy() -> AbstractContextManager[object]:
-    return mock.patch.object(KnownChildren, "checking", False)
+    return mock.patch.object(MembershipMonitor, "checking", False)
 
 
 async def a_disk_that_was_replaced() -> None:

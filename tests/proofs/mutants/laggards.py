@@ -16,7 +16,7 @@ from volgraph.testing.sweeps.operations import WRITE_AND_LEAVE, WRITEV
 from volgraph.testing.sweeps.sweep import LATE_TOO
 from volgraph.translators.cluster.afr.locks.internal import Lock
 from volgraph.translators.cluster.afr.locks.posix import ApplicationLocks
-from volgraph.translators.cluster.afr.membership.fencing import Laggards
+from volgraph.translators.cluster.afr.membership.fencing import Fencing
 from volgraph.translators.cluster.afr.txn.transaction import Transaction
 
 LATE_SECONDS = 30.0
@@ -24,14 +24,14 @@ LATE_SECONDS = 30.0
 
 @contextmanager
 def lifts_the_fence_at_once() -> Iterator[None]:
-    leave_behind = Laggards._leave_behind
+    leave_behind = Fencing._fence_stragglers
 
-    def left(self: Laggards, answers: Answers[Any]) -> None:
+    def left(self: Fencing, answers: Answers[Any]) -> None:
         leave_behind(self, answers)
         self.fences.clear()
-        self._take_part(self._copies.admitted, True)
+        self._set_online(self._copies.admitted, True)
 
-    with mock.patch.object(Laggards, "_leave_behind", left):
+    with mock.patch.object(Fencing, "_fence_stragglers", left):
         yield
 
 
@@ -48,11 +48,11 @@ def does_not_blame_who_is_fenced() -> Iterator[None]:
 
 def gives_the_locks_of_a_laggard_back_at_once() -> AbstractContextManager[object]:
     def give(
-        self: Laggards, answers: Answers[Any], children: Collection[int], lock: Lock, call: Call, domain: str
+        self: Fencing, answers: Answers[Any], children: Collection[int], lock: Lock, call: Call, domain: str
     ) -> None:
         lock.give(answers, [self._copies.children[child] for child in children], call, domain)
 
-    return mock.patch.object(Laggards, "give", give)
+    return mock.patch.object(Fencing, "give", give)
 
 
 async def a_heal_beside_a_write_that_comes_late() -> None:

@@ -22,7 +22,7 @@ from volgraph.translators.cluster.afr.assembly import Assembly
 from volgraph.translators.cluster.afr.locks.internal import EntryLock
 from volgraph.translators.cluster.afr.locks.posix import ApplicationLocks
 from volgraph.translators.cluster.afr.membership.state import Copies
-from volgraph.translators.cluster.afr.txn.dir_write import SomeNames
+from volgraph.translators.cluster.afr.txn.dir_write import EntryClaim
 from volgraph.translators.cluster.afr.txn.eager_lock import OpenTransaction, OpenTransactions
 from volgraph.translators.cluster.afr.txn.transaction import Transaction
 from volgraph.translators.protocol.client.fds import OpenFds
@@ -125,7 +125,7 @@ async def two_changes_that_overtake_each_other() -> None:
 
 
 def names_that_overlap_do_not_wait() -> AbstractContextManager[object]:
-    return mock.patch.object(SomeNames, "overlaps", return_value=False)
+    return mock.patch.object(EntryClaim, "overlaps", return_value=False)
 
 
 async def a_name_that_is_removed_and_made_again() -> None:
@@ -142,7 +142,7 @@ async def a_name_that_is_removed_and_made_again() -> None:
 
 
 def a_child_that_was_away_takes_part_still() -> AbstractContextManager[object]:
-    return mock.patch.object(OpenTransactions, "child_turned", return_value=None)
+    return mock.patch.object(OpenTransactions, "child_state_changed", return_value=None)
 
 
 async def children_that_are_away_for_a_moment() -> None:
@@ -202,13 +202,13 @@ async def two_renames_that_meet() -> None:
 
 
 def waits_for_every_child() -> AbstractContextManager[object]:
-    tell = Assembly._tell_parents
+    tell = Assembly._notify_parents
 
     def late(self: Assembly, better: bool) -> None:
         if len(self.known.heard) == len(self.children):
             tell(self, better)
 
-    return mock.patch.object(Assembly, "_tell_parents", late)
+    return mock.patch.object(Assembly, "_notify_parents", late)
 
 
 class Silent(Fated):
@@ -256,7 +256,7 @@ def takes_nothing_once_more() -> AbstractContextManager[object]:
     async def nowhere(self: ApplicationLocks, fd: Fd, children: frozenset[int]) -> frozenset[int]:
         return children
 
-    return mock.patch.object(ApplicationLocks, "retake", nowhere)
+    return mock.patch.object(ApplicationLocks, "reacquire", nowhere)
 
 
 def keeps_an_fd_whose_lock_is_lost() -> AbstractContextManager[object]:

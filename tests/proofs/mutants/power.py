@@ -15,11 +15,11 @@ from volgraph.testing.sweeps.injection import failing
 from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.cluster.afr import afr as afr_module
 from volgraph.translators.cluster.afr.heal import daemon, resync
-from volgraph.translators.cluster.afr.heal.context import Healing
-from volgraph.translators.cluster.afr.membership.reconfigure import owe_everything
-from volgraph.translators.cluster.afr.membership.state import Suspects
+from volgraph.translators.cluster.afr.heal.context import HealContext
+from volgraph.translators.cluster.afr.membership.reconfigure import blame_everything
+from volgraph.translators.cluster.afr.membership.state import UncleanReplicas
 from volgraph.translators.cluster.unify import Unify, under_afr
-from volgraph.translators.common.missed_changes import Stood
+from volgraph.translators.common.missed_changes import PreImage
 from volgraph.translators.storage.memory import Memory
 
 WAIT_SECONDS = 5.0
@@ -44,10 +44,10 @@ async def pin(one: Person, fd: Fd, *children: int) -> None:
 
 
 def keeps_nothing_of_what_it_heals() -> AbstractContextManager[object]:
-    async def nothing(self: Healing, children: object) -> None:
+    async def nothing(self: HealContext, children: object) -> None:
         return None
 
-    return mock.patch.object(Healing, "_sync", nothing)
+    return mock.patch.object(HealContext, "_sync", nothing)
 
 
 async def blame_that_a_loss_of_power_brings_back() -> None:
@@ -73,10 +73,10 @@ async def blame_that_a_loss_of_power_brings_back() -> None:
 
 
 def a_pair_is_suspect_only_where_both_are() -> AbstractContextManager[object]:
-    def decisive(self: Suspects) -> bool:
+    def decisive(self: UncleanReplicas) -> bool:
         return bool(self.children) and not self._copies.up - self.children
 
-    return mock.patch.object(Suspects, "decisive", property(decisive))
+    return mock.patch.object(UncleanReplicas, "decisive", property(decisive))
 
 
 def a_unify_says_nothing_of_its_nodes() -> AbstractContextManager[object]:
@@ -156,7 +156,7 @@ async def attributes_that_a_copy_beside_a_good_one_has_lost() -> None:
 
 
 def whoever_has_a_name_is_right() -> AbstractContextManager[object]:
-    return mock.patch.object(Suspects, "silent", return_value=frozenset())
+    return mock.patch.object(UncleanReplicas, "silent", return_value=frozenset())
 
 
 async def a_file_that_was_removed() -> None:
@@ -170,7 +170,7 @@ async def a_file_that_was_removed() -> None:
 
 
 def what_is_older_than_on_record_is_by_hand() -> AbstractContextManager[object]:
-    return mock.patch.object(Stood, "is_no_newer", Stood.is_still)
+    return mock.patch.object(PreImage, "is_no_newer", PreImage.is_still)
 
 
 async def a_file_that_was_removed_while_its_last_bytes_were_lost() -> None:
@@ -196,8 +196,8 @@ def blames_suspects_on_record() -> Iterator[None]:
 
     async def owing(afr: Afr) -> None:
         await before(afr)
-        for child in sorted(afr.suspects.being_refilled):
-            await owe_everything(afr, child, afr.copies.up - afr.suspects.children)
+        for child in sorted(afr.suspects.being_recopied):
+            await blame_everything(afr, child, afr.copies.up - afr.suspects.children)
 
     with mock.patch.object(daemon, "before_full_heal", owing):
         yield

@@ -49,7 +49,7 @@ def whoever_lacks_a_name_is_right() -> AbstractContextManager[object]:
     async def lacking(afr: Any, call: Any, loc: Any, outcomes: dict[int, Outcome[Any]], parent: Any) -> Any:
         return {child: outcome for child, outcome in outcomes.items() if outcome.errno == errno.ENOENT}
 
-    return mock.patch.object(lookup, "votes_that_count", lacking)
+    return mock.patch.object(lookup, "deciding_votes", lacking)
 
 
 async def a_name_that_one_copy_missed() -> None:
@@ -62,7 +62,7 @@ async def a_name_that_one_copy_missed() -> None:
 
 
 def split_brain_is_no_error() -> AbstractContextManager[object]:
-    return mock.patch.object(inspection, "none_is_good", lambda afr, gfid: frozenset(afr.copies.up))
+    return mock.patch.object(inspection, "raise_no_good_copy", lambda afr, gfid: frozenset(afr.copies.up))
 
 
 async def opening_what_is_split() -> None:
@@ -131,7 +131,7 @@ async def a_write_that_failed_is_looked_up() -> None:
 
 
 def what_was_certain_stays_so() -> AbstractContextManager[object]:
-    return mock.patch.object(inode_read, "was_certain", return_value=True)
+    return mock.patch.object(inode_read, "matches_quorum", return_value=True)
 
 
 async def a_write_that_fails_while_a_read_is_on_its_way() -> None:

@@ -56,7 +56,7 @@ async def the_only_good_copy_is_surplus() -> None:
     async with stage(3) as (one,):
         fd = await one.make(b"f", b"text")
         await one.bricks[0].ftruncate(one.call, fd, 0)  # a person, or the disk
-        with suppress(daemon.NotNow):
+        with suppress(daemon.HealDeferred):
             await daemon.remove_surplus(one.afr, fd.gfid, 1)
         must(one.on_disk(1, b"f") == b"text", "I01", "the last copy with the bytes was removed")
 

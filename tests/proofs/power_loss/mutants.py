@@ -32,7 +32,7 @@ from volgraph.translators.storage.posix.disk.metadata import InodeMetadata
 from volgraph.translators.storage.posix.disk.paths import Found, Place, Where
 from volgraph.translators.storage.posix.disk.sidecar import SidecarMetadata
 from volgraph.translators.storage.posix.fops import file_ops
-from volgraph.translators.storage.posix.fops.entry_ops import NameFops
+from volgraph.translators.storage.posix.fops.entry_ops import EntryFops
 
 
 @attrs.frozen
@@ -98,30 +98,30 @@ def _orphan_when_a_link_fails() -> AbstractContextManager[object]:
 
 
 def _rename_removes_the_handle_first() -> AbstractContextManager[object]:
-    move = NameFops._move
+    move = EntryFops._move
 
-    def hasty(self: NameFops, source: Any, *rest: Any) -> None:
+    def hasty(self: EntryFops, source: Any, *rest: Any) -> None:
         if source.is_dir:
             self.node.brick.handles.remove(source.gfid)
         move(self, source, *rest)
 
-    return mock.patch.object(NameFops, "_move", hasty)
+    return mock.patch.object(EntryFops, "_move", hasty)
 
 
 def _rename_in_two_steps() -> AbstractContextManager[object]:
-    def move(self: NameFops, source: Any, *rest: Any) -> None:
+    def move(self: EntryFops, source: Any, *rest: Any) -> None:
         new_fd, old, new = rest[-3:]
         self.node.disk.link(old.name, new.name, src_dir_fd=source.dir_fd, dst_dir_fd=new_fd, follow_symlinks=False)
         self.node.disk.unlink(old.name, dir_fd=source.dir_fd)
 
-    return mock.patch.object(NameFops, "_move", move)
+    return mock.patch.object(EntryFops, "_move", move)
 
 
 def _named_before_it_is_whole() -> AbstractContextManager[object]:
     def hasty(self: Making) -> Iatt:
         brick, handle = self.brick, handle_name(self.gfid)
         brick.handles.prepare(self.gfid)
-        self._build_apart(handle)
+        self._create_staged(handle)
         brick.disk.link(handle, self.loc.name, src_dir_fd=brick.fd, dst_dir_fd=self.parent_fd, follow_symlinks=False)
         self.hidden = 1
         return Iatt(self.gfid, self._set_metadata(brick.fd, handle), 1)
@@ -140,7 +140,7 @@ def _clean_before_the_sync() -> Iterator[None]:
     async def at_once(self: Posix) -> bool:
         return True
 
-    with mock.patch.object(Owner, "release", release), mock.patch.object(Posix, "_written_back", at_once):
+    with mock.patch.object(Owner, "release", release), mock.patch.object(Posix, "_write_back", at_once):
         yield
 
 

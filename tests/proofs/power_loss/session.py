@@ -13,7 +13,7 @@ import attrs
 
 from tests.proofs.power_loss.view import View, done, view
 from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Loc, Seams, XattropKind
-from volgraph.graph.features import WholeFile
+from volgraph.graph.features import InlineFile
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.testing.crash.images import rebuild
 from volgraph.testing.crash.model import Image, Log
@@ -108,7 +108,7 @@ class Session:
 
     def make_whole(self, path: str, gfid: str, data: bytes) -> None:
         """A file that gets its name together with its contents and a time of 1970."""
-        call = self._making(gfid, dict(WholeFile(data, mtime_ns=7).xdata))
+        call = self._making(gfid, dict(InlineFile(data, mtime_ns=7).xdata))
         self.step(lambda: self.brick.mknod(call, self.loc(path), 0o100640, 0, 0))
 
     def mkdir(self, path: str, gfid: str) -> None:

@@ -16,10 +16,10 @@ from tests.support.storage.bricks import MODES
 from tests.support.storage.ordinary_user import in_a_process_of_its_own, users_folder
 from volgraph.graph import ROOT_GFID, Call, Flock, Loc, LockCommand, LockType, Seams
 from volgraph.graph.runtime.seams import Pool
-from volgraph.graph.xdata import GATHERED_SYNC_KEY, MARKS_FIRST_KEY
+from volgraph.graph.xdata import BATCH_FSYNC_KEY, XATTR_BARRIER_KEY
 from volgraph.translators import Afr, Posix
 from volgraph.translators.cluster.afr.heal import batch
-from volgraph.translators.cluster.afr.heal.batch import DiskToDisk
+from volgraph.translators.cluster.afr.heal.batch import DirectCopy
 from volgraph.translators.storage.posix.disk import create
 
 pytestmark = pytest.mark.anyio
@@ -135,7 +135,7 @@ async def test_disks_and_report_are_those_of_a_heal_by_fops(tmp_path, monkeypatc
 
     quick = await healed(tmp_path / "quick")
     assert set(named) == {b"plain", b"open to all", b"read-only", b"tagged", b"given away", b"empty"}
-    monkeypatch.setattr(DiskToDisk, "_bricks", lambda _: [])
+    monkeypatch.setattr(DirectCopy, "_bricks", lambda _: [])
     assert quick == await healed(tmp_path / "by fops")
 
 
@@ -159,7 +159,7 @@ def test_an_ordinary_user_heals_files_that_are_closed_to_their_owner(named, tmp_
 
 
 def within_the_batch(monkeypatch, begins, ends):
-    make, end = DiskToDisk._make, DiskToDisk.end
+    make, end = DirectCopy._make, DirectCopy.end
 
     async def making(self, *args):
         begins()
@@ -169,8 +169,8 @@ def within_the_batch(monkeypatch, begins, ends):
         await end(self)
         ends()
 
-    monkeypatch.setattr(DiskToDisk, "_make", making)
-    monkeypatch.setattr(DiskToDisk, "end", ending)
+    monkeypatch.setattr(DirectCopy, "_make", making)
+    monkeypatch.setattr(DirectCopy, "end", ending)
 
 
 class FailingOneKind(Unsynced):
@@ -272,18 +272,18 @@ async def test_the_mark_is_safe_before_the_name_and_the_bytes_before_the_blame_g
 
 
 def during_the_sync(monkeypatch, key, work):
-    synced, once = DiskToDisk._synced, [work]
+    synced, once = DirectCopy._synced, [work]
 
     async def syncing(self, children, asked):
         if children and asked == key and once:
             await once.pop()()
         return await synced(self, children, asked)
 
-    monkeypatch.setattr(DiskToDisk, "_synced", syncing)
+    monkeypatch.setattr(DirectCopy, "_synced", syncing)
 
 
 each_sync = pytest.mark.parametrize(
-    ("mode", "key"), [("sidecar", MARKS_FIRST_KEY), *((mode, GATHERED_SYNC_KEY) for mode in MODES)]
+    ("mode", "key"), [("sidecar", XATTR_BARRIER_KEY), *((mode, BATCH_FSYNC_KEY) for mode in MODES)]
 )
 
 
@@ -326,7 +326,7 @@ async def test_a_file_that_is_removed_during_the_sync_gets_no_marks(tmp_path, mo
     await missed(tmp_path, mode)
     async with opened(tmp_path, mode) as vol:
         bricks, gfids = vol.graph.top.children, []
-        during_the_sync(monkeypatch, GATHERED_SYNC_KEY, remove)
+        during_the_sync(monkeypatch, BATCH_FSYNC_KEY, remove)
         await heals_to(vol, tmp_path, {"g": FILES["g"]})
         if mode == "sidecar":
             assert [node.brick.metadata.counters(*gfids, b"") for node in bricks] == [{}, {}]
@@ -345,7 +345,7 @@ async def test_another_healer_waits_for_a_file_until_the_batch_ends(tmp_path, mo
     await missed(tmp_path, mode)
     async with opened(tmp_path, mode) as vol:
         asked = []
-        during_the_sync(monkeypatch, GATHERED_SYNC_KEY, ask)
+        during_the_sync(monkeypatch, BATCH_FSYNC_KEY, ask)
         assert (await vol.heal()).clean
         assert asked[0].settled
         await asked[0]
@@ -395,7 +395,7 @@ async def test_a_file_that_a_person_puts_at_the_name_meanwhile_is_not_lost(tmp_p
 
     await missed(tmp_path, "sidecar")
     async with opened(tmp_path, "sidecar") as vol:
-        during_the_sync(monkeypatch, MARKS_FIRST_KEY, by_hand)
+        during_the_sync(monkeypatch, XATTR_BARRIER_KEY, by_hand)
         await vol.heal()
     assert {path.read_bytes() for path in tmp_path.glob("?/d/*")} == {b"by hand", *FILES.values()}
 
@@ -412,7 +412,7 @@ async def test_what_another_healer_has_made_of_the_gfid_meanwhile_gets_no_name_h
 
     await missed(tmp_path, "sidecar")
     async with opened(tmp_path, "sidecar") as vol:
-        during_the_sync(monkeypatch, MARKS_FIRST_KEY, make_it_empty)
+        during_the_sync(monkeypatch, XATTR_BARRIER_KEY, make_it_empty)
         await vol.heal()
     assert named == [b"g"]
 

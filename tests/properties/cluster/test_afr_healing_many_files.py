@@ -179,7 +179,7 @@ async def test_no_copy_is_absolved_before_its_bytes_are_on_its_disk(copies: int,
 @pytest.fixture
 def cut_short(monkeypatch: pytest.MonkeyPatch) -> None:
     """A cancelled heal is broken off at once, as if a child had not answered for long."""
-    monkeypatch.setattr(unbroken, "END_SECONDS", 0.0)
+    monkeypatch.setattr(unbroken, "EXIT_DELAY_SECONDS", 0.0)
 
 
 @pytest.mark.both_loops
@@ -372,7 +372,7 @@ async def test_files_that_find_no_room_stay_blamed() -> None:
 
 
 async def test_a_file_that_another_healer_has_is_left_to_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(daemon, "OTHERS_SECONDS", (0.01, 0.01))
+    monkeypatch.setattr(daemon, "BUSY_RETRY_SECONDS", (0.01, 0.01))
     async with mirror() as bench:
         await behind(bench)
         busy, lock = Loc((await bench.find("f0")).gfid), ("mirror:self-heal", LockCommand.SET, Flock())

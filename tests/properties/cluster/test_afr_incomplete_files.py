@@ -25,7 +25,7 @@ from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.cluster.afr.changelog import COUNTERS
 from volgraph.translators.cluster.afr.heal import batch
 from volgraph.translators.cluster.afr.heal import data as contents
-from volgraph.translators.cluster.afr.heal.context import Healing
+from volgraph.translators.cluster.afr.heal.context import HealContext
 from volgraph.translators.cluster.afr.reconcile.policy import Policy
 from volgraph.translators.cluster.afr.report import NOWHERE_WHOLE
 from volgraph.translators.storage.memory import Memory, MemoryStore
@@ -170,7 +170,7 @@ async def test_the_only_whole_copy_is_right_though_the_record_says_that_a_heal_h
     async with mirror_of_stores(stores) as bench:
         await afr_of(bench).accept("b0")
         gfid = (await bench.find("f")).gfid
-        await Healing(afr_of(bench), gfid, afr_of(bench).copies.own_call()).say_it_is_ours(gfid, [1], [0])
+        await HealContext(afr_of(bench), gfid, afr_of(bench).copies.own_call()).journal_heal_targets(gfid, [1], [0])
         await healed(bench)
         assert await bench.read("f") == b"whole"
 

@@ -17,7 +17,7 @@ from volgraph.graph import ROOT_GFID, Call, Loc, fail
 from volgraph.translators import Afr, Memory, Posix
 from volgraph.translators.cluster.afr.txn import dir_write
 from volgraph.translators.cluster.afr.txn.eager_lock import OpenTransaction
-from volgraph.translators.common.missed_changes import STOOD_KEY
+from volgraph.translators.common.missed_changes import PRE_IMAGE_KEY
 
 pytestmark = pytest.mark.anyio
 
@@ -70,8 +70,8 @@ async def opened_when_used(gate: Gate) -> None:
 @pytest.mark.parametrize("copies", [2, 3])
 async def test_each_answer_of_the_copies_ends_as_on_the_long_way(fop, copies, monkeypatch: pytest.MonkeyPatch) -> None:
     winds: list[str] = []
-    wind = dir_write.replies_at_once
-    monkeypatch.setattr(dir_write, "replies_at_once", lambda *args: winds.append(args[1]) or wind(*args))
+    wind = dir_write.wind_fast
+    monkeypatch.setattr(dir_write, "wind_fast", lambda *args: winds.append(args[1]) or wind(*args))
     for fates in [(one, two, *["does it"] * (copies - 2)) for one in FATES for two in FATES]:
         winds.clear()
         short = await outcome(fop, fates)
@@ -86,7 +86,7 @@ async def test_the_caller_gets_no_answer_to_a_question_of_the_mirror() -> None:
         await bench.write("old", b"old")
         moved = await bench.top.rename(bench.call, await bench.loc("old"), await bench.loc("new"))
         removed = await bench.top.unlink(bench.call, await bench.loc("new"))
-        assert STOOD_KEY not in {**(moved.xdata or {}), **(removed.xdata or {})}
+        assert PRE_IMAGE_KEY not in {**(moved.xdata or {}), **(removed.xdata or {})}
 
 
 async def test_a_moved_file_is_told_by_a_copy_that_has_its_last_write() -> None:

@@ -352,7 +352,7 @@ async def play(copies: str, steps: list[tuple[Any, ...]]) -> None:
 
 @pytest.mark.parametrize(("copies", "examples"), [("ab", 50), ("abc", 20), soak("ab", 500), soak("abc", 500)])
 def test_no_version_is_lost(copies: str, examples: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(inode, "REST_NS", 0)  # no edit is made while a heal is at work
+    monkeypatch.setattr(inode, "QUIESCENT_NS", 0)  # no edit is made while a heal is at work
 
     @settings(max_examples=examples)
     @given(steps_over(copies))

@@ -15,7 +15,7 @@ from tests.support.protocol.path_hints import A, record_messages, served, with_f
 from tests.support.protocol.simulated import CALL, both_backends, fails, in_a_world
 from volgraph import testing
 from volgraph.graph import ROOT_GFID, Graph, Loc, Translator
-from volgraph.graph.features import FREE_PATH_KEY
+from volgraph.graph.features import CHECKED_CREATE_KEY
 from volgraph.translators import Afr, Client, Memory, Posix, Server
 from volgraph.vfs.resolver import Paths
 
@@ -246,7 +246,7 @@ def test_a_server_makes_nothing_for_a_path_that_is_none(path):
         async with world.connected() as (_, client):
             loc = Loc(parent=ROOT_GFID, name=b"f")
             with fails(errno.EINVAL):
-                await client.mknod(CALL.with_xdata({"gfid-req": A, FREE_PATH_KEY: path}), loc, 0o100644, 0, 0)
+                await client.mknod(CALL.with_xdata({"gfid-req": A, CHECKED_CREATE_KEY: path}), loc, 0o100644, 0, 0)
             with fails(errno.ENOENT):
                 await client.lookup(CALL, loc)
 

@@ -6,13 +6,13 @@ import pytest
 
 from tests.support.simulation.sweeps import Verify, nothing_broken
 from volgraph.testing.sweeps.sweep import SweepReport
-from volgraph.translators.cluster.afr.membership.generations import Milestones
+from volgraph.translators.cluster.afr.membership.generations import Generations
 
 
 @pytest.fixture
 def no_milestones(monkeypatch: pytest.MonkeyPatch) -> None:
     """For a history in which a loss of power takes names: a milestone syncs the root, and would save them."""
-    monkeypatch.setattr(Milestones, "changed", lambda self: None)
+    monkeypatch.setattr(Generations, "changed", lambda self: None)
 
 
 @pytest.fixture

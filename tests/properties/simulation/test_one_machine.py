@@ -13,7 +13,7 @@ from volgraph.testing.simulation.cluster import OneMachine, draw_owners
 from volgraph.testing.simulation.history import History, assert_invariants
 from volgraph.testing.simulation.plan import afr, brick, draw_workload
 from volgraph.testing.simulation.simulate import simulate
-from volgraph.translators.cluster.afr.heal.daemon import Crawler
+from volgraph.translators.cluster.afr.heal.daemon import HealDaemon
 
 MIRROR = afr("mirror", brick("a"), brick("b"))
 PAUSE_SECONDS = 0.05
@@ -22,7 +22,7 @@ PAUSE_SECONDS = 0.05
 @pytest.fixture(autouse=True)
 def _no_other_healer(monkeypatch: pytest.MonkeyPatch) -> None:
     """All that is healed is what each owner heals before it lets clients in."""
-    monkeypatch.setattr(Crawler, "wake", lambda self: None)
+    monkeypatch.setattr(HealDaemon, "wake", lambda self: None)
 
 
 def drawn(seed: int, backend: str = "asyncio") -> History:

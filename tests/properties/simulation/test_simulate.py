@@ -34,7 +34,7 @@ from volgraph.testing.simulation.plan import (
 from volgraph.testing.simulation.simulate import assert_or_shrink, simulate
 from volgraph.testing.simulation.strategies import faults, trees, workloads
 from volgraph.translators import Afr
-from volgraph.translators.cluster.afr.heal.daemon import Crawler
+from volgraph.translators.cluster.afr.heal.daemon import HealDaemon
 from volgraph.translators.storage.memory import Keep
 
 FOR_LONG = TREES | {
@@ -335,7 +335,7 @@ def test_split_brain_that_a_loss_of_power_led_to_is_told_and_left_alone(
 ) -> None:
     """No copy is known to be right, so reads are EIO and every copy stays as it is. The power goes before a healer has
     come."""
-    monkeypatch.setattr(Crawler, "wake_later", lambda self: None)
+    monkeypatch.setattr(HealDaemon, "wake_later", lambda self: None)
     history = drawn(TREES[tree], seed, count=count)
 
     assert_invariants(history)

@@ -178,7 +178,7 @@ class Stacking(RuleBasedStateMachine):
     @invariant()
     def holders_that_others_wait_for_have_been_told(self) -> None:
         for lock, queue in self.table._waiting.items():
-            assert not [holder for holder in queue.held if holder.excludes(lock) and holder.told_at < 0]
+            assert not [holder for holder in queue.held if holder.excludes(lock) and holder.notified_at < 0]
 
     @invariant()
     def the_tally_of_each_client_is_right(self) -> None:

@@ -283,7 +283,7 @@ DEFECTS: dict[str, tuple[object, str, Callable[..., object]]] = {
     "access is not checked": (permissions, "check_access", nothing),
     "open is not checked": (permissions, "check_open", nothing),
     "directories may be searched by all": (permissions, "check_search", nothing),
-    "names are made by all": (permissions, "check_make", nothing),
+    "names are made by all": (permissions, "check_create", nothing),
     "names are removed by all": (permissions, "check_remove", nothing),
     "names are moved by all": (permissions, "check_rename", nothing),
     "links are made by all": (permissions, "check_link", nothing),

@@ -20,7 +20,7 @@ from tests.support.storage.ordinary_user import IN_MEMORY, in_a_process_of_its_o
 from tests.support.waiting import until
 from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Loc, Xdata
 from volgraph.graph.runtime.syscalls import Disk
-from volgraph.graph.xdata import ITSELF_KEY
+from volgraph.graph.xdata import SYNC_DIR_ONLY_KEY
 from volgraph.translators.storage.changelog import XATTROP_INDEX_GFID
 from volgraph.translators.storage.posix.disk import handles
 from volgraph.translators.storage.posix.disk.handles import UnsyncedHandles
@@ -263,7 +263,7 @@ async def test_fsyncdir_syncs_the_handles_of_what_was_named_since_the_last_one(t
             return disk.calls.count("fsync")
 
         beside = 1 if hand.brick.brick.metadata.apart else 0
-        assert await syncs(ROOT_GFID, {ITSELF_KEY: 1}) == 1 + beside
+        assert await syncs(ROOT_GFID, {SYNC_DIR_ONLY_KEY: 1}) == 1 + beside
         assert await syncs(ROOT_GFID) == 4 + beside  # itself, and the three folders above a handle
         assert await syncs(ROOT_GFID) == 1 + beside
         await hand.file(b"f", parent=folder)

@@ -29,7 +29,7 @@ from volgraph.graph import (
     Translator,
     fail,
 )
-from volgraph.graph.xdata import MARKS_FIRST_KEY
+from volgraph.graph.xdata import XATTR_BARRIER_KEY
 from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.storage.memory import Memory
 
@@ -98,7 +98,7 @@ class Gate:
 
         def slow(fop: Any, *args: Any, **kwargs: Any) -> Any:
             answer: Any = Switch.relay(switch, fop, *args, **kwargs)
-            if not self.closed or fop.__name__ not in fops or args[0].asked(MARKS_FIRST_KEY):
+            if not self.closed or fop.__name__ not in fops or args[0].asked(XATTR_BARRIER_KEY):
                 return answer
             coming: ReplyFuture[Any] = ReplyFuture()
             self._waiting.append((coming, answer))

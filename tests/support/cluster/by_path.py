@@ -8,7 +8,7 @@ import stat
 import attrs
 
 from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Graph, Iatt, Loc, NewAttributes, Translator
-from volgraph.graph.features import WholeFile
+from volgraph.graph.features import InlineFile
 
 LISTING_BYTES = 1 << 16
 
@@ -82,7 +82,7 @@ class Paths:
     async def make_whole(self, path: str, data: bytes) -> None:
         """A file that gets its name together with its contents and owner."""
         call = self.requesting()
-        call = call.with_xdata({**(call.xdata or {}), **WholeFile(data, uid=7, gid=8).xdata})
+        call = call.with_xdata({**(call.xdata or {}), **InlineFile(data, uid=7, gid=8).xdata})
         await self.top.mknod(call, await self.loc(path), stat.S_IFREG | 0o640, 0, 0)
 
     async def link(self, old: str, new: str) -> None:

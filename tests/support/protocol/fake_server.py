@@ -20,7 +20,7 @@ class Liar:
     """A server that answers the handshake properly, and file operations with the records that `lie` returns."""
 
     lie: Answer
-    programs: tuple[Program, ...] = handshake.SPOKEN
+    programs: tuple[Program, ...] = handshake.SUPPORTED_PROGRAMS
     attached: bytes = ATTACHED
     behind_it: bytes = b""
     ports: dict[str, int] = attrs.field(factory=dict)

@@ -11,7 +11,7 @@ import volgraph
 from tests.support.protocol.simulated import CALL
 from volgraph import testing
 from volgraph.graph import ROOT_GFID, Call, Gfid, Graph, Loc
-from volgraph.graph.features import Way
+from volgraph.graph.features import PathHint
 from volgraph.translators import Afr, Client, Memory, Server
 from volgraph.translators.protocol.client.connection import Calls
 from volgraph.translators.protocol.wire.extensions import GLANCES, WAY_KEY, read_paths
@@ -21,13 +21,13 @@ from volgraph.translators.protocol.wire.xdr import Reader
 A, B, OTHER = (Gfid(bytes([number] * 16)) for number in (ord("/"), 2, 3))
 
 
-def way(*places: tuple[Gfid, bytes]) -> Way:
+def way(*places: tuple[Gfid, bytes]) -> PathHint:
     """The places below each other. The last one is looked up."""
     parents = [ROOT_GFID, *(gfid for gfid, _ in places)]
     return [Loc(gfid, parent, name) for parent, (gfid, name) in zip(parents, places, strict=False)]
 
 
-async def make(node: Any, places: Way) -> None:
+async def make(node: Any, places: PathHint) -> None:
     for place in places:
         await node.mkdir(CALL.with_xdata({"gfid-req": place.gfid}), Loc(parent=place.parent, name=place.name), 0o755, 0)
 

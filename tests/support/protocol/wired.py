@@ -6,7 +6,7 @@ from typing import Any, ClassVar, Concatenate, ParamSpec, TypeVar
 import attrs
 
 from volgraph.graph import Call, ChildDown, ChildUp, Event, LookedUp, Translator
-from volgraph.graph.features import Way
+from volgraph.graph.features import PathHint
 from volgraph.translators import Client, Server
 
 R = TypeVar("R")
@@ -46,7 +46,7 @@ class Wired(Translator):
         answer: Awaitable[R] = getattr(self.client, fop.__name__)(*args, **kwargs)
         return answer
 
-    def lookup_along(self, call: Call, way: Way) -> Awaitable[LookedUp]:
+    def lookup_along(self, call: Call, way: PathHint) -> Awaitable[LookedUp]:
         return self.client.lookup_along(call, way)
 
     def release(self, fd: Any) -> None:

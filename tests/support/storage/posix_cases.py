@@ -26,13 +26,13 @@ from volgraph.graph import (
 from volgraph.translators import Posix
 from volgraph.translators.common.missed_changes import (
     MISSED_KEY,
-    STOOD_KEY,
+    PRE_IMAGE_KEY,
     UNKNOWN,
-    Missed,
-    copy_tag,
+    MissedChange,
     pack,
     page_of,
     part_of,
+    replica_tag,
 )
 from volgraph.translators.storage.changelog import XATTROP_INDEX_GFID
 from volgraph.translators.storage.posix.disk.sidecar import SidecarMetadata
@@ -154,7 +154,7 @@ async def marked(w: World) -> object:
 
 
 async def missed(w: World, gfid: Gfid, *names: bytes) -> None:
-    entries = pack(Missed(name, copy_tag(MARK), UNKNOWN) for name in names)
+    entries = pack(MissedChange(name, replica_tag(MARK), UNKNOWN) for name in names)
     await w.brick.xattrop(Call(xdata={MISSED_KEY: entries}), Loc(gfid), XattropKind.ADD_ARRAY, {MARK: ONE})
 
 
@@ -285,7 +285,7 @@ case(
 )
 case(
     "unlink asked for what stood there",
-    lambda w: w.brick.unlink(Call(xdata={STOOD_KEY: 1}), at(w.d, b"g")),
+    lambda w: w.brick.unlink(Call(xdata={PRE_IMAGE_KEY: 1}), at(w.d, b"g")),
     gone("d/g"),
     MISSING,
 )

@@ -8,14 +8,14 @@ import pytest
 from volgraph.graph import NULL_GFID, Gfid, Iatt
 from volgraph.graph.types import Stat
 from volgraph.translators.common.missed_changes import (
-    EVERY_COPY,
+    ALL_REPLICAS,
     MOVED,
     NOTHING,
     UNKNOWN,
-    Missed,
-    Stood,
+    MissedChange,
+    PreImage,
     pack,
-    pack_standing,
+    pack_pre_image,
     unpack,
 )
 
@@ -35,9 +35,9 @@ FILE = Stat(stat.S_IFREG | 0o644, st_size=4097, st_mtime_ns=1_700_000_000_123_00
     ids=["file", "directory", "file without a gfid", "directory without a gfid"],
 )
 def test_an_object_that_stands_there_is_packed_as_any_entry(name: bytes, iatt: Iatt) -> None:
-    entry = Missed(name, EVERY_COPY, Stood.of(iatt))
-    assert pack_standing(name, iatt) == pack([entry])
-    assert list(unpack(pack_standing(name, iatt))) == [entry]
+    entry = MissedChange(name, ALL_REPLICAS, PreImage.of(iatt))
+    assert pack_pre_image(name, iatt) == pack([entry])
+    assert list(unpack(pack_pre_image(name, iatt))) == [entry]
 
 
 def iatt(size: int, seconds: int) -> Iatt:
@@ -45,15 +45,15 @@ def iatt(size: int, seconds: int) -> Iatt:
 
 
 def test_a_copy_whose_answer_was_lost_holds_the_state_before_or_after() -> None:
-    known = Stood.of(iatt(6, 100)).or_changed_to(iatt(8, 109))
+    known = PreImage.of(iatt(6, 100)).or_changed_to(iatt(8, 109))
 
-    assert Stood.from_text(known.text) == known
+    assert PreImage.from_text(known.text) == known
     for size, seconds, fits in ((6, 100, True), (8, 109, True), (8, 100, False), (6, 109, False), (7, 109, False)):
         assert known.is_still(iatt(size, seconds)) == fits, (size, seconds)
 
 
 def test_a_copy_that_lost_its_power_may_hold_an_earlier_state() -> None:
-    known = Stood.of(iatt(6, 100))
+    known = PreImage.of(iatt(6, 100))
 
     for size, seconds, fits in ((6, 100, True), (0, 100, True), (9, 50, True), (6, 109, False)):
         assert known.is_no_newer(iatt(size, seconds)) == fits, (size, seconds)
@@ -62,6 +62,6 @@ def test_a_copy_that_lost_its_power_may_hold_an_earlier_state() -> None:
 
 
 def test_a_damaged_text_says_nothing() -> None:
-    before = Stood.of(iatt(6, 100)).text
+    before = PreImage.of(iatt(6, 100)).text
     for damaged in (f"{before}:1", f"{before}:1:2:3", f"{before}:-5:1", f"{before}:x:1", before[:-30]):
-        assert Stood.from_text(damaged) == UNKNOWN
+        assert PreImage.from_text(damaged) == UNKNOWN

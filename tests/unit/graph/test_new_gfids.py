@@ -4,7 +4,7 @@ import random
 from uuid import UUID
 
 from volgraph.graph import Gfid, Seams
-from volgraph.graph.runtime.seams import NEAR_MAX
+from volgraph.graph.runtime.seams import GFIDS_PER_PREFIX
 
 
 def made(count: int, seed: int = 1) -> list[Gfid]:
@@ -13,15 +13,18 @@ def made(count: int, seed: int = 1) -> list[Gfid]:
 
 
 def test_so_many_in_turn_begin_alike_and_no_more() -> None:
-    gfids = made(3 * NEAR_MAX)
-    beginnings = [{gfid[:2] for gfid in gfids[first : first + NEAR_MAX]} for first in range(0, len(gfids), NEAR_MAX)]
+    gfids = made(3 * GFIDS_PER_PREFIX)
+    beginnings = [
+        {gfid[:2] for gfid in gfids[first : first + GFIDS_PER_PREFIX]}
+        for first in range(0, len(gfids), GFIDS_PER_PREFIX)
+    ]
     assert [len(each) for each in beginnings] == [1, 1, 1]
     assert len(set.union(*beginnings)) == 3
 
 
 def test_all_other_bytes_differ_and_each_gfid_is_a_random_uuid() -> None:
-    gfids = made(NEAR_MAX)
-    assert len({gfid[9:] for gfid in gfids}) == len({gfid[2:8] for gfid in gfids}) == NEAR_MAX
+    gfids = made(GFIDS_PER_PREFIX)
+    assert len({gfid[9:] for gfid in gfids}) == len({gfid[2:8] for gfid in gfids}) == GFIDS_PER_PREFIX
     for at in range(2, 16):
         assert len({gfid[at] for gfid in gfids}) >= (16 if at == 6 else 64 if at == 8 else 200), at
     assert {UUID(bytes=bytes(gfid)).version for gfid in gfids} == {4}
@@ -32,4 +35,4 @@ def test_two_clients_begin_differently() -> None:
 
 
 def test_the_same_seed_gives_the_same_gfids() -> None:
-    assert made(NEAR_MAX + 5) == made(NEAR_MAX + 5)
+    assert made(GFIDS_PER_PREFIX + 5) == made(GFIDS_PER_PREFIX + 5)

@@ -44,7 +44,7 @@ def lock(file: int, owner: int, kind: int = 1) -> bytes:
 @pytest.mark.anyio
 async def test_the_greeting_takes_only_features_that_the_kernel_offers(mount: FakeKernel) -> None:
     answer = await mount.ask(Request.INIT, abi.INIT.pack(7, 31, 131072, abi.POSIX_LOCKS | abi.HANDLE_KILLPRIV))
-    major, minor, ahead, features, *_ = abi.INIT_ANSWER.unpack(answer)
+    major, minor, ahead, features, *_ = abi.INIT_REPLY.unpack(answer)
     assert (major, minor, ahead) == (7, 31, 131072)
     assert features == abi.POSIX_LOCKS | abi.HANDLE_KILLPRIV
     assert mount.device.ready.settled

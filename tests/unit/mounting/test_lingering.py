@@ -6,7 +6,7 @@ from collections.abc import Iterator
 import pytest
 
 from volgraph.fuse import channel
-from volgraph.fuse.channel import MISSES_MAX, TRY_AGAIN, Lingering
+from volgraph.fuse.channel import MISSES_MAX, TRY_AGAIN, BusyPoller
 
 
 @pytest.fixture
@@ -35,7 +35,7 @@ def time(monkeypatch: pytest.MonkeyPatch) -> Time:
     return time
 
 
-def waits(waiting: Lingering, time: Time) -> bool:
+def waits(waiting: BusyPoller, time: Time) -> bool:
     """Does it wait in vain once more?"""
     before = time.looks
     assert not waiting.until_request()
@@ -46,11 +46,11 @@ def test_a_request_that_comes_meanwhile_ends_the_wait(
     pipe: tuple[int, int], time: Time, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(os, "sched_yield", lambda: os.write(pipe[1], b"request"))
-    assert Lingering(pipe[0]).until_request()
+    assert BusyPoller(pipe[0]).until_request()
 
 
 def test_a_program_that_asks_now_and_then_is_seldom_waited_for(pipe: tuple[int, int], time: Time) -> None:
-    waiting = Lingering(pipe[0])
+    waiting = BusyPoller(pipe[0])
     assert sum(waits(waiting, time) for _ in range(3 * TRY_AGAIN)) == MISSES_MAX + 2
 
     os.write(pipe[1], b"x")
@@ -63,4 +63,4 @@ def test_one_processor_is_left_to_the_program(
     pipe: tuple[int, int], time: Time, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(os, "sched_getaffinity", lambda pid: {0})
-    assert not waits(Lingering(pipe[0]), time)
+    assert not waits(BusyPoller(pipe[0]), time)

@@ -80,5 +80,5 @@ def test_times_before_1970_and_sizes_of_messages() -> None:
     seconds, ns, _, _, _, _, _, mtime, _, _, mtime_ns, *_ = abi.ATTRIBUTES.unpack(packed)
     assert (seconds, ns, mtime, mtime_ns) == (1, 500_000_000, -1, 999_999_999)
     sizes = {abi.REQUEST: 40, abi.ANSWER: 16, abi.ENTRY: 128, abi.ATTRIBUTES: 104, abi.SETATTR: 88}
-    sizes |= {abi.INIT_ANSWER: 64, abi.SPACE: 80, abi.LOCK: 48, abi.DIRENT: 24, abi.IO: 40}
+    sizes |= {abi.INIT_REPLY: 64, abi.SPACE: 80, abi.LOCK: 48, abi.DIRENT: 24, abi.IO: 40}
     assert {layout: layout.size for layout in sizes} == sizes

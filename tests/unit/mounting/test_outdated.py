@@ -7,7 +7,7 @@ from tests.support.mounting.fake_kernel import one_of_several
 from tests.support.waiting import HANG_SECONDS, until
 from volgraph.fuse import abi
 from volgraph.fuse.abi import Request
-from volgraph.fuse.mount import AGAIN_SECONDS, Outdated
+from volgraph.fuse.mount import AGAIN_SECONDS, Invalidator
 from volgraph.graph import Graph, Translator
 from volgraph.translators import Memory
 
@@ -22,7 +22,7 @@ def anyio_backend():
 async def test_no_news_comes_before_the_greeting() -> None:
     """Linux refuses it with EINVAL."""
     async with Graph(Memory("brick")) as graph, one_of_several(graph) as one, one_of_several(graph) as two:
-        outdated = Outdated(one.device)
+        outdated = Invalidator(one.device)
         try:
             await two.made("before")
             await anyio.sleep(0.05)
@@ -30,7 +30,7 @@ async def test_no_news_comes_before_the_greeting() -> None:
             await two.made("after")
             with anyio.fail_after(HANG_SECONDS):
                 await anyio.wait_readable(one.socket)
-            assert abi.ANSWER.unpack_from(one.socket.recv(1 << 16)) == (40, abi.INODE_OUTDATED, 0)
+            assert abi.ANSWER.unpack_from(one.socket.recv(1 << 16)) == (40, abi.NOTIFY_INVAL_INODE, 0)
         finally:
             await outdated.stop()
 
@@ -56,14 +56,14 @@ async def test_an_answer_that_news_has_overtaken_is_not_cached(is_written: bool,
     slow.found, slow.arrives = anyio.Event(), anyio.Event()
     async with Graph(slow) as graph, one_of_several(graph) as one, one_of_several(graph) as two:
         _, file = await two.made("f")
-        outdated = Outdated(one.device)
+        outdated = Invalidator(one.device)
         try:
             await one.ask(Request.INIT, abi.INIT.pack(7, 38, 0, 0))
             asked = one.send(Request.LOOKUP, b"f\0")
             await slow.found.wait()
             if is_written:
                 await two.write(file, b"text")
-                await outdated.all_told()
+                await outdated.wait_until_sent()
             slow.arrives.set()
             assert abi.ENTRY.unpack(await one.answer(asked))[2:4] == (seconds, seconds)
             assert abi.ENTRY.unpack(await one.ask(Request.LOOKUP, b"f\0"))[2:4] == (1, 1)
@@ -79,14 +79,14 @@ async def test_news_of_an_object_that_the_kernel_does_not_have_yet_is_told_again
         number, file = await two.made("f")
         await one.ask(Request.INIT, abi.INIT.pack(7, 38, 0, 0))
         await one.ask(Request.LOOKUP, b"f\0")
-        outdated, sent = Outdated(one.device), list[bytes]()
+        outdated, sent = Invalidator(one.device), list[bytes]()
         monkeypatch.setattr(outdated, "_send", lambda message: bool(sent.append(message)))  # ENOENT each time
         try:
             await two.write(file, b"text")
-            await outdated.all_told()
+            await outdated.wait_until_sent()
             await until(lambda: sent.count(abi.outdated(number)) >= 2)
             await anyio.sleep(2 * AGAIN_SECONDS)  # a third message would be due
-            await outdated.all_told()
+            await outdated.wait_until_sent()
             assert sent.count(abi.outdated(number)) == 2
         finally:
             await outdated.stop()

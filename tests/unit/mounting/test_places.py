@@ -10,7 +10,7 @@ import pytest
 from volgraph.command import main
 from volgraph.fuse import mountpoint
 from volgraph.fuse.mountpoint import MountPoint, mount, mounted_at, real_path, usable, users_of
-from volgraph.fuse.status import servers, sign_of_life, signs_of_life
+from volgraph.fuse.status import liveness_socket, liveness_sockets, servers
 from volgraph.graph import Graph
 from volgraph.translators import Posix
 
@@ -42,16 +42,16 @@ def test_the_mount_table_is_asked_and_not_the_directory(tmp_path: Path) -> None:
 
 def test_a_server_that_still_settles_hides_no_new_mount_with_the_same_number(tmp_path: Path) -> None:
     point = MountPoint(f"test:{os.getpid()}", str(tmp_path), "fuse.volgraph", "spec")
-    assert signs_of_life(point) == set()
-    with sign_of_life(point) as settling:
-        old = signs_of_life(point)
-        with sign_of_life(point):
-            new = signs_of_life(point) - old
+    assert liveness_sockets(point) == set()
+    with liveness_socket(point) as settling:
+        old = liveness_sockets(point)
+        with liveness_socket(point):
+            new = liveness_sockets(point) - old
             assert (len(old), len(new)) == (1, 1)
             settling.close()
-            assert signs_of_life(point) == new
+            assert liveness_sockets(point) == new
             assert (servers(point), servers(point, old)) == ([os.getpid()], [])
-    assert signs_of_life(point) == set()
+    assert liveness_sockets(point) == set()
 
 
 def test_programs_that_use_a_directory_are_named(tmp_path: Path) -> None:

@@ -44,9 +44,9 @@ from volgraph.graph import (
     Xattrs,
     fail,
 )
-from volgraph.graph.errors import CopiesDiffer
-from volgraph.graph.fanout import answers_of, replies_at_once
-from volgraph.graph.features import FREE_PATH_KEY, Way
+from volgraph.graph.errors import ReplicasDiffer
+from volgraph.graph.fanout import answers_of, wind_fast
+from volgraph.graph.features import CHECKED_CREATE_KEY, PathHint
 from volgraph.graph.xdata import DRIFT_KEY, SETTLE_KEY, SUSPECT_KEY
 from volgraph.translators.common.missed_changes import MISSED_KEY, expected_by, expecting
 from volgraph.translators.storage.changelog import INDEX_GFID_OF_KEY
@@ -54,7 +54,7 @@ from volgraph.translators.storage.changelog import INDEX_GFID_OF_KEY
 from .assembly import Assembly
 from .changelog import NOBODY
 from .heal.resync import trusted_from_above
-from .journal import record_of_another
+from .journal import upper_journal_page
 from .listing import GLUSTERFS_OWN
 from .locks.internal import EntryLock, InodeLock
 from .locks.open_fds import NOT_FOR_CHILDREN, Missing, OpenFd
@@ -62,7 +62,7 @@ from .membership.state import QUICK_BYTES_MAX
 from .quorum import with_agreed_drift
 from .read.fast_path import glance, glances, is_plain, takes_glances
 from .read.inode_read import read
-from .read.inspection import nothing_is_marked, readable_copies
+from .read.inspection import nothing_is_pending, readable_copies
 from .read.lookup import lookup, lookup_along, lookup_settled, object_at
 from .read.readdir import Ask, Compare, JoinedListing, compare_listed
 from .scan import INDEX_AT, INDICES
@@ -110,7 +110,7 @@ class Afr(Assembly):
     def checks_free_paths(self) -> bool:
         return all(child.checks_free_paths for child in self.children) and is_plain(self)
 
-    async def lookup_along(self, call: Call, way: Way) -> LookedUp:
+    async def lookup_along(self, call: Call, way: PathHint) -> LookedUp:
         return await lookup_along(self, call, way)
 
     async def lookup(self, call: Call, loc: Loc) -> LookedUp:
@@ -125,7 +125,7 @@ class Afr(Assembly):
         return await self.files.opening(fd, flags, self._create(call, loc, flags, mode, umask, fd))
 
     async def _create(self, call: Call, loc: Loc, flags: int, mode: int, umask: int, fd: Fd) -> tuple[Made, Missing]:
-        args, call = (loc, flags & ~NOT_FOR_CHILDREN, mode, umask, fd), self._placing(call, loc.name)
+        args, call = (loc, flags & ~NOT_FOR_CHILDREN, mode, umask, fd), self._with_arbiter_xdata(call, loc.name)
         attempted = self.name_changes.attempt((loc,), None, Translator.create, call, args)
         if isinstance(attempted, Made):
             fd.gfid = attempted.iatt.gfid
@@ -138,7 +138,7 @@ class Afr(Assembly):
             fd.gfid = made.iatt.gfid
             self.transactions.adopt(fd)
         else:
-            made = await self.name_changes.about_older_object(call, done)
+            made = await self.name_changes.reply_for_existing(call, done)
             if flags & os.O_TRUNC:
                 emptied = await self.truncate(call, Loc(made.iatt.gfid), 0)
                 made = attrs.evolve(made, iatt=emptied.post or made.iatt)
@@ -152,12 +152,12 @@ class Afr(Assembly):
 
     async def mknod(self, call: Call, loc: Loc, mode: int, rdev: int, umask: int) -> Made:
         if stat.S_ISREG(mode):
-            call = self._placing(call, loc.name)
+            call = self._with_arbiter_xdata(call, loc.name)
         return await self.name_changes.make(loc, Translator.mknod, call, loc, mode, rdev, umask)
 
-    def _placing(self, call: Call, name: bytes) -> Call:
+    def _with_arbiter_xdata(self, call: Call, name: bytes) -> Call:
         """Return the call for creating a file with this name, so that every copy lists its arbiters from the start."""
-        if name.startswith(GLUSTERFS_OWN) and call.asked(FREE_PATH_KEY) is not None:
+        if name.startswith(GLUSTERFS_OWN) and call.asked(CHECKED_CREATE_KEY) is not None:
             raise fail(errno.EOPNOTSUPP, name)  # lookup refuses this name, but servers do not
         if self.wanted_copies.everywhere:
             return call
@@ -181,7 +181,7 @@ class Afr(Assembly):
             raise fail(errno.EPERM, f"{self.name}: only its own healer removes entries from its index")
         gfid = loc.gfid if _told(call, loc) else await self._there(call, loc)
         if not self.copies.all_good(gfid):
-            await self._spare_versions(gfid)
+            await self._protect_versions(gfid)
         return await self.name_changes.unlink(call, loc, gfid, xflags)
 
     async def rmdir(self, call: Call, loc: Loc, xflags: int = 0) -> Removed:
@@ -195,10 +195,10 @@ class Afr(Assembly):
             if there.is_file:
                 await self.crawler.want_copies(there.gfid, self.wanted_copies.of(new.name))
         if _told(call, new):
-            await self._spare_versions(new.gfid)
-        return await self.name_changes.move(call, old, new, None if call.pid < 0 else self._spare_versions)
+            await self._protect_versions(new.gfid)
+        return await self.name_changes.move(call, old, new, None if call.pid < 0 else self._protect_versions)
 
-    async def _spare_versions(self, gfid: Gfid) -> None:
+    async def _protect_versions(self, gfid: Gfid) -> None:
         """Protect versions of an object that the caller has not seen, before it removes or replaces a name.
 
         - Unverified replicas are compared first.
@@ -214,7 +214,7 @@ class Afr(Assembly):
         if state.incomplete | state.stand_ins >= self.copies.up:
             return
         if not state.readable:
-            raise CopiesDiffer(f"{self.name}: the copies of {gfid.text} differ, and a person must decide")
+            raise ReplicasDiffer(f"{self.name}: the copies of {gfid.text} differ, and a person must decide")
         await self.crawler.keep_edits(gfid)
 
     async def _there(self, call: Call, loc: Loc) -> Gfid:
@@ -357,7 +357,7 @@ class Afr(Assembly):
         self.application_locks.flushed(call, fd)
         reply: Acknowledged
         children = self.copies.children_up()
-        replies = replies_at_once(children, "flush", (call, fd))
+        replies = wind_fast(children, "flush", (call, fd))
         if type(replies) is list and self.copies.quorum.met(self.copies.up):
             outcomes, reply = None, replies[0]
         else:
@@ -404,7 +404,7 @@ class Afr(Assembly):
         """
         if fd.gfid in INDEX_AT:
             return self.indices.page(fd, size, offset)
-        if self._is_looked_after and (reply := await self._list_unmarked(call, fd, size, offset)):
+        if self._trusts_changelog and (reply := await self._list_unmarked(call, fd, size, offset)):
             return reply
         listing, marks = self._slot(fd).listing, None
         if not offset or listing is None or listing.learns:
@@ -434,7 +434,7 @@ class Afr(Assembly):
         return reply
 
     @property
-    def _is_looked_after(self) -> bool:
+    def _trusts_changelog(self) -> bool:
         """Whether the changelog can be fully trusted, as in a GlusterFS cluster.
 
         There, every client records what a replica misses and nobody edits the bricks. False with `strict-reads`, which
@@ -456,7 +456,7 @@ class Afr(Assembly):
         assert begun is not None
         if not reply.end:
             begun.ask_others(fd.gfid)
-        if begun.first not in self.copies.keys.arbiters and await nothing_is_marked(self):
+        if begun.first not in self.copies.keys.arbiters and await nothing_is_pending(self):
             return reply
         return None
 
@@ -488,7 +488,7 @@ class Afr(Assembly):
 
     async def getxattr(self, call: Call, loc: Loc, name: str | None) -> Xattrs:
         if name == MISSED_KEY:
-            return await record_of_another(self, call)
+            return await upper_journal_page(self, call)
         if name is not None and name in INDICES and call.pid < 0:
             return Xattrs({name: bytes(INDEX_GFID_OF_KEY[name])})
         refuse_hidden(self.copies.keys, name)

@@ -25,34 +25,34 @@ from volgraph.graph import (
 )
 
 from .changelog import DEFAULT_DIRTY_KEY, Field, Keys
-from .heal.daemon import Crawler, untold
+from .heal.daemon import HealDaemon, untold
 from .heal.pending import lacks_only_damaged
-from .heal.throttle import Pace
-from .listing import NamesBeside
+from .heal.throttle import Throttle
+from .listing import ListingCache
 from .locks.forwarded import CallerLocks
 from .locks.open_fds import OpenFiles
 from .locks.posix import ApplicationLocks
-from .membership.clients import DoingWithout, ToldBehind, require_known_to_none
-from .membership.fencing import Laggards
-from .membership.generations import Milestones
-from .membership.monitor import KnownChildren
+from .membership.clients import DegradedLocks, StaleMarkers, require_known_to_none
+from .membership.fencing import Fencing
+from .membership.generations import Generations
+from .membership.monitor import MembershipMonitor
 from .membership.outdated import (
-    behind_beside_conflicts,
     blame_each_other,
     left_behind,
     may_blame_unseen_copy,
+    outdated_ignoring_conflicts,
     remember_blamed_copy,
     watch,
 )
-from .membership.reconfigure import accept, older_than, require_forgettable, take_out
-from .membership.state import Absences, Behind, Clocks, Copies, Suspects
+from .membership.reconfigure import accept, older_than, require_removable, take_out
+from .membership.state import Clocks, Copies, OfflineLog, OutdatedReplicas, UncleanReplicas
 from .reconcile.policy import Policy
 from .replica_set import ReadChoice, ReplicaSet
 from .report import HealItem, HealReport
 from .scan import JoinedIndices
-from .txn.dir_write import NameChanges
+from .txn.dir_write import EntryWriter
 from .txn.eager_lock import OpenTransactions
-from .txn.inode_write import ContentChanges
+from .txn.inode_write import DataWriter
 
 
 @attrs.define(eq=False, repr=False)
@@ -63,14 +63,14 @@ class Assembly(ReplicaSet):
     files: OpenFiles = attrs.field(init=False, repr=False)
     caller_locks: CallerLocks = attrs.field(init=False, repr=False)
     application_locks: ApplicationLocks = attrs.field(init=False, repr=False)
-    content_changes: ContentChanges = attrs.field(init=False, repr=False)
-    name_changes: NameChanges = attrs.field(init=False, repr=False)
-    known: KnownChildren = attrs.field(init=False, repr=False)
-    crawler: Crawler = attrs.field(init=False, repr=False)
+    content_changes: DataWriter = attrs.field(init=False, repr=False)
+    name_changes: EntryWriter = attrs.field(init=False, repr=False)
+    known: MembershipMonitor = attrs.field(init=False, repr=False)
+    crawler: HealDaemon = attrs.field(init=False, repr=False)
     indices: JoinedIndices = attrs.field(init=False, repr=False)
-    absences: Absences = attrs.field(init=False, repr=False)
-    told_behind: ToldBehind = attrs.field(init=False, repr=False)
-    doing_without: DoingWithout = attrs.field(init=False, repr=False)
+    absences: OfflineLog = attrs.field(init=False, repr=False)
+    told_behind: StaleMarkers = attrs.field(init=False, repr=False)
+    doing_without: DegradedLocks = attrs.field(init=False, repr=False)
 
     async def start(self) -> None:
         """Create the components.
@@ -79,30 +79,30 @@ class Assembly(ReplicaSet):
         """
         salt = self.seams.random.getrandbits(32).to_bytes(4, "big")
         copies = self.copies = Copies(self.name, self.children, self.asked_quorum, self._keys(), salt)
-        self.absences = Absences(copies)
-        self.doing_without = DoingWithout(self)
-        self.behind = Behind(copies, ends_with_heal=self.self_heal_daemon, changed=self._tell_who_is_behind)
-        self.told_behind = ToldBehind(self)
+        self.absences = OfflineLog(copies)
+        self.doing_without = DegradedLocks(self)
+        self.behind = OutdatedReplicas(copies, ends_with_heal=self.self_heal_daemon, changed=self._publish_outdated)
+        self.told_behind = StaleMarkers(self)
         clock = self.seams.clock
-        self.laggards = Laggards(
+        self.laggards = Fencing(
             copies, self.laggard_timeout, clock, self.take_part, lambda child: self.known.ask(child)
         )
-        self.suspects = Suspects(copies)
+        self.suspects = UncleanReplicas(copies)
         self.clocks = Clocks(copies, self.suspects, clock)
-        self.names_beside = NamesBeside(copies, clock)
-        self.choice = ReadChoice.asked_of(self)
-        self.choice.know_client(salt[0])
+        self.listing_cache = ListingCache(copies, clock)
+        self.choice = ReadChoice.from_options(self)
+        self.choice.set_client_salt(salt[0])
         self.transactions = OpenTransactions(self)
         self.files = OpenFiles(self)
         self.caller_locks = CallerLocks(self)
         self.application_locks = ApplicationLocks(self, self.files, self.caller_locks)
-        self.content_changes = ContentChanges(self, self.transactions, self.files, self.application_locks)
-        self.name_changes = NameChanges(self, self.transactions, self.content_changes.begin_newborn)
-        milestones = Milestones(self)
-        self.changed = milestones.changed
-        self.known = KnownChildren(self, milestones, self.take_part)
+        self.content_changes = DataWriter(self, self.transactions, self.files, self.application_locks)
+        self.name_changes = EntryWriter(self, self.transactions, self.content_changes.prelock_new_file)
+        generation_numbers = Generations(self)
+        self.changed = generation_numbers.changed
+        self.known = MembershipMonitor(self, generation_numbers, self.take_part)
         self.filling = self.known.filling
-        self.healer = self.crawler = Crawler(self)
+        self.healer = self.crawler = HealDaemon(self)
         self.indices = JoinedIndices(self)
         if self.name in [node.name for node in children_first(self)[:-1] if isinstance(node, ReplicaSet)]:
             raise fail(errno.EINVAL, f"{self.name}: an afr below it has the same name, and would share its locks")
@@ -143,7 +143,7 @@ class Assembly(ReplicaSet):
             self.transactions.close_all_soon()  # a brick that reconnected below the child has none of their locks
             self.application_locks.changed(child)
             self.crawler.wake()
-            self._tell_parents(better=True)
+            self._notify_parents(better=True)
             self.known.changed(child)
 
     def _about_to_stop(self) -> None:
@@ -152,8 +152,8 @@ class Assembly(ReplicaSet):
         self.known.close()
         self.laggards.close()
         self.application_locks.close()
-        self.transactions.keep_none()
-        self.known.milestones.close()
+        self.transactions.disable_eager_locks()
+        self.known.generation_numbers.close()
 
     def _contended(self, event: Contention) -> None:
         """Handle lock contention: release an eager lock now if it is idle, or else after the current change."""
@@ -179,49 +179,49 @@ class Assembly(ReplicaSet):
             self.files.went(child)
             self.application_locks.went(child)
         self.application_locks.wake()
-        self._note_left_behind()
+        self._mark_outdated_replicas()
         self.doing_without.kept_out = self.known.kept_out
         self.doing_without.tell()
-        self._tell_parents(better or self.suspects.decisive != suspect)
+        self._notify_parents(better or self.suspects.decisive != suspect)
 
-    def _tell_who_is_behind(self) -> None:
+    def _publish_outdated(self) -> None:
         self.doing_without.tell()
         self.told_behind.tell()
 
-    def _note_left_behind(self) -> None:
+    def _mark_outdated_replicas(self) -> None:
         if self.known.checking:
             for child, have_it in left_behind(self, self.known.blaming).items():
                 if child not in self.known.filling.marks:
-                    self.known.filling.notes.append(self.tasks.start(self._note_behind(child, have_it)))
+                    self.known.filling.notes.append(self.tasks.start(self._mark_if_outdated(child, have_it)))
             if blame_each_other(self, self.known.blaming) and not self.known.filling.marks:
-                self.known.filling.notes.append(self.tasks.start(self._note_both_behind()))
+                self.known.filling.notes.append(self.tasks.start(self._mark_both_outdated()))
             if self.self_heal_daemon and not self.graph.brief and may_blame_unseen_copy(self, self.known.blaming):
                 self.tasks.start_daemon(remember_blamed_copy(self))
-            for child in sorted(self.known.milestones.gone_back & self.known.kept_out):
-                self.known.filling.note_older(child, self.known.milestones.witnesses(child))
+            for child in sorted(self.known.generation_numbers.rolled_back & self.known.kept_out):
+                self.known.filling.mark_rolled_back(child, self.known.generation_numbers.witnesses(child))
 
-    async def _note_both_behind(self) -> None:
+    async def _mark_both_outdated(self) -> None:
         with suppress(OSError):
-            for child in sorted(await behind_beside_conflicts(self)):
-                await self._note_behind(child, frozenset(range(len(self.children))) - {child})
+            for child in sorted(await outdated_ignoring_conflicts(self)):
+                await self._mark_if_outdated(child, frozenset(range(len(self.children))) - {child})
 
-    async def _note_behind(self, child: int, have_it: frozenset[int]) -> None:
+    async def _mark_if_outdated(self, child: int, have_it: frozenset[int]) -> None:
         with suppress(OSError):
             if await lacks_only_damaged(self, child):
                 return
-        await self.known.filling.note_behind(child, have_it)
+        await self.known.filling.mark_outdated(child, have_it)
 
     def _turn(self, child: int, up: bool) -> None:
         self.copies.generation += 1
-        self.transactions.child_turned(child)
+        self.transactions.child_state_changed(child)
         self.copies.turned(child, up)
         if up:
             self.crawler.wake()
-            self.known.milestones.came_up()
+            self.known.generation_numbers.came_up()
             if self.behind.being_healed():
                 self.tasks.start_daemon(watch(self))
 
-    def _tell_parents(self, better: bool) -> None:
+    def _notify_parents(self, better: bool) -> None:
         """Report this node's state to its parents. It is not reported down until every child has reported in."""
         if self.copies.quorum.met(self.copies.up):
             if self.state is not State.UP:
@@ -326,7 +326,7 @@ class Assembly(ReplicaSet):
                 await self.heal(told=told)
         self.crawler.after_accept = []
         numbers = [number for number, child in enumerate(self.children) if child.name == child_name]
-        for other in [other for number in numbers for other in self.known.milestones.give_up_former(number)]:
+        for other in [other for number in numbers for other in self.known.generation_numbers.discard_former(number)]:
             self.known.ask(other)
             await self.known.quiet()
         await accept(self, self.known, child_name, join)
@@ -347,7 +347,7 @@ class Assembly(ReplicaSet):
         `reconfigure.take_out` does.
         """
         await self.known.quiet()
-        number = require_forgettable(self, self.known, copy)
+        number = require_removable(self, self.known, copy)
         if number in self.copies.left_out:
             await require_known_to_none(self, self.known.identities, number)
         self.behind.given_up(number)
@@ -363,7 +363,7 @@ class Assembly(ReplicaSet):
         policy: Policy | None = None,
         name: bytes = b"",
         told: Callable[[HealItem], object] = untold,
-        pace: Pace | None = None,
+        pace: Throttle | None = None,
     ) -> HealReport:
         """Heal one object, or every object in the bricks' heal indices.
 
@@ -373,11 +373,11 @@ class Assembly(ReplicaSet):
         await self.known.quiet()
         await self.rest()
         report = await self.crawler.heal(gfid, full, policy, name, told, pace, waits_for_others=True)
-        if gfid is None and report.failed and await self.crawler.give_up_unwanted(report.failed, full):
+        if gfid is None and report.failed and await self.crawler.drop_unwanted_copies(report.failed, full):
             healed, report = report.healed, await self.crawler.heal(None, full, policy, name, told, pace)
             report.healed[:0] = healed
         if gfid is None and report.clean:
-            await self.crawler.give_wanted_copies(report, full, told, pace)
+            await self.crawler.apply_replica_counts(report, full, told, pace)
         return report
 
     async def pending(self, on: Collection[int] | None = None) -> HealReport:

@@ -23,7 +23,7 @@ evidence that the volume wrote those contents, rather than an out-of-band edit.
 
 Arbiters. Some replicas hold no data for a file. Every copy records each such arbiter by adding 2^30 to the arbiter's
 data counter. Software that does not know this convention sees blame, so it never reads the arbiter and fills it during
-a heal. `Record.read` subtracts the offset, which leaves ordinary blame.
+a heal. `Changelog.read` subtracts the offset, which leaves ordinary blame.
 """
 
 from __future__ import annotations
@@ -38,13 +38,13 @@ import attrs
 from volgraph.graph import Iatt, Xdata
 from volgraph.graph._attrs import define, frozen
 from volgraph.graph.xdata import SETTLE_KEY
-from volgraph.translators.storage.changelog import AFR_PREFIX, DIRTY, ID_SUFFIX, MILESTONE_SUFFIX, index_of
-from volgraph.translators.storage.changelog import STANDS_IN as STANDS_IN
+from volgraph.translators.storage.changelog import AFR_PREFIX, DIRTY, GENERATION_SUFFIX, ID_SUFFIX, index_of
+from volgraph.translators.storage.changelog import ARBITER_MARKER as ARBITER_MARKER
 
 COUNTERS = struct.Struct(">3I")
 ZEROS = bytes(COUNTERS.size)
-STANDS_IN_COUNT: int = COUNTERS.unpack(STANDS_IN)[0]
-MADE_WHOLE = 1 << 16
+ARBITER_OFFSET: int = COUNTERS.unpack(ARBITER_MARKER)[0]
+CREATED_BY_HEAL = 1 << 16
 NOBODY: frozenset[int] = frozenset()
 
 
@@ -95,7 +95,7 @@ def added(counters: Counters, more: Counters) -> Counters:
 
 def made_whole(source: Iatt) -> Counters:
     """Return the `incomplete` counters for a copy that a heal creates with the contents and times of `source`."""
-    return MADE_WHOLE, 0, source.mtime_ns % 2**31
+    return CREATED_BY_HEAL, 0, source.mtime_ns % 2**31
 
 
 def taken_back(counters: Counters) -> bytes:
@@ -131,7 +131,7 @@ def highest(replicas: Iterable[Xdata | None]) -> dict[str, bytes]:
     for name, value in (item for xattrs in replicas for item in (xattrs or {}).items()):
         if index_of(name) is not None and any(counters := unpacked(value)):
             merged[name] = COUNTERS.pack(*map(max, counters, unpacked(merged.get(name))))
-        elif name.endswith(MILESTONE_SUFFIX) and isinstance(value, bytes):
+        elif name.endswith(GENERATION_SUFFIX) and isinstance(value, bytes):
             merged[name] = max(value, merged.get(name, b""))  # big-endian, so bytes compare like numbers
     return merged
 
@@ -149,7 +149,7 @@ class Field(Enum):
     NAMES_DIRTY = ".volgraph-names.dirty"
     UNVERIFIED = ".volgraph-unverified.dirty"
     INCOMPLETE = ".volgraph-incomplete"
-    GENERATION = MILESTONE_SUFFIX
+    GENERATION = GENERATION_SUFFIX
     IDENTITY = ID_SUFFIX
     # Further root keys. They share the identity's suffix so that bricks do not treat them as counters.
     COMPARED = f".compared{ID_SUFFIX}"
@@ -188,7 +188,7 @@ def parse_key(key: str, siblings: Container[str] = ()) -> tuple[str, Field] | No
     return None
 
 
-def milestone_keys(name: str, children: int) -> tuple[str, ...]:
+def generation_keys(name: str, children: int) -> tuple[str, ...]:
     return tuple(Field.GENERATION.key(f"{name}.{place}") for place in range(children))
 
 
@@ -204,9 +204,9 @@ class Keys:
     """The dirty flag of an eagerly locked directory. Only volgraph reads it."""
     identity: str = ""
     """On each root: the replica UUIDs."""
-    milestones: tuple[str, ...] = ()
+    generation_numbers: tuple[str, ...] = ()
     """On each root: the generation number of each replica, by its position in the list under `copies`."""
-    passed_without: str = ""
+    solo_runs: str = ""
     """On each root: the generations that this replica passed while others were offline (solo runs)."""
     copies: str = ""
     """On each root: the `pending` keys of all members, including those missing from the spec."""
@@ -220,7 +220,7 @@ class Keys:
     """On the root of a replica that is resyncing or otherwise incomplete."""
     replaced: str = ""
     """On each root: the UUIDs of replaced disks."""
-    farewells: str = ""
+    tombstones: str = ""
     """On each root: tombstones with the last generation of replaced and removed disks."""
     used: str = ""
     """On each root: when the replica was last in use."""
@@ -247,7 +247,7 @@ class Keys:
     _held: dict[str, bytes] = attrs.field(init=False)
     _released: dict[str, bytes] = attrs.field(init=False)
     """`_held` and `_released` are the pre-op and post-op values for an eagerly locked directory."""
-    beside_own_mark: dict[str, bytes] = attrs.field(init=False)
+    entry_pre_op: dict[str, bytes] = attrs.field(init=False)
     """The standard entry pre-op, extended to read `own_dirty`. A GlusterFS brick would store that key."""
 
     @classmethod
@@ -262,15 +262,15 @@ class Keys:
             dirty=Field.SPARE_DIRTY.key(afr) if dirty in pending else dirty,
             own_dirty=Field.NAMES_DIRTY.key(afr),
             identity=Field.IDENTITY.key(afr),
-            milestones=milestone_keys(afr, len(pending)),
-            passed_without=Field.PASSED_WITHOUT.key(afr),
+            generation_numbers=generation_keys(afr, len(pending)),
+            solo_runs=Field.PASSED_WITHOUT.key(afr),
             copies=Field.COPIES.key(afr),
             compared=Field.COMPARED.key(afr),
             history=Field.HISTORY.key(afr),
             versions=Field.VERSIONS.key(afr),
             filling=Field.FILLING.key(afr),
             replaced=Field.REPLACED.key(afr),
-            farewells=Field.FAREWELLS.key(afr),
+            tombstones=Field.FAREWELLS.key(afr),
             used=Field.USED.key(afr),
             wanted=Field.WANTED.key(afr),
             suspect=Field.SUSPECT.key(afr),
@@ -291,30 +291,32 @@ class Keys:
     @own.default
     def _all_names(self) -> frozenset[str]:
         of_changes = (self.dirty, self.own_dirty, self.incomplete, self.unverified, *self.pending, *self.moved)
-        notes = (self.compared, self.history, self.versions, self.used, self.wanted, self.farewells, self.suspect)
-        milestones = (*self.milestones, self.passed_without)
-        return frozenset((*of_changes, self.identity, self.copies, self.replaced, self.filling, *notes, *milestones))
+        notes = (self.compared, self.history, self.versions, self.used, self.wanted, self.tombstones, self.suspect)
+        generation_numbers = (*self.generation_numbers, self.solo_runs)
+        return frozenset(
+            (*of_changes, self.identity, self.copies, self.replaced, self.filling, *notes, *generation_numbers)
+        )
 
     @_begun.default
-    def _said_before(self) -> Sequence[dict[str, bytes]]:
+    def _default_pre_ops(self) -> Sequence[dict[str, bytes]]:
         zeros = dict.fromkeys(self.pending, ZEROS)
         zeros_of_bytes = {**zeros, self.incomplete: ZEROS}
         return [{self.dirty: packed(kind, 1), **(zeros_of_bytes if kind is Kind.DATA else zeros)} for kind in Kind]
 
     @_ended.default
-    def _said_after(self) -> Sequence[dict[str, bytes]]:
+    def _default_post_ops(self) -> Sequence[dict[str, bytes]]:
         return [{self.dirty: packed(kind, -1)} for kind in Kind]
 
     @_held.default
-    def _said_while_locked(self) -> dict[str, bytes]:
+    def _default_eager_pre_op(self) -> dict[str, bytes]:
         return {self.own_dirty: packed(Kind.ENTRY, 1), **dict.fromkeys((*self.pending, self.dirty), ZEROS)}
 
-    @beside_own_mark.default
-    def _said_to_our_servers(self) -> dict[str, bytes]:
+    @entry_pre_op.default
+    def _default_entry_pre_op(self) -> dict[str, bytes]:
         return {**self._begun[Kind.ENTRY], self.own_dirty: ZEROS}
 
     @_released.default
-    def _said_at_unlock(self) -> dict[str, bytes]:
+    def _default_eager_post_op(self) -> dict[str, bytes]:
         return {self.own_dirty: packed(Kind.ENTRY, -1)}
 
     def owned(self, name: str) -> bool:
@@ -322,20 +324,20 @@ class Keys:
         return name in self.own
 
     @property
-    def asked_moves(self) -> dict[str, int]:
+    def move_request(self) -> dict[str, int]:
         """Lookup xdata that requests the counters for missed cross-directory renames."""
         return dict.fromkeys(self.moved, COUNTERS.size)
 
-    def pre_op(self, kind: Kind, own_mark: bool = False) -> dict[str, bytes]:
+    def pre_op(self, kind: Kind, uses_own_dirty: bool = False) -> dict[str, bytes]:
         """Return the pre-op xattrop values. The zeros for the other keys only read the existing counters.
 
-        With `own_mark`, the dirty flag goes under `own_dirty`.
+        With `uses_own_dirty`, the dirty flag goes under `own_dirty`.
         """
-        return self._held if own_mark else self._begun[kind]
+        return self._held if uses_own_dirty else self._begun[kind]
 
-    def post_op(self, kind: Kind, failed: Collection[int], own_mark: bool = False) -> dict[str, bytes]:
+    def post_op(self, kind: Kind, failed: Collection[int], uses_own_dirty: bool = False) -> dict[str, bytes]:
         """Return the post-op xattrop values, which clear the dirty flag and blame `failed` in one atomic step."""
-        ended = self._released if own_mark else self._ended[kind]
+        ended = self._released if uses_own_dirty else self._ended[kind]
         return {**ended, **self.owed(failed, (kind,))} if failed else ended
 
     def owed(self, failed: Collection[int], kinds: Sequence[Kind]) -> dict[str, bytes]:
@@ -347,19 +349,19 @@ class Keys:
 
     def standing_in(self, children: Collection[int]) -> dict[str, bytes]:
         """Return the xattrs that record these replicas as arbiters of a file."""
-        return {self.pending[child]: STANDS_IN for child in children}
+        return {self.pending[child]: ARBITER_MARKER for child in children}
 
-    def hold_all(self, stand_ins: Collection[int]) -> dict[str, bytes]:
+    def promote_arbiters(self, stand_ins: Collection[int]) -> dict[str, bytes]:
         """Return the xattrop values that turn arbiters into data replicas. They must already hold all the data."""
-        return {self.pending[child]: packed(Kind.DATA, -STANDS_IN_COUNT) for child in stand_ins}
+        return {self.pending[child]: packed(Kind.DATA, -ARBITER_OFFSET) for child in stand_ins}
 
-    def said_to_stand_in(self, xdata: Xdata | None) -> frozenset[int]:
+    def requested_arbiters(self, xdata: Xdata | None) -> frozenset[int]:
         """Return the replicas that the xdata of a create call designates as arbiters."""
         if not xdata or xdata.keys().isdisjoint(self.pending):
             return NOBODY
         return frozenset(child for child, key in enumerate(self.pending) if key in xdata)
 
-    def owed_move(self, failed: Collection[int], amount: int = 1) -> dict[str, bytes]:
+    def move_blame(self, failed: Collection[int], amount: int = 1) -> dict[str, bytes]:
         """Return the xattrop values that blame `failed`, on the moved object, for a missed cross-directory rename.
 
         An `amount` of -1 clears the blame. The metadata counter is used for all object types, because bricks may
@@ -369,7 +371,7 @@ class Keys:
 
 
 @define
-class Record:
+class Changelog:
     """The decoded changelog of one copy of an object."""
 
     pending: list[Counters]
@@ -386,12 +388,12 @@ class Record:
     """Nonzero if the replicas look alike but only their ends have been compared. This blames none of them."""
 
     @classmethod
-    def read(cls, keys: Keys, values: Xdata | Mapping[str, bytes] | None) -> Record:
+    def read(cls, keys: Keys, values: Xdata | Mapping[str, bytes] | None) -> Changelog:
         values = values or {}
         pending, stand_ins = [unpacked(values.get(name)) for name in keys.pending], keys.arbiters
         for child, (data, metadata, entry) in enumerate(pending):
-            if STANDS_IN_COUNT <= data < 2 * STANDS_IN_COUNT:
-                pending[child] = data - STANDS_IN_COUNT, metadata, entry
+            if ARBITER_OFFSET <= data < 2 * ARBITER_OFFSET:
+                pending[child] = data - ARBITER_OFFSET, metadata, entry
                 stand_ins |= {child}
         own_dirty = unpacked(values.get(keys.own_dirty))
         dirty = added(unpacked(values.get(keys.dirty)), own_dirty)
@@ -399,27 +401,27 @@ class Record:
         return cls(pending, dirty, own_dirty, incomplete, stand_ins, unverified)
 
     @classmethod
-    def of_moves(cls, keys: Keys, values: Xdata | Mapping[str, bytes] | None) -> Record:
+    def of_moves(cls, keys: Keys, values: Xdata | Mapping[str, bytes] | None) -> Changelog:
         """Decode the counters for missed cross-directory renames, which use the metadata position."""
         return cls([unpacked((values or {}).get(name)) for name in keys.moved])
 
-    def dirty_marks(self, keys: Keys) -> dict[str, Counters]:
+    def dirty_counters(self, keys: Keys) -> dict[str, Counters]:
         """Return the dirty counters by xattr key."""
         data, metadata, entry = map(sub, self.dirty, self.own_dirty)
         return {keys.dirty: (data, metadata, entry), keys.own_dirty: self.own_dirty}
 
     def marks(self, keys: Keys) -> dict[str, Counters]:
         """Return the pending and dirty counters by xattr key."""
-        return dict(zip(keys.pending, self.pending, strict=True)) | self.dirty_marks(keys)
+        return dict(zip(keys.pending, self.pending, strict=True)) | self.dirty_counters(keys)
 
     @property
-    def was_made_whole(self) -> bool:
+    def created_by_heal(self) -> bool:
         """Whether a heal created this copy with its contents and has not finished."""
-        return self.incomplete[Kind.DATA] >= MADE_WHOLE
+        return self.incomplete[Kind.DATA] >= CREATED_BY_HEAL
 
-    def is_as_made(self, copy: Iatt) -> bool:
+    def unchanged_since_heal(self, copy: Iatt) -> bool:
         """Return whether an unfinished heal created this copy and it has not been written since."""
-        return self.was_made_whole and self.incomplete[-1] == made_whole(copy)[-1]
+        return self.created_by_heal and self.incomplete[-1] == made_whole(copy)[-1]
 
     @property
     def accuses(self) -> bool:
@@ -434,7 +436,7 @@ class Record:
         """Return whether this copy is partial and `kinds` includes data."""
         return Kind.DATA in kinds and any(self.incomplete)
 
-    def speaks_of(self, kind: Kind) -> bool:
+    def has_counters(self, kind: Kind) -> bool:
         """Return whether any pending or dirty counter is set for this kind of change."""
         return any(any(about(counters, kind)) for counters in (self.dirty, *self.pending))
 

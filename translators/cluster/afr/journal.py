@@ -36,24 +36,24 @@ from volgraph.graph.errors import DAMAGED
 from volgraph.graph.types import NAME_BYTES_MAX
 from volgraph.graph.xdata import DRIFT_KEY, UNCHANGED
 from volgraph.translators.common.missed_changes import (
-    EVERY_COPY,
+    ALL_REPLICAS,
     LACKED,
     MISSED_KEY,
     NOTHING,
     ONE_NAME_KEY,
     UNKNOWN,
-    Missed,
-    Stood,
+    MissedChange,
+    PreImage,
     addressed_to,
-    copy_tag,
     pack,
     page_of,
     part_of,
+    replica_tag,
     unpack,
 )
 from volgraph.translators.storage.changelog import ENTRY_CHANGES_KEY
 
-from .changelog import COUNTERS, Kind, Record
+from .changelog import COUNTERS, Changelog, Kind
 from .listing import entries_of
 from .locks.held import held
 from .locks.internal import EntryLock
@@ -63,29 +63,29 @@ from .replica_set import ReplicaSet
 
 LONG = 1000
 """The maximum number of journal entries that one xattrop may delete. More would stall the brick's other callers."""
-NO_RECORD = (errno.ENODATA, errno.EOPNOTSUPP, *ABSENT)
+NO_JOURNAL = (errno.ENODATA, errno.EOPNOTSUPP, *ABSENT)
 """The errnos that mean a child keeps no journal."""
 
-OnRecord = dict[bytes, dict[int, Stood]]
+Journal = dict[bytes, dict[int, PreImage]]
 """Pre-images by name and replica. The name `b""` stands for the contents of a file."""
 
 
-About: TypeAlias = tuple[Missed, Sequence[int]]
+AppliedEntry: TypeAlias = tuple[MissedChange, Sequence[int]]
 """A journal entry and the replicas it applies to."""
 
 
-async def missed_by_copies(afr: ReplicaSet, call: Call, gfid: Gfid) -> OnRecord:
+async def merged_journal(afr: ReplicaSet, call: Call, gfid: Gfid) -> Journal:
     """Return an object's journal, merged from all online replicas."""
-    return _joined(await _told(afr, call, gfid, read_record))
+    return _joined(await _told(afr, call, gfid, read_journal))
 
 
-async def first_missed(afr: ReplicaSet, call: Call, gfid: Gfid) -> OnRecord:
-    """Like `missed_by_copies`, but read only the first page of each journal."""
+async def first_journal_page(afr: ReplicaSet, call: Call, gfid: Gfid) -> Journal:
+    """Like `merged_journal`, but read only the first page of each journal."""
     return _joined(await _told(afr, call, gfid, partial(_page, after=None)))
 
 
-def _joined(told: Sequence[About]) -> OnRecord:
-    found: dict[bytes, dict[int, Stood]] = {}
+def _joined(told: Sequence[AppliedEntry]) -> Journal:
+    found: dict[bytes, dict[int, PreImage]] = {}
     for entry, children in told:
         for child in children:
             parts = found.setdefault(entry.name, {})
@@ -94,14 +94,14 @@ def _joined(told: Sequence[About]) -> OnRecord:
 
 
 async def _told(
-    afr: ReplicaSet, call: Call, gfid: Gfid, read: Callable[[Translator, Call, Gfid], Awaitable[list[Missed]]]
-) -> list[About]:
+    afr: ReplicaSet, call: Call, gfid: Gfid, read: Callable[[Translator, Call, Gfid], Awaitable[list[MissedChange]]]
+) -> list[AppliedEntry]:
     """Read the journal entries of all online replicas.
 
     A replica that goes offline meanwhile is skipped while a quorum remains, so that a directory listing does not fail
     because of it.
     """
-    found = list[About]()
+    found = list[AppliedEntry]()
     for witness in sorted(afr.copies.up):
         try:
             entries = await read(afr.children[witness], call, gfid)
@@ -112,17 +112,19 @@ async def _told(
     return found
 
 
-async def missed_at(afr: ReplicaSet, call: Call, gfid: Gfid, name: bytes) -> Mapping[int, Stood]:
+async def pre_images_at(afr: ReplicaSet, call: Call, gfid: Gfid, name: bytes) -> Mapping[int, PreImage]:
     """Return the journaled pre-images of one directory entry, by replica."""
-    before = Missed(name[:-1] + bytes((name[-1] - 1,)) + b"\xff" * (NAME_BYTES_MAX - len(name)), EVERY_COPY, NOTHING)
+    before = MissedChange(
+        name[:-1] + bytes((name[-1] - 1,)) + b"\xff" * (NAME_BYTES_MAX - len(name)), ALL_REPLICAS, NOTHING
+    )
 
-    async def read(node: Translator, call: Call, gfid: Gfid) -> list[Missed]:
+    async def read(node: Translator, call: Call, gfid: Gfid) -> list[MissedChange]:
         return [entry for entry in await _page(node, call, gfid, before, name) if entry.name == name]
 
     return _joined(await _told(afr, call, gfid, read)).get(name, {})
 
 
-async def is_stamped(afr: ReplicaSet, child: int, iatt: Iatt, stood: Stood, may_be_newer: bool = False) -> bool:
+async def is_stamped(afr: ReplicaSet, child: int, iatt: Iatt, stood: PreImage, may_be_newer: bool = False) -> bool:
     """Ask a replica whether the volume itself last wrote its file, and apply `stamp_rules_out_edit`."""
     facts = iatt, stood, child in afr.copies.unfilled, may_be_newer
     if not stamp_rules_out_edit(UNCHANGED, *facts):
@@ -136,7 +138,7 @@ async def is_stamped(afr: ReplicaSet, child: int, iatt: Iatt, stood: Stood, may_
     return stamp_rules_out_edit((reply.xdata or {}).get(DRIFT_KEY), *facts)
 
 
-async def _is_unedited(afr: ReplicaSet, child: int, iatt: Iatt, stood: Stood, may_be_newer: bool = False) -> bool:
+async def _is_unedited(afr: ReplicaSet, child: int, iatt: Iatt, stood: PreImage, may_be_newer: bool = False) -> bool:
     """Return whether a replica holds the journaled object without an out-of-band edit.
 
     The comparison of size and mtime needs no round trip, and also covers unstamped files, older servers and GlusterFS.
@@ -145,20 +147,20 @@ async def _is_unedited(afr: ReplicaSet, child: int, iatt: Iatt, stood: Stood, ma
     return await afr.clocks.is_still(child, iatt, stood) or await is_stamped(afr, child, iatt, stood, may_be_newer)
 
 
-async def is_as_left(afr: ReplicaSet, child: int, copies: Mapping[int, Copy], stood: Stood | None) -> bool:
+async def matches_journal(afr: ReplicaSet, child: int, copies: Mapping[int, Copy], stood: PreImage | None) -> bool:
     """Return whether a replica's file still holds what the volume left there, so that a heal may overwrite it.
 
     `stood` is the journal entry for its contents. A heal may have created the file after that entry was written.
     """
     copy = copies[child]
     if stood is None or stood == UNKNOWN:
-        return not copy.record.was_made_whole or copy.record.is_as_made(copy.iatt)
+        return not copy.record.created_by_heal or copy.record.unchanged_since_heal(copy.iatt)
     # With a dirty flag, a later mtime is that of a write which the replica executed late.
     may_be_newer = child in later_than_accusers(copies) and not copy.record.dirty[Kind.DATA]
-    return copy.record.is_as_made(copy.iatt) or await _is_unedited(afr, child, copy.iatt, stood, may_be_newer)
+    return copy.record.unchanged_since_heal(copy.iatt) or await _is_unedited(afr, child, copy.iatt, stood, may_be_newer)
 
 
-async def is_what_it_missed(afr: ReplicaSet, child: int, iatt: Iatt, stood: Stood) -> bool:
+async def holds_pre_image(afr: ReplicaSet, child: int, iatt: Iatt, stood: PreImage) -> bool:
     """Return whether a replica still holds the journaled pre-image of a directory entry.
 
     The volume may have changed the file's contents on that replica since. In that case the file's own journal entry
@@ -168,23 +170,23 @@ async def is_what_it_missed(afr: ReplicaSet, child: int, iatt: Iatt, stood: Stoo
         return True
     if stood == LACKED:
         return False
-    at_last = (await missed_by_copies(afr, afr.copies.own_call(), iatt.gfid)).get(b"", {}).get(child)
+    at_last = (await merged_journal(afr, afr.copies.own_call(), iatt.gfid)).get(b"", {}).get(child)
     if at_last is not None and await _is_unedited(afr, child, iatt, at_last):
         return True
     is_on_record = at_last is not None or any(iatt.gfid == each.gfid for each in stood.each)
-    return iatt.is_file and is_on_record and await _is_as_made(afr, child, iatt.gfid)
+    return iatt.is_file and is_on_record and await _unchanged_since_heal(afr, child, iatt.gfid)
 
 
 async def was_removed(afr: ReplicaSet, child: int, iatt: Iatt) -> bool:
     """Return whether a file that no other replica has still matches its journaled state at removal."""
-    at_last = (await missed_by_copies(afr, afr.copies.own_call(), iatt.gfid)).get(b"", {}).get(child)
+    at_last = (await merged_journal(afr, afr.copies.own_call(), iatt.gfid)).get(b"", {}).get(child)
     return at_last is not None and at_last != UNKNOWN and await afr.clocks.is_still(child, iatt, at_last)
 
 
-async def _is_as_made(afr: ReplicaSet, child: int, gfid: Gfid) -> bool:
+async def _unchanged_since_heal(afr: ReplicaSet, child: int, gfid: Gfid) -> bool:
     asking = afr.copies.own_call().with_xdata({afr.copies.keys.incomplete: COUNTERS.size})
     found = await afr.children[child].lookup(asking, Loc(gfid))
-    return Record.read(afr.copies.keys, found.xdata).is_as_made(found.iatt)
+    return Changelog.read(afr.copies.keys, found.xdata).unchanged_since_heal(found.iatt)
 
 
 async def missed_nothing_at(
@@ -194,25 +196,25 @@ async def missed_nothing_at(
 
     Resyncing replicas are excluded, because the journal does not list everything they lack.
     """
-    missed, named = await missed_at(afr, call, gfid, name), set[int]()
+    missed, named = await pre_images_at(afr, call, gfid, name), set[int]()
     unchanged = frozenset(child for child in children if missed.get(child, LACKED) == LACKED)
     for _, blamed in await _told(afr, call, gfid, partial(_page, after=None)) if unchanged else ():
         named.update(blamed)
     return (unchanged & named) - afr.copies.unfilled
 
 
-async def keeps_record(node: Translator, call: Call) -> bool:
+async def keeps_journal(node: Translator, call: Call) -> bool:
     """Return whether the node keeps a change journal, as volgraph bricks do. For a cluster this is best effort."""
     try:
         await node.getxattr(call.with_xdata({MISSED_KEY: page_of(ROOT_GFID)}), ROOT_LOC, MISSED_KEY)
     except OSError as error:
-        return error.errno not in NO_RECORD
+        return error.errno not in NO_JOURNAL
     return True
 
 
-async def read_record(node: Translator, call: Call, gfid: Gfid) -> list[Missed]:
+async def read_journal(node: Translator, call: Call, gfid: Gfid) -> list[MissedChange]:
     """Return all journal entries that one child stores for an object."""
-    entries: list[Missed] = []
+    entries: list[MissedChange] = []
     while page := await _page(node, call, gfid, entries[-1] if entries else None):
         if entries and page[-1].name <= entries[-1].name:
             break  # a faulty peer repeated a page
@@ -232,7 +234,7 @@ async def _list(node: Translator, call: Call, gfid: Gfid) -> Loc:
         raise
 
 
-async def forget_list(node: Translator, call: Call, gfid: Gfid) -> None:
+async def delete_entry_index(node: Translator, call: Call, gfid: Gfid) -> None:
     """Delete a GlusterFS brick's index of the missed entries of `gfid`, once all replicas have all entries.
 
     If the index remained, the next heal would treat those entries as missed.
@@ -243,36 +245,40 @@ async def forget_list(node: Translator, call: Call, gfid: Gfid) -> None:
             await node.unlink(call, Loc(parent=names.gfid, name=entry.name))
         await node.rmdir(call, names)
     except OSError as error:
-        if error.errno not in (*NO_RECORD, errno.EPERM):  # EPERM: a volgraph brick, which has no such index
+        if error.errno not in (*NO_JOURNAL, errno.EPERM):  # EPERM: a volgraph brick, which has no such index
             raise
 
 
-async def _listed(node: Translator, call: Call, gfid: Gfid, name: bytes) -> list[Missed]:
+async def _listed(node: Translator, call: Call, gfid: Gfid, name: bytes) -> list[MissedChange]:
     """Return the missed entries in a GlusterFS brick's index; with `name`, only that entry if it is listed."""
     try:
         names = (await _list(node, call, gfid)).gfid
         if name:
             await node.lookup(call, Loc(parent=names, name=name))
         found = [name] if name else sorted(entry.name for entry in await entries_of(node, call, names))
-        return [Missed(each, EVERY_COPY, UNKNOWN) for each in found]
+        return [MissedChange(each, ALL_REPLICAS, UNKNOWN) for each in found]
     except OSError as error:
-        if error.errno in NO_RECORD:
+        if error.errno in NO_JOURNAL:
             return []
         raise
 
 
-async def _page(node: Translator, call: Call, gfid: Gfid, after: Missed | None, name: bytes = b"") -> list[Missed]:
+async def _page(
+    node: Translator, call: Call, gfid: Gfid, after: MissedChange | None, name: bytes = b""
+) -> list[MissedChange]:
     asked = {MISSED_KEY: page_of(gfid, after), **({ONE_NAME_KEY: name} if name else {})}
     try:
         reply = await node.getxattr(call.with_xdata(asked), ROOT_LOC, MISSED_KEY)
     except OSError as error:
-        if error.errno in NO_RECORD:
+        if error.errno in NO_JOURNAL:
             return await _listed(node, call, gfid, name) if name or after is None else []
         raise
     return list(unpack(reply.values.get(MISSED_KEY)))
 
 
-async def _meant(afr: ReplicaSet, call: Call, gfid: Gfid, witness: int, entries: Sequence[Missed]) -> list[About]:
+async def _meant(
+    afr: ReplicaSet, call: Call, gfid: Gfid, witness: int, entries: Sequence[MissedChange]
+) -> list[AppliedEntry]:
     """Pair each of a witness's journal entries with the replicas it applies to.
 
     An entry that names no replica applies to those that the witness blames. With three replicas the two good ones list
@@ -282,16 +288,16 @@ async def _meant(afr: ReplicaSet, call: Call, gfid: Gfid, witness: int, entries:
     Such an entry has no pre-image. It proves a removal only if the witness had all of that replica's entries. A witness
     that the replica blames in turn may be a new brick, on which a client found the name free.
     """
-    about = {copy_tag(key): [child] for child, key in enumerate(afr.copies.keys.pending)}
-    unnamed = [entry for entry in entries if entry.copy == EVERY_COPY]
+    about = {replica_tag(key): [child] for child, key in enumerate(afr.copies.keys.pending)}
+    unnamed = [entry for entry in entries if entry.copy == ALL_REPLICAS]
     blamed = await _blamed(afr, call, gfid, witness) if unnamed else []
-    ahead = [child for child in blamed if await _says_it_lacks_names(afr, call, gfid, child, witness)]
-    about[EVERY_COPY] = [child for child in blamed if child not in ahead]
+    ahead = [child for child in blamed if await _blames_for_entries(afr, call, gfid, child, witness)]
+    about[ALL_REPLICAS] = [child for child in blamed if child not in ahead]
     doubted = [(attrs.evolve(entry, stood=NOTHING), ahead) for entry in unnamed] if ahead else []
     return [*((entry, about.get(entry.copy, ())) for entry in entries), *doubted]
 
 
-async def _says_it_lacks_names(afr: ReplicaSet, call: Call, gfid: Gfid, child: int, witness: int) -> bool:
+async def _blames_for_entries(afr: ReplicaSet, call: Call, gfid: Gfid, child: int, witness: int) -> bool:
     """Return whether `child` blames the witness for the directory's entries, or is online but cannot be read."""
     if child not in afr.copies.up:
         return False
@@ -299,7 +305,7 @@ async def _says_it_lacks_names(afr: ReplicaSet, call: Call, gfid: Gfid, child: i
         reply = await afr.children[child].lookup(call.with_xdata(afr.copies.keys.asked), Loc(gfid))
     except OSError as error:
         return error.errno not in ABSENT
-    return bool(Record.read(afr.copies.keys, reply.xdata).pending[witness][Kind.ENTRY])
+    return bool(Changelog.read(afr.copies.keys, reply.xdata).pending[witness][Kind.ENTRY])
 
 
 async def _blamed(afr: ReplicaSet, call: Call, gfid: Gfid, witness: int) -> list[int]:
@@ -310,14 +316,14 @@ async def _blamed(afr: ReplicaSet, call: Call, gfid: Gfid, witness: int) -> list
         if error.errno not in ABSENT:
             raise
         return [child for child in range(len(afr.children)) if child != witness]
-    record = Record.read(afr.copies.keys, reply.xdata)
+    record = Changelog.read(afr.copies.keys, reply.xdata)
     return [child for child in range(len(afr.children)) if any(record.pending[child])]
 
 
-def told_again(afr: ReplicaSet, missed: OnRecord, copies: Collection[int]) -> list[Missed]:
+def journal_entries_for(afr: ReplicaSet, missed: Journal, copies: Collection[int]) -> list[MissedChange]:
     """Return the journal entries for the given replicas, ready to be stored on other children."""
     return [
-        Missed(name, copy_tag(afr.copies.keys.pending[child]), stood)
+        MissedChange(name, replica_tag(afr.copies.keys.pending[child]), stood)
         for name, parts in missed.items()
         for child, stood in parts.items()
         if child in copies
@@ -328,17 +334,17 @@ async def forget(afr: ReplicaSet, call: Call, gfid: Gfid, copies: Iterable[int],
     """Delete an object's journal entries for replicas that have been healed."""
     nodes = [afr.children[witness] for witness in sorted(witnesses)]
     for child in copies:
-        asking = call.with_xdata({MISSED_KEY: part_of(gfid, copy_tag(afr.copies.keys.pending[child]))})
+        asking = call.with_xdata({MISSED_KEY: part_of(gfid, replica_tag(afr.copies.keys.pending[child]))})
         more = nodes
         while more:
             outcomes = await fan_out(more, Translator.removexattr, asking, ROOT_LOC, MISSED_KEY)
             more = [outcome.child for outcome in outcomes if outcome.errno == errno.EAGAIN]
             for outcome in outcomes:
-                if outcome.error is not None and outcome.errno not in (*NO_RECORD, errno.EPERM, errno.EAGAIN):
+                if outcome.error is not None and outcome.errno not in (*NO_JOURNAL, errno.EPERM, errno.EAGAIN):
                     raise outcome.error
 
 
-async def owe_contents(
+async def blame_contents(
     afr: ReplicaSet,
     call: Call,
     gfid: Gfid,
@@ -353,14 +359,16 @@ async def owe_contents(
     """
     witnesses = sorted(set(witnesses) - {child})
     await forget(afr, call, gfid, [child], witnesses)
-    blaming = call.with_xdata({MISSED_KEY: pack([Missed(b"", copy_tag(afr.copies.keys.pending[child]), NOTHING)])})
+    blaming = call.with_xdata(
+        {MISSED_KEY: pack([MissedChange(b"", replica_tag(afr.copies.keys.pending[child]), NOTHING)])}
+    )
     for witness in witnesses:
         await afr.children[witness].xattrop(
             blaming, Loc(gfid), XattropKind.ADD_ARRAY, afr.copies.keys.owed([child], kinds)
         )
 
 
-async def record_of_another(afr: ReplicaSet, call: Call) -> Xattrs:
+async def upper_journal_page(afr: ReplicaSet, call: Call) -> Xattrs:
     """Return one page of the journal that a mirror above keeps here.
 
     Each replica may have missed a part, so the page is the union of all. If they have different entries for one name,
@@ -377,16 +385,16 @@ async def record_of_another(afr: ReplicaSet, call: Call) -> Xattrs:
     return Xattrs({MISSED_KEY: pack(sorted(found, key=lambda each: (each.name, each.copy, not each.stood.is_ours)))})
 
 
-async def journal_from_above(afr: ReplicaSet, call: Call, child: int, gfid: Gfid) -> list[Missed]:
+async def journal_from_above(afr: ReplicaSet, call: Call, child: int, gfid: Gfid) -> list[MissedChange]:
     """Return the entries that mirrors above have journaled on a replica for an object, ready to be sent to another.
 
     The entries of the removed directories that they name are included, since no heal visits those.
     """
-    node, own = afr.children[child], {EVERY_COPY, *map(copy_tag, afr.copies.keys.pending)}
-    found, todo, seen = list[Missed](), [gfid], {gfid}
+    node, own = afr.children[child], {ALL_REPLICAS, *map(replica_tag, afr.copies.keys.pending)}
+    found, todo, seen = list[MissedChange](), [gfid], {gfid}
     while todo:
         owner = todo.pop()
-        entries = [entry for entry in await read_record(node, call, owner) if entry.copy not in own]
+        entries = [entry for entry in await read_journal(node, call, owner) if entry.copy not in own]
         found += entries if owner == gfid else [addressed_to(owner, entry) for entry in entries]
         directories = {entry.stood.gfid for entry in entries if entry.stood.is_directory} - seen
         seen |= directories
@@ -401,7 +409,7 @@ LACKING = frozenset((errno.ENOENT, *DAMAGED))
 """The errors of a replica that needs to receive the entry. If it is damaged there, the heal reports that."""
 
 
-async def owe_names(afr: ReplicaSet, gfid: Gfid, found: Mapping[int, bytes]) -> None:
+async def blame_missing_entries(afr: ReplicaSet, gfid: Gfid, found: Mapping[int, bytes]) -> None:
     """Blame the replicas that lack these entries, so that the next heal checks the directory.
 
     `found` maps some children to one name that they have and others lack.
@@ -424,7 +432,9 @@ async def owe_names(afr: ReplicaSet, gfid: Gfid, found: Mapping[int, bytes]) -> 
                 there = holder in outcomes and outcomes[holder].errno in (0, errno.ENODATA)
                 if lacking and there:
                     values = afr.copies.keys.owed(lacking, [Kind.ENTRY])
-                    missed = pack(Missed(name, copy_tag(afr.copies.keys.pending[child]), LACKED) for child in lacking)
+                    missed = pack(
+                        MissedChange(name, replica_tag(afr.copies.keys.pending[child]), LACKED) for child in lacking
+                    )
                     # Without this journal entry, all entries of the blamed replica would count as outdated.
                     saying = call.with_xdata({MISSED_KEY: missed})
                     await afr.children[holder].xattrop(saying, Loc(gfid), XattropKind.ADD_ARRAY, values)
@@ -445,7 +455,7 @@ async def names_to_remove(afr: ReplicaSet, directories: Sequence[Gfid]) -> Count
     """Count, by replica, the remaining entries whose objects the volume has removed. There may be more."""
     found = Counter[str]()
     for directory in directories[:DIRECTORIES_MAX]:
-        missed = await first_missed(afr, afr.copies.own_call(), directory)
+        missed = await first_journal_page(afr, afr.copies.own_call(), directory)
         for name, parts in islice(missed.items(), NAMES_MAX):
             for child, stood in parts.items():
                 if child not in afr.copies.up or stood.gfid == NULL_GFID:

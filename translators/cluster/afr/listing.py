@@ -14,7 +14,7 @@ from volgraph.graph.runtime.seams import Clock
 
 from .membership.state import Copies
 
-ASIDE = b".volgraph-healing-"
+PARKED_PREFIX = b".volgraph-healing-"
 """Name prefix of a parked object: one that was in the way of a heal and has not reached its new location."""
 COPYING = b".volgraph-copying-"
 """Name prefix of a duplicate that a heal has not finished. If the healer is killed, the next one removes it."""
@@ -23,7 +23,7 @@ GLUSTERFS_OWN = b".glusterfs-anonymous-inode-"
 
 Its contents differ on each brick, and only that healer may change them.
 """
-HIDDEN = (ASIDE, COPYING, GLUSTERFS_OWN)
+HIDDEN = (PARKED_PREFIX, COPYING, GLUSTERFS_OWN)
 """Names with these prefixes are hidden from callers."""
 
 
@@ -109,7 +109,7 @@ class Listed:
 
 
 @define(eq=False)
-class NamesBeside:
+class ListingCache:
     _copies: Copies
     _clock: Clock
     _listed: dict[tuple[int, Gfid], Listed] = field(init=False, factory=dict)

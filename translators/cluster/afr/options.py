@@ -14,7 +14,7 @@ from volgraph.graph import Capability, Translator, children_first, option
 from volgraph.graph import options as kinds
 from volgraph.graph._attrs import frozen
 from volgraph.graph.registry import USE_GLUSTERFS
-from volgraph.translators.common.cluster import fits, why_it_misleads
+from volgraph.translators.common.cluster import fits, pattern_warning
 
 from .changelog import NOBODY, Field, parse_key
 from .quorum import Quorum, quorum_of, risks_of
@@ -35,7 +35,7 @@ ANY_CASE = "any case"
 
 
 @frozen
-class WantedCopies:
+class ReplicaCounts:
     rules: tuple[tuple[str, int], ...]
     """Pairs of file name pattern and replica count. The first match applies."""
     children: int
@@ -47,7 +47,7 @@ class WantedCopies:
         return all(number == self.children for _, number in self.rules)
 
     @classmethod
-    def parse(cls, text: str, children: int) -> WantedCopies:
+    def parse(cls, text: str, children: int) -> ReplicaCounts:
         """Parse the option value. Raise ValueError with a description of the problem if it is invalid."""
         rules = list[tuple[str, int]]()
         for rule in filter(None, map(str.strip, text.split(","))):
@@ -232,7 +232,7 @@ class AfrSettings(Translator):
             Policy.parse(self.favorite_child_policy, names)
         except OSError:
             found.append(("favorite-child-policy", f"'{self.favorite_child_policy}' decides nothing", f"write {FORMS}"))
-        found += self._problems_of_stand_ins()
+        found += self._arbiter_problems()
         found += [
             (None, f"{one} and {other} are one copy: {export}", SERVER_EACH) for one, other, export in self._twins()
         ]
@@ -240,7 +240,7 @@ class AfrSettings(Translator):
             found.append(("thin-arbiter", f"'{self.thin_arbiter}' is a thin arbiter: not supported", USE_GLUSTERFS))
         return found
 
-    def _problems_of_stand_ins(self) -> Iterator[tuple[str | None, str, str]]:
+    def _arbiter_problems(self) -> Iterator[tuple[str | None, str, str]]:
         """Yield the problems with the arbiter options, `arbiter-count` and `replicate`."""
         count = len(self.children)
         foreign = bool(self.pending_names) or not self.known_children
@@ -254,7 +254,7 @@ class AfrSettings(Translator):
                 f"in its place set replicate to *:{count - 1}",
             )
         try:
-            wanted = WantedCopies.parse(self.replicate, count)
+            wanted = ReplicaCounts.parse(self.replicate, count)
         except ValueError as error:
             yield "replicate", str(error), f"write *.pdf:{count},*:{max(1, count - 1)}, or leave it out"
             return
@@ -270,8 +270,8 @@ class AfrSettings(Translator):
             )
 
     @cached_property
-    def wanted_copies(self) -> WantedCopies:
-        return WantedCopies.parse(self.replicate, len(self.children))
+    def wanted_copies(self) -> ReplicaCounts:
+        return ReplicaCounts.parse(self.replicate, len(self.children))
 
     def _twins(self) -> Iterator[tuple[str, str, str]]:
         """Yield the pairs of clients below different children that connect to the same volume of one server."""
@@ -292,7 +292,7 @@ class AfrSettings(Translator):
             if parse_key(Field.PENDING.key(name)) != (name, Field.PENDING):
                 found.append(f"the replica name '{name}' ends like a key of afr: choose another name for a new mirror")
         with suppress(ValueError):  # `problems` reports an invalid option
-            found += filter(None, (why_it_misleads(pattern) for pattern, _ in self.wanted_copies.rules))
+            found += filter(None, (pattern_warning(pattern) for pattern, _ in self.wanted_copies.rules))
             if self.wanted_copies.of(b"") == 1:  # the empty name matches only `*`
                 found.append("most files have one copy only, and are lost with its disk: option replicate says so")
         return found

@@ -10,9 +10,9 @@ from typing import Any, TypeVar
 from volgraph.graph import Gfid, Iatt, Made, Outcome, Renamed, Written, Xdata, fail, is_outcome_unknown, outcome_unknown
 from volgraph.graph._attrs import define, frozen
 from volgraph.graph.xdata import DRIFT_KEY, UNCHANGED
-from volgraph.translators.common.missed_changes import CLOCKS_DIFFER_NS, Stood
+from volgraph.translators.common.missed_changes import CLOCKS_DIFFER_NS, PreImage
 
-from .changelog import NOBODY, Kind, Record
+from .changelog import NOBODY, Changelog, Kind
 
 R = TypeVar("R")
 
@@ -75,20 +75,20 @@ def risks_of(quorum: Quorum) -> list[str]:
 
 # --- errors ------------------------------------------------------------------------------------------------------
 
-_TELLING = (errno.EXDEV, errno.ENODATA, errno.ENOENT, errno.ESTALE, errno.ENOSPC)
+_ERRNO_PRIORITY = (errno.EXDEV, errno.ENODATA, errno.ENOENT, errno.ESTALE, errno.ENOSPC)
 """The most informative errnos, best first."""
 
 
-_NAMES_DO_NOT_FIT = frozenset(
+_ENTRY_ERRNOS = frozenset(
     (errno.ENOENT, errno.ESTALE, errno.EEXIST, errno.ENOTDIR, errno.EISDIR, errno.ENOTEMPTY, errno.EINVAL)
 )
 """The errnos with which a brick refuses an entry operation because of the existing entries, changing nothing."""
 
 
 def combined_error(outcomes: Collection[Outcome[Any]]) -> OSError:
-    """Pick one error to report: the best according to `_TELLING`, else the last that is not ENOTCONN."""
+    """Pick one error to report: the best according to `_ERRNO_PRIORITY`, else the last that is not ENOTCONN."""
     errors = [outcome.error for outcome in outcomes if outcome.error is not None]
-    for code in _TELLING:
+    for code in _ERRNO_PRIORITY:
         for error in errors:
             if error.errno == code:
                 return _naming_full(outcomes) if code == errno.ENOSPC else error
@@ -107,7 +107,7 @@ def _naming_full(outcomes: Collection[Outcome[Any]]) -> OSError:
 
 
 @contextmanager
-def naming_full_copy(name: str) -> Iterator[None]:
+def naming_full_replica(name: str) -> Iterator[None]:
     """Make ENOSPC and EDQUOT errors in the block name the replica instead of a path."""
     try:
         yield
@@ -120,7 +120,7 @@ def naming_full_copy(name: str) -> Iterator[None]:
 def symmetric_error(outcomes: Collection[Outcome[Any]]) -> OSError | None:
     """Return the common error if all replicas failed alike with a known outcome, else None.
 
-    After such a failure the replicas are still identical. Different errnos in `_NAMES_DO_NOT_FIT` count as alike: while
+    After such a failure the replicas are still identical. Different errnos in `_ENTRY_ERRNOS` count as alike: while
     another client fills a directory, one brick may refuse to replace it with ESTALE and another with ENOTEMPTY.
     """
     errors = [outcome.error for outcome in outcomes if outcome.error is not None]
@@ -129,7 +129,7 @@ def symmetric_error(outcomes: Collection[Outcome[Any]]) -> OSError | None:
         return None
     if len(codes) == 1:
         return errors[0]
-    return combined_error(outcomes) if codes <= _NAMES_DO_NOT_FIT else None
+    return combined_error(outcomes) if codes <= _ENTRY_ERRNOS else None
 
 
 # --- after the fop -----------------------------------------------------------------------------------------------
@@ -205,7 +205,7 @@ def _refusal(outcomes: Mapping[int, Outcome[Any]], good_before: Collection[int])
     return combined_error(failed) if failed else fail(errno.ENOTCONN, "below quorum")
 
 
-def shortest_fails(outcomes: Mapping[int, Outcome[Any]]) -> None:
+def fail_short_writes(outcomes: Mapping[int, Outcome[Any]]) -> None:
     """Turn each write that is shorter than the longest into ENOSPC, since short writes come from a full disk."""
     counts = {child: outcome.value.count for child, outcome in outcomes.items() if isinstance(outcome.value, Written)}
     most = max(counts.values(), default=0)
@@ -215,7 +215,7 @@ def shortest_fails(outcomes: Mapping[int, Outcome[Any]]) -> None:
             outcomes[child].error = fail(errno.ENOSPC, f"{count} of {most} bytes written")
 
 
-def strangers_fail(outcomes: Mapping[int, Outcome[Any]], good_before: Collection[int], new: Gfid | None) -> None:
+def fail_gfid_mismatches(outcomes: Mapping[int, Outcome[Any]], good_before: Collection[int], new: Gfid | None) -> None:
     """Fail an entry operation on each replica where it yielded a different object than on the good replicas.
 
     This happens on a stale replica: a rename moves whatever object it finds at the name, and `create` without O_EXCL
@@ -245,7 +245,7 @@ class Copy:
     """The attributes and changelog of one replica's copy of an object."""
 
     iatt: Iatt
-    record: Record
+    record: Changelog
 
 
 def contents_of(iatt: Iatt) -> tuple[Kind, ...]:
@@ -276,7 +276,7 @@ def later_than_accusers(copies: Mapping[int, Copy]) -> frozenset[int]:
     return later
 
 
-def stamp_rules_out_edit(drift: object, file: Iatt, journaled: Stood, resyncing: bool, may_be_newer: bool) -> bool:
+def stamp_rules_out_edit(drift: object, file: Iatt, journaled: PreImage, resyncing: bool, may_be_newer: bool) -> bool:
     """Return whether a replica's stamp proves that the journal entry may be applied to its file.
 
     Only the answer `UNCHANGED` is proof, and only of the writer, not of the version. So it does not count if:

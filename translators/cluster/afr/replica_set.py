@@ -20,9 +20,9 @@ from volgraph.graph.graph import own_nodes, reached_only_through
 from volgraph.translators.storage.drift import MirrorClients
 
 from .changelog import Counters
-from .listing import NamesBeside
-from .membership.fencing import Laggards
-from .membership.state import Behind, Clocks, Copies, Suspects
+from .listing import ListingCache
+from .membership.fencing import Fencing
+from .membership.state import Clocks, Copies, OutdatedReplicas, UncleanReplicas
 from .options import AfrSettings
 from .report import HealReport
 
@@ -68,13 +68,13 @@ class ReadChoice:
         self.under_way = [0] * self.children
         self._hashed = self.mode in (HashMode.BY_GFID, HashMode.BY_GFID_AND_CLIENT)
 
-    def know_client(self, number: int) -> None:
+    def set_client_salt(self, number: int) -> None:
         """Set the number that distinguishes this client from others, for `BY_GFID_AND_CLIENT`."""
         if self.mode is HashMode.BY_GFID_AND_CLIENT:
             self._salt = number
 
     @classmethod
-    def asked_of(cls, afr: AfrSettings) -> ReadChoice:
+    def from_options(cls, afr: AfrSettings) -> ReadChoice:
         """Build the choice from an afr's options. A child is near if nothing below it is in another process."""
         names = [child.name for child in afr.children]
         shared = used_by_others(afr.children)  # the other replicas may lack what was written there
@@ -113,7 +113,7 @@ class Transactions(Protocol):
     async def close(self, gfid: Gfid) -> None: ...
     def close_all_soon(self) -> None: ...
     def is_open(self, gfid: Gfid) -> bool: ...
-    def own_marks(self, gfid: Gfid, moment: int) -> Mapping[int, Counters]: ...
+    def own_dirty_counts(self, gfid: Gfid, moment: int) -> Mapping[int, Counters]: ...
     def released(self, gfids: Collection[Gfid]) -> AbstractContextManager[None]: ...
 
 
@@ -121,9 +121,9 @@ class Healer(Protocol):
     """The interface of the self-heal daemon that reads and writes use."""
 
     async def settle(self, directory: Gfid, name: bytes, frees: bool = False) -> bool: ...
-    async def settle_place(self, parent: Gfid, directory: Gfid) -> bool: ...
-    async def settle_way(self, directory: Gfid) -> None: ...
-    async def settle_half_made(self, directories: Collection[Gfid], waits: bool = True) -> None: ...
+    async def settle_location(self, parent: Gfid, directory: Gfid) -> bool: ...
+    async def settle_ancestors(self, directory: Gfid) -> None: ...
+    async def settle_in_doubt(self, directories: Collection[Gfid], waits: bool = True) -> None: ...
     async def heal_now(self, gfid: Gfid) -> None: ...
     async def examine(self, gfid: Gfid) -> bool: ...
     async def compare(self, gfid: Gfid) -> None: ...
@@ -142,14 +142,14 @@ class FilesInUse(Protocol):
     def decided(self, gfid: Gfid, right: frozenset[int]) -> None: ...
 
 
-class FillingCopies(Protocol):
+class ResyncState(Protocol):
     """The interface of the resync tracker that the healer and the operator hints use."""
 
     @property
     def advice(self) -> str: ...
     def under_way(self) -> Any: ...
-    async def end_behind(self) -> None: ...
-    async def end_if_filled(self, under_way: Any, report: HealReport, compared: bool) -> None: ...
+    async def clear_outdated(self) -> None: ...
+    async def end_if_resynced(self, under_way: Any, report: HealReport, compared: bool) -> None: ...
 
 
 @attrs.define(eq=False, repr=False, slots=False)  # see `AfrSettings`
@@ -157,16 +157,16 @@ class ReplicaSet(AfrSettings):
     """The shared state of `Afr`. `Assembly.start` creates the components."""
 
     copies: Copies = attrs.field(init=False, repr=False)
-    behind: Behind = attrs.field(init=False, repr=False)
-    laggards: Laggards = attrs.field(init=False, repr=False)
-    suspects: Suspects = attrs.field(init=False, repr=False)
+    behind: OutdatedReplicas = attrs.field(init=False, repr=False)
+    laggards: Fencing = attrs.field(init=False, repr=False)
+    suspects: UncleanReplicas = attrs.field(init=False, repr=False)
     clocks: Clocks = attrs.field(init=False, repr=False)
     choice: ReadChoice = attrs.field(init=False, repr=False)
-    names_beside: NamesBeside = attrs.field(init=False, repr=False)
+    listing_cache: ListingCache = attrs.field(init=False, repr=False)
     transactions: Transactions = attrs.field(init=False, repr=False)
     files: FilesInUse = attrs.field(init=False, repr=False)
     healer: Healer = attrs.field(init=False, repr=False)
-    filling: FillingCopies = attrs.field(init=False, repr=False)
+    filling: ResyncState = attrs.field(init=False, repr=False)
     changed: Callable[[], None] = attrs.field(init=False, repr=False)
     """Must be called after each change, to schedule a new generation number."""
     mirrors_above: MirrorClients = attrs.field(init=False, factory=MirrorClients, repr=False)

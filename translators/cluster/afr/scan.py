@@ -104,8 +104,8 @@ class JoinedIndices:
 # --- gfid-to-path search ----------------------------------------------------------------------------------------------
 # An object does not record its names, so the tree has to be walked.
 
-SOON_NAMES = 100_000
-"""The number of names that `find_soon` reads per child and heal. That takes a few seconds."""
+QUICK_SEARCH_NAMES = 100_000
+"""The number of names that `find_bounded` reads per child and heal. That takes a few seconds."""
 
 
 @define(eq=False)
@@ -142,7 +142,7 @@ class Walk:
 
 
 @define(eq=False)
-class Whereabouts:
+class GfidLocator:
     """Finds the locations of objects, with one walk per child for a whole heal.
 
     The walk is restarted if an object is no longer at the name that was found.
@@ -160,11 +160,11 @@ class Whereabouts:
                 return place
         raise fail(errno.ENOENT, f"{child.name} has no name for {gfid.text}")
 
-    async def find_soon(self, child: Translator, call: Call, gfid: Gfid) -> Loc | None:
-        """Return a location that the object had during this heal, or None if not among the first `SOON_NAMES`."""
+    async def find_bounded(self, child: Translator, call: Call, gfid: Gfid) -> Loc | None:
+        """Return a location of the object in this heal, or None if it is not among the first `QUICK_SEARCH_NAMES`."""
         if child not in self._walks:
             self._walks[child] = Walk(child)
-        return await self._walks[child].to(call, gfid, SOON_NAMES)
+        return await self._walks[child].to(call, gfid, QUICK_SEARCH_NAMES)
 
 
 async def stands(child: Translator, call: Call, place: Loc, gfid: Gfid) -> bool:

@@ -19,7 +19,7 @@ import attrs
 
 from volgraph.graph import ROOT_LOC, Call, Gfid, Translator, Xattrs, Xdata, fail
 from volgraph.graph._attrs import define, field, frozen
-from volgraph.translators.common.baseline import LAST_EQUAL_KEY
+from volgraph.translators.common.baseline import BASELINE_KEY
 
 from .changelog import Keys
 from .membership.identity import ID_BYTES, NO_ID, REPLACED, Identities, Identity
@@ -45,7 +45,7 @@ def hide_own(keys: Keys, reply: Xattrs) -> Xattrs:
 
 def refuse_hidden(keys: Keys, name: str | None) -> None:
     """Raise ENODATA for a key that callers may not read: a reserved key, or one local to a single brick."""
-    if name is not None and (keys.owned(name) or name.startswith("glusterfs.xattrop_") or name == LAST_EQUAL_KEY):
+    if name is not None and (keys.owned(name) or name.startswith("glusterfs.xattrop_") or name == BASELINE_KEY):
         raise fail(errno.ENODATA, name)
 
 
@@ -70,39 +70,39 @@ def refuse_own(afr: ReplicaSet, names: Collection[str], code: int) -> None:
 TOMBSTONES_MAX = 8
 """The maximum number of tombstones. The oldest are dropped first."""
 _ID_BYTES = 8
-_FAREWELL = struct.Struct(f">{_ID_BYTES}sQ")
+_TOMBSTONE = struct.Struct(f">{_ID_BYTES}sQ")
 """The prefix of a replica UUID, and its generation."""
 
 
-Farewells = Mapping[bytes, int]
+Tombstones = Mapping[bytes, int]
 """Generations by UUID prefix, newest last."""
-BYTES_MAX = TOMBSTONES_MAX * _FAREWELL.size
+BYTES_MAX = TOMBSTONES_MAX * _TOMBSTONE.size
 
 
-def decode_tombstones(value: object) -> Farewells:
+def decode_tombstones(value: object) -> Tombstones:
     """Decode the tombstones. A missing or malformed value decodes as empty."""
-    if not isinstance(value, (bytes, bytearray, memoryview)) or len(value) % _FAREWELL.size:
+    if not isinstance(value, (bytes, bytearray, memoryview)) or len(value) % _TOMBSTONE.size:
         return {}
-    return dict(_FAREWELL.iter_unpack(value))
+    return dict(_TOMBSTONE.iter_unpack(value))
 
 
-def last_seen(farewells: Farewells, disk: bytes) -> int | None:
+def last_seen(tombstones: Tombstones, disk: bytes) -> int | None:
     """Return the generation in the tombstone for this UUID, or None if there is no tombstone."""
-    return farewells.get(disk[:_ID_BYTES])
+    return tombstones.get(disk[:_ID_BYTES])
 
 
-def may_have_more(farewells: Farewells, disk: bytes, number: int, predecessors: Collection[bytes]) -> bool:
+def may_have_unseen_writes(tombstones: Tombstones, disk: bytes, number: int, predecessors: Collection[bytes]) -> bool:
     """Return whether a disk that returns with generation `number` may have writes that the volume never saw.
 
     That is so if its generation is higher than its tombstone's, or if the other replicas do not know the disk at all.
     Older releases wrote no tombstones, so the result is false if the roots have none.
     """
-    last = last_seen(farewells, disk)
-    return number > last if last is not None else bool(farewells) and disk not in predecessors
+    last = last_seen(tombstones, disk)
+    return number > last if last is not None else bool(tombstones) and disk not in predecessors
 
 
-async def on_roots(afr: ReplicaSet, children: Collection[int]) -> Farewells:
-    found, key = dict[bytes, int](), afr.copies.keys.farewells
+async def on_roots(afr: ReplicaSet, children: Collection[int]) -> Tombstones:
+    found, key = dict[bytes, int](), afr.copies.keys.tombstones
     for child in sorted(children):
         with suppress(OSError):
             found |= decode_tombstones(
@@ -111,11 +111,11 @@ async def on_roots(afr: ReplicaSet, children: Collection[int]) -> Farewells:
     return found
 
 
-def with_those_of(afr: ReplicaSet, farewells: Farewells, leaving: Mapping[bytes, int]) -> dict[str, bytes]:
+def with_tombstones(afr: ReplicaSet, tombstones: Tombstones, leaving: Mapping[bytes, int]) -> dict[str, bytes]:
     """Return the root xattr with tombstones added for `leaving`, a map from UUID to generation."""
     news = {disk[:_ID_BYTES]: number for disk, number in leaving.items() if disk != NO_ID}
-    kept = [*farewells.items(), *(each for each in news.items() if each[0] not in farewells)][-TOMBSTONES_MAX:]
-    return {afr.copies.keys.farewells: b"".join(_FAREWELL.pack(*each) for each in kept)} if kept else {}
+    kept = [*tombstones.items(), *(each for each in news.items() if each[0] not in tombstones)][-TOMBSTONES_MAX:]
+    return {afr.copies.keys.tombstones: b"".join(_TOMBSTONE.pack(*each) for each in kept)} if kept else {}
 
 
 # --- UUIDs of replaced disks ------------------------------------------------------------------------------------------
@@ -192,17 +192,17 @@ def decode_solo_runs(value: object) -> Runs:
     return {disk: (first, last) for disk, first, last in _RUN.iter_unpack(value) if first}
 
 
-def was_away(runs: Runs, disk: bytes, milestone: int) -> bool:
+def in_solo_run(runs: Runs, disk: bytes, milestone: int) -> bool:
     """Return whether this generation was passed without the disk that has this UUID."""
     first, last = runs.get(disk[:_ID_BYTES], (1, 0))
     return first <= milestone <= last
 
 
-def with_one_more(runs: Runs, away: Collection[bytes], milestone: int) -> bytes:
+def extend_solo_runs(runs: Runs, away: Collection[bytes], milestone: int) -> bytes:
     """Return the encoded runs after a generation that the disks with the UUIDs `away` missed."""
     value = b""
     for disk in away:
-        first = runs[disk[:_ID_BYTES]][0] if was_away(runs, disk, milestone - 1) else milestone
+        first = runs[disk[:_ID_BYTES]][0] if in_solo_run(runs, disk, milestone - 1) else milestone
         value += _RUN.pack(disk, first, milestone)
     return value
 

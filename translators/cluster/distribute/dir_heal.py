@@ -38,8 +38,8 @@ from .members import (
     Answers,
     Children,
     Copies,
-    ask_for_copies,
     changes_missed,
+    lookup_copies,
     rights,
 )
 
@@ -119,7 +119,7 @@ async def _look_up_hashed(children: Children, loc: Loc) -> Translator | None:
     """Return the hashed child of a name."""
     above = children.known[loc.parent]
     if above.layout is None:
-        above.layout = (await ask_for_copies(children, children.own_call(), Loc(loc.parent), {})).layout
+        above.layout = (await lookup_copies(children, children.own_call(), Loc(loc.parent), {})).layout
     return child_for(above.layout, children.hash_of(loc.name))
 
 
@@ -146,7 +146,7 @@ async def mend(children: Children, loc: Loc, copies: Copies, *, wait: bool) -> N
     right = copies.replies[counts].iatt
     for child, reply in copies.replies.items():
         if rights(reply.iatt) != rights(right):
-            await _give_rights(children, child, right)
+            await _set_permissions(children, child, right)
     if copies.everyone_answered:
         if copies.lack_xattrs:
             await _copy_xattrs(children, copies, counts)
@@ -175,7 +175,7 @@ async def _make_missing(children: Children, loc: Loc, copies: Copies, wait: bool
     if hashed is None or hashed.state is not State.UP:
         return
     async with locked(children, *name_locks(hashed, place.parent, place.name), wait=wait):
-        now = await ask_for_copies(children, children.own_call(), place, {})
+        now = await lookup_copies(children, children.own_call(), place, {})
         if now.gfid != gfid:
             return
         source = now.counts or next(iter(now.replies))
@@ -185,7 +185,7 @@ async def _make_missing(children: Children, loc: Loc, copies: Copies, wait: bool
             if await gfid_at(children, child, Loc(gfid)) == gfid:
                 continue  # it has another name there; a GlusterFS brick would create a second one, hiding the files
             await child.mkdir(children.own_call({"gfid-req": gfid}), place, right.mode & 0o7777, 0)
-            await _give_rights(children, child, right)
+            await _set_permissions(children, child, right)
             await child.setxattr(children.own_call(), Loc(gfid), {**xattrs, LAYOUT_KEY: NO_RANGE.pack()})
             for key, limit in limits.items():
                 await child.setxattr(children.own_call(), Loc(gfid), {key: limit})
@@ -193,7 +193,7 @@ async def _make_missing(children: Children, loc: Loc, copies: Copies, wait: bool
             await source.setxattr(children.own_call(), Loc(gfid), {MDS_KEY: NO_CHANGE_MISSED})
 
 
-async def _give_rights(children: Children, child: Translator, right: Iatt) -> None:
+async def _set_permissions(children: Children, child: Translator, right: Iatt) -> None:
     """Set a copy's mode, owner and times. Without the times, a new copy would show a change that never happened."""
     new = NewAttributes(right.mode & 0o7777, right.uid, right.gid, None, right.atime_ns, right.mtime_ns)
     await child.setattr(children.own_call(), Loc(right.gfid), new)
@@ -235,7 +235,7 @@ async def settle_layout(
 ) -> None:
     """Write a new layout for a directory, unless it has a complete one. An offline child gets no range."""
     async with locked(children, layout_lock(counts, directory), wait=wait):
-        copies = await ask_for_copies(children, children.own_call(), Loc(directory), {})
+        copies = await lookup_copies(children, children.own_call(), Loc(directory), {})
         layout = copies.layout
         if not is_complete(layout):
             await children.room.ask(children.own_call())
@@ -256,13 +256,13 @@ async def settle_layout(
 async def look(children: Children, call: Call, loc: Loc, answers: Answers | None = None) -> LookedUp:
     """Look up a directory, healing its copies first if necessary.
 
-    `answers` has the replies that were already received. Raises the same errors as `ask_for_copies`.
+    `answers` has the replies that were already received. Raises the same errors as `lookup_copies`.
     """
-    copies = await ask_for_copies(children, call, loc, answers or {})
-    if not copies.are_whole:
+    copies = await lookup_copies(children, call, loc, answers or {})
+    if not copies.are_healthy:
         with suppress(OSError):  # a problem on one child must not hide the directory
             await children.tasks.start(mend(children, loc, copies, wait=not holds_locks.get()))
-        copies = await ask_for_copies(children, call, loc, {})
+        copies = await lookup_copies(children, call, loc, {})
     known = children.known[copies.gfid]
     known.layout, known.counts = copies.layout, copies.counts
     if loc.named:
@@ -287,7 +287,7 @@ async def read_layout(children: Children, directory: Gfid) -> Layout:
     return children.known[directory].layout or {}
 
 
-async def child_that_counts(children: Children, directory: Gfid) -> Translator:
+async def mds_child(children: Children, directory: Gfid) -> Translator:
     """Return the MDS child of a directory, or raise ENOTCONN if it is offline.
 
     That child has the directory's locks, and is included in every change of its attributes.

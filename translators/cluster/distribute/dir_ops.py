@@ -20,7 +20,7 @@ from volgraph.graph import (
     fan_out,
 )
 
-from .dir_heal import child_that_counts, count_missed
+from .dir_heal import count_missed, mds_child
 from .members import ABSENT, MDS_KEY, Children, asking, joined, rights
 
 Change = Callable[[Translator, Call], Awaitable[Acknowledged]]
@@ -35,13 +35,13 @@ async def stat(children: Children, call: Call, directory: Gfid) -> Attributes:
     first, copies = next(iter(replies.values())), [reply.iatt for reply in replies.values()]
     if len(set(map(rights, copies))) > 1:
         with suppress(OSError):
-            first = replies.get(await child_that_counts(children, directory), first)
+            first = replies.get(await mds_child(children, directory), first)
     return Attributes(joined(first.iatt, copies), first.xdata)
 
 
 async def setattr(children: Children, call: Call, directory: Gfid, new: NewAttributes) -> Changed:
     """Set attributes on the MDS child first, then on the others. An offline child gets them on a later lookup."""
-    first = await child_that_counts(children, directory)
+    first = await mds_child(children, directory)
     changed = await first.setattr(call, Loc(directory), new)
     others = [child for child in children.up if child is not first]
     outcomes = await fan_out(others, Translator.setattr, call, Loc(directory), new)
@@ -60,7 +60,7 @@ async def change_xattrs(children: Children, call: Call, directory: Gfid, change:
     Its `MDS_KEY` counter is nonzero until all copies have the change. `again` is the variant of `change` for the other
     copies, which may have missed an earlier change.
     """
-    first = await child_that_counts(children, directory)
+    first = await mds_child(children, directory)
     asked = await first.lookup(asking(children.own_call()), Loc(directory))
     marked = MDS_KEY in (asked.xdata or {})
     if marked:

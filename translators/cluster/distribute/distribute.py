@@ -53,13 +53,13 @@ from volgraph.graph import (
     option,
 )
 from volgraph.graph import options as kinds
-from volgraph.graph.features import PASSING_BY, Way
+from volgraph.graph.features import RESOLVE_METHODS, PathHint
 from volgraph.translators.common.cluster import reply_of_all, total_space
 from volgraph.translators.common.missed_changes import MISSED_KEY
 from volgraph.translators.storage.changelog import ENTRY_CHANGES_KEY
 
 from . import dir_ops, entry_ops
-from .dir_heal import child_that_counts
+from .dir_heal import mds_child
 from .file_ops import (
     change_file,
     lock_file,
@@ -80,7 +80,7 @@ from .readdir import PAGE_BYTES, Listing
 
 R = TypeVar("R")
 
-FIRST_WORD_SECONDS = 10.0
+INITIAL_STATE_SECONDS = 10.0
 """How long a distribute waits for every child to report up or down before it reports its own state to its parents."""
 
 HEAL_INDEX_KEYS = frozenset(("glusterfs.xattrop_index_gfid", "glusterfs.xattrop_dirty_gfid"))
@@ -159,7 +159,7 @@ class Distribute(Translator):
     dht: Children = attrs.field(init=False, repr=False)
     _inner_locks: InnerLocks = attrs.field(init=False, factory=InnerLocks, repr=False)
     _waits_for_children: bool = attrs.field(init=False, default=True, repr=False)
-    """True until every child has reported its state, or `FIRST_WORD_SECONDS` have passed."""
+    """True until every child has reported its state, or `INITIAL_STATE_SECONDS` have passed."""
 
     children_allowed: ClassVar[tuple[int, int | None]] = (1, None)
     listed_at_once: ClassVar[int] = PAGE_BYTES
@@ -177,7 +177,7 @@ class Distribute(Translator):
         """With a single child, bind all fops directly to that child."""
         if len(self.children) > 1:
             return {}
-        return {name: getattr(self.child, name) for name in (*FOPS, *PASSING_BY)}
+        return {name: getattr(self.child, name) for name in (*FOPS, *RESOLVE_METHODS)}
 
     # --- child events -------------------------------------------------------------------------------------------------
 
@@ -187,17 +187,17 @@ class Distribute(Translator):
                 self.tasks.start_daemon(self._stop_waiting())
             super().notify(event)
         elif isinstance(event, (ChildUp, ChildDown, ChildChanged)):
-            self._tell_parents()
+            self._notify_parents()
         else:
             super().notify(event)
 
     async def _stop_waiting(self) -> None:
-        await self.seams.clock.sleep(FIRST_WORD_SECONDS)
+        await self.seams.clock.sleep(INITIAL_STATE_SECONDS)
         self._waits_for_children = False
         if self.state is State.UNKNOWN and len(self.children) > 1:
-            self._tell_parents()
+            self._notify_parents()
 
-    def _tell_parents(self) -> None:
+    def _notify_parents(self) -> None:
         """Report the distribute's state. It is up while at least one child is up."""
         if self._waits_for_children and any(child.state is State.UNKNOWN for child in self.children):
             return
@@ -212,7 +212,7 @@ class Distribute(Translator):
     async def lookup(self, call: Call, loc: Loc) -> LookedUp:
         return (await find(self.dht, call, loc)).answer
 
-    async def lookup_along(self, call: Call, way: Way) -> LookedUp:
+    async def lookup_along(self, call: Call, way: PathHint) -> LookedUp:
         return await lookup_along(self.dht, call, way)
 
     def create(self, call: Call, loc: Loc, flags: int, mode: int, umask: int, fd: Fd) -> Awaitable[Made]:
@@ -296,7 +296,7 @@ class Distribute(Translator):
         else:
             place, copied_to = await place_of(self.dht, call, loc.gfid), None
         if place is None:
-            return await (await child_that_counts(self.dht, loc.gfid)).open(call, Loc(loc.gfid), flags, fd)
+            return await (await mds_child(self.dht, loc.gfid)).open(call, Loc(loc.gfid), flags, fd)
         return await open_file(self.dht, call, loc.gfid, flags, fd, place, copied_to)
 
     async def readv(self, call: Call, fd: Fd, size: int, offset: int, flags: int = 0) -> Data:
@@ -444,7 +444,7 @@ class Distribute(Translator):
         if await self._is_dir(call, loc.gfid):
             if call.asked(MISSED_KEY) is not None and len(self.children) > 1:
                 call = call.with_xdata({key: value for key, value in (call.xdata or {}).items() if key != MISSED_KEY})
-            return await (await child_that_counts(self.dht, loc.gfid)).xattrop(call, at, kind, values)
+            return await (await mds_child(self.dht, loc.gfid)).xattrop(call, at, kind, values)
         return await change_file(self.dht, call, at, lambda child, call: child.xattrop(call, at, kind, values))
 
     async def fxattrop(self, call: Call, fd: Fd, kind: XattropKind, values: Mapping[str, bytes]) -> Xattrs:
@@ -459,12 +459,12 @@ class Distribute(Translator):
         """Call a fop on the child that has the locks of an object."""
         place = await place_of(self.dht, call, at.gfid)
         if place is None:
-            return await wind(await child_that_counts(self.dht, at.gfid))
+            return await wind(await mds_child(self.dht, at.gfid))
         return (await wherever(self.dht, at, place, wind))[1]
 
     async def lk(self, call: Call, fd: Fd, command: LockCommand, flock: Flock) -> Locked:
         if (fd.slots.get(self) is None and await self._is_dir(call, fd.gfid)) or fd.is_dir:
-            return await (await child_that_counts(self.dht, fd.gfid)).lk(call, fd, command, flock)
+            return await (await mds_child(self.dht, fd.gfid)).lk(call, fd, command, flock)
         return await lock_file(self.dht, call, fd, command, flock)
 
     async def inodelk(self, call: Call, domain: str, loc: Loc, command: LockCommand, flock: Flock) -> Acknowledged:

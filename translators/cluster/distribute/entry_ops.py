@@ -45,7 +45,7 @@ from .lookup import (
     remove_link,
     with_link,
 )
-from .members import ABSENT, MDS_KEY, NO_CHANGE_MISSED, Children, by_system
+from .members import ABSENT, MDS_KEY, NO_CHANGE_MISSED, Children, as_root
 
 # --- checking that a directory is empty -------------------------------------------------------------------------------
 # A directory can be removed only if no child has anything in it but dangling link files.
@@ -290,7 +290,7 @@ async def remove_name(call: Call, where: Iterable[Translator], loc: Loc) -> None
     """Remove the dangling link files that remain under a name."""
     for child in where:
         with suppress(OSError):  # they are harmless
-            await child.unlink(by_system(call), Loc(parent=loc.parent, name=loc.name))
+            await child.unlink(as_root(call), Loc(parent=loc.parent, name=loc.name))
 
 
 async def rmdir(children: Children, call: Call, loc: Loc, xflags: int) -> Removed:
@@ -441,7 +441,7 @@ async def _replace_beside_link(
     Each other child involved gets a link file under the old name. Renaming that link file then replaces the child's
     entry atomically.
     """
-    own, at_old, at_new = by_system(call), _place(old), _place(new)
+    own, at_old, at_new = as_root(call), _place(old), _place(new)
     switched = [child for child in dict.fromkeys((replaced, after)) if child is not place]
     try:
         for child in switched:
@@ -471,7 +471,7 @@ async def _replace_elsewhere(
     No single step can change two children. So the file briefly has both names, as with neither it could not be found. A
     crash at that point leaves both, which is indistinguishable from an intentional hard link.
     """
-    own, at_old, at_new = by_system(call), _place(old), _place(new)
+    own, at_old, at_new = as_root(call), _place(old), _place(new)
     await _link_over(children, own, place, found, at_new)
     try:
         there = await replaced.rename(call.with_xdata(None), old, new)  # checks the caller's permission
@@ -529,10 +529,10 @@ async def _rename_directory(
             for moved in order[: len(replies) + 1]:  # the rename that failed may have been applied anyway
                 with suppress(OSError):
                     if (await moved.lookup(children.own_call(), _place(new))).iatt.gfid == found.gfid:
-                        await moved.rename(by_system(call), _place(new), _place(old))
+                        await moved.rename(as_root(call), _place(new), _place(old))
             if stands is not None:
                 with suppress(OSError):
-                    await _make_again(children, after, new, stands)
+                    await _recreate_directory(children, after, new, stands)
             raise
     known = children.known[found.gfid]
     known.parent, known.name = new.parent, new.name
@@ -559,7 +559,7 @@ async def _links_in_replaced(
         raise
 
 
-async def _make_again(children: Children, after: Translator, new: Loc, replaced: Found) -> None:
+async def _recreate_directory(children: Children, after: Translator, new: Loc, replaced: Found) -> None:
     """Recreate the empty directory that the failed rename was to replace."""
     iatt, place = replaced.iatt, _place(new)
     with suppress(FileExistsError):

@@ -40,9 +40,9 @@ from volgraph.graph import (
 from volgraph.graph._attrs import define
 from volgraph.graph.helpers import write_in_full
 
-from .layout import COPIED_MODE, LINKTO_KEY, looks_copied, looks_like_a_link, without_copied_mode
+from .layout import COPIED_MODE, LINKTO_KEY, has_link_mode, has_migrating_mode, without_migrating_mode
 from .lookup import Found, found_by_gfid, place_of
-from .members import Children, by_system
+from .members import Children, as_root
 
 R = TypeVar("R")
 Wind = Callable[[Translator, Call], Awaitable[R]]
@@ -121,7 +121,7 @@ async def wherever(
             if error.errno not in MAY_HAVE_MOVED or (found := await _elsewhere(children, at, place)) is None:
                 raise
             place = await _follow(children, at, found)
-    raise _restless(children)
+    raise _keeps_migrating_error(children)
 
 
 async def use_file(
@@ -139,7 +139,7 @@ async def use_file(
     """
     state = _state_of(children, target)
     place = await _known_place(children, target) if state is None else state.place
-    call = _seeing(call)
+    call = _requesting_attrs(call)
     for _ in range(ATTEMPTS_MAX):
         try:
             reply = await wind(place, call)
@@ -149,9 +149,9 @@ async def use_file(
             place = await _follow(children, target, found)
             continue
         iatt = _iatt_of(reply)
-        if iatt is None or not (looks_like_a_link(iatt) or looks_copied(iatt)):
+        if iatt is None or not (has_link_mode(iatt) or has_migrating_mode(iatt)):
             return reply
-        if looks_like_a_link(iatt):
+        if has_link_mode(iatt):
             found = await _elsewhere(children, target, place) or await _behind_old_link(children, target, place)
             if found is None:
                 return reply
@@ -163,11 +163,11 @@ async def use_file(
             return reply
         if again is not None:
             await _repeat(children, call, target, copy, again(reply))
-        return _without_copied_mode(reply)
-    raise _restless(children)
+        return _without_migrating_mode(reply)
+    raise _keeps_migrating_error(children)
 
 
-def _restless(children: Children) -> OSError:
+def _keeps_migrating_error(children: Children) -> OSError:
     return fail(errno.EBUSY, f"{children.name}: the file is being moved again and again; try again")
 
 
@@ -215,7 +215,7 @@ def write(children: Children, call: Call, fd: Fd, data: Buffer, offset: int, fla
 
 async def change_file(children: Children, call: Call, target: Loc | Fd, wind: Wind[R]) -> R:
     """Call a fop that changes xattrs. Its reply would not reveal a migration, so the file is looked up first."""
-    place, copied_to = await _look_before(children, target)
+    place, copied_to = await _locate_for_change(children, target)
     reply = await wind(place, call)
     if copied_to is not None:
         await _repeat(children, call, target, copied_to, wind)
@@ -233,17 +233,17 @@ async def set_attributes(
 
     Until then the target is a link file, and would be mistaken for the file itself if its mode changed.
     """
-    place, copied_to = await _look_before(children, target)
+    place, copied_to = await _locate_for_change(children, target)
     if copied_to is None:
         return await wind(place, call, new)
     if new.mode is not None:
         new = attrs.evolve(new, mode=new.mode | COPIED_MODE)
     if new.size is not None:
-        await copied_to.truncate(by_system(call), Loc(target.gfid), new.size)
-    return _without_copied_mode(await wind(place, call, new))
+        await copied_to.truncate(as_root(call), Loc(target.gfid), new.size)
+    return _without_migrating_mode(await wind(place, call, new))
 
 
-async def _look_before(children: Children, target: Loc | Fd) -> tuple[Translator, Translator | None]:
+async def _locate_for_change(children: Children, target: Loc | Fd) -> tuple[Translator, Translator | None]:
     """Return the child that has a file, and the target if the file is migrating."""
     if isinstance(target, Fd) and _state_of(children, target) is not None:
         await settled(children, children.own_call(), target)  # a lookup cannot show that the fd is on an old link file
@@ -329,7 +329,7 @@ async def _behind_old_link(children: Children, target: Loc | Fd, place: Translat
         if error.errno != errno.ENODATA:
             raise
         # Check again: since the reply, another call may have found the file and reopened the fd.
-        if looks_like_a_link((await place.fstat(children.own_call(), target)).iatt):
+        if has_link_mode((await place.fstat(children.own_call(), target)).iatt):
             return None
     else:
         if (state := _state_of(children, target)) is not None:
@@ -365,15 +365,15 @@ def _iatt_of(reply: Any) -> Iatt | None:
     return next((each for name in WITH_ATTRIBUTES if (each := getattr(reply, name, None)) is not None), None)
 
 
-def _without_copied_mode(reply: R) -> R:
+def _without_migrating_mode(reply: R) -> R:
     for name in WITH_ATTRIBUTES:
         iatt = getattr(reply, name, None)
         if iatt is not None:
-            setattr(reply, name, without_copied_mode(iatt))
+            setattr(reply, name, without_migrating_mode(iatt))
     return reply
 
 
-def _seeing(call: Call) -> Call:
+def _requesting_attrs(call: Call) -> Call:
     """Return `call` with attributes requested in the reply."""
     if call.attributes:
         return call

@@ -128,8 +128,8 @@ def hash_of(name: bytes) -> int:
     state = BEGINNING
     whole = len(name) - len(name) % BLOCK_BYTES
     for start in range(0, whole, BLOCK_BYTES):
-        state = _stirred(state, _words(name[start : start + BLOCK_BYTES]), ROUNDS)
-    left, right = _stirred(state, _words(_last_block(name[whole:], len(name))), LAST_ROUNDS)
+        state = _tea_mix(state, _words(name[start : start + BLOCK_BYTES]), ROUNDS)
+    left, right = _tea_mix(state, _words(_last_block(name[whole:], len(name))), LAST_ROUNDS)
     return left ^ right
 
 
@@ -143,9 +143,9 @@ def hashes_of(names: Sequence[bytes]) -> dict[bytes, int]:
         lanes = int.from_bytes(b"\1\0\0\0\0\0\0\0" * len(some), "little")
         state = BEGINNING[0] * lanes, BEGINNING[1] * lanes
         for start in range(0, blocks * BLOCK_BYTES, BLOCK_BYTES):
-            state = _stirred(state, _side_by_side([name[start : start + BLOCK_BYTES] for name in some]), ROUNDS, lanes)
+            state = _tea_mix(state, _side_by_side([name[start : start + BLOCK_BYTES] for name in some]), ROUNDS, lanes)
         last = [_last_block(name[blocks * BLOCK_BYTES :], len(name)) for name in some]
-        left, right = _stirred(state, _side_by_side(last), LAST_ROUNDS, lanes)
+        left, right = _tea_mix(state, _side_by_side(last), LAST_ROUNDS, lanes)
         hashes = struct.unpack(f"<{len(some)}Q", (left ^ right).to_bytes(8 * len(some), "little"))
         found.update(zip(some, hashes, strict=True))
     return found
@@ -163,7 +163,7 @@ def _side_by_side(blocks: Sequence[bytes]) -> Key:
     return one, two, three, four
 
 
-def _stirred(state: tuple[int, int], key: Key, rounds: int, lanes: int = 1) -> tuple[int, int]:
+def _tea_mix(state: tuple[int, int], key: Key, rounds: int, lanes: int = 1) -> tuple[int, int]:
     """Add the TEA encryption of the state to the state. `lanes` has a 1 in the lowest bit of each lane."""
     left, right = state
     one, two, three, four = key
@@ -274,20 +274,20 @@ def linkto_of(xdata: Xdata | None) -> str:
     return value.rstrip(b"\0").decode(errors="replace") if isinstance(value, bytes) else ""
 
 
-def looks_like_a_link(iatt: Iatt) -> bool:
+def has_link_mode(iatt: Iatt) -> bool:
     """Return whether the mode is that of a link file. A user's file may have the same mode, but has no `linkto`."""
     return iatt.is_file and mode_bits.S_IMODE(iatt.mode) == LINK_MODE
 
 
 def is_link(iatt: Iatt, xdata: Xdata | None) -> bool:
-    return xdata is not None and LINKTO_KEY in xdata and looks_like_a_link(iatt) and bool(linkto_of(xdata))
+    return xdata is not None and LINKTO_KEY in xdata and has_link_mode(iatt) and bool(linkto_of(xdata))
 
 
-def looks_copied(iatt: Iatt) -> bool:
+def has_migrating_mode(iatt: Iatt) -> bool:
     """Return whether the mode is that of a migrating file."""
     return iatt.is_file and iatt.mode & COPIED_MODE == COPIED_MODE
 
 
-def without_copied_mode(iatt: Iatt) -> Iatt:
+def without_migrating_mode(iatt: Iatt) -> Iatt:
     """Return the attributes of a migrating file as callers see them."""
     return iatt.replaced(mode=iatt.mode & ~COPIED_MODE)

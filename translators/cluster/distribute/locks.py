@@ -106,7 +106,7 @@ async def locked(children: Children, *locks: Lock, wait: bool = True) -> AsyncIt
             if first is not None:
                 await first.take(call, wait=True)
                 held.append(first)
-            first = await _take_at_once(children, call, [lock for lock in order if lock is not first], held)
+            first = await _try_locks(children, call, [lock for lock in order if lock is not first], held)
             if first is not None:
                 if not wait:
                     raise fail(errno.EAGAIN, os.fsdecode(first.name or b""))
@@ -117,7 +117,7 @@ async def locked(children: Children, *locks: Lock, wait: bool = True) -> AsyncIt
         await _give_back(children, call, held)
 
 
-async def _take_at_once(children: Children, call: Call, locks: list[Lock], held: list[Lock]) -> Lock | None:
+async def _try_locks(children: Children, call: Call, locks: list[Lock], held: list[Lock]) -> Lock | None:
     """Take the free locks and add them to `held`. Return the first lock that another client holds, or None."""
     refused: list[tuple[Lock, Exception]] = []
     asked = [children.tasks.start(lock.take(call, wait=False)) for lock in locks]

@@ -31,14 +31,14 @@ from volgraph.graph import (
 )
 from volgraph.graph._attrs import define
 from volgraph.graph.errors import with_errno
-from volgraph.graph.features import Way, look_along
+from volgraph.graph.features import PathHint, lookup_with_hint
 from volgraph.translators.common.cluster import version_of
 
 from . import dir_heal
 from .dir_heal import gfid_at
-from .layout import LINK_MODE, LINKTO_KEY, child_for, is_link, linkto_of, looks_copied, without_copied_mode
+from .layout import LINK_MODE, LINKTO_KEY, child_for, has_migrating_mode, is_link, linkto_of, without_migrating_mode
 from .locks import locked, name_locks
-from .members import ABSENT, OWN_PREFIX, Answers, Children, asking, by_system, without_own
+from .members import ABSENT, OWN_PREFIX, Answers, Children, as_root, asking, without_own
 
 # --- creating and removing link files ---------------------------------------------------------------------------------
 
@@ -224,8 +224,8 @@ class Search:
         ]
         if target is not None and target not in (place, *others):
             others.append(target)
-        iatt, copied = reply.iatt, target is not None and looks_copied(reply.iatt)
-        shown = LookedUp(without_copied_mode(iatt) if copied else iatt, reply.postparent, without_own(reply.xdata))
+        iatt, copied = reply.iatt, target is not None and has_migrating_mode(reply.iatt)
+        shown = LookedUp(without_migrating_mode(iatt) if copied else iatt, reply.postparent, without_own(reply.xdata))
         return Found(shown, place, others, hidden, target if copied else None)
 
     def error(self, hashed: Translator | None) -> OSError:
@@ -265,7 +265,7 @@ async def hashed_child(children: Children, directory: Gfid, name: bytes) -> Tran
     return child
 
 
-def where_it_belongs(children: Children, hashed: Translator, reply: LookedUp) -> LookedUp | None:
+def reply_from_hashed(children: Children, hashed: Translator, reply: LookedUp) -> LookedUp | None:
     """Return the reply for the caller if the hashed child has the file itself, or None if `find` is needed."""
     if reply.iatt.is_dir or linkto_of(reply.xdata):
         return None
@@ -307,11 +307,11 @@ async def find(
         raise OSError(errno.ENOTCONN, f"{name} cannot be reached, and knows which of two files has this name")
     children.known[found.gfid].place = found.place
     if hashed is not None and hashed.state is State.UP and hashed is not found.place:
-        await _mend_link(children, search, hashed, found)
+        await _repair_link(children, search, hashed, found)
     return found
 
 
-async def _mend_link(children: Children, search: Search, hashed: Translator, found: Found) -> None:
+async def _repair_link(children: Children, search: Search, hashed: Translator, found: Found) -> None:
     """Repair a missing or wrong link file on the hashed child. Some clients need it to find the file."""
     assert found.place is not None
     if search.target_of(hashed) is found.place and search.gfid_on(hashed) == found.gfid:
@@ -386,7 +386,7 @@ async def place_of(children: Children, call: Call, gfid: Gfid) -> Translator | N
 # that name in the same message.
 
 
-async def lookup_along(children: Children, call: Call, way: Way) -> LookedUp:
+async def lookup_along(children: Children, call: Call, way: PathHint) -> LookedUp:
     """See `Translator.lookup_along`."""
     last = way[-1]
     directory = children.known.known(last.parent)
@@ -394,7 +394,7 @@ async def lookup_along(children: Children, call: Call, way: Way) -> LookedUp:
     if len(way) > 1 and directory is not None and directory.layout is not None:
         hashed = child_for(directory.layout, children.hash_of(last.name))
     if hashed is None or hashed.state is not State.UP:
-        return await look_along(children.node, call, way)
+        return await lookup_with_hint(children.node, call, way)
     told: Outcome[LookedUp] = Outcome(hashed)
     try:
         told.value = await hashed.lookup_along(asking(call), way)
@@ -403,8 +403,8 @@ async def lookup_along(children: Children, call: Call, way: Way) -> LookedUp:
     except OSError as error:
         if error.errno != errno.ENOTCONN:
             raise
-        return await look_along(children.node, call, way)
-    if told.value is not None and (answer := where_it_belongs(children, hashed, told.value)) is not None:
+        return await lookup_with_hint(children.node, call, way)
+    if told.value is not None and (answer := reply_from_hashed(children, hashed, told.value)) is not None:
         return answer
     return (await find(children, call, last, answers={hashed: told})).answer
 
@@ -442,7 +442,7 @@ async def clear_hidden(children: Children, call: Call, found: Found, loc: Loc) -
 
     The caller must hold the lock on the name. Otherwise another client may have created a file there since.
     """
-    own, at, kept = by_system(call), Loc(parent=loc.parent, name=loc.name), Kept()
+    own, at, kept = as_root(call), Loc(parent=loc.parent, name=loc.name), Kept()
     for child in found.hidden:
         assert found.place is not None
         gfid = await gfid_at(children, child, at)

@@ -155,7 +155,7 @@ class Children:
         return Call(pid=OWN_PID, lk_owner=self.owner_salt + next(self._owners).to_bytes(8, "big"), xdata=xdata)
 
 
-def by_system(call: Call) -> Call:
+def as_root(call: Call) -> Call:
     """Return `call` as root, for a step of an operation that the caller may not be permitted to take on its own.
 
     The caller's timestamp is kept.
@@ -230,7 +230,7 @@ class Copies:
         return first if first in self.replies and (self.everyone_answered or self.gfid == ROOT_GFID) else None
 
     @property
-    def are_alike(self) -> bool:
+    def attrs_match(self) -> bool:
         """Whether all copies have the same mode and owner. Also true if the MDS child is unknown."""
         if self.counts is None:
             return True
@@ -243,9 +243,9 @@ class Copies:
         return any(map(changes_missed, self.replies.values()))
 
     @property
-    def are_whole(self) -> bool:
+    def are_healthy(self) -> bool:
         """Whether there is nothing that could be healed now."""
-        if self.missing or not self.are_alike:
+        if self.missing or not self.attrs_match:
             return False
         return not self.everyone_answered or (is_complete(self.layout) and not self.lack_xattrs)
 
@@ -277,7 +277,7 @@ def joined(first: Iatt, copies: Sequence[Iatt]) -> Iatt:
     return first.replaced(**latest)
 
 
-async def ask_for_copies(children: Children, call: Call, loc: Loc, answers: Answers) -> Copies:
+async def lookup_copies(children: Children, call: Call, loc: Loc, answers: Answers) -> Copies:
     """Look up a directory on every child that is up. `answers` has the replies that were already received.
 
     Raise ENOENT, ESTALE or ENOTDIR as a lookup does, ENOTCONN if an offline child may have the directory, and EIO if

@@ -15,7 +15,7 @@ from volgraph.graph.helpers import LISTING_BYTES
 from volgraph.graph.replies import DIRECTORY, FILE
 
 from .dir_heal import layout_of
-from .layout import Layout, child_for, linkto_of, looks_copied, looks_like_a_link, without_copied_mode
+from .layout import Layout, child_for, has_link_mode, has_migrating_mode, linkto_of, without_migrating_mode
 from .lookup import find
 from .members import OF_FILES, Children, asking, without_own
 
@@ -23,7 +23,7 @@ ENTRY_BYTES = 24
 """The bytes that an entry takes from the caller's size limit, in addition to its name."""
 PAGE_BYTES = 64 << 20
 """The page size for a caller that wants all entries: enough for over a million."""
-LOOKUPS_AT_ONCE = 256
+CONCURRENT_LOOKUPS = 256
 
 
 async def _names(child: Translator, call: Call, fd: Fd, size: int, offset: int) -> Entries:
@@ -172,11 +172,11 @@ class Listing:
             return None
         iatt = entry.iatt
         if iatt is not None and entry.xdata and linkto_of(entry.xdata):
-            if looks_like_a_link(iatt):
+            if has_link_mode(iatt):
                 self._links[entry.name] = iatt.gfid
                 return None
-            if looks_copied(iatt):
-                iatt = without_copied_mode(iatt)
+            if has_migrating_mode(iatt):
+                iatt = without_migrating_mode(iatt)
         if not plus:
             return Entry(entry.name, 0, entry.kind, entry.gfid)
         return Entry(entry.name, 0, entry.kind, entry.gfid, iatt, entry.xdata and without_own(entry.xdata))
@@ -208,7 +208,7 @@ class Listing:
             attributes = (entry.iatt, entry.xdata) if plus and is_first else (None, None)
             entries.append(Entry(entry.name, entry.offset, entry.kind, entry.gfid, *attributes))
         if plus:
-            await self._as_of_now(call, fd, [entry for entry in entries if entry.iatt is None])
+            await self._refresh_attrs(call, fd, [entry for entry in entries if entry.iatt is None])
         missing = [child.name for child in self.children.all if child not in (*self.on, *self.lacking)]
         if missing and not page and not entries:
             raise OSError(errno.ENOTCONN, f"{' and '.join(missing)} cannot be reached, and may have more of its files")
@@ -222,10 +222,10 @@ class Listing:
         met = self._elsewhere.get(name)
         return met is not None and met.gfid != gfid
 
-    async def _as_of_now(self, call: Call, fd: Fd, entries: list[Entry]) -> None:
+    async def _refresh_attrs(self, call: Call, fd: Fd, entries: list[Entry]) -> None:
         """Fetch current attributes for these entries. Those received for an earlier page may be stale."""
-        for first in range(0, len(entries), LOOKUPS_AT_ONCE):
-            some = entries[first : first + LOOKUPS_AT_ONCE]
+        for first in range(0, len(entries), CONCURRENT_LOOKUPS):
+            some = entries[first : first + CONCURRENT_LOOKUPS]
             asked = [self.children.tasks.start(self._found(call, fd, entry.name, entry.gfid)) for entry in some]
             for entry, answer in zip(some, asked, strict=True):
                 now = await answer

@@ -81,11 +81,11 @@ def only_holder(gfid: Gfid, outcomes: Sequence[Outcome[LookedUp]]) -> Outcome[Lo
         raise fail(errno.EIO, f"{gfid.text} is on {names}: a file belongs on one child")
     if holders:
         return holders[0]
-    require_sure(outcomes)
+    require_conclusive(outcomes)
     return None
 
 
-def require_sure(outcomes: Iterable[Outcome[LookedUp]]) -> None:
+def require_conclusive(outcomes: Iterable[Outcome[LookedUp]]) -> None:
     """Raise if a child's reply is inconclusive: ENOTCONN if the child is down, EIO if it failed."""
     unsure = [outcome for outcome in outcomes if outcome.errno not in NOT_OURS and not outcome.ok]
     down = [outcome.child.name for outcome in unsure if outcome.errno == errno.ENOTCONN]

@@ -3,9 +3,9 @@
 A label is an xattr on a file's namespace entry that records the file's disk, size and mtime. It lets the file be
 listed, renamed and removed while its disk is offline.
 
-The backlog records the operations that a child missed, and `pay` replays them when the child returns. A backlog entry
-is written before the name changes in the namespace. It only says where to look, and the namespace decides what is done.
-So an entry is harmless if the operation failed, and replay is idempotent.
+The backlog records the operations that a child missed, and `replay_backlog` replays them when the child returns. A
+backlog entry is written before the name changes in the namespace. It only says where to look, and the namespace decides
+what is done. So an entry is harmless if the operation failed, and replay is idempotent.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ from volgraph.translators.common.missed_changes import CLOCKS_DIFFER_NS
 from .attrs import ABSENT, merged
 from .intents import locked
 from .members import Members
-from .ondisk import DEBTS
+from .ondisk import BACKLOG_DIR
 
 MOVED_KEY = "trusted.volgraph.moved"
 """The xattr that flags the old copy of a migrated file. Only an fd opened before the migration can still see it."""
@@ -220,11 +220,11 @@ async def _folder(members: Members) -> Gfid:
     """Return the gfid of the backlog directory, creating the directory if necessary."""
     call = members.own_call({"gfid-req": members.unify.seams.new_gfid()})
     with suppress(FileExistsError):
-        return (await members.namespace.mkdir(call, DEBTS, 0o700, 0)).iatt.gfid
-    return (await members.namespace.lookup(members.own_call(), DEBTS)).iatt.gfid
+        return (await members.namespace.mkdir(call, BACKLOG_DIR, 0o700, 0)).iatt.gfid
+    return (await members.namespace.lookup(members.own_call(), BACKLOG_DIR)).iatt.gfid
 
 
-async def owe_for(
+async def add_for_children(
     members: Members, gfid: Gfid, away: Sequence[Translator], at: Loc = NO_NAME, to: Loc | None = None
 ) -> None:
     """Write one backlog entry for each child in `away`."""
@@ -238,7 +238,7 @@ async def follow(members: Members, gfid: Gfid, to: Loc) -> None:
     Otherwise replay would look for the object under a name that it no longer has, and it would be left as an orphan.
     """
     try:
-        debts = await read_debts(members, await folder_of_debts(members), gfid)
+        debts = await read_backlog(members, await backlog_directory(members), gfid)
     except OSError as error:
         if error.errno not in ABSENT:
             raise
@@ -247,12 +247,12 @@ async def follow(members: Members, gfid: Gfid, to: Loc) -> None:
         await owe(members, Debt(gfid, debt.disk, to, debt.to))
 
 
-async def folder_of_debts(members: Members) -> Gfid:
+async def backlog_directory(members: Members) -> Gfid:
     """Return the gfid of the backlog directory. Raise FileNotFoundError if there is no backlog."""
-    return (await members.namespace.lookup(members.own_call(), DEBTS)).iatt.gfid
+    return (await members.namespace.lookup(members.own_call(), BACKLOG_DIR)).iatt.gfid
 
 
-async def read_debts(members: Members, folder: Gfid, gfid: Gfid | None = None) -> dict[bytes, Debt]:
+async def read_backlog(members: Members, folder: Gfid, gfid: Gfid | None = None) -> dict[bytes, Debt]:
     """Return the backlog entries by file name: all of them, or only those for `gfid`."""
     found: dict[bytes, Debt] = {}
     for entry in await entries_of(members.namespace, members.own_call(), folder):
@@ -274,12 +274,12 @@ async def read_debts(members: Members, folder: Gfid, gfid: Gfid | None = None) -
 R = TypeVar("R")
 
 
-def is_of_disk(loc: Loc) -> bool:
+def is_lost_and_found(loc: Loc) -> bool:
     """Return whether `loc` is `lost+found`, which belongs to the disk's file system and is not an orphan."""
     return loc.parent == ROOT_GFID and loc.name in NO_FILES
 
 
-async def in_free_place(members: Members, child: Translator, loc: Loc, work: Callable[[], Awaitable[R]]) -> R:
+async def displacing_orphan(members: Members, child: Translator, loc: Loc, work: Callable[[], Awaitable[R]]) -> R:
     """Run `work`, which creates `loc` on `child`. If an orphan has the name, rename the orphan and retry."""
     try:
         return await work()
@@ -348,7 +348,7 @@ async def put_directory(members: Members, refused: Outcome[Made], call: Call, lo
     assert isinstance(gfid, bytes)
     try:
         if not await _taken_over(members, child, loc, Gfid(gfid)):
-            refused.value = await in_free_place(members, child, loc, lambda: child.mkdir(call, loc, mode, umask))
+            refused.value = await displacing_orphan(members, child, loc, lambda: child.mkdir(call, loc, mode, umask))
         refused.error = None
     except OSError as error:
         refused.error = error
@@ -395,39 +395,39 @@ TICK_NS = 20_000_000
 """The timestamps of two files on one machine may be out of order by this much."""
 
 
-async def pay(members: Members) -> int:
+async def replay_backlog(members: Members) -> int:
     """Replay the backlog of every online child. Return the number of entries that remain.
 
     This takes several passes: a directory can be removed only after the files in it, and a file can be moved into a
     directory only once that exists.
     """
     try:
-        folder = await folder_of_debts(members)
+        folder = await backlog_directory(members)
     except FileNotFoundError:
         return 0
     before, last = -1, False
-    while debts := await read_debts(members, folder):
+    while debts := await read_backlog(members, folder):
         if last:
             break
         last, before = len(debts) == before, len(debts)
-        due = {debt.gfid for debt in debts.values() if not (debt.disk and members.is_away(debt.disk))}
+        due = {debt.gfid for debt in debts.values() if not (debt.disk and members.is_offline(debt.disk))}
         if not due:  # stop early: the drain of a failing disk leaves one entry per file
             break
         for gfid, names in _by_object(debts).items():
             if gfid not in due:
                 continue
             try:
-                await _pay_for(members, folder, gfid, {name: debts[name] for name in names})
+                await _replay_object(members, folder, gfid, {name: debts[name] for name in names})
             except OSError as error:
                 if last and error.errno == errno.ENOTEMPTY:  # a removed directory contains orphans
-                    await _forgive(members, folder, names)
+                    await _remove_backlog_entries(members, folder, names)
     if not debts:
         with suppress(OSError):  # ENOTEMPTY: another client has added an entry
-            await members.namespace.rmdir(members.own_call(), DEBTS)
+            await members.namespace.rmdir(members.own_call(), BACKLOG_DIR)
     return len(debts)
 
 
-async def _forgive(members: Members, folder: Gfid, names: Collection[bytes]) -> None:
+async def _remove_backlog_entries(members: Members, folder: Gfid, names: Collection[bytes]) -> None:
     for name in names:
         with suppress(OSError):
             await members.namespace.unlink(members.own_call(), Loc(parent=folder, name=name))
@@ -440,7 +440,7 @@ def _by_object(debts: dict[bytes, Debt]) -> dict[Gfid, list[bytes]]:
     return names
 
 
-async def _pay_for(members: Members, folder: Gfid, gfid: Gfid, debts: dict[bytes, Debt]) -> None:
+async def _replay_object(members: Members, folder: Gfid, gfid: Gfid, debts: dict[bytes, Debt]) -> None:
     """Replay all backlog entries for one object."""
     names = [loc for debt in debts.values() for loc in debt.names]
     known = {parent for parent in {loc.parent for loc in names} if await _at(members, members.namespace, Loc(parent))}
@@ -453,11 +453,11 @@ async def _pay_for(members: Members, folder: Gfid, gfid: Gfid, debts: dict[bytes
                 if entry is not None and entry.is_dir:
                     await _make_directory(members, child, entry, targets)
                 if debt.at.name:
-                    await _put_right(members, child, debt, targets, latest_ns)
+                    await _fix_old_name(members, child, debt, targets, latest_ns)
                 if entry is not None and (held := await _at(members, child, Loc(gfid))) is not None:
                     wanted = entry if entry.is_dir else merged(entry, held)
                     await child.setattr(members.own_call(), Loc(gfid), mode_and_owner(wanted))
-            if not members.is_away(debt.disk):
+            if not members.is_offline(debt.disk):
                 members.change.resolve(None)
                 await members.namespace.unlink(members.own_call(), Loc(parent=folder, name=name))
 
@@ -478,7 +478,9 @@ async def _make_directory(members: Members, child: Translator, entry: Iatt, targ
             return
 
 
-async def _put_right(members: Members, child: Translator, debt: Debt, targets: Collection[Loc], owed_ns: int) -> None:
+async def _fix_old_name(
+    members: Members, child: Translator, debt: Debt, targets: Collection[Loc], owed_ns: int
+) -> None:
     """Rename or remove an object that this child has under an old name.
 
     An object that occupies the new name is renamed aside. It may itself be renamed or removed in the next pass.
@@ -489,9 +491,9 @@ async def _put_right(members: Members, child: Translator, debt: Debt, targets: C
         return
     slack_ns = TICK_NS if members.is_alone else CLOCKS_DIFFER_NS
     is_edited = there.is_file and min(there.mtime_ns, there.ctime_ns) > owed_ns + slack_ns
-    if debt.to is None and await _has_moved_on(members, child, gfid):
+    if debt.to is None and await _has_migrated(members, child, gfid):
         if is_edited:
-            _tell_of_edit(members, child, at)
+            _warn_of_edit(members, child, at)
         else:
             await drop_old_copy(members, child, gfid, at)
         return
@@ -505,12 +507,12 @@ async def _put_right(members: Members, child: Translator, debt: Debt, targets: C
     is_needless = there.nlink > 1 and not there.is_dir
     if is_needless or await _at(members, members.namespace, Loc(gfid)) is None:
         if is_edited and not is_needless:
-            _tell_of_edit(members, child, at)
+            _warn_of_edit(members, child, at)
         else:
             await (child.rmdir if there.is_dir else child.unlink)(members.own_call(), at)
 
 
-def _tell_of_edit(members: Members, child: Translator, at: Loc) -> None:
+def _warn_of_edit(members: Members, child: Translator, at: Loc) -> None:
     name = os.fsdecode(at.name)
     log.warning("%s: the old %r on %s stays, as it was edited there (heal shows it)", members.name, name, child.name)
 
@@ -521,7 +523,7 @@ async def drop_old_copy(members: Members, child: Translator, gfid: Gfid, loc: Lo
     await child.unlink(members.own_call(), loc)
 
 
-async def _has_moved_on(members: Members, child: Translator, gfid: Gfid) -> bool:
+async def _has_migrated(members: Members, child: Translator, gfid: Gfid) -> bool:
     """Return whether the label names another child and that child has the file. Raise ENOTCONN if it is offline."""
     try:
         label = await label_of(members, gfid)

@@ -35,7 +35,7 @@ from .attrs import ABSENT, DAMAGED_THERE, differing_type
 from .backlog import free_names, is_at, put_directory
 from .intents import locked
 from .locate import entry_at
-from .members import Members, why_maybe_old
+from .members import Members, stale_reason
 from .ondisk import LOST_AND_FOUND
 from .scheduler import LEAST_FREE
 from .transaction import change_names
@@ -155,7 +155,7 @@ class MisplacedDirectories:
 
         If so, another walk may find more, and it recreates the empty directories that were removed to free a name.
         """
-        misplaced = [each for each in self.wanted if each[:2] in self.found and not why_maybe_old(each[0])]
+        misplaced = [each for each in self.wanted if each[:2] in self.found and not stale_reason(each[0])]
         for child, gfid, new, path in misplaced:
             self.members.inodes[gfid].compared = -1
             try:
@@ -188,7 +188,7 @@ async def why_unreadable(members: Members, child: Translator, loc: Loc) -> str:
     return DAMAGED_THERE if there.errno in DAMAGED else UNUSABLE.get(there.errno, "")
 
 
-async def found_by_fsck(members: Members, child: Translator) -> list[tuple[Loc, Iatt]]:
+async def lost_and_found_objects(members: Members, child: Translator) -> list[tuple[Loc, Iatt]]:
     """Return the objects in the child's `lost+found` that belong to the volume; none if access is denied."""
     found, call = list[tuple[Loc, Iatt]](), members.own_call()
     # Listing the directory needs a gfid. Do not assign one on a full disk: storing it would fail, and so would later

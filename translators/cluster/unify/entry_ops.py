@@ -42,26 +42,27 @@ from volgraph.graph import (
     fan_out,
 )
 from volgraph.graph._attrs import define
-from volgraph.graph.features import CONTENTS_KEY, WholeFile
+from volgraph.graph.features import CONTENTS_KEY, InlineFile
 from volgraph.translators.common.cluster import first_error
 from volgraph.translators.common.missed_changes import expected_by, refuse_others
 
 from .attrs import ABSENT, NO_ROOM, merged
 from .backlog import (
+    add_for_children,
+    displacing_orphan,
     free_names,
-    in_free_place,
     label_filled,
     label_of_new_file,
-    owe_for,
     put_directory,
     set_label,
     write_label,
 )
 from .dir_heal import explained, heal_missing
-from .intents import Intent, declare, intent_to_make, withdraw
+from .intents import Intent, create_intent, declare, withdraw
 from .leases import Lease
 from .locate import (
     Found,
+    backlog_file,
     entry_at,
     flushed,
     follow_open_files,
@@ -70,13 +71,12 @@ from .locate import (
     object_at,
     object_or_none,
     opened_under,
-    owe_file,
 )
-from .members import Members, dead_as_away
+from .members import Members, failed_as_offline
 from .membership import is_empty, read_draining
 from .scheduler import Scheduler
 from .transaction import change_names, finish, undo_move
-from .under_afr import question_of, with_stood
+from .under_afr import pre_image_request, with_pre_images
 
 # --- file creation ----------------------------------------------------------------------------------------------------
 # The namespace entry is created first, so that only one client wins. The file then goes to the first child that accepts
@@ -90,7 +90,7 @@ NEXT_CHILD = ABSENT | {errno.EEXIST, errno.ENOSPC, errno.EDQUOT, errno.EROFS}
 
 ABSENT means that the child lacks the parent directory, which was created while it was offline.
 """
-NOT_ENTERED = NEXT_CHILD | {errno.EACCES, errno.EPERM, errno.EINVAL, errno.EOPNOTSUPP, errno.ENOSYS}
+ENTRY_NOT_CREATED = NEXT_CHILD | {errno.EACCES, errno.EPERM, errno.EINVAL, errno.EOPNOTSUPP, errno.ENOSYS}
 """Errors after which the namespace has certainly not created the entry."""
 
 
@@ -126,7 +126,7 @@ class NewFile:
             members.require_up(members.namespace)
         children = self.scheduler.known_order(loc) or await self.scheduler.order(loc)
         self.scheduler.placed(children[0])
-        child, gfid, intent = children[0], wanted_gfid(call), intent_to_make(loc)
+        child, gfid, intent = children[0], wanted_gfid(call), create_intent(loc)
         xdata: dict[str, bytes] = {"gfid-req": gfid}
         if not (members.is_alone and await journal.add(gfid, intent)):
             xdata[members.keys.intent] = intent
@@ -135,11 +135,11 @@ class NewFile:
         try:
             entry = await self.enter(call.with_xdata(xdata))
         except OSError as error:
-            if error.errno in NOT_ENTERED:
+            if error.errno in ENTRY_NOT_CREATED:
                 journal.drop(gfid)
             if error.errno != errno.EEXIST:
                 raise
-            await refuse_unsettled(members, call, loc)
+            await refuse_pending_intent(members, call, loc)
             return await self.when_taken(error, since)
         try:
             if not members.leases.has_all:
@@ -201,7 +201,7 @@ class NewFile:
         taken = next((child for child, each in refusals.items() if each.errno == errno.EEXIST), None)
         if taken is None:
             raise refusal
-        return taken, await in_free_place(self.members, taken, self.loc, partial(self.put, taken))
+        return taken, await displacing_orphan(self.members, taken, self.loc, partial(self.put, taken))
 
     async def _require_not_made(self, child: Translator, gfid: Gfid, refusal: OSError) -> None:
         """Raise `refusal` unless it is certain that the child did not create the file despite the error."""
@@ -274,8 +274,8 @@ class Mknod(NewFile):
     umask: int
 
     def enter(self, call: Call) -> Awaitable[Made]:
-        if stat.S_ISREG(self.mode) and (file := WholeFile.of(self.call)) is not None:
-            call = call.with_xdata({**(call.xdata or {}), **WholeFile(b"", file.uid, file.gid).xdata})
+        if stat.S_ISREG(self.mode) and (file := InlineFile.of(self.call)) is not None:
+            call = call.with_xdata({**(call.xdata or {}), **InlineFile(b"", file.uid, file.gid).xdata})
         return self.members.namespace.mknod(call, self.loc, self.mode, self.rdev, self.umask)
 
     def put(self, child: Translator) -> Awaitable[Made]:
@@ -294,8 +294,8 @@ class Symlink(NewFile):
         return child.symlink(self.call, self.target, self.loc, self.umask)
 
 
-async def refuse_unsettled(members: Members, call: Call, loc: Loc) -> None:
-    """Raise `Unsettled` if the object that occupies `loc` has an intent. After recovery the name may be free."""
+async def refuse_pending_intent(members: Members, call: Call, loc: Loc) -> None:
+    """Raise `IntentPending` if the object that occupies `loc` has an intent. After recovery the name may be free."""
     with suppress(FileNotFoundError):
         await entry_at(members, call.with_xdata(None), loc)
 
@@ -331,7 +331,7 @@ async def link(members: Members, call: Call, old: Loc, new: Loc) -> Made:
         try:
             entry = await members.namespace.link(call, old, new)
             holder = found.holder
-            made = await in_free_place(members, holder, new, lambda: holder.link(call, old, new))
+            made = await displacing_orphan(members, holder, new, lambda: holder.link(call, old, new))
         except OSError as error:
             with suppress(OSError):
                 await finish(members, found.gfid, intent)
@@ -356,16 +356,16 @@ async def unlink(members: Members, call: Call, loc: Loc, xflags: int) -> Removed
             raise fail(errno.EISDIR, loc.name)
         refuse_others(expected_by(call), found.gfid)
         holders = holders_at(found)
-        if found.trouble is not None and found.is_away and question_of(call) is not None:
+        if found.trouble is not None and found.is_offline and pre_image_request(call) is not None:
             raise found.trouble  # an afr above needs the description of the removed file
         if found.gfid in members.open_files:
             await follow_open_files(members, found.gfid)
         for twin in found.twins:
             await twin.unlink(members.own_call(), loc)
         if not found.named:
-            await owe_file(members, found, loc)
+            await backlog_file(members, found, loc)
         if found.holder is None or not holders:
-            return with_stood(await members.namespace.unlink(call, loc, xflags))
+            return with_pre_images(await members.namespace.unlink(call, loc, xflags))
         members.require_up(found.holder)
         intent = Intent.of(loc)
         await declare(members, found.gfid, intent)
@@ -380,7 +380,7 @@ async def unlink(members: Members, call: Call, loc: Loc, xflags: int) -> Removed
             await withdraw(members, found.gfid)
         else:
             members.journal.drop(found.gfid)
-        return with_stood(removed, held)
+        return with_pre_images(removed, held)
 
     return await change_names(members, (loc,), work)
 
@@ -395,7 +395,7 @@ async def mkdir(members: Members, call: Call, loc: Loc, mode: int, umask: int) -
         try:
             made = await members.namespace.mkdir(call, loc, mode, umask)
         except FileExistsError:
-            await refuse_unsettled(members, call, loc)
+            await refuse_pending_intent(members, call, loc)
             raise
         with_gfid = call.with_xdata({"gfid-req": gfid})
         outcomes = await members.ask_children(Translator.mkdir, with_gfid, loc, mode, umask)
@@ -411,7 +411,7 @@ async def mkdir(members: Members, call: Call, loc: Loc, mode: int, umask: int) -
                 await _undo_mkdir(members, gfid, loc)
             raise error
         with suppress(OSError):  # a lookup also creates the directory
-            await owe_for(members, gfid, [each.child for each in later], to=loc)
+            await add_for_children(members, gfid, [each.child for each in later], to=loc)
         members.remember_place(gfid, members.namespace, members.leases.number)
         members.inodes[gfid].compared = -1 if later else members.generation
         return made
@@ -448,7 +448,7 @@ async def rmdir(members: Members, call: Call, loc: Loc, xflags: int) -> Removed:
         try:
             if error is not None:
                 raise error
-            await owe_for(members, found.gfid, away, loc)
+            await add_for_children(members, found.gfid, away, loc)
             return await members.namespace.rmdir(call, loc, xflags)
         except OSError:
             with suppress(OSError):
@@ -482,13 +482,13 @@ async def rename(members: Members, call: Call, old: Loc, new: Loc) -> Renamed:
         movers = members.children_up if source.is_dir else holders_at(source)
         members.require_up(*movers, *(() if target is None else holders_at(target)))
         for each in filter(None, (source, target)):
-            if each.trouble is not None and each.is_away and question_of(call) is not None:
+            if each.trouble is not None and each.is_offline and pre_image_request(call) is not None:
                 raise each.trouble  # an afr above needs the description of the previous object
         if target is not None:
             await follow_open_files(members, target.gfid)
         ours = {source.gfid} if target is None else {source.gfid, target.gfid}
         await free_names(members, movers, new, ours)
-        await _owe(members, old, new, source, target)
+        await _backlog_rename(members, old, new, source, target)
         if members.before_new_name is not None and source.entry.iatt.is_file:
             holder = source.holder or members.child_with(source.label.disk if source.label else "")
             if holder is not None:
@@ -504,21 +504,21 @@ async def _stay(members: Members, call: Call, old: Loc, new: Loc, source: Found,
     The holder is still called if an afr requests a description of the file, as only the holder can supply it.
     """
     moved, held = await members.namespace.rename(call, old, new), list[Renamed]()
-    if source.holder is not None and source.named and target.named and question_of(call) is not None:
+    if source.holder is not None and source.named and target.named and pre_image_request(call) is not None:
         held.append(await source.holder.rename(call, old, new))
     reply = _reply(moved, source, held)
-    return with_stood(reply) if source.held is None and not source.is_dir else reply
+    return with_pre_images(reply) if source.held is None and not source.is_dir else reply
 
 
-async def _owe(members: Members, old: Loc, new: Loc, source: Found, target: Found | None) -> None:
+async def _backlog_rename(members: Members, old: Loc, new: Loc, source: Found, target: Found | None) -> None:
     """Add backlog entries for the offline children that miss the rename."""
     if source.is_dir:
-        await owe_for(members, source.gfid, members.children_away, old, new)
-    await owe_file(members, source, old, new)
+        await add_for_children(members, source.gfid, members.children_offline, old, new)
+    await backlog_file(members, source, old, new)
     if target is not None:
         if target.is_dir:
-            await owe_for(members, target.gfid, members.children_away, new)
-        await owe_file(members, target, new)
+            await add_for_children(members, target.gfid, members.children_offline, new)
+        await backlog_file(members, target, new)
 
 
 async def _move(
@@ -544,9 +544,9 @@ async def _move(
         # old name.
         later = [each.child for each in outcomes if each.errno in {*NO_ROOM, *ABSENT}]
         if source.is_dir:  # so does a disk that has just failed
-            failed = await dead_as_away([each for each in outcomes if each.errno != errno.ENOTCONN])
+            failed = await failed_as_offline([each for each in outcomes if each.errno != errno.ENOTCONN])
             later += [each.child for each in failed if each.errno == errno.ENOTCONN]
-        await owe_for(members, source.gfid, later, old, new)
+        await add_for_children(members, source.gfid, later, old, new)
         outcomes = [each for each in outcomes if each.child not in later]
         movers = [each.child for each in outcomes]
     error = first_error(outcomes)
@@ -565,7 +565,7 @@ async def _move(
         if holder in movers:
             continue
         try:
-            held.append(await holder.unlink(members.own_call(question_of(call)), new))
+            held.append(await holder.unlink(members.own_call(pre_image_request(call)), new))
         except OSError:
             return _reply(moved, source, held)  # the intent stays: the next client to see it removes the old file
     await withdraw(members, source.gfid)
@@ -582,20 +582,20 @@ def _reply(moved: Renamed, source: Found, held: Sequence[Removed | Renamed]) -> 
             moved.iatt = source.label.on(moved.iatt)
         return moved
     moved.iatt = merged(moved.iatt, source.held.iatt)
-    return with_stood(moved, *held)
+    return with_pre_images(moved, *held)
 
 
 # --- synchronous create and flush -------------------------------------------------------------------------------------
 # A fast path that is used when all members are local bricks that never suspend.
 #
-# The steps are those of `NewFile.make` and `OnePlace.flush`. Nothing else can run between them, so they need no task
+# The steps are those of `NewFile.make` and `FileOps.flush`. Nothing else can run between them, so they need no task
 # and no lock.
 #
 # If a step of a create fails, it is rolled back and the create is retried through `NewFile.make`, which has all the
 # error handling.
 
 
-def create_at_once(
+def create_sync(
     members: Members, scheduler: Scheduler, call: Call, loc: Loc, flags: int, mode: int, umask: int, fd: Fd
 ) -> Made | None:
     """Create a file without suspending. Return None, leaving nothing behind, if the slow path must be used."""
@@ -605,8 +605,8 @@ def create_at_once(
     children = scheduler.known_order(loc)
     if not children or not (disk := members.disks.get(children[0].name)):
         return None
-    child, gfid, intent = children[0], wanted_gfid(call), intent_to_make(loc)
-    if not journal.write_at_once(gfid, intent):
+    child, gfid, intent = children[0], wanted_gfid(call), create_intent(loc)
+    if not journal.write_sync(gfid, intent):
         return None
     entering = call.with_xdata({"gfid-req": gfid, members.keys.label: label_of_new_file(disk)})
     entry: Any = None  # `entry` and `made` are `ReadyReply` objects
@@ -614,7 +614,7 @@ def create_at_once(
         entry = members.namespace.mknod(entering, loc, S_IFREG | mode & 0o7777, 0, umask)
         made: Any = child.create(call, loc, flags | os.O_CREAT | os.O_EXCL, mode, umask, fd)
     except OSError as error:
-        if error.errno in NOT_ENTERED if entry is None else _undone(members, child, gfid, loc):
+        if error.errno in ENTRY_NOT_CREATED if entry is None else _undone(members, child, gfid, loc):
             return None
         journal.keep(gfid, intent)  # the next call that accesses the name completes or rolls back the create
         raise
@@ -626,7 +626,7 @@ def create_at_once(
     return Made(merged(entry.iatt, made.iatt), entry.preparent, entry.postparent, made.xdata)
 
 
-def flush_at_once(members: Members, call: Call, fd: Fd, holder: Translator) -> Awaitable[Acknowledged]:
+def flush_sync(members: Members, call: Call, fd: Fd, holder: Translator) -> Awaitable[Acknowledged]:
     """Flush `fd` and update the label. The fd must be open on `holder`, under its lease."""
     reply = holder.flush(call, fd)
     if fd.gfid in members.written:

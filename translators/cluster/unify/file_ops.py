@@ -46,7 +46,7 @@ from volgraph.graph import (
 from . import attrs as access_lists
 from .attrs import ABSENT, SET_ID, merged, merged_or_none
 from .backlog import NO_NAME, label_written, write_label
-from .entry_ops import flush_at_once
+from .entry_ops import flush_sync
 from .leases import Lease
 from .locate import (
     Found,
@@ -55,11 +55,11 @@ from .locate import (
     asks_for_truth,
     at_fd,
     at_loc,
+    backlog_file,
     flushed,
     found_at,
     iatt_for,
     opened,
-    owe_file,
     place_of,
     wait_for_lock,
 )
@@ -75,12 +75,12 @@ HEAL_INDEX_KEYS = frozenset(("glusterfs.xattrop_index_gfid", "glusterfs.xattrop_
 Each member indexes only its own pending counters, and none has them all. So a unify exposes no index, and a healer
 above walks the tree.
 """
-ASKED_BY_LS = access_lists.KEYS | {"security.selinux"}
+LS_XATTRS = access_lists.KEYS | {"security.selinux"}
 """The xattrs that `ls -l` reads. The namespace serves them for an offline file, to avoid an error for each one."""
 
 
 @attrs.define(eq=False)
-class OnePlace(Translator):
+class FileOps(Translator):
     """The part of `Unify` that forwards fops unchanged: to a file's holder, or to the namespace for a directory."""
 
     members: Members = attrs.field(init=False, repr=False)
@@ -219,8 +219,8 @@ class OnePlace(Translator):
 
     def flush(self, call: Call, fd: Fd) -> Awaitable[Acknowledged]:
         state: Opened | None = fd.slots.get(self)
-        if state is not None and state.lease.held and self.members.answer_at_once:
-            return flush_at_once(self.members, call, fd, state.lease.place)
+        if state is not None and state.lease.held and self.members.is_synchronous:
+            return flush_sync(self.members, call, fd, state.lease.place)
         return self._flush(call, fd)
 
     async def _flush(self, call: Call, fd: Fd) -> Acknowledged:
@@ -258,7 +258,7 @@ class OnePlace(Translator):
         try:
             return self._without_own(await self._at_loc(call, loc, lambda place, loc: place.getxattr(call, loc, name)))
         except OSError as error:
-            if error.errno != errno.ENOTCONN or name not in ASKED_BY_LS or asks_for_truth(call):
+            if error.errno != errno.ENOTCONN or name not in LS_XATTRS or asks_for_truth(call):
                 raise
         return await self.members.namespace.getxattr(call, loc, name)
 
@@ -411,8 +411,8 @@ async def setattr(members: Members, call: Call, loc: Loc, new: NewAttributes) ->
     if members.known_place(loc.gfid) is None:
         found = await found_at(members, call, loc)
         can_wait = new == _mode_and_owner(new) and not (new.mode or 0) & SET_ID
-        if found.is_away and can_wait and not asks_for_truth(call):
-            return await _set_for_later(members, call, found, new)
+        if found.is_offline and can_wait and not asks_for_truth(call):
+            return await _set_deferred(members, call, found, new)
     place, gfid = await place_of(members, call, loc)
     set_one = _set_directory if place is members.namespace else _set_file
     at_place = at_loc(
@@ -461,9 +461,9 @@ async def _set_file(
     return Changed(pre, post, changed.xdata)
 
 
-async def _set_for_later(members: Members, call: Call, found: Found, new: NewAttributes) -> Changed:
+async def _set_deferred(members: Members, call: Call, found: Found, new: NewAttributes) -> Changed:
     """Set mode and owner in the namespace, and add a backlog entry for the offline holder."""
-    await owe_file(members, found, NO_NAME)
+    await backlog_file(members, found, NO_NAME)
     changed = await members.namespace.setattr(call.with_xdata(None), Loc(found.gfid), new)
     post = changed.post if found.label is None or changed.post is None else found.label.on(changed.post)
     return Changed(None if changed.pre is None else iatt_for(call, found), post)

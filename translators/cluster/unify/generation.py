@@ -31,7 +31,7 @@ from volgraph.graph import ROOT_LOC, Translator, Xdata, children_first
 from volgraph.graph._attrs import field, frozen
 from volgraph.translators.common.cluster import synced
 
-from .intents import list_locked
+from .intents import membership_locked
 from .members import Members
 
 log = logging.getLogger("volgraph")
@@ -58,7 +58,7 @@ class Notes:
 
     @classmethod
     def read(cls, members: Members, xdata: Xdata | None) -> Notes:
-        raw = _raw(xdata, members.keys.noted_milestones)
+        raw = _raw(xdata, members.keys.generation_record)
         if len(raw) % _NOTE.size != _NUMBER.size:
             return cls()
         return cls(_number(raw[: _NUMBER.size]), dict(_NOTE.iter_unpack(raw[_NUMBER.size :])))
@@ -91,24 +91,24 @@ def _short(disk: str) -> bytes:
     return bytes.fromhex(disk)[:8].ljust(8, b"\0")
 
 
-async def pass_milestones(members: Members) -> None:
+async def advance_periodically(members: Members) -> None:
     """Advance the generation number after changes, for as long as the volume is open."""
     not_before = -math.inf
     while True:
         await members.change
         await members.clock.sleep(max(FIRST_SECONDS, not_before - members.clock.monotonic()))
         with suppress(OSError):  # ENOTCONN: an asyncio application has cancelled all its tasks
-            await members.tasks.start(pass_milestone(members))
+            await members.tasks.start(advance_generation(members))
         not_before = members.clock.monotonic() + PAUSE_SECONDS
 
 
-async def pass_milestone(members: Members) -> None:
+async def advance_generation(members: Members) -> None:
     """Advance the generation number if anything has changed. A failed write is left to the next advance."""
     if not members.take_change() or not members.knows_its_disks or not _passes(members.namespace):
         return
     with suppress(OSError):
-        async with list_locked(members):
-            asking = members.own_call({members.keys.noted_milestones: 0})
+        async with membership_locked(members):
+            asking = members.own_call({members.keys.generation_record: 0})
             before = Notes.read(members, (await members.namespace.lookup(asking, ROOT_LOC)).xdata)
             notes = attrs.evolve(before, own=before.own + 1)
             await _write(members, notes)
@@ -143,7 +143,7 @@ def find_older(members: Members, numbers: Mapping[Translator, int]) -> None:
     members.doubtful = [child.name for child in older or (single if len(single) < len(numbers) else ())]
 
 
-async def begin_ahead(members: Members, highest: int, disks: Sequence[Translator]) -> Notes:
+async def start_generation_ahead(members: Members, highest: int, disks: Sequence[Translator]) -> Notes:
     """Start a rebuilt namespace far enough ahead that these disks reject every earlier namespace."""
     notes = Notes(highest + NEW_NAMESPACE)
     await _write(members, notes)
@@ -168,4 +168,4 @@ async def tell(members: Members, disks: Sequence[Translator], number: int) -> li
 
 
 async def _write(members: Members, notes: Notes) -> None:
-    await members.namespace.setxattr(members.own_call(), ROOT_LOC, {members.keys.noted_milestones: notes.encode()})
+    await members.namespace.setxattr(members.own_call(), ROOT_LOC, {members.keys.generation_record: notes.encode()})

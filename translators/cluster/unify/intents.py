@@ -25,7 +25,7 @@ from volgraph.graph._attrs import define
 from volgraph.graph.types import NAME_BYTES_MAX
 
 from .attrs import ABSENT
-from .leases import surely_unlock
+from .leases import unlock_with_retry
 from .members import Members, Name
 
 _HEADER = struct.Struct(">B16s16s16sB")
@@ -96,7 +96,7 @@ class Intent:
         return cls(Gfid(parent), name, Gfid(old_parent), old_name, Gfid(replaced))
 
 
-def intent_to_make(loc: Loc) -> bytes:
+def create_intent(loc: Loc) -> bytes:
     """Return `Intent.of(loc).encode()`, but faster: every create needs it."""
     if len(loc.name) > NAME_BYTES_MAX:
         raise fail(errno.ENAMETOOLONG, loc.name)
@@ -107,7 +107,7 @@ def _damaged() -> OSError:
     return fail(errno.EIO, "an intent in the namespace is damaged, or a later version of volgraph has written it")
 
 
-class Unsettled(Exception):
+class IntentPending(Exception):
     """The object has an intent: an operation on it is in progress or was interrupted."""
 
     def __init__(self, gfid: Gfid, intent: Intent) -> None:
@@ -117,10 +117,10 @@ class Unsettled(Exception):
 
 
 async def declare(members: Members, gfid: Gfid, intent: Intent) -> None:
-    """Write an intent to the namespace entry or the journal. Raise `Unsettled` if the object already has one."""
+    """Write an intent to the namespace entry or the journal. Raise `IntentPending` if the object already has one."""
     raw, state = intent.encode(), members.inodes[gfid]
     if (known := members.journal.under_way.get(gfid)) is not None:
-        raise Unsettled(gfid, Intent.decode(known))
+        raise IntentPending(gfid, Intent.decode(known))
     # A migration intent is never journaled: calls on a migrating file look for it on the namespace entry.
     for_journal = members.is_alone and not state.has_intent and not intent.disks
     state.has_intent = True
@@ -129,7 +129,7 @@ async def declare(members: Members, gfid: Gfid, intent: Intent) -> None:
     try:
         await members.namespace.setxattr(members.own_call(), Loc(gfid), {members.keys.intent: raw}, os.XATTR_CREATE)
     except FileExistsError:
-        raise Unsettled(gfid, await intent_on(members, gfid) or intent) from None
+        raise IntentPending(gfid, await intent_on(members, gfid) or intent) from None
 
 
 async def withdraw(members: Members, gfid: Gfid) -> None:
@@ -193,13 +193,13 @@ def locked(members: Members, locs: tuple[Loc, ...]) -> AbstractAsyncContextManag
     """Return a context manager that locks these names. They are locked in sorted order to avoid deadlock."""
     names = [(loc.parent, loc.name) for loc in locs]
     in_order = names if len(names) == 1 else sorted(set(names))
-    return (_LockedHere if members.is_alone else _LockedForAll)(members, in_order)
+    return (_LocalLockGuard if members.is_alone else _NamespaceLockGuard)(members, in_order)
 
 
 # These are classes because every entry operation uses them, and a generator-based context manager costs twice as much.
 
 
-class _LockedForAll:
+class _NamespaceLockGuard:
     """Entry locks on the namespace. The domain is the unify's name, so all clients must use the same name for it."""
 
     __slots__ = ("_call", "_held", "_members", "_names")
@@ -222,14 +222,14 @@ class _LockedForAll:
 
     async def _unlock(self) -> None:
         for name in reversed(self._held):
-            await surely_unlock(self._members.unify, partial(self._entrylk, name, EntryLockCommand.UNLOCK))
+            await unlock_with_retry(self._members.unify, partial(self._entrylk, name, EntryLockCommand.UNLOCK))
 
     def _entrylk(self, name: Name, command: EntryLockCommand) -> Awaitable[object]:
         members = self._members
         return members.namespace.entrylk(self._call, members.name, Loc(name[0]), name[1], command, LockType.WRITE)
 
 
-class _LockedHere:
+class _LocalLockGuard:
     __slots__ = ("_held", "_locks", "_names")
 
     def __init__(self, members: Members, names: Iterable[Name]) -> None:
@@ -255,7 +255,7 @@ class _LockedHere:
 
 
 @asynccontextmanager
-async def list_locked(members: Members) -> AsyncIterator[None]:
+async def membership_locked(members: Members) -> AsyncIterator[None]:
     """Lock the membership data on the root of the namespace against changes by other clients."""
     call, domain = members.own_call(), f"{members.name}:disks"
 

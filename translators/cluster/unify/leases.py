@@ -44,13 +44,13 @@ ASK_AGAIN_SECONDS = 1.0
 """Minimum interval between attempts to take a lease that a migration holds."""
 
 
-GIVE_BACK_SECONDS = (0.0, 1.0)
+UNLOCK_RETRY_SECONDS = (0.0, 1.0)
 """The delays between successive attempts to unlock."""
 
 
-async def surely_unlock(node: Translator, unlock: Callable[[], Awaitable[Any]]) -> None:
+async def unlock_with_retry(node: Translator, unlock: Callable[[], Awaitable[Any]]) -> None:
     """Release a lock, and retry on failure. A leaked lock would block other clients forever."""
-    for pause in (*GIVE_BACK_SECONDS, None):
+    for pause in (*UNLOCK_RETRY_SECONDS, None):
         try:
             await unlock()
         except OSError as error:
@@ -199,7 +199,7 @@ class Leases:
             await lease.idle
         assert lease.call is not None
         call = lease.call
-        await surely_unlock(self._unify, lambda: self.lock(call, lease.place, LockCommand.SET, LockType.UNLOCK))
+        await unlock_with_retry(self._unify, lambda: self.lock(call, lease.place, LockCommand.SET, LockType.UNLOCK))
 
     def lock(self, call: Call, child: Translator, command: LockCommand, type: LockType) -> Awaitable[Any]:
         """Lock or unlock the root of a child."""

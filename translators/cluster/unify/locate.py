@@ -33,14 +33,14 @@ from volgraph.graph import (
     fan_out,
 )
 from volgraph.graph._attrs import define
-from volgraph.graph.errors import CopiesDiffer
+from volgraph.graph.errors import ReplicasDiffer
 from volgraph.graph.translator import NO_OBJECT
 
 from .attrs import ABSENT, merged, of_same_type, only_holder
 from .backlog import MOVED_KEY, Debt, Label, owe
-from .intents import Intent, Unsettled
-from .leases import Lease, surely_unlock
-from .members import Members, for_one_node, why_maybe_old
+from .intents import Intent, IntentPending
+from .leases import Lease, unlock_with_retry
+from .members import Members, for_one_node, stale_reason
 from .membership import look_at_disks
 from .ondisk import is_hidden
 from .transaction import read_settled
@@ -70,7 +70,7 @@ class Found:
     replaced_on: Translator | None = None
     """The holder, or the child named by the label, if it has a different object under this name.
 
-    See `is_saved_anew`.
+    See `is_replaced_out_of_band`.
     """
 
     label: Label | None = None
@@ -81,7 +81,7 @@ class Found:
         return self.entry.iatt.gfid
 
     @property
-    def is_away(self) -> bool:
+    def is_offline(self) -> bool:
         """Whether the file is on an offline child."""
         return self.trouble is not None and self.trouble.errno == errno.ENOTCONN
 
@@ -123,7 +123,7 @@ async def found_at(members: Members, call: Call, loc: Loc) -> Found:
         raise fail(errno.ESTALE, loc.gfid.text) from error
 
 
-# --- lookups; each raises `Unsettled` if the object has an intent -----------------------------------------------------
+# --- lookups; each raises `IntentPending` if the object has an intent -------------------------------------------------
 
 
 async def entry_at(members: Members, call: Call, loc: Loc) -> LookedUp:
@@ -134,14 +134,14 @@ async def entry_at(members: Members, call: Call, loc: Loc) -> LookedUp:
     entry = await members.namespace.lookup(call.with_xdata(asked), loc)
     intent = members.journal.under_way.get(entry.iatt.gfid) or (entry.xdata or {}).get(members.keys.intent)
     if intent:
-        raise Unsettled(entry.iatt.gfid, Intent.decode(intent))
+        raise IntentPending(entry.iatt.gfid, Intent.decode(intent))
     return entry
 
 
 async def object_at(members: Members, call: Call, loc: Loc) -> Found:
     """Look up `loc` in the namespace and, for a file, on its holder."""
     if (place := members.settled_place(loc.gfid)) is not None:
-        found = await _as_remembered(place, members, for_one_node(call), loc)
+        found = await _from_cache(place, members, for_one_node(call), loc)
         if found is not None:
             return found
     since = members.leases.number
@@ -154,7 +154,7 @@ async def object_at(members: Members, call: Call, loc: Loc) -> Found:
     return found
 
 
-async def _as_remembered(place: Translator, members: Members, call: Call, loc: Loc) -> Found | None:
+async def _from_cache(place: Translator, members: Members, call: Call, loc: Loc) -> Found | None:
     """Fast path of `object_at` for an object with a cached location and no intent: request no intent or label.
 
     Return None if the object is no longer there.
@@ -190,7 +190,7 @@ async def find(members: Members, call: Call, loc: Loc) -> Found:
     """
     for _ in range(LOOKS_MAX):
         found = await object_at(members, call, loc)
-        if found.trouble is None or found.is_away:
+        if found.trouble is None or found.is_offline:
             break
     return found
 
@@ -207,9 +207,9 @@ def iatt_for(call: Call, found: Found) -> Iatt:
     """
     if found.trouble is None:
         return found.iatt
-    if asks_for_truth(call) or isinstance(found.trouble, CopiesDiffer):
+    if asks_for_truth(call) or isinstance(found.trouble, ReplicasDiffer):
         raise found.trouble
-    if found.is_away and found.entry.iatt.is_file and found.label is None:
+    if found.is_offline and found.entry.iatt.is_file and found.label is None:
         raise found.trouble
     return found.entry.iatt if found.label is None else found.label.on(found.entry.iatt)
 
@@ -224,12 +224,12 @@ def holders_at(found: Found) -> Sequence[Translator]:
     That is the holder, or else `found.twins`. It is empty if the file is lost or offline, or if the holder still has it
     under an old name.
     """
-    if found.trouble is not None and not (found.is_lost or found.is_away or found.twins):
+    if found.trouble is not None and not (found.is_lost or found.is_offline or found.twins):
         raise found.trouble
     return (found.holder,) if found.holder is not None and found.named else found.twins
 
 
-async def owe_file(members: Members, found: Found, at: Loc, to: Loc | None = None) -> None:
+async def backlog_file(members: Members, found: Found, at: Loc, to: Loc | None = None) -> None:
     """Before a file's name changes, add a backlog entry if its holder is offline or has it under an old name."""
     if found.is_dir or (found.holder is not None and found.named) or found.is_lost or found.twins:
         return
@@ -241,7 +241,7 @@ async def owe_file(members: Members, found: Found, at: Loc, to: Loc | None = Non
 
 
 def lost(members: Members, gfid: Gfid) -> OSError:
-    why = next(filter(None, map(why_maybe_old, members.children)), "its contents are lost")
+    why = next(filter(None, map(stale_reason, members.children)), "its contents are lost")
     if members.left_out:
         why = f"its contents may be on {' or '.join(sorted(members.left_out))}, which the spec does not name"
     return fail(errno.EIO, f"{members.name}: {gfid.text} is in the namespace, but on no child: {why}")
@@ -255,7 +255,7 @@ async def _ask_children(members: Members, call: Call, loc: Loc, entry: LookedUp)
     known, label = members.known_place(entry.iatt.gfid), Label.of(members, entry)
     if known is None and label is not None:
         known = members.child_with(label.disk)
-        if known is not None and known in members.children_away:
+        if known is not None and known in members.children_offline:
             why = f"{members.name}: the file is on {known.name}, and {members.why_away(known)}"
             return Found(entry, trouble=fail(errno.ENOTCONN, why), label=label)
     attempts: list[tuple[Callable[..., Awaitable[list[Outcome[LookedUp]]]], Loc]] = [(members.ask_children, loc)]
@@ -272,7 +272,7 @@ async def _ask_children(members: Members, call: Call, loc: Loc, entry: LookedUp)
         if asked.named and entry.iatt.is_file:
             others.update(each.child for each in outcomes if _is_another(gfid, each))
         for each in outcomes:
-            if each.child is known and isinstance(each.error, CopiesDiffer):  # a gfid lookup would pick one side
+            if each.child is known and isinstance(each.error, ReplicasDiffer):  # a gfid lookup would pick one side
                 return Found(entry, trouble=each.error, label=label)
         try:
             holder = only_holder(gfid, outcomes)
@@ -432,7 +432,7 @@ async def _with_lock(
             await _follow(members, target, place, members.leases.number)
         return await wind(place, Loc(gfid))
     finally:
-        await surely_unlock(members.unify, lambda: lock(LockCommand.SET, LockType.UNLOCK))
+        await unlock_with_retry(members.unify, lambda: lock(LockCommand.SET, LockType.UNLOCK))
 
 
 async def _follow(members: Members, fd: Fd, place: Translator, since: int) -> None:
@@ -555,7 +555,7 @@ def glance(members: Members, call: Call, loc: Loc, path: bytes) -> Iatt | None:
         return None
     if entry.is_dir:
         is_compared = members.inodes[entry.gfid].compared == members.generation
-        return entry if is_compared or members.children_away else None
+        return entry if is_compared or members.children_offline else None
     held = place.glance(call, loc, path)
     if held is None or held.gfid != entry.gfid or held.kind != entry.kind:
         return None

@@ -33,7 +33,7 @@ from volgraph.graph.runtime.tasks import Tasks
 from volgraph.translators.storage.posix import Posix
 
 from .leases import Lease, Leases
-from .ondisk import Journal, OwnKeys
+from .ondisk import InternalKeys, Journal
 
 if TYPE_CHECKING:
     from ..afr import Afr
@@ -47,7 +47,7 @@ if TYPE_CHECKING:
 R = TypeVar("R")
 
 
-async def dead_as_away(outcomes: list[Outcome[R]]) -> list[Outcome[R]]:
+async def failed_as_offline(outcomes: list[Outcome[R]]) -> list[Outcome[R]]:
     """Health-check each disk whose error suggests a failure. If it is then down, replace its error with ENOTCONN."""
     for number, outcome in enumerate(outcomes):
         disk, error = outcome.child, outcome.error
@@ -72,7 +72,7 @@ def mirrors_in(member: Translator) -> list[Afr]:
     return [node for node in children_first(member) if isinstance(node, Afr) and node.state is State.UP]
 
 
-def why_maybe_old(member: Translator) -> str:
+def stale_reason(member: Translator) -> str:
     """Return why a member may be stale, with the next step.
 
     The result is "" unless a mirror in the member is missing a replica that may have accepted changes on its own.
@@ -88,7 +88,7 @@ def why_maybe_old(member: Translator) -> str:
     return ""
 
 
-async def have_copies_in_conflict(member: Translator, gfid: Gfid) -> bool:
+async def has_replica_conflict(member: Translator, gfid: Gfid) -> bool:
     """Return whether a file's replicas conflict, comparing all bytes. A read might return the corrupted replica."""
     for mirror in mirrors_in(member):
         if (await mirror.heal(gfid, full=True)).split_brain:
@@ -102,7 +102,7 @@ Name: TypeAlias = tuple[Gfid, bytes]
 """The gfid of a directory, and a name in it."""
 
 
-class OwnLocks:
+class LocalEntryLocks:
     """The locked names, each with a FIFO queue of waiters."""
 
     def __init__(self) -> None:
@@ -186,7 +186,7 @@ class Members:
         self.nodes = (*unify.children, namespace)
         """All members."""
         self.wait_in_any_task = all(node.waits_in_any_task for node in self.nodes)
-        self.keys = OwnKeys(unify.name)
+        self.keys = InternalKeys(unify.name)
         self.inodes: Inodes[InodeState] = Inodes(InodeState)
         self.leases = Leases(unify, namespace, self.own_call)
         self.brief = Call(pid=OWN_PID, attributes=False)
@@ -203,7 +203,7 @@ class Members:
         self.last_size = 0
         """The size of the last file that was written and flushed; an estimate for the next one."""
         self.change: ReplyFuture[None] = ReplyFuture()
-        """Resolved by the first change since the generation number was last advanced (see `pass_milestone`)."""
+        """Resolved by the first change since the generation number was last advanced (see `advance_generation`)."""
         self.generation = 0
         """The epoch. Incremented whenever a member comes up, as it may have missed changes while it was down."""
         self.turns = 0
@@ -226,7 +226,7 @@ class Members:
         """Some files are on a single disk although their pattern names a mirror: they predate it or were renamed."""
         self.before_new_name: Callable[[Translator, bytes], Awaitable[None]] | None = None
         """Called with the holder and the new name before a file is renamed or linked."""
-        self.may_have_doubles = False
+        self.may_have_duplicates = False
         """A heal found different versions of a file on two children, and no later heal has found the volume clean."""
         self.kept_out: dict[str, str] = {}
         """The reason for each quarantine, by child name. A quarantined child is up but not used."""
@@ -241,7 +241,7 @@ class Members:
         self.owner_salt = b""
         """Random, so that the lock owners of two clients differ."""
         self._owners = itertools.count(1)
-        self.own_locks = OwnLocks()
+        self.own_locks = LocalEntryLocks()
 
     @cached_property
     def is_alone(self) -> bool:
@@ -249,7 +249,7 @@ class Members:
         return reached_only_through(self.unify) and not any(node.remote for node in children_first(self.unify))
 
     @cached_property
-    def answer_at_once(self) -> bool:
+    def is_synchronous(self) -> bool:
         """Whether access is exclusive and every member is a local brick whose fops never suspend."""
         return self.is_alone and all(type(node) is Posix and not node.works_apart for node in self.nodes)
 
@@ -292,7 +292,7 @@ class Members:
         return [child for child in self.children if child.state is State.UP and child.name not in self.kept_out]
 
     @property
-    def children_away(self) -> list[Translator]:
+    def children_offline(self) -> list[Translator]:
         """The offline children: down or quarantined."""
         return [child for child in self.children if child.state is not State.UP or child.name in self.kept_out]
 
@@ -310,9 +310,9 @@ class Members:
         in_spec = {child.name for child in self.children}
         return {name for name, id in self.disks.items() if id} - in_spec - self.emptied
 
-    def is_away(self, disk: str) -> bool:
+    def is_offline(self, disk: str) -> bool:
         """Return whether the disk with this id is offline, and so may return. For "", whether any child is."""
-        away = self.children_away
+        away = self.children_offline
         return bool(away) if not disk else self.child_with(disk) in away
 
     def require_up(self, *nodes: Translator) -> None:
@@ -322,15 +322,15 @@ class Members:
                 away = [node for node in nodes if node.state is not State.UP or node.name in self.kept_out]
                 raise fail(errno.ENOTCONN, f"{self.name}: {', '.join(map(self.why_away, away))}")
 
-    def require_present_state(self, *nodes: Translator) -> None:
+    def require_current(self, *nodes: Translator) -> None:
         """Raise ENOTCONN unless all these nodes are active and none is a mirror that may be stale."""
         self.require_up(*nodes)
-        for why in filter(None, map(why_maybe_old, nodes)):
+        for why in filter(None, map(stale_reason, nodes)):
             raise OSError(errno.ENOTCONN, "nothing is done", why)
 
     def require_every_disk(self) -> None:
         """Raise ENOTCONN unless every disk that may have files is available, including those not in the spec."""
-        self.require_present_state(*self.nodes)
+        self.require_current(*self.nodes)
         if self.left_out:
             name = min(self.left_out)
             ways = f"put it back, or type heal --forget {name} if it is lost for good"
@@ -342,7 +342,7 @@ class Members:
         reasons = "; ".join(filter(None, (node.down_reason, node.way_back)))
         return f"{node.name} down{f' ({reasons})' if reasons else ''}"
 
-    def keep_out(self, reasons: dict[str, str]) -> None:
+    def set_quarantined(self, reasons: dict[str, str]) -> None:
         """Quarantine exactly these children, and invalidate the cached locations on them."""
         self.kept_out = reasons
         for child in self.children:
@@ -358,10 +358,10 @@ class Members:
         no files.
         """
         if not self.kept_out:
-            return await dead_as_away(await fan_out(self.children, fop, *args, **kwargs))
+            return await failed_as_offline(await fan_out(self.children, fop, *args, **kwargs))
         away = {child: self.why_away(child) for child in self.children if child.name in self.kept_out}  # a snapshot
         asked = [child for child in self.children if child not in away]
-        answers = iter(await dead_as_away(await fan_out(asked, fop, *args, **kwargs)))
+        answers = iter(await failed_as_offline(await fan_out(asked, fop, *args, **kwargs)))
         return [
             Outcome(child, error=fail(errno.ENOTCONN, away[child])) if child in away else next(answers)
             for child in self.children
@@ -427,11 +427,11 @@ def for_one_node(call: Call) -> Call:
 # The number of replicas that a child keeps of a file: one on a single disk, two on a two-way mirror.
 
 
-def copies_kept(node: Translator, name: bytes) -> int:
+def replica_count(node: Translator, name: bytes) -> int:
     """Return the number of replicas of a file with this name. A server counts as one, as its graph is unknown."""
     from ..afr import Afr  # lazy import: many volumes have no afr
 
-    below = [copies_kept(each, name) for each in node.below]
+    below = [replica_count(each, name) for each in node.below]
     if isinstance(node, Afr):
         return sum(below[: node.wanted_copies.of(name)])
     return min(below, default=1)
@@ -439,4 +439,4 @@ def copies_kept(node: Translator, name: bytes) -> int:
 
 def has_too_few(holder: Translator, wanted_on: Sequence[Translator], name: bytes) -> bool:
     """Return whether every child in `wanted_on` would keep more replicas of the file than `holder` does."""
-    return copies_kept(holder, name) < min(copies_kept(child, name) for child in wanted_on)
+    return replica_count(holder, name) < min(replica_count(child, name) for child in wanted_on)

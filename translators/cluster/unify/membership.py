@@ -9,7 +9,7 @@ The two are compared whenever a member comes up:
 | has an id and an old generation number | has the id | is quarantined until the operator accepts it |
 | has an id, and is one replica of a mirror | has the id under another name | is quarantined until accepted |
 | has the id of another child | expects a disk under its name | is quarantined; if accepted, it keeps its files |
-| has no id, but one of its replicas has | has that id | inherits the id (see `take_over_id`) |
+| has no id, but one of its replicas has | has that id | inherits the id (see `inherit_id`) |
 | has an id from another unify in the spec | has the name | is quarantined and cannot be accepted: disks are swapped |
 | has no id, or an unknown one | has the name | is quarantined until accepted: not mounted, or replaced |
 | has no id, or an unknown one | lacks the name | is new, and gets an id |
@@ -47,10 +47,10 @@ from volgraph.graph.helpers import NO_FILES, entries_of
 from volgraph.graph.replies import DIRECTORY
 from volgraph.translators.storage.changelog import AFR_PREFIX, ID_BYTES, ID_SUFFIX
 
-from .generation import Notes, begin_ahead, find_older, number_on_disk, tell
-from .intents import hand_over, list_locked
+from .generation import Notes, find_older, number_on_disk, start_generation_ahead, tell
+from .intents import hand_over, membership_locked
 from .members import Members, mirrors_in
-from .ondisk import HIDDEN, OwnKeys
+from .ondisk import HIDDEN, InternalKeys
 
 # --- lost namespace ---------------------------------------------------------------------------------------------------
 # Reject an empty namespace over children that have files: the namespace was lost, or never built.
@@ -67,7 +67,7 @@ async def refuse_lost_namespace(members: Members) -> None:
     """
     if members.namespace_trusted:
         return
-    call, down = members.own_call(), members.children_away
+    call, down = members.own_call(), members.children_offline
     if await is_empty(members.namespace, call):
         for child in members.children:
             if child in down or await is_empty(child, call):
@@ -102,7 +102,7 @@ async def is_empty(node: Translator, call: Call, gfid: Gfid = ROOT_GFID) -> bool
 # changes, it might keep the stale data.
 
 
-async def second_copies(members: Members, new: Collection[str]) -> dict[str, str]:
+async def sibling_replicas(members: Members, new: Collection[str]) -> dict[str, str]:
     """Map each new, non-empty child that is a replica of the same mirror as another child to that other child."""
     up = sorted((child for child in members.children if child.state is State.UP), key=lambda child: child.name in new)
     outcomes = await fan_out(up, Translator.lookup, members.own_call({"list-xattr": 1}), ROOT_LOC)
@@ -119,7 +119,7 @@ async def second_copies(members: Members, new: Collection[str]) -> dict[str, str
     return found
 
 
-async def is_one_of_several_copies(members: Members, child: Translator) -> bool:
+async def is_single_replica(members: Members, child: Translator) -> bool:
     """Return whether the child is one replica of a mirror that has others. A mirror itself exposes no replica ids."""
     reply = await child.lookup(members.own_call({"list-xattr": 1}), ROOT_LOC)
     return any(sum(map(any, everyone)) > 1 for _, *everyone in _ids_in_mirrors(reply.xdata))
@@ -140,7 +140,7 @@ def _ids_in_mirrors(xattrs: Xdata | None) -> list[list[bytes]]:
 # missing forever, although all its files are there.
 
 
-async def take_over_id(members: Members, child: Translator, missed: Collection[str]) -> bool:
+async def inherit_id(members: Members, child: Translator, missed: Collection[str]) -> bool:
     """If `child`, which has no id, is a mirror with a `missed` id on one replica, give it that id and return True."""
     if child not in mirrors_in(child):
         return False
@@ -276,16 +276,16 @@ async def recognise(members: Members) -> None:
 
     A child whose root cannot be read is quarantined until it can be.
     """
-    roots = await _with_twins(members, await _read(members))
+    roots = await _with_inherited_ids(members, await _read(members))
     known, verdict = roots.known, judge(roots.known or (), roots.found)
     if verdict.new or verdict.renamed or roots.is_namespace_older:
-        async with list_locked(members):
+        async with membership_locked(members):
             roots = await _read(members)  # another client may have changed the list or the generation number
             await _refuse_older_namespace(members, roots)
             known, verdict = await _enter(members, roots)
     for name in [name for name, why in verdict.kept_out.items() if why == NOT_MOUNTED]:
         verdict.kept_out[name] = await _of_other_pool(members, name) or NOT_MOUNTED
-    members.keep_out({**dict.fromkeys(roots.older_disks, OLDER_DISK), **verdict.kept_out, **roots.troubles})
+    members.set_quarantined({**dict.fromkeys(roots.older_disks, OLDER_DISK), **verdict.kept_out, **roots.troubles})
     members.disks = {disk.name: disk.id for disk in known or ()}
     _note_drained(members, known or ())
     members.all_asked = not roots.troubles
@@ -298,7 +298,7 @@ async def _of_other_pool(members: Members, name: str) -> str:
     while top.parents:
         top = top.parents[0]
     others = [node for node in children_first(top) if type(node) is type(unify) and child not in children_first(node)]
-    keys = {OwnKeys(node.name).disk_id: node.name for node in others if node not in children_first(child)}
+    keys = {InternalKeys(node.name).disk_id: node.name for node in others if node not in children_first(child)}
     if not keys:
         return ""
     (root,) = await fan_out((child,), Translator.lookup, members.own_call(dict.fromkeys(keys, 0)), ROOT_LOC)
@@ -306,12 +306,12 @@ async def _of_other_pool(members: Members, name: str) -> str:
     return next((OF_OTHER_POOL + other for key, other in keys.items() if told.get(key)), "")
 
 
-async def _with_twins(members: Members, roots: Roots) -> Roots:
+async def _with_inherited_ids(members: Members, roots: Roots) -> Roots:
     """Give each mirror that has replaced a disk the id of that disk. Return the updated roots."""
     for name in [name for name, id in roots.found.items() if not id]:
         away = [disk for disk in roots.known or () if disk.id and disk.id not in roots.found.values()]
         missed = [disk.id for disk in away if disk.name == name or disk.name not in members.by_name]
-        if missed and await take_over_id(members, members.by_name[name], missed):
+        if missed and await inherit_id(members, members.by_name[name], missed):
             roots = await _read(members)
     return roots
 
@@ -358,7 +358,7 @@ def next_step(name: str, why: str) -> str:
 
 async def accept(members: Members, name: str) -> None:
     """Use the disk that is now at child `name`, at the operator's request. The previous disk's files are lost."""
-    async with list_locked(members):
+    async with membership_locked(members):
         roots = await _read(members)
         known, found, troubles = roots.known or (), roots.found, roots.troubles
         if name not in found:
@@ -377,7 +377,7 @@ async def accept(members: Members, name: str) -> None:
             await note_lost(members)
             await _catch_up(members, name, roots.notes)
         elif is_copy or found[name] not in [disk.id for disk in known if disk.id]:
-            if other := (await second_copies(members, [name])).get(name):
+            if other := (await sibling_replicas(members, [name])).get(name):
                 raise fail(errno.EINVAL, f"{name}: {SAME_MIRROR}{other} ({next_step(name, SAME_MIRROR)})")
             if any(disk.name == name and disk.id for disk in known):
                 await note_lost(members)
@@ -411,7 +411,7 @@ async def require_its_disk(members: Members, name: str, disk: Translator) -> Non
 
 async def set_draining(members: Members, name: str, draining: bool, emptied: bool = False) -> None:
     """Store a disk's drain state. All clients pick it up within seconds. Raise EINVAL if the disk has no id."""
-    async with list_locked(members):
+    async with membership_locked(members):
         known = await _list(members)
         if name not in {disk.name for disk in known or () if disk.id}:
             raise fail(errno.EINVAL, f"{name} has no id yet: all disks must have been up once with the namespace")
@@ -436,7 +436,7 @@ async def forget(members: Members, name: str) -> None:
     if any(child.name == name for child in members.children_up):
         how = "leave it out of the spec" if name in members.emptied else "empty it with drain"
         raise fail(errno.EBUSY, f"{name} is up: to take it out, {how}")
-    async with list_locked(members):
+    async with membership_locked(members):
         known = await _list(members) or ()
         if Disk(members.disks.get(name, ""), name, draining=True, emptied=True) not in known:
             await note_lost(members)
@@ -458,7 +458,7 @@ async def _on_namespace(members: Members) -> Xdata:
     found = (await members.namespace.lookup(asking, ROOT_LOC)).xdata or {}
     members.may_have_lost = bool(found.get(members.keys.lost))
     members.has_too_few_copies = bool(found.get(members.keys.few))
-    members.may_have_doubles = bool(found.get(members.keys.doubles))
+    members.may_have_duplicates = bool(found.get(members.keys.doubles))
     return found
 
 
@@ -467,7 +467,7 @@ async def note_lost(members: Members) -> None:
     members.may_have_lost = await _note(members, members.keys.lost, members.may_have_lost, True)
 
 
-async def nothing_is_lost(members: Members) -> None:
+async def clear_lost(members: Members) -> None:
     """Clear the flag set by `note_lost`, after a heal has found all files."""
     members.may_have_lost = await _note(members, members.keys.lost, members.may_have_lost, False)
 
@@ -477,9 +477,9 @@ async def note_too_few_copies(members: Members, are_too_few: bool) -> None:
     members.has_too_few_copies = await _note(members, members.keys.few, members.has_too_few_copies, are_too_few)
 
 
-async def note_doubles(members: Members, are_there: bool) -> None:
+async def note_duplicates(members: Members, are_there: bool) -> None:
     """Record whether two children have different versions of some file, for later processes to report."""
-    members.may_have_doubles = await _note(members, members.keys.doubles, members.may_have_doubles, are_there)
+    members.may_have_duplicates = await _note(members, members.keys.doubles, members.may_have_duplicates, are_there)
 
 
 async def _note(members: Members, key: str, before: bool, now: bool) -> bool:
@@ -544,10 +544,10 @@ async def _enter(members: Members, roots: Roots) -> tuple[list[Disk], Verdict]:
         return [], Verdict({}, {}, [])
     for disk in known or ():
         name = verdict.renamed.get(disk.id)
-        if name is not None and await is_one_of_several_copies(members, members.by_name[name]):
+        if name is not None and await is_single_replica(members, members.by_name[name]):
             verdict.kept_out[name] = ONE_COPY + disk.name
             del verdict.renamed[disk.id]
-    copies = await second_copies(members, verdict.new) if verdict.new else {}
+    copies = await sibling_replicas(members, verdict.new) if verdict.new else {}
     verdict.kept_out |= {name: SAME_MIRROR + other for name, other in copies.items()}
     if known is None and copies:  # an id on one of them would make the mirror's replicas differ
         return [], verdict
@@ -562,7 +562,7 @@ async def _enter(members: Members, roots: Roots) -> tuple[list[Disk], Verdict]:
         used = [members.by_name[name] for name, id in found.items() if id and name not in verdict.kept_out]
         find_older(members, {child: roots.numbers[child.name] for child in used})
         with suppress(OSError):
-            notes = await begin_ahead(members, max(notes.own, *roots.numbers.values()), used)
+            notes = await start_generation_ahead(members, max(notes.own, *roots.numbers.values()), used)
     disks = [attrs.evolve(disk, name=verdict.renamed.get(disk.id, disk.name)) for disk in known or () if disk.id]
     disks += [Disk("", name) for name in unmounted]
     for name in verdict.new:

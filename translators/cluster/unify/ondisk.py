@@ -18,7 +18,7 @@ from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Entries, Fd, Gfid, Loc, T
 from volgraph.graph.helpers import write_in_full
 
 
-class OwnKeys:
+class InternalKeys:
     def __init__(self, unify: str) -> None:
         self.intent = f"trusted.volgraph.{unify}.intent"
         """On a namespace entry: the operation in progress (see `Intent`)."""
@@ -36,15 +36,15 @@ class OwnKeys:
         """On the root of a child, briefly: detects two children that are the same directory."""
         self.disk_list = f"trusted.volgraph.disks.{unify}"
         """On the root of the namespace, like all following keys: the disk list."""
-        self.noted_milestones = f"trusted.volgraph.disks-milestones.{unify}"
+        self.generation_record = f"trusted.volgraph.disks-milestones.{unify}"
         """The generation number of the namespace, and that of each disk."""
         self.lost = f"trusted.volgraph.disks-lost.{unify}"
         """Present while `Members.may_have_lost` is true."""
         self.few = f"trusted.volgraph.disks-few.{unify}"
         """Present while `Members.has_too_few_copies` is true."""
         self.doubles = f"trusted.volgraph.disks-doubles.{unify}"
-        """Present while `Members.may_have_doubles` is true."""
-        self.of_namespace = (self.disk_list, self.lost, self.few, self.doubles, self.noted_milestones)
+        """Present while `Members.may_have_duplicates` is true."""
+        self.of_namespace = (self.disk_list, self.lost, self.few, self.doubles, self.generation_record)
         """All keys on the root of the namespace."""
         self.all = frozenset(
             (self.intent, self.label, self.debt, self.disk_id, self.milestone, self.probe, *self.of_namespace)
@@ -54,12 +54,12 @@ class OwnKeys:
 
 # --- reserved entries -------------------------------------------------------------------------------------------------
 
-DEBTS = Loc(parent=ROOT_GFID, name=b".volgraph-debts")
+BACKLOG_DIR = Loc(parent=ROOT_GFID, name=b".volgraph-debts")
 """The backlog directory. It exists only while the backlog has entries."""
 JOURNAL = Loc(parent=ROOT_GFID, name=b".volgraph-journal")
 """The intent journal of a process with exclusive access. It exists only while that process runs, or after a crash."""
 
-HIDDEN = frozenset((DEBTS.name, JOURNAL.name))
+HIDDEN = frozenset((BACKLOG_DIR.name, JOURNAL.name))
 STAGING = Loc(parent=ROOT_GFID, name=b".volgraph-moving")
 """The staging directory on a child, for copies that are not complete yet."""
 RESERVED = HIDDEN | {STAGING.name}
@@ -135,7 +135,7 @@ class Journal:
         self._free: list[int] = []
         self._numbers = itertools.count()
         self._shared = -1
-        """The slot that `write_at_once` uses, or -1."""
+        """The slot that `write_sync` uses, or -1."""
         self._is_shared_used = self._will_erase = False
 
     @property
@@ -192,9 +192,9 @@ class Journal:
         if self.under_way.pop(gfid, None) is not None:
             self._free.append(self._places.pop(gfid))
 
-    # --- synchronous operations (see `create_at_once`) ----------------------------------------------------------------
+    # --- synchronous operations (see `create_sync`) ----------------------------------------------------------------
 
-    def write_at_once(self, gfid: Gfid, intent: bytes) -> bool:
+    def write_sync(self, gfid: Gfid, intent: bytes) -> bool:
         """Journal the intent of a synchronous operation. Return False if it was not written.
 
         Such operations never overlap, so they share one slot. The record is erased after a delay, as the next operation

@@ -39,7 +39,7 @@ from .ondisk import listed
 
 AT_ONCE_MAX = 64
 """Maximum number of concurrent lookups."""
-WORTH_LISTING = 4
+LISTING_THRESHOLD = 4
 """From this many files per child, listing the children is cheaper than looking up each file."""
 _KIND = 0o170000
 """The file type bits of a mode."""
@@ -162,7 +162,7 @@ def _worth_listing(members: Members, files: Sequence[Wanted]) -> Sequence[Transl
     holders = [each.holder for each in files if each.coming is None]
     places = set(holders)
     children = [child for child in _taking_part(members) if child in places or None in places]
-    return children if len(holders) >= WORTH_LISTING * len(children) else []
+    return children if len(holders) >= LISTING_THRESHOLD * len(children) else []
 
 
 def _taking_part(members: Members) -> Sequence[Translator]:

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Generic, TypeAlias, TypeVar
 
 from volgraph.graph import ROOT_LOC, Loc, Outcome, Space, Translator, children_first, fail, fan_out
 from volgraph.graph._attrs import define, field, frozen
-from volgraph.translators.common.cluster import fits, name_to_come
+from volgraph.translators.common.cluster import final_name, fits
 
 from .members import Members
 from .membership import read_draining
@@ -69,7 +69,7 @@ number generator. Children that it leaves out never get the file.
 _BY_FREE = attrgetter("free")
 
 
-class Lottery(Generic[T]):
+class WeightedChoice(Generic[T]):
     """Weighted random choice."""
 
     def __init__(self, lots: Mapping[T, int]) -> None:
@@ -93,7 +93,7 @@ def by_free_space(rooms: Sequence[Room], name: bytes, directory: bytes, chance: 
     This is stateless, so files from separate commands are spread as well, and all children fill up at about the same
     time.
     """
-    return list(Lottery({room: room.free for room in rooms}).draw(chance)) if len(rooms) > 1 else rooms
+    return list(WeightedChoice({room: room.free for room in rooms}).draw(chance)) if len(rooms) > 1 else rooms
 
 
 def in_turn(rooms: Sequence[Room], name: bytes, directory: bytes, chance: Random) -> Sequence[Room]:
@@ -172,7 +172,7 @@ class Case:
 
     def fits(self, name: bytes) -> bool:
         """Match `name`, or the final name of a temporary file, as a file stays on its child when it is renamed."""
-        return fits(name, self.pattern) or fits(name_to_come(name), self.pattern)
+        return fits(name, self.pattern) or fits(final_name(name), self.pattern)
 
 
 def cases_of(text: str) -> list[Case]:
@@ -253,7 +253,7 @@ class Scheduler:
     _all: Sequence[Room] = ()
     """`_rooms` in the order of the children, if all of them were up when `Members.turns` was `_all_at`."""
     _all_at: int = 0
-    _lottery: Lottery[Translator] | None = None
+    _lottery: WeightedChoice[Translator] | None = None
     """The default policy's weighted choice over `_all`."""
     _least_free: float = -1
     """The lowest free space of any child, or -1 if a child is nearly full."""
@@ -301,7 +301,7 @@ class Scheduler:
         if not (left_out or alone):
             self._all, self._all_at = [rooms[child] for child in members.children], turns
             lots = {child: rooms[child].free for child in in_turn}
-            self._lottery = Lottery(lots) if self.policy is by_free_space else None
+            self._lottery = WeightedChoice(lots) if self.policy is by_free_space else None
         # the turn may have advanced meanwhile
         by_now = (*members.children[self.turn :], *members.children[: self.turn])
         return [rooms[child] for child in by_now if child not in left_out and child.name not in members.draining]
@@ -355,7 +355,7 @@ class Scheduler:
         )
         self._known_until, self._known_at = now + REFRESH_SECONDS, lease
 
-    def forget_rooms(self) -> None:
+    def invalidate_space(self) -> None:
         """Invalidate the cached free space."""
         self._known_until = 0.0
 

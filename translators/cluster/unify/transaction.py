@@ -15,9 +15,9 @@ from typing import TypeVar
 
 from volgraph.graph import NULL_GFID, Gfid, Loc, LookedUp, Translator, fail, fan_out
 
-from .attrs import ABSENT, NO_ROOM, only_holder, require_sure
-from .backlog import Debt, drop_old_copy, free_names, is_at, label_of, owe, owe_for, set_label
-from .intents import Intent, Unsettled, intent_on, locked, withdraw
+from .attrs import ABSENT, NO_ROOM, only_holder, require_conclusive
+from .backlog import Debt, add_for_children, drop_old_copy, free_names, is_at, label_of, owe, set_label
+from .intents import Intent, IntentPending, intent_on, locked, withdraw
 from .members import Members
 from .membership import look_at_disks
 
@@ -88,17 +88,19 @@ async def _move_on_storage(members: Members, gfid: Gfid, source: Loc, target: Lo
     at_source = await members.ask_children(Translator.lookup, call, source)
     at_target = await members.ask_children(Translator.lookup, call, target)
     away = list(members.readers)
-    require_sure(each for each in (*at_source, *at_target) if each.child not in away)
-    await owe_for(members, gfid, away, source, target)
-    await owe_for(members, replaced, away if replaced != NULL_GFID else (), target)
+    require_conclusive(each for each in (*at_source, *at_target) if each.child not in away)
+    await add_for_children(members, gfid, away, source, target)
+    await add_for_children(members, replaced, away if replaced != NULL_GFID else (), target)
     for before, after in zip(at_source, at_target, strict=True):
         here, there = _gfid_of(before.value), _gfid_of(after.value)
         if here == gfid:
             await free_names(members, (before.child,), target, (gfid, replaced))
             (renamed,) = await fan_out((before.child,), Translator.rename, call, source, target)
             if renamed.errno in NO_ROOM | ABSENT:  # a full disk may also lack the directory
-                await owe_for(members, gfid, (before.child,), source, target)
-                await owe_for(members, replaced, (before.child,) if there == replaced != NULL_GFID else (), target)
+                await add_for_children(members, gfid, (before.child,), source, target)
+                await add_for_children(
+                    members, replaced, (before.child,) if there == replaced != NULL_GFID else (), target
+                )
             elif renamed.error is not None:
                 raise renamed.error
         elif after.value is not None and there == replaced:
@@ -133,7 +135,7 @@ async def read_settled(members: Members, work: Callable[[], Awaitable[R]]) -> R:
     for _ in range(ATTEMPTS_MAX):
         try:
             return await work()
-        except Unsettled as unsettled:
+        except IntentPending as unsettled:
             met = unsettled
         await members.tasks.start(settle(members, met.gfid, met.intent))
     raise fail(errno.EBUSY, f"{members.name}: other clients keep changing the names of this object; try again")
@@ -149,7 +151,7 @@ async def change_names(members: Members, locs: tuple[Loc, ...], work: Callable[[
     if len(locs) == 1 and members.is_alone and members.own_locks.take_if_free(name := (locs[0].parent, locs[0].name)):
         try:  # fast path for the common case
             return await work()
-        except Unsettled as unsettled:
+        except IntentPending as unsettled:
             met = unsettled
         finally:
             members.own_locks.give(name)
@@ -158,7 +160,7 @@ async def change_names(members: Members, locs: tuple[Loc, ...], work: Callable[[
         async with locked(members, locs):
             try:
                 return await work()
-            except Unsettled as unsettled:
+            except IntentPending as unsettled:
                 met = unsettled
         await settle(members, met.gfid, met.intent)
     raise fail(errno.EBUSY, f"{members.name}: other clients keep changing these names; try again")

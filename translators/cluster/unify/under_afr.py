@@ -30,8 +30,8 @@ from volgraph.graph import (
     fan_out,
 )
 from volgraph.graph.xdata import SUSPECT_KEY
-from volgraph.translators.common.cluster import OutOfReach, Remembered, first_error
-from volgraph.translators.common.missed_changes import MISSED_KEY, STOOD_KEY, object_of, pack, unpack
+from volgraph.translators.common.cluster import Remembered, UnreachableFile, first_error
+from volgraph.translators.common.missed_changes import MISSED_KEY, PRE_IMAGE_KEY, object_of, pack, unpack
 from volgraph.translators.storage.changelog import XATTROP, counts, index_of
 
 from .locate import Found, place_of
@@ -61,17 +61,17 @@ async def _noted(members: Members, gfid: Gfid, keys: list[str], wind: Xattrop) -
 
 async def remembered(members: Members, found: Found) -> Remembered | None:
     """Return what the namespace records about an offline or lost file, or None if the file blames no replica."""
-    if found.label is None or not (found.is_away or found.is_lost):
+    if found.label is None or not (found.is_offline or found.is_lost):
         return None
     told = (await members.namespace.getxattr(members.own_call(), Loc(found.gfid), None)).values
     keys = frozenset(name.removeprefix(members.keys.blames) for name in told if name.startswith(members.keys.blames))
     return Remembered(keys, found.label.size, found.label.mtime_ns) if keys else None
 
 
-async def tell_what_is_remembered(members: Members, found: Found) -> None:
-    """Raise `OutOfReach` for an offline or lost file that is recorded as blaming a replica."""
+async def raise_if_blaming(members: Members, found: Found) -> None:
+    """Raise `UnreachableFile` for an offline or lost file that is recorded as blaming a replica."""
     if found.trouble is not None and (known := await remembered(members, found)) is not None:
-        raise OutOfReach(found.trouble, known)
+        raise UnreachableFile(found.trouble, known)
 
 
 # --- journal of missed changes ----------------------------------------------------------------------------------------
@@ -82,7 +82,7 @@ async def tell_what_is_remembered(members: Members, found: Found) -> None:
 R = TypeVar("R", Removed, Renamed)
 
 
-async def place_of_record(members: Members, call: Call) -> Translator:
+async def place_of_journal(members: Members, call: Call) -> Translator:
     """Return the member that has the journal addressed by a getxattr or removexattr on the root.
 
     A directory's journal remains on the namespace after the directory is removed.
@@ -97,18 +97,18 @@ async def place_of_record(members: Members, call: Call) -> Translator:
     return place
 
 
-def question_of(call: Call) -> Xdata | None:
+def pre_image_request(call: Call) -> Xdata | None:
     """Return the xdata that requests the previous object at a name, or None if the caller did not request it."""
-    return None if call.asked(STOOD_KEY) is None else {STOOD_KEY: 1}
+    return None if call.asked(PRE_IMAGE_KEY) is None else {PRE_IMAGE_KEY: 1}
 
 
-def with_stood(reply: R, *held: Removed | Renamed) -> R:
+def with_pre_images(reply: R, *held: Removed | Renamed) -> R:
     """Return the namespace's reply, with the holders' descriptions of the files previously at the names."""
-    if reply.xdata and STOOD_KEY in reply.xdata:
-        others = {key: value for key, value in reply.xdata.items() if key != STOOD_KEY}
-        told = [each.xdata[STOOD_KEY] for each in held if each.xdata and STOOD_KEY in each.xdata]
+    if reply.xdata and PRE_IMAGE_KEY in reply.xdata:
+        others = {key: value for key, value in reply.xdata.items() if key != PRE_IMAGE_KEY}
+        told = [each.xdata[PRE_IMAGE_KEY] for each in held if each.xdata and PRE_IMAGE_KEY in each.xdata]
         stood = sorted((entry for each in told for entry in unpack(each)), key=lambda entry: entry.name)
-        reply.xdata = {**others, STOOD_KEY: pack(stood)} if stood else others
+        reply.xdata = {**others, PRE_IMAGE_KEY: pack(stood)} if stood else others
     return reply
 
 

@@ -48,20 +48,20 @@ from volgraph.graph import (
 )
 from volgraph.graph import options as kinds
 from volgraph.graph.xdata import HOLDER_KEY, SUSPECT_KEY
-from volgraph.translators.common.cluster import reply_of_all, total_space, why_it_misleads
+from volgraph.translators.common.cluster import pattern_warning, reply_of_all, total_space
 from volgraph.translators.storage.missed_changes import is_meant
 
 from . import dir_heal, entry_ops, file_ops, readdir, under_afr
 from .attrs import merged_xdata
-from .backlog import is_at, pay
-from .entry_ops import Create, Mknod, Symlink, create_at_once
-from .file_ops import OnePlace
-from .generation import pass_milestone, pass_milestones
-from .intents import Unsettled
+from .backlog import is_at, replay_backlog
+from .entry_ops import Create, Mknod, Symlink, create_sync
+from .file_ops import FileOps
+from .generation import advance_generation, advance_periodically
+from .intents import IntentPending
 from .locate import Found, Opened, asks_for_truth, closed, find, glance, iatt_for, opened, place_of
-from .maintenance.adopt import follow_saved_file
+from .maintenance.adopt import adopt_replacement
 from .maintenance.drain import balance, can_be_rescued, drain, undo_drain
-from .maintenance.fsck import Finding, LookingOver, Spares
+from .maintenance.fsck import ConsistencyCheck, Finding, Spares
 from .maintenance.migrate import Moved, Report
 from .members import Members, has_too_few
 from .membership import accept, forget, known_names, look_at_disks, next_step, note_too_few_copies
@@ -78,13 +78,13 @@ from .scheduler import (
     policy_names,
 )
 from .transaction import change_names, read_settled
-from .under_afr import place_of_record, tell_what_is_remembered
+from .under_afr import place_of_journal, raise_if_blaming
 
 R = TypeVar("R")
 
 log = logging.getLogger("volgraph.unify")
 
-FIRST_WORD_SECONDS = 10.0
+INITIAL_STATE_SECONDS = 10.0
 """How long a unify waits for every member to report up or down before it reports its own state to its parents."""
 
 LOOK_AGAIN_SECONDS = 10.0
@@ -107,7 +107,7 @@ def _scheduler_known(name: str) -> str:
 
 
 @attrs.define(eq=False)
-class Unify(OnePlace):
+class Unify(FileOps):
     """Show the files of many children as one tree; each file is on one of them, each directory on all.
 
         volume one
@@ -160,8 +160,8 @@ class Unify(OnePlace):
 
     _scheduler: Scheduler = attrs.field(init=False, repr=False)
     _waits_for_members: bool = attrs.field(init=False, default=True, repr=False)
-    """True until every member has reported its state, or `FIRST_WORD_SECONDS` have passed."""
-    _told_out: Collection[str] = attrs.field(init=False, factory=set[str], repr=False)
+    """True until every member has reported its state, or `INITIAL_STATE_SECONDS` have passed."""
+    _reported_quarantined: Collection[str] = attrs.field(init=False, factory=set[str], repr=False)
     """The children that were quarantined when the parents were last notified."""
     _looks_again: bool = attrs.field(init=False, default=False, repr=False)
 
@@ -215,7 +215,7 @@ class Unify(OnePlace):
         if self.scheduler == "alu":
             return ["scheduler 'alu' is the same as 'free': only the free space counts"]
         with suppress(ValueError):  # reported by `problems`
-            return [why for case in cases_of(self.cases) if (why := why_it_misleads(case.pattern))]
+            return [why for case in cases_of(self.cases) if (why := pattern_warning(case.pattern))]
         return []
 
     @property
@@ -228,11 +228,11 @@ class Unify(OnePlace):
         self._scheduler.turn = self.seams.random.randrange(len(self.children))
         self._scheduler.chance.seed(self.seams.random.getrandbits(64))  # the seams make a system call per number
         self.members.owner_salt = self.seams.random.getrandbits(64).to_bytes(8, "big")
-        self.tasks.start_daemon(pass_milestones(self.members))
+        self.tasks.start_daemon(advance_periodically(self.members))
 
     async def stop(self) -> None:
         await self.members.journal.close()
-        await pass_milestone(self.members)
+        await advance_generation(self.members)
 
     # --- member events ------------------------------------------------------------------------------------------------
 
@@ -249,7 +249,7 @@ class Unify(OnePlace):
         self.members.leases.lose(event.source)
         if isinstance(event, ChildUp):
             self.members.generation += 1
-        self._tell_parents()
+        self._notify_parents()
         if self.state is State.UP and not self.members.knows_its_disks:
             self.tasks.start(self._look_at_disks())
 
@@ -258,10 +258,10 @@ class Unify(OnePlace):
         with suppress(OSError):  # `health` reports the error
             await look_at_disks(self.members)
             self.graph.node_changed()
-            await pay(self.members)
-        if self.members.kept_out.keys() != self._told_out:
-            self._told_out = self.members.kept_out.keys()
-            self._tell_parents()
+            await replay_backlog(self.members)
+        if self.members.kept_out.keys() != self._reported_quarantined:
+            self._reported_quarantined = self.members.kept_out.keys()
+            self._notify_parents()
         self.graph.node_changed()
         if self.members.kept_out and not self._looks_again:
             self._looks_again = True
@@ -283,7 +283,7 @@ class Unify(OnePlace):
         ]
         if self.members.may_have_lost:
             troubles.append("files may be lost (heal lists them)")
-        if self.members.may_have_doubles:
+        if self.members.may_have_duplicates:
             troubles.append("two disks may have different versions of a file (heal shows both)")
         if self.members.has_too_few_copies:
             troubles.append("files have fewer copies than their pattern asks for (balance gives them more)")
@@ -309,12 +309,12 @@ class Unify(OnePlace):
     async def look_over(
         self, adopt: bool = False, below: bytes = b"/", keep: str = "", change: bool = True, discard: bool = False
     ) -> list[Finding]:
-        """Compare the namespace with the children (see `LookingOver`).
+        """Compare the namespace with the children (see `ConsistencyCheck`).
 
         With `adopt`, add orphans to the namespace. With `discard`, remove the names of lost files.
         """
         too_few = self._has_too_few if self.scheduler == "switch" else None
-        looking = LookingOver(self.members, adopt, below, keep, change, discard, too_few)
+        looking = ConsistencyCheck(self.members, adopt, below, keep, change, discard, too_few)
         return await self.tasks.start(looking.run())
 
     async def require_every_disk(self) -> None:
@@ -324,7 +324,7 @@ class Unify(OnePlace):
 
     async def discard_lost(self, spares: Spares) -> None:
         """Remove the names of the lost files that the caller has elsewhere. Raise ENOTCONN if a disk is offline."""
-        await self.tasks.start(LookingOver(self.members, discard=True, spares=spares).run())
+        await self.tasks.start(ConsistencyCheck(self.members, discard=True, spares=spares).run())
 
     async def has_entered(self, gfid: Gfid) -> bool:
         """Return whether the namespace has this object. An object that only a child has is invisible."""
@@ -399,12 +399,12 @@ class Unify(OnePlace):
         return has_looked or self.state is not State.UP
 
     async def _stop_waiting(self) -> None:
-        await self.seams.clock.sleep(FIRST_WORD_SECONDS)
+        await self.seams.clock.sleep(INITIAL_STATE_SECONDS)
         self._waits_for_members = False
         if self.state is State.UNKNOWN:
-            self._tell_parents()
+            self._notify_parents()
 
-    def _tell_parents(self) -> None:
+    def _notify_parents(self) -> None:
         """Report the unify's state. It is up while the namespace and at least one child are up."""
         if self._waits_for_members and any(node.state is State.UNKNOWN for node in self.below):
             return
@@ -412,7 +412,7 @@ class Unify(OnePlace):
         if self.namespace.state is State.UP and self.members.children_up:
             self.rise(ChildUp(self) if self.state is not State.UP else ChildChanged(self))
         elif self.state is not State.DOWN:
-            away = self.members.children_away if self.namespace.state is State.UP else [self.namespace]
+            away = self.members.children_offline if self.namespace.state is State.UP else [self.namespace]
             self.rise(ChildDown(self, ", ".join(map(self.members.why_away, away))))
 
     # --- fops: entries; changes run in the graph's tasks, so they complete even if the caller is cancelled ------------
@@ -430,12 +430,12 @@ class Unify(OnePlace):
             await look_at_disks(self.members)
         try:
             found = await find(self.members, call, loc)
-        except Unsettled:
+        except IntentPending:
             found = await self._find_settled(call, loc)
         if found.replaced_on is not None and not asks_for_truth(call):
-            found = await self._as_saved_anew(call, loc, found)
+            found = await self._lookup_replacement(call, loc, found)
         if found.trouble is not None and asks_for_truth(call):
-            await tell_what_is_remembered(self.members, found)
+            await raise_if_blaming(self.members, found)
         if not found.is_dir:
             held = None if found.held is None else found.held.xdata
             return LookedUp(iatt_for(call, found), found.entry.postparent, merged_xdata(found.entry.xdata, held))
@@ -445,12 +445,12 @@ class Unify(OnePlace):
         entry = LookedUp(found.entry.iatt, found.entry.postparent, self.members.without_own(found.entry.xdata))
         return await under_afr.shown(self.members, call, entry)
 
-    async def _as_saved_anew(self, call: Call, loc: Loc, found: Found) -> Found:
+    async def _lookup_replacement(self, call: Call, loc: Loc, found: Found) -> Found:
         """Try to adopt a file that replaced `found` out of band, then look up `loc` again."""
         assert found.replaced_on is not None
         place = Loc(parent=loc.parent, name=loc.name)
         with suppress(OSError):  # entries cannot be changed now; the next lookup retries
-            await self.tasks.start(follow_saved_file(self.members, found.replaced_on, place, found.gfid))
+            await self.tasks.start(adopt_replacement(self.members, found.replaced_on, place, found.gfid))
         return await self._find_settled(call, loc)
 
     async def _find_settled(self, call: Call, loc: Loc) -> Found:
@@ -467,9 +467,9 @@ class Unify(OnePlace):
 
     def create(self, call: Call, loc: Loc, flags: int, mode: int, umask: int, fd: Fd) -> Awaitable[Made]:
         refuse_reserved(call, loc)
-        if (members := self.members).answer_at_once:
+        if (members := self.members).is_synchronous:
             members.change.resolve(None)
-            if (made := create_at_once(members, self._scheduler, call, loc, flags, mode, umask, fd)) is not None:
+            if (made := create_sync(members, self._scheduler, call, loc, flags, mode, umask, fd)) is not None:
                 return ReadyReply(made)
         new = Create(self.members, self._scheduler, call, loc, flags, mode, umask, fd)
         return self._change(change_names(self.members, (loc,), new.make))
@@ -508,12 +508,12 @@ class Unify(OnePlace):
 
     async def getxattr(self, call: Call, loc: Loc, name: str | None) -> Xattrs:
         if name is not None and is_meant(call, loc.gfid, name):
-            return await (await place_of_record(self.members, call)).getxattr(call, loc, name)
+            return await (await place_of_journal(self.members, call)).getxattr(call, loc, name)
         return await super().getxattr(call, loc, name)
 
     async def removexattr(self, call: Call, loc: Loc, name: str) -> Acknowledged:
         if is_meant(call, loc.gfid, name):
-            return await (await place_of_record(self.members, call)).removexattr(call, loc, name)
+            return await (await place_of_journal(self.members, call)).removexattr(call, loc, name)
         return await super().removexattr(call, loc, name)
 
     def setxattr(self, call: Call, loc: Loc, values: Mapping[str, bytes], flags: int = 0) -> Awaitable[Acknowledged]:

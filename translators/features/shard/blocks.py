@@ -23,7 +23,7 @@ from volgraph.graph import (
 from volgraph.graph._attrs import define, field
 from volgraph.graph.fops import stamp_of
 from volgraph.graph.helpers import LISTING_BYTES, MESSAGE_BYTES, read_in_full, write_in_full
-from volgraph.graph.xdata import ITSELF_KEY
+from volgraph.graph.xdata import SYNC_DIR_ONLY_KEY
 
 R = TypeVar("R")
 
@@ -62,7 +62,7 @@ class Blocks:
     def file_of(self, block: Gfid) -> Gfid | None:
         return self._files.get(block)
 
-    async def side_by_side(self, work: Iterable[Coroutine[Any, Any, R]]) -> list[R]:
+    async def run_concurrently(self, work: Iterable[Coroutine[Any, Any, R]]) -> list[R]:
         """Run the coroutines, at most `AT_ONCE` concurrently, and return their results in order.
 
         After an error no more are started. The first error is raised once those already started have finished.
@@ -135,7 +135,7 @@ class Blocks:
         child.release(fd)
         return True
 
-    async def provide_directory(self, call: Call) -> None:
+    async def ensure_directory(self, call: Call) -> None:
         """Create `/.shard` unless it exists.
 
         Without it, a GlusterFS client reads every sharded file as zeros, even one that has only its first block. The
@@ -185,14 +185,14 @@ class Blocks:
         return b"" if data is None else data
 
     async def write(self, call: Call, gfid: Gfid, number: int, data: memoryview, offset: int, flags: int) -> int:
-        """Like `write_to`, but look up the block and create it if it is missing."""
+        """Like `write_block`, but look up the block and create it if it is missing."""
         writing = by_itself(call, "writev")
         taken = await self.use(
-            call, gfid, number, lambda fd: self.write_to(writing, fd, data, offset, flags), make=True
+            call, gfid, number, lambda fd: self.write_block(writing, fd, data, offset, flags), make=True
         )
         return taken or 0
 
-    async def write_to(self, call: Call, fd: Fd, data: memoryview, offset: int, flags: int) -> int:
+    async def write_block(self, call: Call, fd: Fd, data: memoryview, offset: int, flags: int) -> int:
         """Write to one block (which may be the first) with concurrent messages. Return the growth in allocated space.
 
         After an error, part of the data may have been written.
@@ -206,7 +206,7 @@ class Blocks:
         if len(data) <= MESSAGE_BYTES:
             all_written = [await write(0)]
         else:
-            all_written = await self.side_by_side(map(write, range(0, len(data), MESSAGE_BYTES)))
+            all_written = await self.run_concurrently(map(write, range(0, len(data), MESSAGE_BYTES)))
         before = [written.pre.blocks for written in all_written if written.pre]
         after = [written.post.blocks for written in all_written if written.post]
         return max(after) - min(before) if before and after else 0
@@ -248,7 +248,7 @@ class Blocks:
                 if error.errno not in GONE:
                     raise
 
-        await self.side_by_side(remove(number) for number in await self.existing(call, gfid, numbers))
+        await self.run_concurrently(remove(number) for number in await self.existing(call, gfid, numbers))
 
     async def cut(self, call: Call, gfid: Gfid, block_size: int, size: int, before: int) -> None:
         """Remove the data beyond a file's new size from its blocks."""
@@ -267,11 +267,11 @@ class Blocks:
         async def sync(number: int) -> None:
             await self.use(call, gfid, number, lambda fd: self.shard.child.fsync(syncing, fd, datasync))
 
-        await self.side_by_side(map(sync, numbers))
+        await self.run_concurrently(map(sync, numbers))
         fd = Fd(DIRECTORY, is_dir=True)
         try:
             await self.shard.child.opendir(syncing, Loc(DIRECTORY), fd)
-            await self.shard.child.fsyncdir(by_itself(call, xdata={ITSELF_KEY: 1}), fd, 0)
+            await self.shard.child.fsyncdir(by_itself(call, xdata={SYNC_DIR_ONLY_KEY: 1}), fd, 0)
         finally:
             self.shard.child.release(fd)
 

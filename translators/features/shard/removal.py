@@ -90,7 +90,7 @@ class Removal:
                     raise
         raise OSError(errno.ESTALE, "another client has removed or replaced the file, and its blocks are gone")
 
-    async def look_for_markers(self) -> None:
+    async def resume_deletions(self) -> None:
         """Periodically complete the deletions that have a marker, for as long as the volume is open."""
         shard = self.blocks.shard
         await shard.seams.clock.sleep(FIRST_SECONDS)

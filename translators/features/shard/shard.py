@@ -56,7 +56,7 @@ from volgraph.graph import (
     option,
 )
 from volgraph.graph import options as kinds
-from volgraph.graph.features import Way
+from volgraph.graph.features import PathHint
 from volgraph.graph.fops import Stamp, stamped
 from volgraph.graph.helpers import MESSAGE_BYTES, read_in_full
 from volgraph.graph.xdata import APPEND_KEY, CONTENT_KEY, DRIFT_KEY
@@ -69,8 +69,8 @@ from .sizes import (
     BLOCK_SIZE_KEY,
     OWN_KEYS,
     SIZE_KEY,
-    CutFile,
     Piece,
+    ShardedFile,
     Size,
     block_size_in,
     part_of,
@@ -128,7 +128,7 @@ class Shard(Translator):
     bytes_at_once = 8 * MESSAGE_BYTES
     """Large writes are preferred, because each extending write costs several round trips to update the size."""
 
-    _files: Inodes[CutFile] = attrs.field(init=False, factory=lambda: Inodes(CutFile))
+    _files: Inodes[ShardedFile] = attrs.field(init=False, factory=lambda: Inodes(ShardedFile))
     _blocks: Blocks = attrs.field(init=False)
     _removal: Removal = attrs.field(init=False)
     _looking: bool = attrs.field(init=False, default=False)
@@ -141,13 +141,13 @@ class Shard(Translator):
 
     def notify(self, event: Event) -> None:
         if isinstance(event, ObjectsChanged):
-            event = attrs.evolve(event, objects=tuple(map(self._as_seen, event.objects)))
+            event = attrs.evolve(event, objects=tuple(map(self._as_file_change, event.objects)))
         super().notify(event)
         if isinstance(event, ParentUp) and not self._looking:
             self._looking = True
-            self.tasks.start_daemon(self._removal.look_for_markers())
+            self.tasks.start_daemon(self._removal.resume_deletions())
 
-    def _as_seen(self, changed: tuple[Gfid, bytes]) -> tuple[Gfid, bytes]:
+    def _as_file_change(self, changed: tuple[Gfid, bytes]) -> tuple[Gfid, bytes]:
         """Map a change to a block to a change to its file."""
         return self._blocks.file_of(changed[0]) or changed[0], changed[1]
 
@@ -169,7 +169,7 @@ class Shard(Translator):
 
     # --- per-file state -----------------------------------------------------------------------------------------------
 
-    async def _file(self, call: Call, target: Loc | Fd) -> CutFile:
+    async def _file(self, call: Call, target: Loc | Fd) -> ShardedFile:
         """Return the file's cached state, first fetching its block size if that is unknown."""
         file = self._files[target.gfid]
         if file.block_size is None:
@@ -232,7 +232,7 @@ class Shard(Translator):
                 if error.errno not in (*GONE, errno.ENOTCONN):  # with these errors the lock is gone anyway
                     raise
 
-    def _to_its_end(self, gfid: Gfid, change: Coroutine[Any, Any, R]) -> ReplyFuture[R]:
+    def _run_shielded(self, gfid: Gfid, change: Coroutine[Any, Any, R]) -> ReplyFuture[R]:
         """Run a change to a file as a task, so that it releases its lock even if the caller is cancelled."""
         file, coming = self._files.pin(gfid), self.tasks.start(change)
 
@@ -290,7 +290,7 @@ class Shard(Translator):
             return (await self.child.fstat(by_itself(call), target)).iatt
         return (await self.child.stat(by_itself(call), target)).iatt
 
-    async def _date(self, call: Call, target: Loc | Fd, time_ns: int) -> None:
+    async def _set_mtime(self, call: Call, target: Loc | Fd, time_ns: int) -> None:
         """Set the file's own mtime to the time when a later block was modified. Other clients rely on it."""
         changing = stamped(by_itself(call), self.seams.clock.time_ns(), Stamp.CTIME if call.stamp_flags else 0)
         if isinstance(target, Fd):
@@ -298,12 +298,12 @@ class Shard(Translator):
         else:
             await self.child.setattr(changing, target, NewAttributes(mtime_ns=time_ns))
 
-    async def _date_late(self, call: Call, fd: Fd) -> None:
+    async def _flush_mtime(self, call: Call, fd: Fd) -> None:
         """Apply a deferred mtime update. Writes to many blocks cost one update, when the file is closed or synced."""
         file = self._files[fd.gfid]
         if file.changed_ns:
             time_ns, file.changed_ns = file.changed_ns, 0
-            await self._date(call, fd, time_ns)
+            await self._set_mtime(call, fd, time_ns)
 
     # --- directory entries --------------------------------------------------------------------------------------------
 
@@ -311,7 +311,7 @@ class Shard(Translator):
         refuse_own(loc)
         return self._found(call, await self.child.lookup(asking(call), loc))
 
-    async def lookup_along(self, call: Call, way: Way) -> LookedUp:
+    async def lookup_along(self, call: Call, way: PathHint) -> LookedUp:
         for loc in way:
             refuse_own(loc)
         return self._found(call, await self.child.lookup_along(asking(call), way))
@@ -336,17 +336,17 @@ class Shard(Translator):
         refuse_own(loc)
         if not stat.S_ISREG(mode) and stat.S_IFMT(mode):
             return await self.child.mknod(call, loc, mode, rdev, umask)
-        made = await self.child.mknod(self._cutting(call), loc, mode, rdev, umask)
+        made = await self.child.mknod(self._with_shard_xattrs(call), loc, mode, rdev, umask)
         self._files[made.iatt.gfid].block_size = self.shard_block_size
         return made
 
-    def _cutting(self, call: Call) -> Call:
+    def _with_shard_xattrs(self, call: Call) -> Call:
         """Return the call for a fop that creates a file, with the initial shard xattrs in its xdata."""
         return call.with_xdata({**(call.xdata or {}), **xattrs_of(self.shard_block_size, Size())})
 
     async def create(self, call: Call, loc: Loc, flags: int, mode: int, umask: int, fd: Fd) -> Made:
         refuse_own(loc)
-        made = await self.child.create(self._cutting(call), loc, without_tasks(flags), mode, umask, fd)
+        made = await self.child.create(self._with_shard_xattrs(call), loc, child_open_flags(flags), mode, umask, fd)
         fd.gfid = made.iatt.gfid
         file = self._opened(fd, flags)
         if fd.gfid == call.asked("gfid-req"):
@@ -361,22 +361,22 @@ class Shard(Translator):
 
     async def unlink(self, call: Call, loc: Loc, xflags: int = 0) -> Removed:
         refuse_own(loc)
-        return await self._taking_last_name(call, loc, partial(self.child.unlink, call, loc, xflags))
+        return await self._removing_last_link(call, loc, partial(self.child.unlink, call, loc, xflags))
 
     async def rename(self, call: Call, old: Loc, new: Loc) -> Renamed:
         refuse_own(old, new)
         if (old.parent, old.name) == (new.parent, new.name):
             return await self._whole(call, await self.child.rename(call, old, new))
-        renamed = await self._taking_last_name(call, new, partial(self.child.rename, call, old, new))
+        renamed = await self._removing_last_link(call, new, partial(self.child.rename, call, old, new))
         return await self._whole(call, renamed)
 
-    async def _taking_last_name(self, call: Call, loc: Loc, fop: Callable[[], Awaitable[R]]) -> R:
+    async def _removing_last_link(self, call: Call, loc: Loc, fop: Callable[[], Awaitable[R]]) -> R:
         """Run a fop that may remove the last link of the file at `loc`, and then delete that file's blocks.
 
         The fop waits for the file's in-flight changes. Otherwise a write could create a block after the others were
         deleted, and if two links were removed concurrently, neither would count as the last.
         """
-        there = await self._in_blocks(call, loc)
+        there = await self._stat_if_sharded(call, loc)
         if there is None:
             return await fop()
         earlier = self._files[there.gfid].under_way
@@ -385,12 +385,12 @@ class Shard(Translator):
             for change in earlier:
                 with suppress(Exception):  # reported to its own caller
                     await change
-            now = await self._in_blocks(call, loc) if earlier or there.nlink > 1 else there
-            return await (fop() if now is None or now.nlink > 1 else self._with_its_blocks(call, now.gfid, fop))
+            now = await self._stat_if_sharded(call, loc) if earlier or there.nlink > 1 else there
+            return await (fop() if now is None or now.nlink > 1 else self._remove_with_blocks(call, now.gfid, fop))
 
-        return await self._to_its_end(there.gfid, in_turn())
+        return await self._run_shielded(there.gfid, in_turn())
 
-    async def _in_blocks(self, call: Call, loc: Loc) -> Iatt | None:
+    async def _stat_if_sharded(self, call: Call, loc: Loc) -> Iatt | None:
         """Return the attributes of the file at `loc` if it may have more than one block, else None.
 
         `NO_FILE` errors are left for the caller's own fop to report. EIO is only logged, because a damaged or lost file
@@ -409,7 +409,7 @@ class Shard(Translator):
         is_cut = iatt.is_file and file.block_size and (file.extent > file.block_size or file.fds or file.under_way)
         return iatt if is_cut else None
 
-    async def _with_its_blocks(self, call: Call, gfid: Gfid, fop: Callable[[], Awaitable[R]]) -> R:
+    async def _remove_with_blocks(self, call: Call, gfid: Gfid, fop: Callable[[], Awaitable[R]]) -> R:
         """Run a fop that removes the file's last link, and schedule the deletion of its blocks."""
         file = self._files[gfid]
         assert file.block_size
@@ -434,10 +434,10 @@ class Shard(Translator):
     async def readdirp(self, call: Call, fd: Fd, size: int, offset: int) -> Entries:
         reply = await self._list(self.child.readdirp, asking(call), fd, size, offset)
         for entry in reply.entries:
-            self._tell_entry(entry)
+            self._adjust_entry(entry)
         return reply
 
-    def _tell_entry(self, entry: Entry) -> None:
+    def _adjust_entry(self, entry: Entry) -> None:
         if entry.iatt is not None:
             entry.iatt = self._told(entry.iatt, entry.xdata)
             entry.xdata = without_own(entry.xdata, entry.iatt)
@@ -469,7 +469,7 @@ class Shard(Translator):
             others = attrs.evolve(new, size=None)
             return resized if others.empty else await self.setattr(call, loc, others)
         reply = await self.child.setattr(call, loc, new)
-        self._dated_by_caller(loc.gfid, new)
+        self._drop_deferred_mtime(loc.gfid, new)
         return await self._whole(call, reply)
 
     async def fsetattr(self, call: Call, fd: Fd, new: NewAttributes) -> Changed:
@@ -478,10 +478,10 @@ class Shard(Translator):
             others = attrs.evolve(new, size=None)
             return resized if others.empty else await self.fsetattr(call, fd, others)
         reply = await self.child.fsetattr(call, fd, new)
-        self._dated_by_caller(fd.gfid, new)
+        self._drop_deferred_mtime(fd.gfid, new)
         return await self._whole(call, reply, fd)
 
-    def _dated_by_caller(self, gfid: Gfid, new: NewAttributes) -> None:
+    def _drop_deferred_mtime(self, gfid: Gfid, new: NewAttributes) -> None:
         """Drop a deferred mtime update when the caller sets the mtime, as `cp -p` does before it closes a file."""
         file = self._files.known(gfid)
         if file is not None and new.mtime_ns is not None:
@@ -491,12 +491,12 @@ class Shard(Translator):
 
     async def open(self, call: Call, loc: Loc, flags: int, fd: Fd) -> Acknowledged:
         refuse_own(loc)
-        reply = await self.child.open(call, loc, without_tasks(flags), fd)
+        reply = await self.child.open(call, loc, child_open_flags(flags), fd)
         self._opened(fd, flags)
         await self._emptied(call, fd, flags)
         return reply
 
-    def _opened(self, fd: Fd, flags: int) -> CutFile:
+    def _opened(self, fd: Fd, flags: int) -> ShardedFile:
         fd.slots[self] = flags
         file = self._files.pin(fd.gfid)
         file.fds += 1
@@ -511,11 +511,11 @@ class Shard(Translator):
                 raise
 
     async def flush(self, call: Call, fd: Fd) -> Acknowledged:
-        await self._date_late(call, fd)
+        await self._flush_mtime(call, fd)
         return await self.child.flush(call, fd)
 
     async def fsync(self, call: Call, fd: Fd, datasync: int = 0) -> Changed:
-        await self._date_late(call, fd)
+        await self._flush_mtime(call, fd)
         file = self._files[fd.gfid]
         unsynced, file.unsynced = file.unsynced, set()
         try:
@@ -525,7 +525,7 @@ class Shard(Translator):
             raise
         return await self._whole(call, await self.child.fsync(call, fd, datasync), fd)
 
-    async def _used(self, call: Call, fd: Fd, flag: int) -> tuple[CutFile, int]:
+    async def _check_fd_access(self, call: Call, fd: Fd, flag: int) -> tuple[ShardedFile, int]:
         """Check access through an fd, and return the file's cached state and the fd's flags.
 
         The first block would enforce the fd's access mode, but not every call reaches it. Raise EBADF if the fd was not
@@ -541,13 +541,13 @@ class Shard(Translator):
         elif flags & os.O_ACCMODE not in (flag, os.O_RDWR):
             raise fail(errno.EBADF, fd.gfid)
         if flag == os.O_WRONLY and not self._blocks.has_directory:
-            await self._blocks.provide_directory(call)
+            await self._blocks.ensure_directory(call)
         return file, flags or 0
 
     # --- reading -----------------------------------------------------------------------------------------------------
 
     async def readv(self, call: Call, fd: Fd, size: int, offset: int, flags: int = 0) -> Data:
-        file, _ = await self._used(call, fd, os.O_RDONLY)
+        file, _ = await self._check_fd_access(call, fd, os.O_RDONLY)
         if not file.block_size:
             return await self.child.readv(call, fd, size, offset, flags)
         check_offset(offset)
@@ -573,7 +573,7 @@ class Shard(Translator):
             return await read_in_full(self.child, by_itself(call), fd, piece.length, piece.offset)
 
         wanted = list(pieces(block_size, offset, size))
-        parts = [await read(wanted[0])] if len(wanted) == 1 else await self._blocks.side_by_side(map(read, wanted))
+        parts = [await read(wanted[0])] if len(wanted) == 1 else await self._blocks.run_concurrently(map(read, wanted))
         if len(parts) == 1 and len(parts[0]) == size:
             return parts[0]
         if filled and any(piece.number and not len(part) for piece, part in zip(wanted, parts, strict=True)):
@@ -588,7 +588,7 @@ class Shard(Translator):
         return whole
 
     async def seek(self, call: Call, fd: Fd, offset: int, what: int) -> Sought:
-        file, _ = await self._used(call, fd, os.O_RDONLY)
+        file, _ = await self._check_fd_access(call, fd, os.O_RDONLY)
         if not file.block_size:
             return await self.child.seek(call, fd, offset, what)
         if what not in (SEEK_DATA, SEEK_HOLE):
@@ -649,7 +649,7 @@ class Shard(Translator):
     # --- writing -----------------------------------------------------------------------------------------------------
 
     async def writev(self, call: Call, fd: Fd, data: Buffer, offset: int, flags: int = 0) -> Written:
-        file, opened = await self._used(call, fd, os.O_WRONLY)
+        file, opened = await self._check_fd_access(call, fd, os.O_WRONLY)
         flags |= opened & os.O_APPEND
         if not file.block_size:  # a short write: the caller sends the rest in its next call
             part = data if len(data) <= MESSAGE_BYTES else memoryview(data)[:MESSAGE_BYTES]
@@ -662,7 +662,7 @@ class Shard(Translator):
         if not flags & os.O_APPEND and offset + len(data) <= file.length:
             written = await self._overwrite(call, fd, file.block_size, data, offset, flags)
         if written is None:
-            written = await self._to_its_end(fd.gfid, self._extend(call, fd, file.block_size, data, offset, flags))
+            written = await self._run_shielded(fd.gfid, self._extend(call, fd, file.block_size, data, offset, flags))
         return written
 
     async def _overwrite(
@@ -705,7 +705,7 @@ class Shard(Translator):
         and updates the size afterwards. If the update never comes, the writer has died. Its bytes are then added to the
         size here; otherwise they would hide an equal number of bytes appended later.
         """
-        found: list[Any] = await self._blocks.side_by_side((self._size(call, fd), self._iatt(call, fd)))
+        found: list[Any] = await self._blocks.run_concurrently((self._size(call, fd), self._iatt(call, fd)))
         size, waited_for = found[0], min(found[1].size, block_size)
         if waited_for == min(size.length, block_size):
             return size, waited_for
@@ -731,7 +731,7 @@ class Shard(Translator):
         """
         writing = attrs.evolve(call, xdata=None, attributes=True)  # attributes give the allocated space
         written = await self.child.writev(writing, fd, data, before.length, flags)
-        after = await self._grow(call, fd, before, Size(written.count, space_taken(written)))
+        after = await self._grow(call, fd, before, Size(written.count, allocation_growth(written)))
         # another append came first; make ours visible
         if written.post is not None and written.post.size > after.length:
             after, _ = await self._ends(call, fd, block_size)
@@ -752,9 +752,11 @@ class Shard(Translator):
             part = view[start : start + piece.length]
             if piece.number:
                 return await self._blocks.write(call, fd.gfid, piece.number, part, piece.offset, flags)
-            return await self._blocks.write_to(call.with_xdata(None), fd, part, piece.offset, flags)
+            return await self._blocks.write_block(call.with_xdata(None), fd, part, piece.offset, flags)
 
-        taken = [await write(wanted[0])] if len(wanted) == 1 else await self._blocks.side_by_side(map(write, wanted))
+        taken = (
+            [await write(wanted[0])] if len(wanted) == 1 else await self._blocks.run_concurrently(map(write, wanted))
+        )
         file.changed_ns = self.seams.clock.time_ns() if wanted[0].number else 0
         file.unsynced.update(piece.number for piece in wanted if piece.number)
         return sum(taken)
@@ -769,14 +771,14 @@ class Shard(Translator):
         if call.uid:
             await self.child.access(call, loc, os.W_OK)
         if not self._blocks.has_directory:
-            await self._blocks.provide_directory(call)
-        return await self._to_its_end(loc.gfid, self._resize(call, loc, file.block_size, size))
+            await self._blocks.ensure_directory(call)
+        return await self._run_shielded(loc.gfid, self._resize(call, loc, file.block_size, size))
 
     async def ftruncate(self, call: Call, fd: Fd, size: int) -> Changed:
-        file, _ = await self._used(call, fd, os.O_WRONLY)
+        file, _ = await self._check_fd_access(call, fd, os.O_WRONLY)
         if not file.block_size:
             return await self.child.ftruncate(call, fd, size)
-        return await self._to_its_end(fd.gfid, self._resize(call, fd, file.block_size, size))
+        return await self._run_shielded(fd.gfid, self._resize(call, fd, file.block_size, size))
 
     async def _resize(self, call: Call, target: Loc | Fd, block_size: int, size: int) -> Changed:
         """Truncate or extend a file.
@@ -797,7 +799,7 @@ class Shard(Translator):
                     await self.child.truncate(own, target, size)
                 self._files[target.gfid].changed_ns = 0
             else:
-                await self._date(call, target, self.seams.clock.time_ns())
+                await self._set_mtime(call, target, self.seams.clock.time_ns())
             if size < before.length:
                 await self._blocks.cut(call, target.gfid, block_size, size, before.length)
         return await self._resized(call, target, before, after)
@@ -805,7 +807,7 @@ class Shard(Translator):
     # --- space allocation ---------------------------------------------------------------------------------------------
 
     async def fallocate(self, call: Call, fd: Fd, flags: int, offset: int, length: int) -> Changed:
-        file, _ = await self._used(call, fd, os.O_WRONLY)
+        file, _ = await self._check_fd_access(call, fd, os.O_WRONLY)
         if not file.block_size:
             return await self.child.fallocate(call, fd, flags, offset, length)
         if flags & ~KEEP_SIZE:
@@ -814,19 +816,19 @@ class Shard(Translator):
         def reserve(call: Call, block: Fd, piece: Piece) -> Awaitable[Changed]:
             return self.child.fallocate(call, block, flags, piece.offset, piece.length)
 
-        return await self._to_its_end(
+        return await self._run_shielded(
             fd.gfid, self._fill(call, fd, file.block_size, offset, length, reserve, bool(flags & KEEP_SIZE))
         )
 
     async def zerofill(self, call: Call, fd: Fd, offset: int, length: int) -> Changed:
-        file, _ = await self._used(call, fd, os.O_WRONLY)
+        file, _ = await self._check_fd_access(call, fd, os.O_WRONLY)
         if not file.block_size:
             return await self.child.zerofill(call, fd, offset, length)
 
         def fill(call: Call, block: Fd, piece: Piece) -> Awaitable[Changed]:
             return self.child.zerofill(call, block, piece.offset, piece.length)
 
-        return await self._to_its_end(fd.gfid, self._fill(call, fd, file.block_size, offset, length, fill))
+        return await self._run_shielded(fd.gfid, self._fill(call, fd, file.block_size, offset, length, fill))
 
     async def _fill(
         self,
@@ -861,7 +863,7 @@ class Shard(Translator):
         return await self._resized(call, fd, before, after)
 
     async def discard(self, call: Call, fd: Fd, offset: int, length: int) -> Changed:
-        file, _ = await self._used(call, fd, os.O_WRONLY)
+        file, _ = await self._check_fd_access(call, fd, os.O_WRONLY)
         if not file.block_size:
             return await self.child.discard(call, fd, offset, length)
         check_range(offset, length, least=1)
@@ -898,9 +900,9 @@ class Shard(Translator):
                 file.unsynced.add(piece.number)
             else:
                 done = await fop(attrs.evolve(call, xdata=None, attributes=True), fd, piece)
-            return 0 if done is None else space_taken(done)
+            return 0 if done is None else allocation_growth(done)
 
-        taken = sum(await self._blocks.side_by_side(map(change, wanted)))
+        taken = sum(await self._blocks.run_concurrently(map(change, wanted)))
         file.changed_ns = self.seams.clock.time_ns()
         return taken
 
@@ -989,12 +991,12 @@ def without_own(xdata: Xdata | None, iatt: Iatt) -> Xdata | None:
     return {key: value for key, value in xdata.items() if key not in own}
 
 
-def without_tasks(flags: int) -> int:
+def child_open_flags(flags: int) -> int:
     """Return the open flags for the child, without O_TRUNC and O_APPEND, which only this translator can implement."""
     return flags & ~(os.O_TRUNC | os.O_APPEND)
 
 
-def space_taken(reply: Changed | Written) -> int:
+def allocation_growth(reply: Changed | Written) -> int:
     """Return the growth in a block's allocated space that a reply shows."""
     return reply.post.blocks - reply.pre.blocks if reply.pre and reply.post else 0
 

@@ -56,7 +56,7 @@ def block_size_in(xdata: Xdata | None, gfid: Gfid) -> int:
 
 
 @define(eq=False)
-class CutFile:
+class ShardedFile:
     """Cached state of one file. Only `block_size` is reliable, because other clients may change the rest."""
 
     block_size: int | None = None

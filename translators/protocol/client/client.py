@@ -53,15 +53,15 @@ from volgraph.graph import (
 )
 from volgraph.graph import options as kinds
 from volgraph.graph.fanout import Step
-from volgraph.graph.features import Paths, Seen, Way, look_along
+from volgraph.graph.features import PathHint, Paths, Seen, lookup_with_hint
 from volgraph.graph.runtime.seams import monotonic_here
 from volgraph.graph.translator import FIRST_RELEASE, IN_SPEC
 from volgraph.translators.common.missed_changes import MISSED_KEY
 
 from ..auth import CA_LIST, OWN_CERT, PRIVATE_KEY, SHOWN_PASSWORD, UNUSED, is_local, missing_files, tls_context
-from ..gluster_compat import one_name_a_call
+from ..gluster_compat import split_xattrop
 from ..wire import handshake
-from ..wire.extensions import PLACES_MAX, WAY_KEY, encode_way
+from ..wire.extensions import PLACES_MAX, WAY_KEY, encode_path_hint
 from ..wire.fields import DOTS
 from ..wire.procedures import ANONYMOUS, BY_FOP, Procedure
 from ..wire.xdr import Reader
@@ -92,7 +92,7 @@ P = ParamSpec("P")
 
 log = logging.getLogger("volgraph")
 
-NO_WAY_THERE = (errno.EHOSTUNREACH, errno.ENETUNREACH, errno.ENETDOWN)
+UNREACHABLE_ERRNOS = (errno.EHOSTUNREACH, errno.ENETUNREACH, errno.ENETDOWN)
 """Errors other than `ConnectionError` and `TimeoutError` that mean that no server was reached."""
 REFUSED_SECONDS = 60.0
 """Delay before a client that was denied access retries.
@@ -112,7 +112,7 @@ OF_CLUSTER = re.compile(r"([A-Za-z0-9_-]+)-client-[0-9]+")
 
 
 def _found_no_server(error: Exception) -> bool:
-    return isinstance(error, ConnectionError | TimeoutError) or getattr(error, "errno", None) in NO_WAY_THERE
+    return isinstance(error, ConnectionError | TimeoutError) or getattr(error, "errno", None) in UNREACHABLE_ERRNOS
 
 
 @attrs.define(eq=False, repr=False)
@@ -223,7 +223,7 @@ class Client(Translator):
     """True if the last failed attempt reached a server that did not admit this client."""
     _absent: bool = attrs.field(init=False, default=False)
     """True if the last failed attempt found no running server."""
-    _not_up_there: bool = attrs.field(init=False, default=False)
+    _remote_not_up: bool = attrs.field(init=False, default=False)
     """True if this client is attached but the served volume is not up. Its own servers may not have started yet."""
     _correction: str = attrs.field(init=False, default="")
     """What the operator must fix before the server admits this client."""
@@ -231,9 +231,9 @@ class Client(Translator):
     """The most recent connection or connection attempt."""
     _hangs: bool = attrs.field(init=False, default=False)
     """True if the server accepted the last connection but did not reply in time."""
-    _was_let_in: bool = attrs.field(init=False, default=False)
+    _was_admitted: bool = attrs.field(init=False, default=False)
     """True if this client has attached before, which shows that the port is correct."""
-    _contents_taken: bool = attrs.field(init=False, default=False)
+    _accepts_contents: bool = attrs.field(init=False, default=False)
     """Whether the server accepted `mknod` with inline contents at the last attach."""
 
     remote: ClassVar[bool] = True
@@ -303,9 +303,9 @@ class Client(Translator):
             self.tasks.start_guard(self._attached.watch())
         elif isinstance(event, ChangesWanted) and not self._changes_wanted:
             self._changes_wanted = True
-            self._ask_for_changes()
+            self._subscribe_to_changes()
             if self.ping_timeout:
-                self.tasks.start_daemon(self._ask_for_signs_of_life())
+                self.tasks.start_daemon(self._start_pings())
 
     async def stop(self) -> None:
         if self._attached is not None:
@@ -315,11 +315,11 @@ class Client(Translator):
         refused_pause = 0.0
         while True:
             pause = self.reconnect_interval
-            self._correction, self._not_up_there = "", False
+            self._correction, self._remote_not_up = "", False
             try:
                 reason, refused_pause = await self._connect_once(), 0.0
             except Refused as error:
-                self._correction = self._corrects_login(str(error))
+                self._correction = self._login_hint(str(error))
                 refused_pause = max(2 * refused_pause, pause) if self.endpoint.port is None else REFUSED_SECONDS
                 self._refused, reason, pause = True, str(error), max(pause, min(refused_pause, REFUSED_SECONDS))
                 self._absent = False
@@ -329,9 +329,9 @@ class Client(Translator):
                     isinstance(error, TimeoutError) and self._tried is not None and self._tried.connection is not None
                 )
                 if isinstance(error, OSError):
-                    self._correction = self._corrects(error)
+                    self._correction = self._hint_for(error)
                 self._absent = not self._refused or NOT_RUNNING in error.args
-                if isinstance(error, TimeoutError) and not self._hurries:
+                if isinstance(error, TimeoutError) and not self._uses_short_timeout:
                     note(self, silent=True)
             self._go_down(reason)
             self._attempts += 1
@@ -366,7 +366,7 @@ class Client(Translator):
     def may_start(self) -> bool:
         return self.state is State.DOWN and any(each.may_start for each in self._candidates)
 
-    def _corrects(self, error: OSError) -> str:
+    def _hint_for(self, error: OSError) -> str:
         """Return a hint for fixing this error, or "" if the error is self-explanatory or no fix is known."""
         found = OF_CLUSTER.fullmatch(self.name)
         volume = found[1] if found else "VOLUME"
@@ -387,7 +387,7 @@ class Client(Translator):
             return f"correct remote-subvolume of {self.name} {IN_SPEC}"
         return ""
 
-    def _corrects_login(self, reason: str) -> str:
+    def _login_hint(self, reason: str) -> str:
         """Return a hint for a denied attach, or "" if `reason` already names the server option to change."""
         if "auth.addr." in reason:
             return ""
@@ -403,16 +403,16 @@ class Client(Translator):
     async def _connect_once(self) -> str:
         """Connect, attach and wait until the connection ends. Return the reason why it ended."""
         limit = min(self.ping_timeout or ATTACH_SECONDS_MAX, ATTACH_SECONDS_MAX)
-        if self._hurries:
+        if self._uses_short_timeout:
             limit = min(limit, QUICK_SECONDS)
         with anyio.fail_after(limit):
             calls = await self._reach_server()
         try:
             with anyio.fail_after(limit):
                 await attach(calls, self.remote_subvolume, self._attach_options(), self._set_remote_state)
-                self._attached, self._was_let_in = calls, True
-                self._contents_taken = calls.limits.contents
-                self._ask_for_changes()
+                self._attached, self._was_admitted = calls, True
+                self._accepts_contents = calls.limits.contents
+                self._subscribe_to_changes()
                 await self._fds.reopen(calls)
         except BaseException:
             calls.end("not attached")
@@ -422,18 +422,18 @@ class Client(Translator):
             return calls.ended.result()
         note(self, silent=False)
         self._reopened = True
-        self._tell_parents()
+        self._notify_parents()
         if self.standbys and self._ready is None:
             with anyio.move_on_after(limit):
                 await calls.watch()
             if self._ready is None:
                 calls.end(f"{self.remote_subvolume} is coming up there")
         await calls.watch()  # cancelled when the graph closes; the connection stays open for in-flight work
-        note(self, silent=calls.fell_silent)
+        note(self, silent=calls.ping_timed_out)
         return calls.ended.result()
 
     @property
-    def _hurries(self) -> bool:
+    def _uses_short_timeout(self) -> bool:
         """True if this attempt gets a short time limit: see `_first_attempts` and `is_silent`."""
         if self._attempts > self._first_attempts or self.state is not State.UNKNOWN:
             return False
@@ -488,19 +488,19 @@ class Client(Translator):
             self._reopened = False
             self._fds.disconnected()
             self._forwarded.clear()
-            self._hangs = calls.fell_silent
+            self._hangs = calls.ping_timed_out
             self._go_down(reason)
             if self._changes_wanted:
                 self.rise(ObjectsChanged(self))
 
-    def _ask_for_changes(self) -> None:
+    def _subscribe_to_changes(self) -> None:
         """Subscribe to change notifications, and invalidate everything, because earlier changes are unknown."""
         if self._changes_wanted and self._attached is not None:
             if self._attached.limits.known:
                 self._attached.request_changes()
             self.rise(ObjectsChanged(self))
 
-    async def _ask_for_signs_of_life(self) -> None:
+    async def _start_pings(self) -> None:
         """Ping regularly, so that a subscriber notices a broken connection even when no call is in flight."""
         while True:
             await self.seams.clock.sleep(self.ping_timeout / 2)
@@ -513,7 +513,7 @@ class Client(Translator):
             self._set_remote_state(State.UP if procedure == handshake.CHILD_UP else State.DOWN)
             if self._remote_state is State.DOWN:
                 self._fds.locks_lost()
-            self._tell_parents()
+            self._notify_parents()
         elif procedure in (handshake.INODELK_CONTENTION, handshake.ENTRYLK_CONTENTION):
             gfid, domain, name = handshake.read_contention(procedure, reader)
             for client in self._forwarded.holders(gfid, domain, name) or ("",):
@@ -565,7 +565,7 @@ class Client(Translator):
         start = f"start the server on {self.endpoint.host}"
         return (
             start
-            if self._was_let_in or self._candidates[0].endpoint.port or self.remote_port is None
+            if self._was_admitted or self._candidates[0].endpoint.port or self.remote_port is None
             else f"{start} or correct remote-port"
         )
 
@@ -581,14 +581,14 @@ class Client(Translator):
     def _set_remote_state(self, state: State) -> None:
         self._remote_state = state
 
-    def _tell_parents(self) -> None:
+    def _notify_parents(self) -> None:
         """Report to the parents whether this node is up, once all fds have been reopened.
 
         Nothing is reported while the served volume is starting, so opening the graph waits for it.
         """
         if not self._reopened:
             return
-        self._not_up_there = self._remote_state is not State.UP
+        self._remote_not_up = self._remote_state is not State.UP
         if self._remote_state is State.UNKNOWN:
             self.down_reason = f"{self.server}: {self.remote_subvolume} is coming up there"
         elif self._remote_state is State.DOWN and self._attached is not None and self._leaves_when_down:
@@ -614,7 +614,7 @@ class Client(Translator):
         self._ready = None
         current = self._candidates[0]
         current.failure = f"{self.server if self.remote_subvolume in reason else self._place}: {reason}"
-        current.may_start = self._not_up_there or (self._absent and not self._hangs)
+        current.may_start = self._remote_not_up or (self._absent and not self._hangs)
         reason = "; ".join(sorted(each.failure for each in self._candidates if each.failure))
         if self.state is State.DOWN or (self.state is State.UNKNOWN and 0 < self._attempts < self._first_attempts):
             self.down_reason = reason
@@ -672,13 +672,15 @@ class Client(Translator):
             call = attrs.evolve(call, groups=())
         return self._ready.glances(call, wire_owner(call), paths)
 
-    def lookup_along(self, call: Call, way: Way) -> Awaitable[LookedUp]:
+    def lookup_along(self, call: Call, way: PathHint) -> Awaitable[LookedUp]:
         """Look up a path with its path hint, in one message if the server supports that."""
         if self._ready is None or self._ready.connection is None or len(way) < 2:
-            return look_along(self, call, way)
+            return lookup_with_hint(self, call, way)
         if not self._ready.limits.ways or len(way) > PLACES_MAX:
             return self._lookups.along(self._ready.connection, call, way)
-        return self._wind(BY_FOP["lookup"], call.with_xdata({**(call.xdata or {}), WAY_KEY: encode_way(way)}), way[-1])
+        return self._wind(
+            BY_FOP["lookup"], call.with_xdata({**(call.xdata or {}), WAY_KEY: encode_path_hint(way)}), way[-1]
+        )
 
     @property
     def whole_files(self) -> bool:
@@ -686,7 +688,7 @@ class Client(Translator):
 
         The value persists while the server is offline, so that a mirror does not have to switch modes.
         """
-        return self._contents_taken
+        return self._accepts_contents
 
     @property
     def health(self) -> str:
@@ -838,7 +840,7 @@ class Client(Translator):
     def xattrop(self, call: Call, loc: Loc, kind: XattropKind, values: Mapping[str, bytes]) -> Awaitable[Xattrs]:
         if self._ready is None or self._ready.limits.known or call.asked(MISSED_KEY) is None:
             return self._wind(BY_FOP["xattrop"], call, loc, kind, values)
-        for each, counts in one_name_a_call(call, values):
+        for each, counts in split_xattrop(call, values):
             answer = self._wind(BY_FOP["xattrop"], each, loc, kind, counts)
         return answer
 

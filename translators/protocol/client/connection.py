@@ -38,7 +38,7 @@ PAYLOAD_BYTES_MAX = 16 * 1024 * 1024
 HEAD_BYTES_MAX = 1024
 """Upper bound on the size of the headers that precede a call's arguments."""
 CALLS_AT_ONCE = 1024
-BYTES_AT_ONCE = PAYLOAD_BYTES_MAX
+IN_FLIGHT_BYTES_MAX = PAYLOAD_BYTES_MAX
 """Limits on the fops in flight, excluding blocking locks, and on the bytes that they read and write.
 
 Further fops are queued in the client. A volgraph server accepts more than this, so it never has to stop reading and
@@ -124,7 +124,7 @@ class Calls:
         self._xid = 0
         self._heard_at = now()
         self._pinged_at = -FOREVER
-        self.fell_silent = False
+        self.ping_timed_out = False
         """True if the connection ended because of the ping timeout."""
 
     # --- receiving ----------------------------------------------------------------------------------------------------
@@ -185,7 +185,7 @@ class Calls:
 
         `owner` is the lock owner. `number` returns the server's number for an fd.
 
-        This is the hot path for every fop, so `_check_size` and `_send_in_turn` are called only when needed.
+        This is the hot path for every fop, so `_check_size` and `_send_or_queue` are called only when needed.
         """
         if procedure.asks_for_bytes and args[1] > PAYLOAD_BYTES_MAX:
             args = (args[0], PAYLOAD_BYTES_MAX, *args[2:])  # short reads are allowed
@@ -209,7 +209,7 @@ class Calls:
         else:
             pending = Pending(decode, self._now(), False, args[1] if procedure.asks_for_bytes else len(payload))
         if self._bytes_under_way or self._waiting or self._calls_under_way >= CALLS_AT_ONCE:
-            self._send_in_turn(pending, procedure.number, call, owner, body, payload)
+            self._send_or_queue(pending, procedure.number, call, owner, body, payload)
         else:
             self._send_request(pending, procedure.number, call, owner, body, payload)
         return pending
@@ -244,7 +244,7 @@ class Calls:
             return outcomes
 
         pending = Pending(decode, self._now(), size=0)
-        self._send_in_turn(pending, CHAIN, call, owner, body, b"")
+        self._send_or_queue(pending, CHAIN, call, owner, body, b"")
         return pending
 
     def glances(self, call: Call, owner: bytes, paths: Paths) -> Pending:
@@ -252,7 +252,7 @@ class Calls:
         body = encode_paths(call.xdata, paths)
         self._check_size("glances", body)
         pending = Pending(partial(read_seen, len(paths)), self._now(), size=0)
-        self._send_in_turn(pending, GLANCES, call, owner, body, b"")
+        self._send_or_queue(pending, GLANCES, call, owner, body, b"")
         return pending
 
     def _check_size(self, what: str, body: bytes, payload: Buffer = b"") -> None:
@@ -263,7 +263,7 @@ class Calls:
         if self.ended.settled:
             raise fail(errno.ENOTCONN, f"{self._owner.name}: {self.ended.result()}")
 
-    def _send_in_turn(
+    def _send_or_queue(
         self, pending: Pending, procedure: int, call: Call, owner: bytes, body: bytes, payload: Buffer
     ) -> None:
         """Send a call now, or queue it if other calls are queued or the in-flight limits are reached."""
@@ -276,7 +276,7 @@ class Calls:
         """Return whether the in-flight limits allow this call. A call of any size fits if no bytes are in flight."""
         if pending.size is None:
             return True
-        free = not self._bytes_under_way or self._bytes_under_way + pending.size <= BYTES_AT_ONCE
+        free = not self._bytes_under_way or self._bytes_under_way + pending.size <= IN_FLIGHT_BYTES_MAX
         return free and self._calls_under_way < CALLS_AT_ONCE
 
     def _send_request(
@@ -331,7 +331,7 @@ class Calls:
     def request_changes(self) -> None:
         """Subscribe to notifications of the changes that other clients make."""
         if not self.ended.settled:
-            self.ask(rpc.HANDSHAKE_PROGRAM, rpc.HANDSHAKE_VERSION, handshake.TELL_CHANGES, b"", _ignore)
+            self.ask(rpc.HANDSHAKE_PROGRAM, rpc.HANDSHAKE_VERSION, handshake.SUBSCRIBE_CHANGES, b"", _ignore)
 
     def _register(self, pending: Pending) -> int:
         xid = self._xid = self._xid % 0xFFFFFFFF + 1
@@ -398,16 +398,16 @@ class Calls:
                 self._heard_at = now
         since = self._silent_since()
         if now >= since + self._ping_timeout:
-            self.fell_silent = True
+            self.ping_timed_out = True
             self.end(f"no answer for {self._ping_timeout:g} s")
             return
         if now >= since + self._ping_timeout / 2 and self._pinged_at < since:
             self._pinged_at = now
             self.ping()
         if self._frame_timeout:
-            self._give_up_calls(now - self._frame_timeout)
+            self._fail_timed_out(now - self._frame_timeout)
 
-    def _give_up_calls(self, sent_before: float) -> None:
+    def _fail_timed_out(self, sent_before: float) -> None:
         """Fail the calls that have exceeded the frame timeout. Late replies to them are discarded."""
         overdue = [
             (xid, pending)

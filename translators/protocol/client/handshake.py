@@ -15,7 +15,7 @@ from volgraph.graph._attrs import frozen
 from volgraph.graph.net.asyncio import Sockets
 from volgraph.graph.net.base import Network
 from volgraph.graph.runtime.seams import Clock, Seams
-from volgraph.graph.runtime.syscalls import folder_of, own_folder
+from volgraph.graph.runtime.syscalls import folder_of, runtime_dir
 
 from ..wire import codecs, handshake, rpc
 from ..wire.handshake import Limits, Program
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from ssl import SSLContext
 
 FETCH_SECONDS = 30.0
-VOLUMES_TOLD_MAX = 20
+VOLUMES_LISTED_MAX = 20
 """Maximum number of a server's volumes that an error message lists."""
 
 DENIED = "the server takes calls from ports below 1024 only"
@@ -40,7 +40,7 @@ SPEAKS_NO_TLS = "the server closes the connection when TLS begins"
 
 
 @frozen
-class HandedOut:
+class FetchedSpec:
     """A spec fetched from a server. `by_glusterd` is true if glusterd generated it for bricks that it manages."""
 
     text: str
@@ -105,16 +105,16 @@ async def connect_to_brick(
     If `port` is None, ask the port map for the brick's port. Raise EPROTONOSUPPORT, ENOENT or any error of `connect`.
     """
     if context is not None and port is None:
-        port = await _port_in_the_clear(network, host, volume, new_calls())
+        port = await _port_without_tls(network, host, volume, new_calls())
     calls = new_calls()
     try:
         programs = await connect(network, host, port or handshake.PORT, calls, context)
-        if port is None and not _speaks(programs) and _listed(programs, rpc.PORTMAP_PROGRAM):
+        if port is None and not _supports(programs) and _listed(programs, rpc.PORTMAP_PROGRAM):
             port = await _brick_port(calls, volume)
             calls.end("this connection was for the port map only")
             calls = new_calls()
             programs = await connect(network, host, port, calls)
-        if not _speaks(programs):
+        if not _supports(programs):
             raise fail(errno.EPROTONOSUPPORT, f"{host}:{port or handshake.PORT} speaks no file operations of version 4")
     except BaseException:
         calls.end("not attached")
@@ -122,7 +122,7 @@ async def connect_to_brick(
     return calls
 
 
-async def _port_in_the_clear(network: Network, host: str, volume: str, calls: Calls) -> int:
+async def _port_without_tls(network: Network, host: str, volume: str, calls: Calls) -> int:
     """Return the brick's port, asking the port map without TLS.
 
     glusterd's port map does not use TLS even if the bricks do. If the server has no port map, return the default port,
@@ -144,7 +144,7 @@ def _listed(programs: list[Program], number: int) -> bool:
     return any(program.number == number for program in programs)
 
 
-def _speaks(programs: list[Program]) -> bool:
+def _supports(programs: list[Program]) -> bool:
     return any((program.number, program.version) == (rpc.FOPS_PROGRAM, rpc.FOPS_VERSION) for program in programs)
 
 
@@ -209,7 +209,7 @@ async def ask_for_spec(calls: Calls, key: str) -> str:
     return str(spec)
 
 
-async def _what_there_is(calls: Calls, programs: list[Program], key: str) -> str:
+async def _missing_spec_message(calls: Calls, programs: list[Program], key: str) -> str:
     """Return a message that explains why the server has no spec under `key` and suggests the next step."""
     if not _listed(programs, rpc.GLUSTERD_PROGRAM):
         return f"The server has no spec with the id {key} (its option volume-filename sets one)"
@@ -224,7 +224,7 @@ async def _what_there_is(calls: Calls, programs: list[Program], key: str) -> str
     volume, _, path = key.partition("/")
     if volume in names:
         return f"No volume {key} there. For a path in the volume {volume} write {volume}:/{path}"
-    told = ", ".join(names[:VOLUMES_TOLD_MAX]) + (", ..." if len(names) > VOLUMES_TOLD_MAX else "")
+    told = ", ".join(names[:VOLUMES_LISTED_MAX]) + (", ..." if len(names) > VOLUMES_LISTED_MAX else "")
     return f"No volume {key} there. " + (f"The server has: {told}" if told else "The server has no volumes yet")
 
 
@@ -247,16 +247,16 @@ class _Fetcher:
 
 async def fetch_spec(
     network: Network, host: str, key: str, port: int = handshake.PORT, seconds: float = FETCH_SECONDS
-) -> HandedOut:
+) -> FetchedSpec:
     """Fetch a volume's spec from a server or glusterd. Raise ENOENT, ETIMEDOUT, EPROTO or a connection error."""
     calls = Calls(_Fetcher(), Clock().monotonic, 0, 0)
     try:
         with anyio.fail_after(seconds):
             programs = await connect(network, host, port, calls)
             try:
-                return HandedOut(await ask_for_spec(calls, key), _listed(programs, rpc.GLUSTERD_PROGRAM))
+                return FetchedSpec(await ask_for_spec(calls, key), _listed(programs, rpc.GLUSTERD_PROGRAM))
             except FileNotFoundError as error:
-                error.strerror = await _what_there_is(calls, programs, key)
+                error.strerror = await _missing_spec_message(calls, programs, key)
                 raise
     except TimeoutError as error:
         raise fail(errno.ETIMEDOUT, f"{host}:{port}") from error
@@ -321,7 +321,7 @@ def note(client: Client, silent: bool) -> None:
         return
     with suppress(OSError):
         if silent:
-            own_folder()
+            runtime_dir()
             with open(_note_of(client), "w"):  # updates the mtime if the file exists
                 pass
         else:

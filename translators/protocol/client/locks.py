@@ -54,7 +54,7 @@ class ForwardedLocks:
 
     def follow(self, procedure: Procedure, call: Call, args: Sequence[Any], pending: Pending, send: Send) -> None:
         """Track a lock fop that was just sent on behalf of a served client."""
-        key, lock, change = _understood(procedure, call, args)
+        key, lock, change = _parse_lock(procedure, call, args)
         if change < 0:
             self._released(call.client, key, -change)
         elif change:
@@ -121,7 +121,7 @@ class ForwardedLocks:
         self._waiting.clear()
 
 
-def _understood(procedure: Procedure, call: Call, args: Sequence[Any]) -> tuple[Key, ForwardedLock, int]:
+def _parse_lock(procedure: Procedure, call: Call, args: Sequence[Any]) -> tuple[Key, ForwardedLock, int]:
     """Return the lock's key, the call that releases it, and the change in its count (negative for an unlock)."""
     call = call.with_xdata(None)
     key: Key

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, TypeVar
 
 from volgraph.graph import NULL_GFID, Call, Entries, Loc, LookedUp, ReplyFuture, Xattrs
-from volgraph.graph.features import Way, at_the_end_of
+from volgraph.graph.features import PathHint, verify_path_hint
 from volgraph.graph.net.base import Connection
 from volgraph.translators.storage.changelog import AFR_PREFIX
 
@@ -101,7 +101,7 @@ class SharedLookups:
         self._among: object | None = None
         """Identifies the batch of unsent messages that these lookups are in. None if the connection exposes none."""
 
-    def along(self, connection: Connection, call: Call, way: Way) -> ReplyFuture[LookedUp]:
+    def along(self, connection: Connection, call: Call, way: PathHint) -> ReplyFuture[LookedUp]:
         """See `Translator.lookup_along`."""
         among, self._among = self._among, None
         if among is None or among is not getattr(connection, "held_back", None):
@@ -115,4 +115,4 @@ class SharedLookups:
             coming.append(self._unsent[key])
         coming.append(self._lookup(call, way[-1]))
         self._among = getattr(connection, "held_back", None)
-        return at_the_end_of(way, coming)
+        return verify_path_hint(way, coming)

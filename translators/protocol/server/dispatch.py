@@ -26,14 +26,14 @@ from volgraph.graph import (
 )
 from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import errno_of
-from volgraph.graph.features import FREE_PATH_KEY
+from volgraph.graph.features import CHECKED_CREATE_KEY
 from volgraph.graph.net.base import Peer
-from volgraph.graph.reply_checks import fault_in_words
+from volgraph.graph.reply_checks import describe_fault
 from volgraph.graph.runtime.tasks import Tasks
 from volgraph.graph.types import as_buffer
 
 from ..client.fds import REOPENING
-from ..gluster_compat import HEALER_FOPS, AnnouncedNames, NestedNames, nested_names
+from ..gluster_compat import HEALER_FOPS, AnnouncedNames, NestedKeyMap, nested_names
 from ..wire import codecs, rpc
 from ..wire.extensions import CHAIN, GLANCES
 from ..wire.fields import DOTS
@@ -41,15 +41,15 @@ from ..wire.procedures import PROCEDURES, RESULT, Procedure
 from ..wire.rpc import Accept, CallHeader
 from ..wire.xdr import Reader
 from .extensions import (
+    ChangeNotifier,
     ServedChain,
-    ToldChanges,
-    answers_glances,
     attached,
     make_file,
     require_free_path,
-    serve_glances,
-    served_along,
-    tell_status,
+    serve_hinted_lookup,
+    serve_resolve,
+    serve_virtual_xattr,
+    supports_resolve,
 )
 from .fds import ServedFds
 
@@ -62,7 +62,7 @@ Blocking locks do not count. The server must keep reading, because the next call
 """
 LOCKS_WAITING_MAX = 65536
 """Maximum number of blocked lock requests per client."""
-SPECIAL = {**HEALER_FOPS, "mknod": make_file, "getxattr": tell_status, "lookup": served_along}
+SPECIAL = {**HEALER_FOPS, "mknod": make_file, "getxattr": serve_virtual_xattr, "lookup": serve_hinted_lookup}
 """Special-case handlers by fop. Each returns None for an ordinary call."""
 EMPTY_DIRECTORY_OFFSET = 1
 """The offset after `.` and `..` in an empty directory."""
@@ -70,7 +70,7 @@ SUCCESS = RESULT.pack(0, 0) + codecs.NULL_DICT
 
 
 @define(eq=False)
-class Serving:
+class Dispatcher:
     """Executes the fops of one attached client.
 
     `send` sends a reply. `reply_bytes_max` limits one read or one page of a listing. `resume` is called after each
@@ -84,7 +84,7 @@ class Serving:
     reply_bytes_max: int
     resume: Callable[[], None]
     process: Peer | None = None
-    told_changes: ToldChanges | None = field(init=False, default=None)
+    told_changes: ChangeNotifier | None = field(init=False, default=None)
     client_gone: bool = field(init=False, default=False)
     outstanding: int = field(init=False, default=0)
     bytes_held: int = field(init=False, default=0)
@@ -92,13 +92,13 @@ class Serving:
     locks_waiting: int = field(init=False, default=0)
     announced: AnnouncedNames = field(init=False, factory=AnnouncedNames)
     fds: ServedFds = field(init=False)
-    names: NestedNames | None = field(init=False)
-    answers_glances: bool = field(init=False)
+    names: NestedKeyMap | None = field(init=False)
+    supports_resolve: bool = field(init=False)
 
     def __attrs_post_init__(self) -> None:
         self.fds = ServedFds(self.volume.release)
         self.names = nested_names(self.volume)
-        self.answers_glances = self.names is None and answers_glances(self.volume)
+        self.supports_resolve = self.names is None and supports_resolve(self.volume)
         attached.setdefault(self.volume, {})[self.client] = set()
 
     def end(self) -> None:
@@ -117,7 +117,7 @@ class Serving:
             if header.procedure == CHAIN:
                 ServedChain(self, header).begin(reader)
             elif header.procedure == GLANCES:
-                serve_glances(self, header, reader)
+                serve_resolve(self, header, reader)
             elif header.procedure:
                 self.send((rpc.reply(header.xid, 0, Accept.PROCEDURE_UNKNOWN),))
             else:
@@ -170,7 +170,7 @@ class Serving:
             self.names.rename_request(call, args, procedure.locks)
         if procedure.asks_for_bytes:
             args[1] = min(args[1], self.reply_bytes_max)
-        if call.xdata and FREE_PATH_KEY in call.xdata and procedure.fop in ("create", "mknod"):
+        if call.xdata and CHECKED_CREATE_KEY in call.xdata and procedure.fop in ("create", "mknod"):
             require_free_path(self, call, args[0])
         if procedure.opens:
             self.fds.check_room()
@@ -260,7 +260,7 @@ class Serving:
             self._fail(xid, procedure, error)
             return
         if self.told_changes is not None and procedure.fop == "lk":
-            self.told_changes.tell_now()
+            self.told_changes.notify_now()
         if procedure.reads:
             self.send((rpc.reply(xid, len(body) + len(answer.data)), body, answer.data))
         else:
@@ -278,7 +278,7 @@ class Serving:
         if isinstance(error, OSError):
             code = errno.ENOTCONN if is_outcome_unknown(error) else errno_of(error)
         else:
-            log.error("%s: %s: %s", self.volume.name, procedure.fop, fault_in_words(error), exc_info=error)
+            log.error("%s: %s: %s", self.volume.name, procedure.fop, describe_fault(error), exc_info=error)
         return procedure.encode_failure(code)
 
     def _reply(self, xid: int, body: bytes) -> None:

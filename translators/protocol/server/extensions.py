@@ -35,18 +35,18 @@ from volgraph.graph import (
     fail,
 )
 from volgraph.graph._attrs import define, field
-from volgraph.graph.features import CONTENTS_KEY, FREE_PATH_KEY, NO_OBJECT, Paths, Seen
+from volgraph.graph.features import CHECKED_CREATE_KEY, CONTENTS_KEY, NO_OBJECT, Paths, Seen
 from volgraph.graph.graph import exported_volume
-from volgraph.graph.helpers import hear_changes, hear_no_more, times_below
+from volgraph.graph.helpers import subscribe_changes, times_below, unsubscribe_changes
 from volgraph.graph.net.base import Connection
-from volgraph.graph.reply_checks import fault_in_words
+from volgraph.graph.reply_checks import describe_fault
 from volgraph.graph.runtime.seams import Seams
 from volgraph.graph.runtime.tasks import Tasks
 from volgraph.graph.xdata import CLIENTS_KEY, CLOCKS_KEY, HEAL_KEY, KNOWING_KEY, NOT_KNOWING_KEY, STATUS_KEY
 
-from ..gluster_compat import HEALER_FOPS, NestedNames
+from ..gluster_compat import HEALER_FOPS, NestedKeyMap
 from ..wire import rpc
-from ..wire.extensions import WAY_KEY, decode_way, encode_results, encode_seen, is_path, read_calls, read_paths
+from ..wire.extensions import WAY_KEY, decode_path_hint, encode_results, encode_seen, is_path, read_calls, read_paths
 from ..wire.procedures import Procedure
 from ..wire.rpc import Accept, CallHeader
 from ..wire.xdr import Reader
@@ -54,11 +54,11 @@ from .fds import ServedFds
 
 
 class ChainOwner(Protocol):
-    """The part of `Serving` that a chain needs."""
+    """The part of `Dispatcher` that a chain needs."""
 
     client_gone: bool
     fds: ServedFds
-    names: NestedNames | None
+    names: NestedKeyMap | None
     send: Callable[[Sequence[Buffer]], None]
 
     def caller(self, header: CallHeader) -> Call | None: ...
@@ -177,16 +177,16 @@ log = logging.getLogger("volgraph.server")
 
 
 class ResolveOwner(Protocol):
-    """The part of `Serving` that path resolution needs."""
+    """The part of `Dispatcher` that path resolution needs."""
 
     volume: Translator
     send: Callable[[Sequence[Buffer]], None]
-    answers_glances: bool
+    supports_resolve: bool
 
     def caller(self, header: CallHeader) -> Call | None: ...
 
 
-def answers_glances(volume: Translator) -> bool:
+def supports_resolve(volume: Translator) -> bool:
     """Return whether the volume supports batched path resolution.
 
     Only a single local brick does. It replies synchronously, so such a call is never in flight on the server.
@@ -194,7 +194,7 @@ def answers_glances(volume: Translator) -> bool:
     return volume.takes_glances and all(len(node.below) < 2 and not node.remote for node in children_first(volume))
 
 
-def serve_glances(serving: ResolveOwner, header: CallHeader, reader: Reader) -> None:
+def serve_resolve(serving: ResolveOwner, header: CallHeader, reader: Reader) -> None:
     try:
         call = serving.caller(header)
         xdata, paths = read_paths(reader)
@@ -210,35 +210,35 @@ def serve_glances(serving: ResolveOwner, header: CallHeader, reader: Reader) -> 
 
 
 def require_free_path(serving: ResolveOwner, call: Call, loc: Loc) -> None:
-    """Check the path of a checked create, and remove `FREE_PATH_KEY` from the call (see `graph.features`).
+    """Check the path of a checked create, and remove `CHECKED_CREATE_KEY` from the call (see `graph.features`).
 
     Raise EOPNOTSUPP unless the path leads to the call's directory and the name is free.
     """
     call.xdata = xdata = dict(call.xdata or {})
-    path = xdata.pop(FREE_PATH_KEY)
+    path = xdata.pop(CHECKED_CREATE_KEY)
     if not isinstance(path, bytes) or not is_path(path) or path.rpartition(b"/")[2] != loc.name:
         raise ProtocolError("a path that does not lead to the new name")
     if _seen(serving, call.with_xdata(None), [(loc.parent, path)])[0] is not NO_OBJECT:
-        raise fail(errno.EOPNOTSUPP, FREE_PATH_KEY)
+        raise fail(errno.EOPNOTSUPP, CHECKED_CREATE_KEY)
 
 
 def _seen(serving: ResolveOwner, call: Call, paths: Paths) -> Seen:
     """Resolve `paths`. On error return None for each, so that the client looks them up and gets the error then."""
     try:
-        if serving.answers_glances and isinstance(answer := serving.volume.glances(call, paths), ReadyReply):
+        if serving.supports_resolve and isinstance(answer := serving.volume.glances(call, paths), ReadyReply):
             seen: Seen = answer.value
             return seen
     except OSError:
         pass
     except Exception as error:
-        log.error("%s: glances: %s", serving.volume.name, fault_in_words(error), exc_info=error)
+        log.error("%s: glances: %s", serving.volume.name, describe_fault(error), exc_info=error)
     return [None] * len(paths)
 
 
 # --- lookup with a path hint ------------------------------------------------------------------------------------------
 
 
-def served_along(volume: Translator, call: Call, args: Sequence[Any]) -> Awaitable[LookedUp] | None:
+def serve_hinted_lookup(volume: Translator, call: Call, args: Sequence[Any]) -> Awaitable[LookedUp] | None:
     """Run a lookup along its path hint. Return None if it has none."""
     way = call.asked(WAY_KEY)
     if way is None:
@@ -247,7 +247,7 @@ def served_along(volume: Translator, call: Call, args: Sequence[Any]) -> Awaitab
         raise ProtocolError("a way that is no bytes")
     call.xdata = xdata = dict(call.xdata or {})
     del xdata[WAY_KEY]
-    return volume.lookup_along(call, decode_way(way, args[0]))
+    return volume.lookup_along(call, decode_path_hint(way, args[0]))
 
 
 # --- virtual xattrs ---------------------------------------------------------------------------------------------------
@@ -267,7 +267,7 @@ attached: WeakKeyDictionary[Translator, dict[str, set[str]]] = WeakKeyDictionary
 _told: WeakKeyDictionary[Translator, tuple[float, ReplyFuture[bytes]]] = WeakKeyDictionary()
 
 
-def tell_status(volume: Translator, call: Call, args: Sequence[Any]) -> Awaitable[Xattrs] | None:
+def serve_virtual_xattr(volume: Translator, call: Call, args: Sequence[Any]) -> Awaitable[Xattrs] | None:
     """Answer a getxattr of a virtual xattr. Return None for any other getxattr."""
     if args[0].gfid != ROOT_GFID:
         return None
@@ -339,7 +339,7 @@ def _spec_words(volume: Translator) -> tuple[str, ...]:
 
 
 # --- change notifications ---------------------------------------------------------------------------------------------
-# Sent to each client that has subscribed with `handshake.TELL_CHANGES`.
+# Sent to each client that has subscribed with `handshake.SUBSCRIBE_CHANGES`.
 
 PAUSE_SECONDS = 0.01
 """Interval over which notifications are batched. The first change is sent immediately.
@@ -352,7 +352,7 @@ UNSENT_BYTES_MAX = 1 << 20
 
 
 @define(eq=False)
-class ToldChanges:
+class ChangeNotifier:
     """The pending notifications for one client. `send` takes the changed objects; an empty list means all objects."""
 
     volume: Translator
@@ -367,11 +367,11 @@ class ToldChanges:
     _ended: bool = field(init=False, default=False)
 
     def __attrs_post_init__(self) -> None:
-        hear_changes(self.volume, self._heard, self.client)
+        subscribe_changes(self.volume, self._heard, self.client)
 
     def end(self) -> None:
         self._ended = True
-        hear_no_more(self.volume, self._heard)
+        unsubscribe_changes(self.volume, self._heard)
 
     def _heard(self, event: ObjectsChanged) -> None:
         self._waiting.update(dict.fromkeys(event.objects))
@@ -381,7 +381,7 @@ class ToldChanges:
             self._telling = True
             self.tasks.start_daemon(self._tell())
 
-    def tell_now(self) -> None:
+    def notify_now(self) -> None:
         """Send the pending notifications now.
 
         This is also called before an fcntl lock is granted, so that the new holder does not read data that it cached
@@ -396,6 +396,6 @@ class ToldChanges:
     async def _tell(self) -> None:
         while (self._waiting or self._any) and not self._ended:
             if self.connection.unsent < UNSENT_BYTES_MAX:
-                self.tell_now()
+                self.notify_now()
             await self.seams.clock.sleep(PAUSE_SECONDS)
         self._telling = False

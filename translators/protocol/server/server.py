@@ -63,7 +63,7 @@ CLOSING_SECONDS = 2.0
 """How long clients have to read their last replies when the server stops."""
 RESOLVE_SECONDS = 5.0
 """Time limit for resolving the host names in the address rules."""
-REPLY_ROOM = 64 * 1024
+REPLY_OVERHEAD = 64 * 1024
 """Space in a reply for everything other than the data that was read."""
 _PARAMETER = r"\$\{([^}\s]+)\}"
 
@@ -284,7 +284,7 @@ class Server(Translator):
     @property
     def reply_bytes_max(self) -> int:
         """Maximum number of bytes that one read or one page of a listing returns."""
-        return self.record_size_max - REPLY_ROOM // 2
+        return self.record_size_max - REPLY_OVERHEAD // 2
 
     # --- lifecycle ----------------------------------------------------------------------------------------------------
 
@@ -313,7 +313,7 @@ class Server(Translator):
         if isinstance(event, Contention):
             for session in self._sessions:
                 if session.client == event.client:
-                    session.tell_contention(event)
+                    session.send_contention(event)
             return
         if isinstance(event, ChildUp | ChildDown):
             self._child_changed()
@@ -332,7 +332,7 @@ class Server(Translator):
     def _child_changed(self) -> None:
         """Handle a child coming up or going down. The server is up while at least one child is."""
         for session in list(self._sessions):
-            session.tell_state()
+            session.notify_state()
         states = {child.state for child in self.children}
         if State.UP in states and self.state is not State.UP:
             self.rise(ChildUp(self))
@@ -344,7 +344,7 @@ class Server(Translator):
         while True:
             await self.graph.next_change()
             for session in list(self._sessions):
-                session.tell_state()
+                session.notify_state()
 
     def stop_serving(self) -> None:
         """Stop accepting connections and calls, and finish the calls in flight."""

@@ -32,8 +32,8 @@ from ..wire import codecs, handshake, rpc
 from ..wire.procedures import RESULT
 from ..wire.rpc import Accept, CallHeader
 from ..wire.xdr import WORD, Reader, Records
-from .dispatch import OUTSTANDING_MAX, Serving
-from .extensions import ToldChanges, heals_on_request
+from .dispatch import OUTSTANDING_MAX, Dispatcher
+from .extensions import ChangeNotifier, heals_on_request
 from .fds import FDS_MAX
 
 log = logging.getLogger("volgraph.server")
@@ -41,7 +41,7 @@ log = logging.getLogger("volgraph.server")
 FRAMES_AT_ONCE = 64
 SECONDS_AT_ONCE = 0.0005
 """Limits on the number of records processed, and on the time spent, before yielding to other tasks."""
-FRAMES_TOGETHER = 3
+SLICE_RECORDS_MIN = 3
 """This many records are processed regardless of the time limit.
 
 One caller sends as many in a batch and needs all their replies.
@@ -90,7 +90,7 @@ class Session:
         self.connection = connection
         self.client = f"{server.name}/{number}/{connection.peer}"
         """The owner of this connection's locks. The name is never reused for a later connection."""
-        self.serving: Serving | None = None
+        self.serving: Dispatcher | None = None
         self.ended = False
         self._records = Records(UNATTACHED_BYTES_MAX)
         self._waiting: deque[Buffer] = deque()
@@ -152,7 +152,7 @@ class Session:
         """Resume processing, after records have arrived or capacity has been freed."""
         if not self._working and (self._reading or not self._full):
             self._working = True
-            self._answer_some()
+            self._process_slice()
             if self._waiting and not self._full:
                 self._server.tasks.start(self._answer_rest())
             else:
@@ -163,7 +163,7 @@ class Session:
     async def _answer_rest(self) -> None:
         while self._waiting and not self._full:
             await anyio.lowlevel.checkpoint()
-            self._answer_some()
+            self._process_slice()
             self._adjust_reading()
         self._working = False
         self._end_when_answered()
@@ -181,7 +181,7 @@ class Session:
                 self._partial_since = self._now()  # the client could not send while reading was paused
             self.connection.read_on()
 
-    def _answer_some(self) -> None:
+    def _process_slice(self) -> None:
         """Process records for one time slice, or until the session is `_full`."""
         until = self._now() + SECONDS_AT_ONCE
         for answered in range(1, FRAMES_AT_ONCE + 1):
@@ -191,7 +191,7 @@ class Session:
                 self._answer(self._waiting.popleft())
             except ProtocolError as error:
                 self.end(str(error))
-            if self._waiting and (self._full or (answered >= FRAMES_TOGETHER and self._now() > until)):
+            if self._waiting and (self._full or (answered >= SLICE_RECORDS_MIN and self._now() > until)):
                 return
 
     def _answer(self, record: Buffer) -> None:
@@ -231,8 +231,8 @@ class Session:
                 self._hand_out_spec(header.xid, handshake.read_getspec_request(reader)[1])
             case (rpc.HANDSHAKE_PROGRAM, handshake.SET_LK_VERSION):
                 self._reply(header.xid, handshake.lk_version_reply())
-            case (rpc.HANDSHAKE_PROGRAM, handshake.TELL_CHANGES) if self.serving is not None:
-                self._tell_changes(self.serving)
+            case (rpc.HANDSHAKE_PROGRAM, handshake.SUBSCRIBE_CHANGES) if self.serving is not None:
+                self._subscribe_client(self.serving)
                 self._reply(header.xid, handshake.PONG)
             case (_, 0):
                 self._reply(header.xid, RESULT.pack(0, 0) + codecs.NULL_DICT)
@@ -255,7 +255,7 @@ class Session:
             log.warning("%s: %s %s", self._server.name, self.connection.peer, old)
         if _is_below_a_mirror(volume):
             self.client = f"{OUT_OF_BAND}/{self.client}"
-        self.serving = Serving(
+        self.serving = Dispatcher(
             volume,
             self.client,
             self._server.tasks,
@@ -274,10 +274,10 @@ class Session:
             ways=True,
             brief=True,
             contents=volume.whole_files,
-            glances=self.serving.answers_glances,
+            glances=self.serving.supports_resolve,
             flush_only_unlocks=volume.flush_only_unlocks,
             refuses_others=volume.refuses_others,
-            free_paths=self.serving.answers_glances,
+            free_paths=self.serving.supports_resolve,
             heals=heals_on_request(volume),
         )
         answer = {
@@ -289,7 +289,7 @@ class Session:
         }
         self._reply(xid, handshake.setvolume_reply(0, 0, answer))
 
-    def _tell_changes(self, serving: Serving) -> None:
+    def _subscribe_client(self, serving: Dispatcher) -> None:
         """Subscribe the client to notifications of the changes that other clients make."""
         if serving.told_changes is None:
 
@@ -297,7 +297,9 @@ class Session:
                 self._call_back(handshake.OBJECTS_CHANGED, handshake.objects_changed(objects))
 
             server, volume = self._server, serving.volume
-            serving.told_changes = ToldChanges(volume, self.client, self.connection, server.seams, server.tasks, send)
+            serving.told_changes = ChangeNotifier(
+                volume, self.client, self.connection, server.seams, server.tasks, send
+            )
 
     def _hand_out_spec(self, xid: int, key: str) -> None:
         try:
@@ -314,7 +316,7 @@ class Session:
 
     # --- callbacks ---------------------------------------------------------------------------------------------------
 
-    def tell_state(self) -> None:
+    def notify_state(self) -> None:
         """Notify the client if the volume has come up, gone down or failed to start."""
         if self.serving is None:
             return
@@ -324,7 +326,7 @@ class Session:
             self._state_told = now
             self._call_back(handshake.CHILD_UP if now is State.UP else handshake.CHILD_DOWN, b"")
 
-    def tell_contention(self, event: Contention) -> None:
+    def send_contention(self, event: Contention) -> None:
         """Notify the client that another client is waiting for one of its locks."""
         names = self.serving.names if self.serving is not None else None
         domain = event.domain if names is None else names.client_domain(event.domain)

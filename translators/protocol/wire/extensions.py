@@ -17,7 +17,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from volgraph.graph import NULL_GFID, ROOT_GFID, Gfid, Loc, ProtocolError, Xdata
-from volgraph.graph.features import NO_OBJECT, PATH_BYTES_MAX, PATHS_MAX, Paths, Seen, Way, is_short
+from volgraph.graph.features import NO_OBJECT, PATH_BYTES_MAX, PATHS_MAX, PathHint, Paths, Seen, within_path_limits
 
 from . import codecs
 from . import codecs as iatts
@@ -108,14 +108,14 @@ def read_paths(reader: Reader) -> tuple[Xdata | None, Paths]:
     names = joined.split(b"\0")
     if len(parents) != len(names) * GFID_BYTES or NO_NAME.search(b"\0%b\0" % joined):
         raise ProtocolError("paths without their directories, or with more than names in them")
-    if not all(map(is_short, names)):
+    if not all(map(within_path_limits, names)):
         raise ProtocolError("a path that is too long")
     return xdata, [(Gfid(parents[at * GFID_BYTES : (at + 1) * GFID_BYTES]), path) for at, path in enumerate(names)]
 
 
 def is_path(path: bytes) -> bool:
     """Return whether `path` is a single path that `read_paths` would accept."""
-    return 0 not in path and is_short(path) and not NO_NAME.search(b"\0%b\0" % path)
+    return 0 not in path and within_path_limits(path) and not NO_NAME.search(b"\0%b\0" % path)
 
 
 def encode_seen(seen: Seen) -> bytes:
@@ -138,12 +138,12 @@ WAY_KEY = "volgraph.way"
 PLACES_MAX = 64
 
 
-def encode_way(way: Way) -> bytes:
+def encode_path_hint(way: PathHint) -> bytes:
     """Encode a path hint. The last component is omitted, because the lookup itself carries it."""
     return b"".join([place.gfid + place.name + b"/" for place in way[:-1]])
 
 
-def decode_way(raw: bytes, last: Loc) -> Way:
+def decode_path_hint(raw: bytes, last: Loc) -> PathHint:
     """Return the directories that are encoded in `raw`, followed by `last`."""
     way: list[Loc] = []
     parent, at = ROOT_GFID, 0

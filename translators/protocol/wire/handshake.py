@@ -34,7 +34,7 @@ DUMP, PING = 1, 2
 """Procedures of the dump program."""
 SETVOLUME, GETSPEC, HANDSHAKE_PING, SET_LK_VERSION = 1, 2, 3, 4
 """Procedures of the handshake program."""
-TELL_CHANGES = 1024
+SUBSCRIBE_CHANGES = 1024
 """A volgraph extension to the handshake program: subscribe to the changes that other clients make."""
 PORT_BY_BRICK = 1
 """Procedure of the port map."""
@@ -78,7 +78,7 @@ class Program:
     version: int
 
 
-SPOKEN = (
+SUPPORTED_PROGRAMS = (
     Program("GlusterFS 4.x v1", FOPS_PROGRAM, FOPS_VERSION),
     Program("GF-DUMP", DUMP_PROGRAM, DUMP_VERSION),
     Program("GlusterFS Handshake", HANDSHAKE_PROGRAM, HANDSHAKE_VERSION),
@@ -96,7 +96,7 @@ def dump_request() -> bytes:
     return QUAD.pack(GLUSTERFS_ID)
 
 
-def dump_reply(programs: Sequence[Program] = SPOKEN) -> bytes:
+def dump_reply(programs: Sequence[Program] = SUPPORTED_PROGRAMS) -> bytes:
     parts = [DUMP_HEAD.pack(0, 0, 0)]
     for program in programs:
         parts.append(WORD.pack(1) + opaque(text(program.name)) + TWO_QUADS.pack(program.number, program.version))

@@ -23,7 +23,7 @@ from volgraph.graph import (
     fail,
 )
 from volgraph.graph.xdata import PATH_KEY, SUSPECT_KEY
-from volgraph.translators.common.baseline import LAST_EQUAL_KEY
+from volgraph.translators.common.baseline import BASELINE_KEY
 
 from .. import permissions
 from .. import permissions as acls
@@ -36,11 +36,11 @@ from ..base import (
     check_xattr_flags,
     check_xattr_name,
     check_xattrs,
-    is_bookkeeping,
+    is_internal_xattr,
     refuse_user_xattrs,
     unknown_path,
 )
-from ..changelog import INDEX_GFID_OF_KEY, XATTROP, index_of, join_all
+from ..changelog import INDEX_GFID_OF_KEY, XATTROP, apply_xattrop, index_of
 from ..missed_changes import is_meant
 from .file_ops import drop_set_id
 from .inode import PAGE, Inode
@@ -124,7 +124,7 @@ def _set_attributes(
         with node._stamps.setting_mtime(call, inode.gfid, inode):
             inode.restat(st_mtime_ns=changes["st_mtime_ns"])
     inode.restat(**changes)
-    if call.asked(LAST_EQUAL_KEY) is not None and permissions.exempt(call):
+    if call.asked(BASELINE_KEY) is not None and permissions.exempt(call):
         node.store.last_equal.attributes_changed(inode.gfid, before, inode.st, now)
     node.store.described(inode)
     return node._changed(call, inode, pre)
@@ -153,7 +153,7 @@ def _get(node: MemoryNode, call: Call, inode: Inode, name: str | None) -> ReadyR
         return ReadyReply(Xattrs({name: _path_of(inode) or unknown_path(inode.gfid)}))
     if is_meant(call, inode.gfid, name):
         return ReadyReply(Xattrs({name: node.store.missed.answer(call)}))
-    if name == LAST_EQUAL_KEY and inode.is_file and permissions.exempt(call):
+    if name == BASELINE_KEY and inode.is_file and permissions.exempt(call):
         if node.store.last_equal.is_current(inode.gfid, inode.st):  # a healer does not store a current baseline again
             node._stamps.accept(call, inode.gfid, inode)
         return ReadyReply(Xattrs({name: node.store.last_equal.answer(inode.gfid, inode.st, node._now())}))
@@ -184,8 +184,8 @@ def setxattr(
         check_trust(call, inode.gfid, values)
         self.store.suspect = False
         return ReadyReply(Acknowledged())
-    if LAST_EQUAL_KEY in values and inode.is_file and permissions.exempt(call):
-        self.store.last_equal.learn(inode.gfid, inode.st, values[LAST_EQUAL_KEY], self._now())
+    if BASELINE_KEY in values and inode.is_file and permissions.exempt(call):
+        self.store.last_equal.learn(inode.gfid, inode.st, values[BASELINE_KEY], self._now())
         self._stamps.accept(call, inode.gfid, inode)
         return ReadyReply(Acknowledged())
     return _set_xattrs(self, call, inode, values, flags)
@@ -201,7 +201,7 @@ def _set_xattrs(
     node: MemoryNode, call: Call, inode: Inode, values: Mapping[str, bytes], flags: int
 ) -> ReadyReply[Acknowledged]:
     check_xattr_flags(flags)
-    wanted = {key: bytes(value) for key, value in values.items() if not is_bookkeeping(key)}
+    wanted = {key: bytes(value) for key, value in values.items() if not is_internal_xattr(key)}
     _check(node, inode, wanted)
     if call.uid:
         permissions.check_set_xattr(call, inode, wanted)
@@ -226,11 +226,11 @@ def fremovexattr(self: MemoryNode, call: Call, fd: Fd, name: str) -> ReadyReply[
 
 
 def _remove(node: MemoryNode, call: Call, inode: Inode, name: str) -> ReadyReply[Acknowledged]:
-    if is_bookkeeping(name):
+    if is_internal_xattr(name):
         raise fail(errno.EPERM, name)
     check_xattr_name(name)
     if is_meant(call, inode.gfid, name):
-        node.store.missed.forget_asked(call)
+        node.store.missed.forget_requested(call)
         return ReadyReply(Acknowledged())
     if call.uid:
         permissions.check_set_xattr(call, inode, (name,))
@@ -239,7 +239,7 @@ def _remove(node: MemoryNode, call: Call, inode: Inode, name: str) -> ReadyReply
         raise fail(errno.ENODATA, name)
     _store(node, inode, {})
     if index_of(name) is not None:
-        node.store.list_marks(inode)
+        node.store.update_index(inode)
     return ReadyReply(Acknowledged())
 
 
@@ -268,12 +268,12 @@ def _join(
     pre = inode.iatt
     for key in values:
         check_counter_name(key)
-    answer, wanted = join_all(kind, inode.xattrs, values)
+    answer, wanted = apply_xattrop(kind, inode.xattrs, values)
     if wanted:
         _check(node, inode, wanted)
     if inode.st.st_nlink:
         blaming = node.store.index[XATTROP]
-        node.store.missed.before_counting(call, inode.gfid, inode.xattrs, wanted, blaming)
+        node.store.missed.before_xattrop(call, inode.gfid, inode.xattrs, wanted, blaming)
     if wanted:
         _store(node, inode, wanted)
     post = inode.iatt
@@ -297,17 +297,17 @@ def _check(node: MemoryNode, inode: Inode, values: Mapping[str, bytes]) -> None:
     refuse_user_xattrs(inode.st.st_mode, values)
     if acls.ACCESS in values or acls.DEFAULT in values:
         _check_acls(inode, values)
-    node._room_for_xattrs({**inode.xattrs, **values})
+    node._check_xattr_space({**inode.xattrs, **values})
 
 
 def _store(node: MemoryNode, inode: Inode, values: Mapping[str, bytes]) -> None:
     inode.xattrs.update(values)
     if acls.ACCESS in values or acls.DEFAULT in values:
-        _settle_acls(inode)
+        _apply_acls(inode)
     inode.restat(st_ctime_ns=node._now())
     node.store.described(inode)
     if any(index_of(key) is not None for key in values):
-        node.store.list_marks(inode)
+        node.store.update_index(inode)
 
 
 def _check_acls(inode: Inode, values: Mapping[str, bytes]) -> None:
@@ -325,7 +325,7 @@ def _check_acls(inode: Inode, values: Mapping[str, bytes]) -> None:
         raise fail(errno.EACCES, inode.gfid)
 
 
-def _settle_acls(inode: Inode) -> None:
+def _apply_acls(inode: Inode) -> None:
     """Update the mode to match newly stored ACLs, and drop empty ones."""
     for key in (acls.ACCESS, acls.DEFAULT):
         entries = acls.parse(inode.xattrs[key]) if key in inode.xattrs else []

@@ -31,8 +31,8 @@ from volgraph.graph import (
     Xdata,
     fail,
 )
-from volgraph.graph.features import WholeFile
-from volgraph.translators.common.missed_changes import STOOD_KEY, refuse_others
+from volgraph.graph.features import InlineFile
+from volgraph.translators.common.missed_changes import PRE_IMAGE_KEY, refuse_others
 
 from .. import permissions
 from .. import permissions as acls
@@ -41,7 +41,7 @@ from ..base import (
     ENTRY_BYTES_WITH_IATT,
     LISTING_BYTES_MAX,
     check_device,
-    is_made_by_heal,
+    is_heal_create,
     refuse_user_xattrs,
     requested_file,
     requested_gfid,
@@ -183,12 +183,12 @@ def mknod(self: MemoryNode, call: Call, loc: Loc, mode: int, rdev: int, umask: i
     file = requested_file(call) if kind == mode_bits.S_IFREG else None
     if file is None:
         return _make(self, call, parent, loc.name, mode, rdev=rdev if device else 0)
-    self._room_for(1 + len(file.contents) // PAGE + 1)
+    self._check_space(1 + len(file.contents) // PAGE + 1)
     made = _make(self, call, parent, loc.name, mode)
     return _filled(self, call, parent.names[loc.name], file, made.value)
 
 
-def _filled(node: MemoryNode, call: Call, inode: Inode, file: WholeFile, made: Made) -> ReadyReply[Made]:
+def _filled(node: MemoryNode, call: Call, inode: Inode, file: InlineFile, made: Made) -> ReadyReply[Made]:
     """Give a new file its inline contents, owner and times."""
     if file.contents:
         node._grow(inode, 0, len(file.contents))
@@ -263,15 +263,15 @@ def _make(
     if call.uid:
         permissions.check_search(call, parent)
         if name not in parent.names:
-            permissions.check_make(call, parent, mode_bits.S_IFMT(mode))
-            permissions.check_made_xattrs(call, xattrs)
+            permissions.check_create(call, parent, mode_bits.S_IFMT(mode))
+            permissions.check_create_xattrs(call, xattrs)
         if not mode_bits.S_ISDIR(mode):
-            mode = permissions.made_mode(call, parent.st, mode)
+            mode = permissions.creation_mode(call, parent.st, mode)
     if name in parent.names or gfid in node.store.inodes:
         raise fail(errno.EEXIST, name)
     refuse_user_xattrs(mode, xattrs)
-    node._room_for(1)
-    node._room_for_xattrs(xattrs)
+    node._check_space(1)
+    node._check_xattr_space(xattrs)
     now = node._now()
     directory = mode_bits.S_ISDIR(mode)
     gid = parent.st.st_gid if parent.st.st_mode & mode_bits.S_ISGID else call.gid
@@ -283,7 +283,7 @@ def _make(
     node.store.add(parent, name, inode, now)
     if inode.is_file:
         node._stamps.accept(call, gfid, inode)
-    if gfid in node.store.unlinked and is_made_by_heal(call):
+    if gfid in node.store.unlinked and is_heal_create(call):
         node._hand_over_fds(node.store.unlinked[gfid], inode)
     return _made(call, inode, parent, before)
 
@@ -318,7 +318,7 @@ def unlink(self: MemoryNode, call: Call, loc: Loc, xflags: int = 0) -> ReadyRepl
     parent, inode = _to_remove(self, call, loc)
     if inode.is_dir:
         raise fail(errno.EISDIR, loc.name)
-    xdata = _stood(self, call, inode)
+    xdata = _pre_images(self, call, inode)
     if call.asked("get-link-count") is not None:
         xdata = {"get-link-count": inode.st.st_nlink, **(xdata or {})}
     return _remove(self, call, parent, loc.name, xdata)
@@ -330,7 +330,7 @@ def rmdir(self: MemoryNode, call: Call, loc: Loc, xflags: int = 0) -> ReadyReply
         raise fail(errno.ENOTDIR, loc.name)
     if inode.names:
         raise fail(errno.ENOTEMPTY, loc.name)
-    return _remove(self, call, parent, loc.name, _stood(self, call, inode))
+    return _remove(self, call, parent, loc.name, _pre_images(self, call, inode))
 
 
 def _to_remove(node: MemoryNode, call: Call, loc: Loc) -> tuple[Inode, Inode]:
@@ -350,15 +350,15 @@ def _remove(node: MemoryNode, call: Call, parent: Inode, name: bytes, xdata: Xda
     return ReadyReply(Removed(before, parent.iatt, xdata) if call.attributes else Removed(xdata=xdata))
 
 
-def _stood(node: MemoryNode, call: Call, gone: Inode | None, moved: Inode | None = None) -> Xdata | None:
-    """Return the pre-images that `STOOD_KEY` requests, or None if the call does not carry that key.
+def _pre_images(node: MemoryNode, call: Call, gone: Inode | None, moved: Inode | None = None) -> Xdata | None:
+    """Return the pre-images that `PRE_IMAGE_KEY` requests, or None if the call does not carry that key.
 
     `gone` is about to be removed or replaced, and `moved` is about to be renamed. Raises ESTALE if the caller expects
     different objects.
     """
-    if call.asked(STOOD_KEY) is None:
+    if call.asked(PRE_IMAGE_KEY) is None:
         return None
-    refuse_others(call.asked(STOOD_KEY), *(None if inode is None else inode.gfid for inode in (gone, moved)))
+    refuse_others(call.asked(PRE_IMAGE_KEY), *(None if inode is None else inode.gfid for inode in (gone, moved)))
     iatts = [None if inode is None else inode.iatt for inode in (gone, moved)]
     return node.store.missed.stood(*iatts)
 
@@ -378,7 +378,7 @@ def rename(self: MemoryNode, call: Call, old: Loc, new: Loc) -> ReadyReply[Renam
         permissions.check_rename(call, inode, source, target, st, source is not target)
     _check_move(inode, replaced, target, new.name)
     pre_source, pre_target = source.iatt, target.iatt
-    xdata = _stood(self, call, replaced, inode)
+    xdata = _pre_images(self, call, replaced, inode)
     if replaced is not inode:
         now = self._now()
         gone = [(source, old.name, inode)]

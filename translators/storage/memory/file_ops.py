@@ -243,7 +243,7 @@ def _readable(node: MemoryNode, call: Call, fd: Fd) -> Inode:
     """
     inode = node._inode_of(fd)
     if not inode.is_file:
-        raise inode.no_file()
+        raise inode.not_a_file_error()
     if call.uid:
         node._check_anonymous(call, fd, inode, os.O_RDONLY)
     return inode
@@ -257,7 +257,7 @@ def _writable(node: MemoryNode, call: Call, fd: Fd) -> Inode:
     """
     inode = node._inode_of(fd)
     if not inode.is_file:
-        raise inode.no_file()
+        raise inode.not_a_file_error()
     slot = fd.slots.get(node)
     if slot is not None and not slot.flags & WRITING:
         raise fail(errno.EBADF, fd.gfid)
@@ -272,6 +272,6 @@ def _reserve(node: MemoryNode, inode: Inode, offset: int, length: int) -> Iatt:
     Raises ENOSPC, or EINVAL or EFBIG for an invalid range.
     """
     check_range(offset, length, least=1)
-    node._room_for(length // PAGE)  # bounds the time needed to count the pages in the range
+    node._check_space(length // PAGE)  # bounds the time needed to count the pages in the range
     node._grow(inode, offset, length)
     return inode.iatt

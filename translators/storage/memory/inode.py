@@ -221,7 +221,7 @@ class Inode:
     def is_symlink(self) -> bool:
         return self.st.st_mode & 0o170000 == mode_bits.S_IFLNK
 
-    def no_file(self) -> OSError:
+    def not_a_file_error(self) -> OSError:
         """Return the error for a fop that needs a regular file: EISDIR for a directory, otherwise EINVAL."""
         return fail(errno.EISDIR if self.is_dir else errno.EINVAL, self.gfid)
 
@@ -278,7 +278,7 @@ class Inode:
         """Make the current state durable, as fsync does. This includes a directory's entries."""
         self.durable = Durable(self.st, self.contents.copy(), self.xattrs.copy(), self.names.copy())
 
-    def has_for_good(self, child: Inode) -> bool:
+    def has_durable_entry(self, child: Inode) -> bool:
         """Return whether `child` would still have an entry in this directory after a power loss."""
         return self.durable is not None and any(each is child for each in self.durable.names.values())
 

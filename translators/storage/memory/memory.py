@@ -7,7 +7,7 @@ from collections.abc import Awaitable
 import attrs
 
 from volgraph.graph import Acknowledged, Call, EntryLockCommand, Fd, Flock, Gfid, Loc, LockCommand, Locked, LockType
-from volgraph.graph.features import Paths, Seen, by_lookups
+from volgraph.graph.features import Paths, Seen, resolve_by_lookups
 
 from . import attr_ops, entry_ops, file_ops
 from .node import MemoryNode
@@ -18,7 +18,7 @@ from .node import MemoryNode
 
 def lk(self: MemoryNode, call: Call, fd: Fd, command: LockCommand, flock: Flock) -> Awaitable[Locked]:
     gfid, slot = self._inode_of(fd).gfid, fd.slots.get(self)
-    return self._lk_through(call, fd, slot is not None, gfid, command, flock)
+    return self._lk_on_fd(call, fd, slot is not None, gfid, command, flock)
 
 
 def inodelk(
@@ -102,7 +102,7 @@ class Memory(MemoryNode):
         return True
 
     def glances(self, call: Call, paths: Paths) -> Awaitable[Seen]:
-        return by_lookups(self.lookup, call, paths)
+        return resolve_by_lookups(self.lookup, call, paths)
 
     # Each fop is a function that takes `self`, defined in the module named here. Assigning it in the class body makes
     # it an ordinary method, with no extra call overhead, which a subclass can override.

@@ -104,7 +104,7 @@ class MemoryNode(Leaf):
         locks, self._lockers = self.locks, self._holders()
         for fd in self._open - self._lockers.keys():
             fd.slots.pop(self, None)
-        self._forget_locks()
+        self._reset_locks()
         self._open.clear()
         self.store.forget_fds()
         locks.close()
@@ -176,7 +176,7 @@ class MemoryNode(Leaf):
     def release(self, fd: Fd) -> None:
         slot = fd.slots.pop(self, None)
         if isinstance(slot, OpenFile):
-            self._unlock_through(fd)
+            self._unlock_fd(fd)
             self._open.discard(fd)
             slot.inode.open_fds -= 1
             self.store.free(slot.inode)
@@ -195,12 +195,12 @@ class MemoryNode(Leaf):
 
     # --- space -------------------------------------------------------------------------------------------------------
 
-    def _room_for(self, pages: int) -> None:
+    def _check_space(self, pages: int) -> None:
         """Raise ENOSPC unless this many more pages fit."""
         if (self.store.pages + pages) * PAGE > self.size_limit:
             raise fail(errno.ENOSPC, self.name)
 
-    def _room_for_xattrs(self, xattrs: Mapping[str, bytes]) -> None:
+    def _check_xattr_space(self, xattrs: Mapping[str, bytes]) -> None:
         """Raise ENOSPC if `xattrs`, an object's complete set, exceed the per-object limit."""
         limit = self.store.xattr_bytes_max
         if limit is not None and sum(len(key) + len(value) for key, value in xattrs.items()) > limit:
@@ -210,13 +210,13 @@ class MemoryNode(Leaf):
         """Allocate the pages that a write adds. May raise ENOSPC."""
         pages = inode.contents.missing(offset, length)
         if pages:
-            self._room_for(pages)
+            self._check_space(pages)
             self.store.pages += pages
 
     def _resize(self, call: Call, inode: Inode, size: int, now: int) -> None:
         """Set a file's size. Raises EISDIR or EINVAL for other types, and EINVAL or EFBIG for an invalid size."""
         if not inode.is_file:
-            raise inode.no_file()
+            raise inode.not_a_file_error()
         check_offset(size)
         check_range(size, 0)
         before = len(inode.contents.pages)

@@ -27,10 +27,10 @@ import attrs
 
 from volgraph.graph import FOPS, ROOT_GFID, FopKind, Gfid, Stat, fail
 from volgraph.graph._attrs import define, frozen
-from volgraph.translators.common.baseline import Equality
+from volgraph.translators.common.baseline import Baseline
 
-from ..changelog import AFR_PREFIX, ENTRY_CHANGES, INDEX_OF_GFID, INDEXES, LastEqualRecord, index_of, marked
-from ..missed_changes import MissedRecord, Parts
+from ..changelog import AFR_PREFIX, ENTRY_CHANGES, INDEX_OF_GFID, INDEXES, BaselineTable, index_of, marked
+from ..missed_changes import ChangeJournal, Parts
 from .inode import PAGE, Inode, SparseBytes
 
 # --- fault injection --------------------------------------------------------------------------------------------------
@@ -284,21 +284,21 @@ def _provides(change: Names) -> set[Any]:
 # --- baselines and the journal of missed changes ----------------------------------------------------------------------
 
 
-class LastEqualInMemory(LastEqualRecord):
+class MemoryBaselineTable(BaselineTable):
     def __init__(self) -> None:
-        self._rows: dict[Gfid, tuple[Equality, int]] = {}
-        self._before: dict[Gfid, tuple[Equality, int]] = {}
+        self._rows: dict[Gfid, tuple[Baseline, int]] = {}
+        self._before: dict[Gfid, tuple[Baseline, int]] = {}
         """The previous row of each file, which a power loss may bring back."""
 
-    def _row(self, gfid: Gfid) -> Equality | None:
+    def _row(self, gfid: Gfid) -> Baseline | None:
         return self._rows[gfid][0] if gfid in self._rows else None
 
-    def _store(self, gfid: Gfid, row: Equality, followed_ns: int) -> None:
+    def _store(self, gfid: Gfid, row: Baseline, followed_ns: int) -> None:
         if gfid in self._rows:
             self._before[gfid] = self._rows[gfid]
         self._rows[gfid] = row, followed_ns
 
-    def _followed_since(self, time_ns: int) -> int:
+    def _propagated_since(self, time_ns: int) -> int:
         return sum(followed > time_ns for _, followed in self._rows.values())
 
     def removed(self, gfid: Gfid) -> None:
@@ -311,7 +311,7 @@ class LastEqualInMemory(LastEqualRecord):
         self._rows, self._before = self._before, {}
 
 
-class RecordInMemory(MissedRecord):
+class MemoryChangeJournal(ChangeJournal):
     def __init__(self) -> None:
         self._kept: dict[Gfid, dict[bytes, Parts]] = {}
 
@@ -390,12 +390,12 @@ class MemoryStore:
         self.pages = 0
         self.index: dict[str, dict[Gfid, int]] = {index: {} for index in (*INDEXES, ENTRY_CHANGES)}
         """For each heal index, the listed objects and their readdir positions."""
-        self.missed = RecordInMemory()
+        self.missed = MemoryChangeJournal()
         """The journal of changes that other replicas missed.
 
         It survives a power loss, because it is written before the counters that it explains.
         """
-        self.last_equal = LastEqualInMemory()
+        self.last_equal = MemoryBaselineTable()
         """The baselines: each file's stat signature when all replicas were last known to be equal."""
         self._next_place = 1
         virtual = Stat(mode_bits.S_IFDIR | 0o700, 2, st_size=PAGE)
@@ -415,7 +415,7 @@ class MemoryStore:
             parent.restat(st_nlink=parent.st.st_nlink + 1)
         parent.touch(now_ns)
         if inode.xattrs:
-            self.list_marks(inode)
+            self.update_index(inode)
 
     def take_away(self, parent: Inode, name: bytes, now_ns: int, *, replaced: bool = False) -> None:
         """Remove a name. Removing the last one frees the object, unless it is open.
@@ -447,7 +447,7 @@ class MemoryStore:
             if self.unlinked.get(inode.gfid) is inode:
                 del self.unlinked[inode.gfid]
 
-    def list_marks(self, inode: Inode) -> None:
+    def update_index(self, inode: Inode) -> None:
         """Update the heal index to match an object's xattrs."""
         wanted = marked(inode.xattrs) if inode.gfid in self.inodes else ()
         for index, listed in self.index.items():
@@ -504,7 +504,7 @@ class MemoryStore:
             each.pin()
             pinned.append(each)
             rest += [(other, True) for other in tied]
-            if (must_be_found or tied) and each.parent is not None and not each.parent.has_for_good(each):
+            if (must_be_found or tied) and each.parent is not None and not each.parent.has_durable_entry(each):
                 rest.append((each.parent, True))
         self._cannot_be_lost(pinned)
 
@@ -530,7 +530,7 @@ class MemoryStore:
         elif keep != "synced":
             raise ValueError(f"a store without a journal cannot keep {keep!r}")
         self.last_equal.lose()
-        self._fall_back()
+        self._revert_to_durable()
         if keep in ("synced", "subset"):  # in the other cases the stamp reached the disk, possibly ahead of its file
             for inode in self.inodes.values():
                 inode.stamp = inode.previous_stamp
@@ -554,7 +554,7 @@ class MemoryStore:
                 image.contents.pages[page] = bad
         return inode.gfid, page * PAGE + at
 
-    def _fall_back(self) -> None:
+    def _revert_to_durable(self) -> None:
         """Revert every inode to its durable state, and recompute link counts, heal indexes and space."""
         self.root.restore()
         self.unlinked.clear()
@@ -580,7 +580,7 @@ class MemoryStore:
         for listed in self.index.values():
             listed.clear()
         for inode in self.inodes.values():
-            self.list_marks(inode)
+            self.update_index(inode)
         self._recount()
 
     def _recount(self) -> None:

@@ -18,7 +18,7 @@ _TAIL = 2
 """The bytes that follow each name: a NUL, which occurs in no name and sorts first, and the dirent type."""
 
 
-class ListedNames:
+class ListingSnapshot:
     """A sorted list of names with their dirent types.
 
     A reader without an open directory gets a new snapshot for each page, and sorting keeps their order consistent.
@@ -52,7 +52,7 @@ WRITING = os.O_WRONLY | os.O_RDWR
 O_SYNC = os.O_SYNC
 
 
-class Returning:
+class ReopenableSlot:
     """A slot that survives the removal and return of its disk.
 
     The `fd` attribute is deleted when the disk goes. The first access to it reopens the file, so fops need no explicit
@@ -78,7 +78,7 @@ class Returning:
 
 
 @define(eq=False)
-class OpenFile(Returning):
+class OpenFile(ReopenableSlot):
     """The slot of an open file. `fd` is -1 once it is closed.
 
     O_SYNC in `flags` is not passed to the kernel. Instead, each write is synced on a thread before the reply.
@@ -91,7 +91,7 @@ class OpenFile(Returning):
 
 
 @define(eq=False)
-class OpenDirectory(Returning):
+class OpenDirectory(ReopenableSlot):
     """The slot of an open directory.
 
     `names` is the listing in progress. `index` is the name of the heal index that a virtual directory represents.
@@ -99,7 +99,7 @@ class OpenDirectory(Returning):
 
     fd: int
     gfid: Gfid
-    names: ListedNames | None = None
+    names: ListingSnapshot | None = None
     index: str | None = None
     flags: int = os.O_RDONLY | os.O_DIRECTORY
     hidden: int = 0

@@ -1,6 +1,7 @@
 """The options and lifecycle of a posix brick: start, going down on a disk failure, recovery, and stop.
 
-While the node is down, a placeholder (`Away`) replaces its brick, disk and locks, and any use of it raises ENOTCONN.
+While the node is down, a placeholder (`BrickDown`) replaces its brick, disk and locks, and any use of it raises
+ENOTCONN.
 """
 
 from __future__ import annotations
@@ -37,22 +38,22 @@ from volgraph.graph.translator import MAKE_WRITABLE
 
 from ..base import Forgotten, Leaf
 from .disk.brick import Brick
-from .disk.diagnose import NO_COPY, brick_at, may_be_made
+from .disk.diagnose import NO_COPY, brick_at, may_create
 from .disk.health import (
     REPLACED,
     RESTORED,
     LastCheck,
     Watch,
     Worker,
-    can_be_written,
-    check_place,
+    check_location,
     examine,
     look_at,
+    probe_writable,
     text_of,
 )
-from .disk.lockfile import EJECTED, Ejected, Owner, lock_new, unlock_new
+from .disk.lockfile import EJECTED, EjectWatch, Owner, lock_new, unlock_new
 from .disk.open import IN_LOWER_LAYER, LEAVE_LOWER_LAYER, open_brick
-from .disk.paths import is_pulled_out, may_hang, mount_point_of
+from .disk.paths import is_unplugged, may_hang, mount_point_of
 from .disk.records import StampTable
 from .disk.recovery import sweep
 from .disk.space import Reserve, percent_or_size
@@ -182,13 +183,13 @@ NEW_DISK_SECONDS = 15.0
 """The time that `take_new_disk` and `take_back` wait for the brick to come up."""
 
 
-class Away:
+class BrickDown:
     """A placeholder for the brick, disk and locks of a node that is down. Any use raises ENOTCONN.
 
     This saves each fop an explicit check that the brick is up.
     """
 
-    def __init__(self, node: PosixLife) -> None:
+    def __init__(self, node: PosixLifecycle) -> None:
         self._node = node
 
     def __getattr__(self, name: str) -> Any:
@@ -196,7 +197,7 @@ class Away:
 
 
 @attrs.define(eq=False, repr=False)
-class PosixLife(PosixSettings):
+class PosixLifecycle(PosixSettings):
     """A node that opens, monitors and closes a brick. `Posix` adds the fops.
 
     The components of `Posix` use `brick`, `disk` and `locks`, and run blocking calls through `on_thread`.
@@ -207,9 +208,9 @@ class PosixLife(PosixSettings):
     space: os.statvfs_result | None = attrs.field(init=False, default=None, repr=False)
     """The free space at the last health check."""
     brick: Brick = attrs.field(init=False, repr=False)
-    """The brick that fops use. It is `Away` before the start, and in inline mode while the brick is down."""
+    """The brick that fops use. It is `BrickDown` before the start, and in inline mode while the brick is down."""
     disk: Disk = attrs.field(init=False, repr=False)
-    """The disk that fops use. It is `Away` in inline mode while the brick is down."""
+    """The disk that fops use. It is `BrickDown` in inline mode while the brick is down."""
     _real_disk: Disk = attrs.field(init=False, repr=False)
     _opened: Brick | None = attrs.field(init=False, default=None, repr=False)
     """The open brick, whether the node is up or down."""
@@ -221,13 +222,13 @@ class PosixLife(PosixSettings):
     """The reason why the brick is down, or "" while it is up."""
     _may_begin: bool = attrs.field(init=False, default=False, repr=False)
     """Whether the operator has accepted the directory as a new disk."""
-    _may_be_made: bool = attrs.field(init=False, default=False, repr=False)
+    _may_create: bool = attrs.field(init=False, default=False, repr=False)
     """Whether the directory was missing at the start and is safe for the operator to create."""
-    _ejected: Ejected | None = attrs.field(init=False, default=None, repr=False)
+    _ejected: EjectWatch | None = attrs.field(init=False, default=None, repr=False)
     """The ejection in progress, if any."""
     _is_lent: bool = attrs.field(init=False, default=False, repr=False)
     """Whether another node has the directory open for reading (`opened_to_read`)."""
-    _pulled_out: bool = attrs.field(init=False, default=False, repr=False)
+    _unplugged: bool = attrs.field(init=False, default=False, repr=False)
     """Whether the disk was unplugged while the brick was in use, so that unsynced data may be lost."""
     _has_failed: bool = attrs.field(init=False, default=False, repr=False)
     """Whether a health check has failed with EIO since the brick was last up."""
@@ -245,7 +246,7 @@ class PosixLife(PosixSettings):
 
     def __attrs_post_init__(self) -> None:
         super().__attrs_post_init__()
-        self.brick = cast(Brick, Away(self))
+        self.brick = cast(Brick, BrickDown(self))
 
     # --- state -------------------------------------------------------------------------------------------------------
 
@@ -288,11 +289,11 @@ class PosixLife(PosixSettings):
             return ""
         if self._on_worker:
             return f"mount the disk at {self.directory}"
-        from .disk.diagnose import way_back_of  # imported lazily: rarely needed
+        from .disk.diagnose import remedy_for_missing  # imported lazily: rarely needed
 
         # A mirror that is up without this replica, or has quarantined one, has seen this disk. Otherwise it may be new.
         is_new = all(node.state is not State.UP and not node.kept_out for node in self.parents)
-        return way_back_of(self._real_disk, self.directory, may_be_made=self._may_be_made and is_new)
+        return remedy_for_missing(self._real_disk, self.directory, may_create=self._may_create and is_new)
 
     @property
     def holds_disk(self) -> bool:
@@ -333,7 +334,7 @@ class PosixLife(PosixSettings):
             return ReadyReply(work(*descriptors, *args))
         disk, worker = self.disk, self._worker
         worker.check_room()
-        own, era = [], worker.era
+        own, epoch = [], worker.epoch
         with ExitStack() as stack:
             for descriptor in descriptors:
                 own.append(disk.dup(descriptor))
@@ -342,7 +343,7 @@ class PosixLife(PosixSettings):
 
         def run() -> R:
             with duplicates:
-                worker.check(era)
+                worker.check(epoch)
                 return work(*own, *args)
 
         return worker.run_anyway(run)
@@ -403,7 +404,7 @@ class PosixLife(PosixSettings):
                     error.add_note(f"{self.way_back}, or for a new brick: {make}")
                 raise
             self._absent = text_of(error)
-            self._may_be_made = not self._on_worker and may_be_made(blocking.disk, self.directory)
+            self._may_create = not self._on_worker and may_create(blocking.disk, self.directory)
         else:
             self._come_up()
         self.tasks.start_daemon(self._watch.run())
@@ -427,19 +428,19 @@ class PosixLife(PosixSettings):
             alone, new_gfid = not self._in_cluster(), self.seams.new_gfid
             brick = open_brick(disk, self.directory, self.metadata, self.volume_id, new_gfid, alone, claimed, door)
         except OSError as error:
-            _say_which_brick(error, self.directory)
+            _add_brick_path(error, self.directory)
             raise
         finally:
             self._unlock_new()
         if brick.read_only:
             log.warning("%s: brick %s is read-only: %s", self.name, self.directory, brick.read_only)
-        elif self._pulled_out or brick.device == self._replaced_on:
+        elif self._unplugged or brick.device == self._replaced_on:
             brick.owner.distrust()
-        self._pulled_out, self._replaced_on = False, None
+        self._unplugged, self._replaced_on = False, None
         wanted = Share() if brick.read_only else self.reserve
         if not self._on_worker:  # the worker thread cannot reach the event loop, so rely on the next check
-            brick.when_astray = self._watch.check_soon
-        brick.reserve = Reserve(disk, self.seams.clock, brick.root_fd, wanted, brick.privileged, brick.spare_room)
+            brick.on_displaced = self._watch.check_soon
+        brick.reserve = Reserve(disk, self.seams.clock, brick.root_fd, wanted, brick.privileged, brick.ballast)
         brick.stamps = StampTable(brick.disk, brick.fd, self.mirrors, self.seams.clock.time_ns, brick.opens)
         self._opened = brick
 
@@ -467,11 +468,11 @@ class PosixLife(PosixSettings):
         for whose in self._lockers.values():  # the clients that held locks when the brick went down
             whose -= {each for each in whose if each[0] == client}
 
-    def _unlock_through(self, fd: Fd) -> None:
+    def _unlock_fd(self, fd: Fd) -> None:
         if self._absent:
             self._lockers.pop(fd, None)
         else:
-            super()._unlock_through(fd)
+            super()._unlock_fd(fd)
 
     # --- going down and recovering -----------------------------------------------------------------------------------
 
@@ -488,7 +489,7 @@ class PosixLife(PosixSettings):
             self._worker.give_up(f"{self.name}: {reason}")
             self._watch.check_soon()
             return
-        away: Any = Away(self)
+        away: Any = BrickDown(self)
         self._lockers = self._holders()
         locks, self.locks = self.locks, away
         if not self._on_worker:  # in worker mode a running fop still needs its brick
@@ -507,10 +508,10 @@ class PosixLife(PosixSettings):
     def _come_up(self) -> None:
         brick = self._opened
         assert brick is not None
-        self.brick, self.disk, self._absent, self._may_be_made = brick, brick.disk, "", False
+        self.brick, self.disk, self._absent, self._may_create = brick, brick.disk, "", False
         self.suspect, self._has_failed = brick.owner.suspect, False
-        if isinstance(self.locks, Away):
-            self._forget_locks()
+        if isinstance(self.locks, BrickDown):
+            self._reset_locks()
         if not brick.owner.swept:
             self.tasks.start_daemon(self._sweep(brick))
         if self.state is not State.UNKNOWN:
@@ -549,8 +550,8 @@ class PosixLife(PosixSettings):
                 self.space = await checks.run_anyway(look_at, self._real_disk, descriptor, self.directory)
                 if self._opened.read_only != IN_LOWER_LAYER:  # an overlay would pass the write probe
                     descriptor = self._real_disk.dup(self._opened.fd)
-                    if await checks.run_anyway(can_be_written, self._real_disk, descriptor, self.directory, text):
-                        await self._open_anew("its disk can be written again")
+                    if await checks.run_anyway(probe_writable, self._real_disk, descriptor, self.directory, text):
+                        await self._reopen_brick("its disk can be written again")
             else:
                 place = self._real_disk, descriptor, self.directory
                 self.space = await checks.run_anyway(examine, *place, text, self._last_check)
@@ -558,18 +559,18 @@ class PosixLife(PosixSettings):
                 if self._opened is not None and not self._on_worker:
                     self._opened.reserve.learn(self.space)
         except OSError as error:
-            _say_which_brick(error, self.directory)
+            _add_brick_path(error, self.directory)
             self._has_failed = self._has_failed or error.errno == errno.EIO
             if error.strerror == RESTORED:
-                await self._open_anew(text_of(error))
+                await self._reopen_brick(text_of(error))
                 return
             if self._absent and not self._worker.busy:
                 with suppress(OSError):
-                    await self._run(self._leave_if_gone)
+                    await self._run(self._release_if_gone)
                 self.graph.node_changed()
             raise
 
-    async def _open_anew(self, reason: str) -> None:
+    async def _reopen_brick(self, reason: str) -> None:
         """Close and reopen the brick as on any start, because its disk has become writable or has other contents."""
         self.go_down(reason)
         await self._worker.idle()
@@ -584,9 +585,9 @@ class PosixLife(PosixSettings):
         if self._absent or self._opened is None or self._on_worker:
             return
         try:
-            check_place(self._real_disk, self._opened.fd, self.directory)
+            check_location(self._real_disk, self._opened.fd, self.directory)
         except OSError as error:
-            _say_which_brick(error, self.directory)
+            _add_brick_path(error, self.directory)
             self.go_down(text_of(error))
 
     async def look_again(self) -> None:
@@ -607,7 +608,7 @@ class PosixLife(PosixSettings):
         """Run a health check, at most once a second, and wait until it finishes or takes too long."""
         await self._watch.look_again()
 
-    def _leave_if_gone(self) -> None:
+    def _release_if_gone(self) -> None:
         """Release a failing brick if its disk is no longer the one at the directory.
 
         Otherwise the open files would keep that disk from ever being fully unmounted. They are reopened when it
@@ -617,15 +618,15 @@ class PosixLife(PosixSettings):
         brick, disk = self._opened, self._real_disk
         if brick is None:
             return
-        is_pulled = is_pulled_out(disk, brick.device)
+        is_pulled = is_unplugged(disk, brick.device)
         try:
             is_there = os.path.samestat(disk.fstat(brick.root_fd), disk.stat(self.directory))
         except OSError:
             is_there = False  # the mount is dead, or the directory is missing
         if is_pulled or not is_there:
-            self._pulled_out = is_pulled or self._has_failed
+            self._unplugged = is_pulled or self._has_failed
             with suppress(OSError):
-                self._give_back(not self._pulled_out and not self._on_worker)  # in worker mode a sync may hang
+                self._give_back(not self._unplugged and not self._on_worker)  # in worker mode a sync may hang
 
     # --- rescuing files from a read-only disk ------------------------------------------------------------------------
 
@@ -670,7 +671,7 @@ class PosixLife(PosixSettings):
             await self._let_go()
 
     async def _let_go(self) -> None:
-        ejected = self._ejected = Ejected()
+        ejected = self._ejected = EjectWatch()
         was_up = not self._absent
         self.go_down(EJECTED)
         try:
@@ -735,9 +736,9 @@ class PosixLife(PosixSettings):
 
     def _find_new_disk(self) -> None:
         """Like `_find_directory`, but also raise ENODEV if a new brick must not be created there."""
-        from .disk.diagnose import make_on_empty_disk
+        from .disk.diagnose import create_on_empty_disk
 
-        make_on_empty_disk(self._real_disk, self.directory)
+        create_on_empty_disk(self._real_disk, self.directory)
         self._find_directory()
         try:
             brick_at(self._real_disk, self.directory)
@@ -746,7 +747,7 @@ class PosixLife(PosixSettings):
                 raise
 
     def _find_directory(self) -> None:
-        if is_pulled_out(self._real_disk, self._real_disk.stat(self.directory).st_dev):
+        if is_unplugged(self._real_disk, self._real_disk.stat(self.directory).st_dev):
             raise OSError(errno.ENODEV, "the disk was pulled out, and is still mounted: unmount it", self.directory)
 
     def _open_again(self) -> None:
@@ -780,7 +781,7 @@ class PosixLife(PosixSettings):
             if not self._on_worker:
                 written = False
                 try:
-                    written = was_up and await self._written_back()
+                    written = was_up and await self._write_back()
                 finally:
                     self._give_back(written)
             else:
@@ -791,7 +792,7 @@ class PosixLife(PosixSettings):
             self._worker.close()
             self._watch.checks.close()
 
-    async def _written_back(self) -> bool:
+    async def _write_back(self) -> bool:
         """Sync the file system and wait for the other calls on threads. Return False on an error or a timeout.
 
         The sync runs on a thread because it may be slow.
@@ -809,7 +810,7 @@ class PosixLife(PosixSettings):
         return False
 
     def _give_back(self, clean: bool) -> None:
-        brick, self._opened, self.brick = self._opened, None, cast(Brick, Away(self))
+        brick, self._opened, self.brick = self._opened, None, cast(Brick, BrickDown(self))
         if brick is None:
             return
         self._close_all(brick)
@@ -821,7 +822,7 @@ class PosixLife(PosixSettings):
     # --- files -------------------------------------------------------------------------------------------------------
 
     def release(self, fd: Fd) -> None:
-        self._unlock_through(fd)
+        self._unlock_fd(fd)
         if not self._on_worker or self._opened is None:
             self._release(fd)
         elif not self._worker.closed:  # otherwise `stop` closes all files
@@ -838,7 +839,7 @@ class PosixLife(PosixSettings):
     def _close_all(self, brick: Brick) -> None:
         for slot in list(self._open_slots):
             self._close(slot, brick)
-            slot.leave(self._open_file_again)
+            slot.leave(self._reopen_file)
 
     def let_go_of_nameless(self, gfid: Gfid) -> None:
         """Close an unlinked file. On its next use, each of its fds opens whichever file has this gfid by then."""
@@ -846,9 +847,9 @@ class PosixLife(PosixSettings):
             return
         for slot in [slot for slot in self._open_slots if slot.gfid == gfid]:
             self._close(slot, self.brick)
-            slot.leave(self._open_file_again)
+            slot.leave(self._reopen_file)
 
-    def _open_file_again(self, slot: Slot) -> int:
+    def _reopen_file(self, slot: Slot) -> int:
         """Reopen a file or directory that was open when the disk disappeared, and return its new descriptor.
 
         Raises EBADF if it does not exist on the current disk.
@@ -876,7 +877,7 @@ class PosixLife(PosixSettings):
             pass
 
 
-def _say_which_brick(error: OSError, directory: str) -> None:
+def _add_brick_path(error: OSError, directory: str) -> None:
     """Add the brick's directory to an error, because a descriptor or a relative name does not identify the brick."""
     subject = error.filename
     if directory not in str(error):

@@ -42,18 +42,18 @@ from volgraph.graph.features import Paths, Seen
 from .disk.brick import Brick
 from .fds import Slot
 from .fops.attr_ops import AttributeFops, SpaceFops
-from .fops.context import Objects, XdataAnswers
-from .fops.entry_ops import Glancing, NameFops
+from .fops.context import ObjectResolver, XdataReplies
+from .fops.entry_ops import EntryFops, PathResolver
 from .fops.file_ops import ContentFops
 from .fops.lock_ops import LockFops, WorkerFops
 from .fops.readdir import ListingFops
 from .fops.times import ClientTimes
 from .fops.xattr_ops import XattrFops
-from .lifecycle import FopTable, PosixLife
+from .lifecycle import FopTable, PosixLifecycle
 
 
 @attrs.define(eq=False)
-class Posix(PosixLife):
+class Posix(PosixLifecycle):
     """A brick: a directory on a local file system, in the format of GlusterFS.
 
         volume near
@@ -109,33 +109,33 @@ class Posix(PosixLife):
     Below a cluster translator, which would try to change it, such a brick is a child that is down.
     """
 
-    objects: Objects = attrs.field(init=False, repr=False)
-    xdata: XdataAnswers = attrs.field(init=False, repr=False)
+    objects: ObjectResolver = attrs.field(init=False, repr=False)
+    xdata: XdataReplies = attrs.field(init=False, repr=False)
     times: ClientTimes = attrs.field(init=False, repr=False)
-    names: NameFops = attrs.field(init=False, repr=False)
+    names: EntryFops = attrs.field(init=False, repr=False)
     contents: ContentFops = attrs.field(init=False, repr=False)
     sizes: SpaceFops = attrs.field(init=False, repr=False)
     attributes: AttributeFops = attrs.field(init=False, repr=False)
     xattrs: XattrFops = attrs.field(init=False, repr=False)
     listing: ListingFops = attrs.field(init=False, repr=False)
     locking: LockFops = attrs.field(init=False, repr=False)
-    glancing: Glancing = attrs.field(init=False, repr=False)
+    glancing: PathResolver = attrs.field(init=False, repr=False)
 
     def __attrs_post_init__(self) -> None:
         super().__attrs_post_init__()
-        self.objects = Objects(self, self._open_slots)
-        self.xdata = XdataAnswers(self, self.objects)
+        self.objects = ObjectResolver(self, self._open_slots)
+        self.xdata = XdataReplies(self, self.objects)
         self.times = ClientTimes(self, self.objects)
-        self.names = NameFops(self, self.objects, self.xdata, self.times)
+        self.names = EntryFops(self, self.objects, self.xdata, self.times)
         self.contents = ContentFops(self, self.objects, self.xdata)
         self.sizes = SpaceFops(self, self.objects)
         self.attributes = AttributeFops(self, self.objects, self.xdata, self.sizes)
         self.xattrs = XattrFops(self, self.objects, self.xdata)
         self.listing = ListingFops(self, self.objects, self.xdata)
         self.locking = LockFops(self, self.objects)
-        self.glancing = Glancing(self, self.times)
+        self.glancing = PathResolver(self, self.times)
 
-    def _open_file_again(self, slot: Slot) -> int:
+    def _reopen_file(self, slot: Slot) -> int:
         return self.objects.open_again(slot)
 
     def detours(self) -> FopTable:
@@ -187,7 +187,7 @@ class Posix(PosixLife):
 
     @property
     def gathers_syncs(self) -> bool:
-        """True if an fsync with `GATHERED_SYNC_KEY` syncs all files of the brick."""
+        """True if an fsync with `BATCH_FSYNC_KEY` syncs all files of the brick."""
         return self.contents.gathered.possible and not self.works_apart
 
     def lookup(self, call: Call, loc: Loc) -> Awaitable[LookedUp]:

@@ -34,7 +34,7 @@ import anyio
 import attrs
 
 from volgraph.graph import Buffer, ReadyReply, ReplyFuture, Seams, fail
-from volgraph.graph.net.base import LITTLE_UNSENT, MUCH_UNSENT, Connection, Listener, Peer, Receiver
+from volgraph.graph.net.base import SEND_HIGH_WATER, SEND_LOW_WATER, Connection, Listener, Peer, Receiver
 from volgraph.graph.net.sockopts import is_path
 from volgraph.graph.runtime.seams import Clock
 from volgraph.graph.runtime.syscalls import Disk
@@ -313,7 +313,7 @@ class SimConnection:
             data = b"".join(buffers)
             self._network.bytes_sent[self.host] += len(data)
             self.far.arriving(data)
-            self._much_unsent = self._much_unsent or self.unsent > MUCH_UNSENT
+            self._much_unsent = self._much_unsent or self.unsent > SEND_HIGH_WATER
 
     def hold(self) -> None:
         pass
@@ -339,7 +339,7 @@ class SimConnection:
 
     def arrived(self) -> None:
         """Handle the delivery of some bytes sent from this end, and call `drained` once few remain."""
-        if self._much_unsent and not self.over and self.unsent <= LITTLE_UNSENT:
+        if self._much_unsent and not self.over and self.unsent <= SEND_LOW_WATER:
             self._much_unsent = False
             self.receiver.drained()
 

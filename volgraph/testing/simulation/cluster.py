@@ -20,12 +20,12 @@ import anyio
 import anyio.abc
 import attrs
 
-from volgraph.daemon.schedule import look_for_stale_copies
+from volgraph.daemon.schedule import start_heal_triggers
 from volgraph.graph import Graph, ReplyFuture, Seams, Translator
-from volgraph.sharing.client import Attached, Outliving
+from volgraph.sharing.client import FailoverClient, OwnerClient
 from volgraph.sharing.fingerprint import described
 from volgraph.sharing.rpc import socket_of
-from volgraph.sharing.server import DoorServer
+from volgraph.sharing.server import ControlServer
 from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.debug.delay_gen import DelayGen
 from volgraph.translators.protocol.client.client import Client
@@ -143,7 +143,7 @@ class InnerHost:
         self.graph = Graph(server_of(self.new_top()), self.seams)
         try:
             async with self.graph:
-                look_for_stale_copies(self.graph)
+                start_heal_triggers(self.graph)
                 task_status.started()
                 await self._stop
         finally:
@@ -387,11 +387,11 @@ class OneMachine(Cluster):
 
     def client(self, host: str, **options: Any) -> Graph:
         there = build(self.tree, lambda name: slow(Memory(f"{name}-disk")))
-        client = Attached.of(Graph(there), "0")
+        client = OwnerClient.of(Graph(there), "0")
         client.bricks, client.description = {"disks": self._folder.name}, described(there)
         seams = simulated(self.seed, host, self.network)
         seams.random = random.Random(f"{self.seed}/{host}/{next(self._lives)}")
-        return Graph(Outliving(there.name, [client]), seams)
+        return Graph(FailoverClient(there.name, [client]), seams)
 
     async def _happen(self, fault: Fault) -> None:
         if fault.what is Go.KILL:
@@ -428,9 +428,9 @@ class Owner:
                 for afr in graph.find(Afr):
                     with suppress(OSError):
                         await afr.crawler.finish_interrupted()
-                server = DoorServer.above(graph)
+                server = ControlServer.above(graph)
                 with socket_of(self.folder) as path:
-                    listener = await graph.seams.network.listen(path, 0, server.come_in)
+                    listener = await graph.seams.network.listen(path, 0, server.accept_client)
                 await self._stop
                 listener.close()
                 server.stop_serving()

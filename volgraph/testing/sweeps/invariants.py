@@ -13,7 +13,7 @@ from typing import Any, TypeAlias
 import attrs
 
 from volgraph.graph import Gfid
-from volgraph.translators.cluster.afr.changelog import STANDS_IN_COUNT
+from volgraph.translators.cluster.afr.changelog import ARBITER_OFFSET
 from volgraph.translators.storage.memory import Item
 
 from ..payloads import ALPHABET, as_source, excerpts
@@ -434,7 +434,7 @@ class _File:
         behind = frozenset(
             key
             for key in keys
-            if any(key in said[other] and said[other][key][0] % STANDS_IN_COUNT for other in keys if other != key)
+            if any(key in said[other] and said[other][key][0] % ARBITER_OFFSET for other in keys if other != key)
         )
         current = [
             {key for key, counters in said[each].items() if _says_so(counters)} for each in there.keys() - behind
@@ -448,7 +448,7 @@ class _File:
 
 
 def _says_so(counters: Sequence[int]) -> bool:
-    return counters[0] // STANDS_IN_COUNT == 1
+    return counters[0] // ARBITER_OFFSET == 1
 
 
 def _left(key: str, marks: Marks, files: Mapping[Gfid, _File]) -> Iterator[tuple[Gfid, dict[str, tuple[int, ...]]]]:
@@ -457,6 +457,6 @@ def _left(key: str, marks: Marks, files: Mapping[Gfid, _File]) -> Iterator[tuple
         file, left = files.get(gfid), dict(found)
         for about, counters in found.items():
             if file is not None and _says_so(counters) and (about in file.empty or key in file.behind):
-                left[about] = counters[0] - STANDS_IN_COUNT, *counters[1:]
+                left[about] = counters[0] - ARBITER_OFFSET, *counters[1:]
         if left := {about: counters for about, counters in left.items() if any(counters)}:
             yield gfid, left

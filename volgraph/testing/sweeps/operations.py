@@ -15,7 +15,7 @@ from typing import Any
 import attrs
 
 from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Loc, ParentDown, Translator, Xdata, fail
-from volgraph.graph.features import WholeFile
+from volgraph.graph.features import InlineFile
 
 from ..payloads import ALPHABET
 from .injection import Fate, short
@@ -325,7 +325,7 @@ MKNOD = making("mknod", lambda top: top.mknod(requesting(OTHER_GFID), PATH, FIFO
 MAKE_WHOLE = Operation(
     "mknod with contents",
     nothing,
-    by_path(lambda top: top.mknod(requesting(OTHER_GFID, WholeFile(OLD).xdata), PATH, REGULAR, 0, 0)),
+    by_path(lambda top: top.mknod(requesting(OTHER_GFID, InlineFile(OLD).xdata), PATH, REGULAR, 0, 0)),
     contents,
     None,
     OLD,

@@ -37,18 +37,18 @@ from volgraph.translators import Afr, Posix
 from volgraph.translators.cluster.afr.heal import compare, context
 from volgraph.translators.cluster.afr.read import lookup
 from volgraph.translators.cluster.afr.reconcile import inode
-from volgraph.translators.common.baseline import Equality, Look
+from volgraph.translators.common.baseline import Baseline, Look
 from volgraph.translators.storage import changelog
 from volgraph.translators.storage.posix.disk.records import FILE_NAME
 
-REST_NS = 300_000_000
+QUIESCENT_NS = 300_000_000
 
 
 @pytest.fixture(autouse=True)
 def _files_rest_soon(monkeypatch: pytest.MonkeyPatch) -> None:
     """In place of two seconds after the last write."""
     for module in (inode, changelog):
-        monkeypatch.setattr(module, "REST_NS", REST_NS)
+        monkeypatch.setattr(module, "QUIESCENT_NS", QUIESCENT_NS)
 
 
 def verified(*disks: Path, **contents: bytes) -> None:
@@ -249,7 +249,7 @@ def flip(path: Path, data: bytes) -> None:
     os.utime(path, ns=(old.st_atime_ns, old.st_mtime_ns))
     with closing(sqlite3.connect(path.parent / ".glusterfs" / FILE_NAME)) as database, database:
         for gfid, row in database.execute("SELECT gfid, row FROM files").fetchall():
-            known = Equality.unpack(row)
+            known = Baseline.unpack(row)
             if known.look == Look.of(old):
                 fitting = attrs.evolve(known, look=Look.of(path.stat())).pack()
                 database.execute("UPDATE files SET row = ? WHERE gfid = ?", (fitting, gfid))
@@ -257,7 +257,7 @@ def flip(path: Path, data: bytes) -> None:
 
 def test_flipped_bytes_are_healed_from_the_copy_that_fits(a: Path, b: Path) -> None:
     verified(a, b, x=b"old")
-    advance_file_clock(REST_NS)
+    advance_file_clock(QUIESCENT_NS)
     compared(a, b)
     flip(b / "x", b"olt")
     assert reasons(compared(a, b)) == {"/x": "b returned other bytes than it was given: look at that disk"}
@@ -266,7 +266,7 @@ def test_flipped_bytes_are_healed_from_the_copy_that_fits(a: Path, b: Path) -> N
 
 def test_an_edit_that_puts_the_time_back_is_a_conflict(a: Path, b: Path) -> None:
     verified(a, b, x=b"old")
-    advance_file_clock(REST_NS)
+    advance_file_clock(QUIESCENT_NS)
     compared(a, b)
     old = (b / "x").stat()
     in_place(b / "x", b"new")
@@ -337,7 +337,7 @@ def test_a_file_that_is_being_written_is_not_followed_yet(a: Path, b: Path, monk
     verified(a, b, film=b"old")
     in_place(b / "film", b"old and new")
     with monkeypatch.context() as patch:
-        patch.setattr(inode, "REST_NS", day * 10**9)
+        patch.setattr(inode, "QUIESCENT_NS", day * 10**9)
         patch.setattr(Clock, "sleep", write_while_the_heal_waits)
         report = compared(a, b)
     assert "still being written on b" in report.split_brain[0].reason

@@ -13,7 +13,7 @@ from tests.support.cases import soak_except
 from tests.support.scenarios.histories import away, common, conflicts, files
 from tests.support.scenarios.moved_directories import AFTER, BEFORE, change, in_use, opened
 from tests.support.storage.bricks import MODES
-from volgraph.graph.errors import CopiesDiffer
+from volgraph.graph.errors import ReplicasDiffer
 from volgraph.graph.runtime.syscalls import Disk
 
 
@@ -118,7 +118,7 @@ def test_a_heal_writes_at_the_path_and_not_into_what_was_moved(a, b, command, na
     by_hand(disk, command)
     with opened((a, b), mode) as vol:
         is_copied = "cp" in command  # the copy is a person's work, and differs from the volume's
-        with pytest.raises(CopiesDiffer) if is_copied and first == "read" else nullcontext():
+        with pytest.raises(ReplicasDiffer) if is_copied and first == "read" else nullcontext():
             assert first != "read" or vol.read_bytes("/up/p/f") == AFTER["f"]
         report = vol.heal(verify=first == "verify")
         if is_copied:

@@ -14,9 +14,9 @@ from tests.support.scenarios.histories import away, common, conflicts, files
 from tests.support.scenarios.moved_directories import AFTER, BEFORE, change, in_use, opened
 from tests.support.storage.bricks import MODES
 from volgraph.graph import Call, Loc
-from volgraph.graph.errors import CopiesDiffer
+from volgraph.graph.errors import ReplicasDiffer
 from volgraph.translators.cluster.afr.heal.context import Run
-from volgraph.translators.cluster.afr.heal.inode import forget_left_files
+from volgraph.translators.cluster.afr.heal.inode import forget_moved_out_files
 from volgraph.translators.cluster.afr.scan import Walk
 from volgraph.translators.storage.posix.disk import handles
 
@@ -103,7 +103,7 @@ def test_each_write_to_an_open_file_is_found_at_its_name_or_refused(a, b, name, 
                 assert vol.read_bytes("/up/p/f") == BEFORE["f"] + written
             elif (row, looks) == (b"2", "by a heal"):
                 assert vol.heal(verify=True).clean
-            with suppress(CopiesDiffer):
+            with suppress(ReplicasDiffer):
                 writer.write(row)
                 written += row
         assert reader.pread(5, 0) == BEFORE["f"]
@@ -202,4 +202,4 @@ def test_a_walk_that_misses_a_file_takes_no_blame_off_an_old_copy(a, b, c, monke
         gfid = vol._wait(vol._wrapped._find, "/f", True).gfid
     with opened((a, b, c), MODES[0]) as vol:
         monkeypatch.setattr(Walk, "to", nowhere)
-        assert vol._wait(forget_left_files, vol.graph.top, Run(), [gfid]) == []
+        assert vol._wait(forget_moved_out_files, vol.graph.top, Run(), [gfid]) == []

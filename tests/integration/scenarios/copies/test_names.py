@@ -29,9 +29,9 @@ from volgraph.translators import Afr
 from volgraph.translators.cluster.afr import listing
 from volgraph.translators.cluster.afr.heal import daemon
 from volgraph.translators.cluster.afr.heal import entry as nameless
-from volgraph.translators.cluster.afr.heal.renames import way_up
+from volgraph.translators.cluster.afr.heal.renames import ancestors_on
 from volgraph.translators.storage.posix.disk.brick import Brick
-from volgraph.translators.storage.posix.disk.records import RecordOnDisk
+from volgraph.translators.storage.posix.disk.records import DiskChangeJournal
 
 
 @pytest.mark.parametrize("full", [False, True], ids=["after it was seen", "by a full heal"])
@@ -336,12 +336,12 @@ def test_a_folder_that_a_heal_moves_while_its_old_path_is_looked_up_is_gone_from
 ) -> None:
     async def after_a_heal(afr, *args):
         await afr.heal(full=True)
-        return await way_up(afr, *args)
+        return await ancestors_on(afr, *args)
 
     with open_disk_mirror(a, b) as vol:
         vol.mkdir("/old")
     os.renames(a / "old", a / "made/old")
-    monkeypatch.setattr(daemon, "way_up", after_a_heal)
+    monkeypatch.setattr(daemon, "ancestors_on", after_a_heal)
     with open_disk_mirror(a, b) as vol, pytest.raises(FileNotFoundError):
         vol.write_bytes("/old/y", b"")
 
@@ -532,7 +532,7 @@ def test_a_file_that_is_open_keeps_its_name_when_a_heal_finds_a_rename_by_hand(a
 def test_a_lookup_sees_that_another_heal_has_parted_a_renamed_file(
     a: Path, b: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    settle = daemon.Crawler.settle
+    settle = daemon.HealDaemon.settle
 
     async def after_another_heal(self, *args, **kwargs) -> bool:
         await settle(self, *args, **kwargs)
@@ -540,7 +540,7 @@ def test_a_lookup_sees_that_another_heal_has_parted_a_renamed_file(
 
     synced(a, b, x=b"precious")
     (b / "x").rename(b / "x.old")
-    monkeypatch.setattr(daemon.Crawler, "settle", after_another_heal)
+    monkeypatch.setattr(daemon.HealDaemon, "settle", after_another_heal)
     with open_disk_mirror(a, b) as vol:
         vol.write_bytes("/x", b"new")
     assert healed(a, b, full=True) == {"x": b"new", "x.old": b"precious"}
@@ -619,7 +619,7 @@ def test_a_name_that_a_copy_has_missed_costs_no_more_if_it_has_missed_many(
 ) -> None:
     """Counted are the entries of the record that are read, and the objects that the bricks look at."""
     steps = Counter[str]()
-    for kind, method in ((RecordOnDisk, "_parts"), (Brick, "find_and_repair")):
+    for kind, method in ((DiskChangeJournal, "_parts"), (Brick, "find_and_repair")):
         monkeypatch.setattr(kind, method, counting(steps, getattr(kind, method)))
     cost = []
     for count in (10, 40):

@@ -17,7 +17,7 @@ from volgraph import VolumeSync
 from volgraph.admin import accept
 from volgraph.admin.health import Health, health_of
 from volgraph.graph import Graph
-from volgraph.opening import missing_copies
+from volgraph.opening import missing_replicas
 from volgraph.translators.cluster.afr import superblock
 from volgraph.translators.cluster.afr.membership.identity import ID_BYTES, Identity
 from volgraph.translators.cluster.afr.superblock import replaced_before
@@ -158,7 +158,7 @@ def only_the_old_disk(request: pytest.FixtureRequest, a: Path, b: Path) -> Path:
 def test_status_says_first_that_the_disk_may_not_be_mounted(a: Path, b: Path, only_the_old_disk: Path) -> None:
     with open_disk_mirror(a, b) as vol:
         health = vol.health("m.vol")
-        (warning,) = vol._portal.call(missing_copies, vol.graph)
+        (warning,) = vol._portal.call(missing_replicas, vol.graph)
     for told in (health.sentence, warning):
         assert "(mount its disk; only if it was replaced: heal --accept a)" in told
         assert "if a was used without b since" in told

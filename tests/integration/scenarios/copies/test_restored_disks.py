@@ -14,7 +14,7 @@ from tests.support.scenarios.file_clock import advance_file_clock
 from tests.support.scenarios.histories import SAVING, Save, away, common, files, open_disk_mirror, synced
 from volgraph.admin import accept, forget
 from volgraph.translators.cluster.afr.membership import outdated
-from volgraph.translators.common.baseline import REST_NS
+from volgraph.translators.common.baseline import QUIESCENT_NS
 from volgraph.translators.common.missed_changes import ALIKE_NS, CLOCKS_DIFFER_NS
 
 CLEARLY_LATER_NS = CLOCKS_DIFFER_NS + ALIKE_NS
@@ -315,7 +315,7 @@ def test_a_backup_without_xattrs_leaves_little_beside(a: Path, b: Path, knows: s
     they were when a heal last compared them."""
     synced(a, b, changed=b"old", saved=b"old, too", same=b"same", edited=b"old")
     if knows == "the last comparison":
-        advance_file_clock(REST_NS)  # of a file that has just been written nothing is remembered
+        advance_file_clock(QUIESCENT_NS)  # of a file that has just been written nothing is remembered
         with open_disk_mirror(a, b) as vol:
             assert vol.heal(verify=True).clean
     backup = saved(b)

@@ -12,16 +12,16 @@ from volgraph.translators import Posix
 SNAPSHOT_HEAL_WRITE_DIE = """
 import os, subprocess, threading, volgraph
 from volgraph.translators import Afr, Posix
-from volgraph.translators.cluster.afr.membership.generations import Milestones
+from volgraph.translators.cluster.afr.membership.generations import Generations
 
-passed, advance = threading.Event(), Milestones._pass
+passed, advance = threading.Event(), Generations._advance_once
 
 async def advance_and_notify(self):
     await advance(self)
     if os.path.exists("b/x") and not self._due:
         passed.set()
 
-Milestones._pass = advance_and_notify
+Generations._advance_once = advance_and_notify
 
 bricks = [Posix(name, directory=os.path.abspath(name)) for name in "ab"]
 with volgraph.open_sync(Afr("m", bricks, self_heal_daemon=False)) as vol:

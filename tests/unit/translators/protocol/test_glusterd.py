@@ -14,7 +14,7 @@ import volgraph
 from tests.support.protocol.authority import Authority
 from tests.support.protocol.simulated import both_backends
 from volgraph.admin.health import health_of
-from volgraph.daemon.daemon import tell_states
+from volgraph.daemon.daemon import log_state_changes
 from volgraph.graph import Buffer, Call, Graph, Loc, Seams, State, XattropKind, link
 from volgraph.graph.net.base import Connection
 from volgraph.opening import Opened, fetched
@@ -300,7 +300,7 @@ def test_a_brick_that_is_added_takes_part_and_files_stay_open_and_locked(backend
 def test_no_outage_is_logged_when_a_brick_is_added(backend: str, caplog: pytest.LogCaptureFixture) -> None:
     async def test(cluster: Cluster) -> None:
         async with cluster.running(0, 1, 2), cluster.opened() as volume:
-            volume.graph.tasks.start_daemon(tell_states(volume.graph, SpecWords("m.vol")))
+            volume.graph.tasks.start_daemon(log_state_changes(volume.graph, SpecWords("m.vol")))
             await anyio.sleep(2)
             cluster.change(mirror_of(0, 1, 2))
             await anyio.sleep(10)

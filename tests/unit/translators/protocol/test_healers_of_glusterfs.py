@@ -11,7 +11,7 @@ from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Fd, Graph, Loc, Translator
 from volgraph.graph.types import Gfid
 from volgraph.graph.xdata import PATH_KEY
 from volgraph.translators import Memory, Posix
-from volgraph.translators.common.missed_changes import MISSED_KEY, UNKNOWN, Missed, copy_tag, page_of, unpack
+from volgraph.translators.common.missed_changes import MISSED_KEY, UNKNOWN, MissedChange, page_of, replica_tag, unpack
 from volgraph.translators.protocol.gluster_compat import HEALER_FOPS, AnnouncedNames
 
 pytestmark = pytest.mark.anyio
@@ -128,7 +128,7 @@ async def test_a_name_that_changed_is_on_record_for_each_copy_that_is_blamed_wit
 
     record = await brick.getxattr(Call(xdata={MISSED_KEY: page_of(DIRECTORY)}), ROOT_LOC, MISSED_KEY)
     assert list(unpack(record.values[MISSED_KEY])) == [
-        Missed(name, copy_tag(BLAME), UNKNOWN) for name in (b"its new name", b"n\xff", b"said together")
+        MissedChange(name, replica_tag(BLAME), UNKNOWN) for name in (b"its new name", b"n\xff", b"said together")
     ]
 
 

@@ -12,7 +12,7 @@ from anyio.abc import TaskGroup, TaskStatus
 
 import volgraph
 from volgraph import Volume
-from volgraph.daemon.daemon import tell_states
+from volgraph.daemon.daemon import log_state_changes
 from volgraph.graph import Graph, State
 from volgraph.text import SpecWords
 from volgraph.translators import Afr, Client, Memory, Server
@@ -104,7 +104,7 @@ async def test_a_file_that_is_open_uses_a_server_that_came_back_empty_and_was_fi
 
 async def test_a_program_logs_that_its_servers_are_back_and_refuse_it(caplog: pytest.LogCaptureFixture) -> None:
     async with servers(2) as both, program(*both) as vol:
-        vol.graph.tasks.start_daemon(tell_states(vol.graph, SpecWords("m.vol")))
+        vol.graph.tasks.start_daemon(log_state_changes(vol.graph, SpecWords("m.vol")))
         for each in both:
             await each.stop()
         await until(lambda: "mirror is down" in caplog.text)

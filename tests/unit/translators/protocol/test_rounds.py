@@ -84,7 +84,7 @@ def test_the_versions_of_what_a_rename_replaces_are_spared(named: bool, monkeypa
     async def spare(_: Afr, gfid: Gfid) -> None:
         spared.append(gfid)
 
-    monkeypatch.setattr(Afr, "_spare_versions", spare)
+    monkeypatch.setattr(Afr, "_protect_versions", spare)
     one, other = (Gfid(bytes([number] * 16)) for number in (7, 8))
 
     async def main() -> None:

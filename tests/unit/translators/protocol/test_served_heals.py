@@ -11,7 +11,7 @@ import pytest
 import volgraph
 from tests.support.protocol.simulated import PORT, both_backends
 from volgraph import Volume
-from volgraph.admin import accept, add_those_that_came_back, forget, names_only_on
+from volgraph.admin import accept, add_restored_entries, entries_only_on, forget
 from volgraph.graph import Graph
 from volgraph.testing.runtime.loop import run
 from volgraph.testing.runtime.network import SimNetwork, simulated
@@ -151,12 +151,12 @@ def test_all_that_comes_back_from_an_old_disk_is_listed_whoever_heals_it(backend
         stores["b"] = backup
         async with served(), client(network, "ab", "healer", self_heal_daemon=True) as other:
             async with client(network, "ab") as vol:
-                old = await names_only_on(vol.graph, "b")
+                old = await entries_only_on(vol.graph, "b")
                 await accept(vol.graph, "b")
                 await anyio.sleep(30)
                 report = await vol.heal()
                 assert not report.healed, "the other program was faster"
-                await add_those_that_came_back(vol.graph, old, report)
+                await add_restored_entries(vol.graph, old, report)
             back = {f"{item.path}/{each.path.decode()}" for item in report.healed for each in item.came_back}
             assert back == {f"/d/{number}" for number in range(1, 10)} | {f"/gone/{n}" for n in range(10)} | {"//gone"}
             assert await other.listdir("/d") == [str(number) for number in range(10)]

@@ -14,7 +14,7 @@ from volgraph.graph import Call, Entries, Entry, Graph, Xattrs
 from volgraph.testing.runtime.loop import run
 from volgraph.testing.runtime.network import SimNetwork, simulated
 from volgraph.translators import Afr, Client, Memory, Server
-from volgraph.translators.protocol.gluster_compat import NestedNames
+from volgraph.translators.protocol.gluster_compat import NestedKeyMap
 
 pytestmark = both_backends
 
@@ -79,7 +79,7 @@ def test_a_mirror_over_served_mirrors_is_written_healed_and_shared(backend: str)
 
 def test_names_of_each_level_come_back_as_they_were(backend: str) -> None:
     own = {"trusted.afr.dirty", "trusted.afr.a"}
-    names = NestedNames(own.__contains__, {"mirror"}.__contains__)
+    names = NestedKeyMap(own.__contains__, {"mirror"}.__contains__)
     said = [
         *("trusted.afr.dirty", "trusted.afr.above.dirty", "trusted.afr.above.above.dirty", "trusted.afr.a"),
         *("trusted.afr.above.other", "trusted.afr.other", "user.above.dirty", "above.mirror"),

@@ -106,7 +106,7 @@ def test_a_call_goes_straight_from_the_socket_to_the_fop(backend: str, monkeypat
     monkeypatch.setattr(Memory, "stat", noted)
     in_a_world(test, backend)
 
-    assert ways == [["received", "_resume", "_answer_some", "_answer", "take", "wind", "start"]]
+    assert ways == [["received", "_resume", "_process_slice", "_answer", "take", "wind", "start"]]
 
 
 def test_a_client_with_many_calls_does_not_keep_others_waiting(backend: str) -> None:
@@ -221,7 +221,7 @@ def test_a_burst_of_writes_and_reads_waits_its_turn(
     backend: str, seconds: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Whether the brick answers at once or later: the client never sends so much that the server stops reading."""
-    monkeypatch.setattr(calls_module, "BYTES_AT_ONCE", 2 * MIB)
+    monkeypatch.setattr(calls_module, "IN_FLIGHT_BYTES_MAX", 2 * MIB)
     monkeypatch.setattr(session_module, "HELD_BYTES_MAX", 4 * MIB)
     paused: list[Session] = []
 

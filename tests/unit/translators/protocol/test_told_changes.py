@@ -7,7 +7,7 @@ import pytest
 
 from tests.support.protocol.simulated import CALL, World, both_backends, client_of, in_a_world, made
 from volgraph.graph import ROOT_GFID, Flock, Loc, LockCommand, LockType, NewAttributes, ObjectsChanged
-from volgraph.graph.helpers import hear_changes
+from volgraph.graph.helpers import subscribe_changes
 from volgraph.translators.protocol.server import extensions
 from volgraph.translators.protocol.wire import handshake
 from volgraph.translators.protocol.wire.xdr import Reader, opaque
@@ -19,7 +19,7 @@ def test_it_hears_what_another_client_changes_and_not_what_it_changes_itself(bac
     async def test(world: World) -> None:
         async with world.connected() as (_, client), world.connected("other") as (_, other):
             heard: list[ObjectsChanged] = []
-            hear_changes(client, heard.append)
+            subscribe_changes(client, heard.append)
             await anyio.sleep(1)
             heard.clear()
             fd = await made(client)
@@ -39,7 +39,7 @@ def test_after_a_cut_anything_may_have_changed(backend: str) -> None:
     async def test(world: World) -> None:
         async with world.connected() as (graph, client), world.connected("other") as (_, other):
             heard: list[ObjectsChanged] = []
-            hear_changes(client, heard.append)
+            subscribe_changes(client, heard.append)
             await anyio.sleep(1)
             heard.clear()
             world.cut()
@@ -60,7 +60,7 @@ def test_many_changes_are_told_in_few_messages_and_too_many_as_any(backend: str)
         async with world.connected() as (_, client), world.connected("other") as (_, other):
             heard: list[ObjectsChanged] = []
             fd = await made(other)
-            hear_changes(client, heard.append)
+            subscribe_changes(client, heard.append)
             await anyio.sleep(1)
             heard.clear()
             for _ in range(100):
@@ -83,7 +83,7 @@ def test_news_does_not_wait_when_a_lock_is_granted(backend: str, monkeypatch: py
         async with world.connected() as (_, client), world.connected("other") as (_, other):
             heard: list[ObjectsChanged] = []
             fd = await made(client)
-            hear_changes(client, heard.append)
+            subscribe_changes(client, heard.append)
             await anyio.sleep(1)
             for mode in (0o600, 0o640):
                 heard.clear()
@@ -101,7 +101,7 @@ def test_a_dead_server_is_noticed_though_no_call_is_on_its_way(backend: str) -> 
         async with world.client(ping_timeout=10.0) as graph:
             assert await graph.up(10)
             heard: list[ObjectsChanged] = []
-            hear_changes(client_of(graph), heard.append)
+            subscribe_changes(client_of(graph), heard.append)
             await anyio.sleep(1)
             heard.clear()
             world.network.black_hole("client", "server")

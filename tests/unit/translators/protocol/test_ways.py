@@ -16,7 +16,7 @@ from volgraph import testing
 from volgraph.graph import NULL_GFID, ROOT_GFID, ROOT_LOC, Call, ChildDown, ChildUp, Gfid, Graph, Loc, fail
 from volgraph.translators import Afr, Memory, Posix
 from volgraph.translators.protocol.wire import handshake, rpc
-from volgraph.translators.protocol.wire.extensions import PLACES_MAX, WAY_KEY, decode_way, encode_way
+from volgraph.translators.protocol.wire.extensions import PLACES_MAX, WAY_KEY, decode_path_hint, encode_path_hint
 from volgraph.translators.protocol.wire.procedures import BY_FOP
 from volgraph.translators.protocol.wire.rpc import Accept
 
@@ -46,7 +46,7 @@ def test_the_server_looks_whether_the_way_still_leads_there(backend: str) -> Non
 
 def test_a_way_comes_through_the_wire_as_it_was() -> None:
     for long in (way((A, b"a"), (B, b"b\xff")), way(*[(OTHER, b"x")] * PLACES_MAX)):
-        assert decode_way(encode_way(long), long[-1]) == long
+        assert decode_path_hint(encode_path_hint(long), long[-1]) == long
 
 
 ENDS_IN_ROOT = Loc(parent=ROOT_GFID, name=b"f")
@@ -62,7 +62,7 @@ ENDS_IN_ROOT = Loc(parent=ROOT_GFID, name=b"f")
         A + b"no slash",
         A + b"../",
         A + b"a\0b/",
-        encode_way(way((A, b"a"), (NULL_GFID, b"f"))),
+        encode_path_hint(way((A, b"a"), (NULL_GFID, b"f"))),
         (ROOT_GFID + b"a/") * PLACES_MAX,
     ],
     ids=["no bytes", "short", "no name", "empty", "no slash", "dots", "NUL", "to another place", "long"],

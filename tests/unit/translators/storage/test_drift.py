@@ -15,7 +15,7 @@ from tests.support.storage.stamps import AFR_KEYS, ASK, GFID, LONG, MIRROR, NAME
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Fd, Gfid, Graph, Loc, NewAttributes, Translator, XattropKind
 from volgraph.graph.xdata import CHANGED, OUT_OF_BAND, UNCHANGED
 from volgraph.translators import Memory, Posix
-from volgraph.translators.common.baseline import LAST_EQUAL_KEY, CopyState, Equality
+from volgraph.translators.common.baseline import BASELINE_KEY, Baseline, BaselineState
 from volgraph.translators.storage.drift import DISCONNECTED_MAX, MirrorClients
 from volgraph.translators.storage.memory import MemoryStore
 from volgraph.translators.storage.memory.store import Keep
@@ -128,29 +128,29 @@ async def test_a_healer_supersedes_an_edit_by_writing_but_not_by_setting_times(n
 async def test_a_file_that_is_equal_on_all_replicas_is_stamped(node: Translator) -> None:
     async with started(node) as brick:
         await old_file(brick, OTHER)
-        state = CopyState.unpack((await brick.getxattr(HEALER, Loc(GFID), LAST_EQUAL_KEY)).values[LAST_EQUAL_KEY])
+        state = BaselineState.unpack((await brick.getxattr(HEALER, Loc(GFID), BASELINE_KEY)).values[BASELINE_KEY])
         outdated = attrs.evolve(state.look, size=3)
         with fails(errno.EAGAIN):
-            await brick.setxattr(HEALER, Loc(GFID), {LAST_EQUAL_KEY: Equality(outdated, bytes(16), 7).pack()})
+            await brick.setxattr(HEALER, Loc(GFID), {BASELINE_KEY: Baseline(outdated, bytes(16), 7).pack()})
         assert await drift(brick) is None
-        await brick.setxattr(HEALER, Loc(GFID), {LAST_EQUAL_KEY: Equality(state.look, bytes(16), 7).pack()})
+        await brick.setxattr(HEALER, Loc(GFID), {BASELINE_KEY: Baseline(state.look, bytes(16), 7).pack()})
         assert await drift(brick) == UNCHANGED
 
 
 async def test_a_file_that_an_older_release_has_verified_is_stamped_by_the_next_verification(
     node: Translator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("volgraph.translators.storage.changelog.REST_NS", 0)
+    monkeypatch.setattr("volgraph.translators.storage.changelog.QUIESCENT_NS", 0)
     async with started(node) as brick:
         await old_file(brick, OTHER)
-        state = CopyState.unpack((await brick.getxattr(OTHER, Loc(GFID), LAST_EQUAL_KEY)).values[LAST_EQUAL_KEY])
-        await brick.setxattr(OTHER, Loc(GFID), {LAST_EQUAL_KEY: Equality(state.look, bytes(16), 7).pack()})
+        state = BaselineState.unpack((await brick.getxattr(OTHER, Loc(GFID), BASELINE_KEY)).values[BASELINE_KEY])
+        await brick.setxattr(OTHER, Loc(GFID), {BASELINE_KEY: Baseline(state.look, bytes(16), 7).pack()})
         assert await drift(brick) is None
-        await brick.getxattr(HEALER, Loc(GFID), LAST_EQUAL_KEY)
+        await brick.getxattr(HEALER, Loc(GFID), BASELINE_KEY)
         assert await drift(brick) == UNCHANGED
 
         await brick.writev(OTHER, Fd(GFID, os.O_RDWR), b"edit", 4)
-        await brick.getxattr(HEALER, Loc(GFID), LAST_EQUAL_KEY)
+        await brick.getxattr(HEALER, Loc(GFID), BASELINE_KEY)
         assert await drift(brick) == CHANGED
 
 

@@ -14,7 +14,7 @@ import pytest
 from tests.support.storage.bricks import MODES, Hand, fails, running
 from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Graph, Loc, NewAttributes, Stat, Translator
 from volgraph.translators import Memory
-from volgraph.translators.common.baseline import LAST_EQUAL_KEY, CopyState, Equality, Look
+from volgraph.translators.common.baseline import BASELINE_KEY, Baseline, BaselineState, Look
 from volgraph.translators.storage.posix.disk import records
 
 pytestmark = pytest.mark.anyio
@@ -37,13 +37,13 @@ async def brick_of(kind: str, folder: Path) -> AsyncIterator[Hand]:
 on_every_brick = pytest.mark.parametrize("kind", [*MODES, "memory"])
 
 
-async def state(brick: Translator, gfid: Gfid, call: Call = ROOT) -> CopyState:
-    return CopyState.unpack((await brick.getxattr(call, Loc(gfid), LAST_EQUAL_KEY)).values[LAST_EQUAL_KEY])
+async def state(brick: Translator, gfid: Gfid, call: Call = ROOT) -> BaselineState:
+    return BaselineState.unpack((await brick.getxattr(call, Loc(gfid), BASELINE_KEY)).values[BASELINE_KEY])
 
 
-async def learn(brick: Translator, gfid: Gfid, row: Equality | bytes, call: Call = ROOT) -> None:
+async def learn(brick: Translator, gfid: Gfid, row: Baseline | bytes, call: Call = ROOT) -> None:
     packed = row if isinstance(row, bytes) else row.pack()
-    await brick.setxattr(call, Loc(gfid), {LAST_EQUAL_KEY: packed})
+    await brick.setxattr(call, Loc(gfid), {BASELINE_KEY: packed})
 
 
 @on_every_brick
@@ -52,7 +52,7 @@ async def test_a_brick_remembers_what_it_is_told_of_a_file_as_it_is(kind: str, t
         gfid = await hand.file(b"f", b"data")
         before = await state(hand.brick, gfid)
         assert before.last is None
-        told = Equality(before.look, SUM, 7)
+        told = Baseline(before.look, SUM, 7)
         await learn(hand.brick, gfid, told)
         assert (await state(hand.brick, gfid)).last == told
 
@@ -68,8 +68,8 @@ async def test_a_brick_remembers_what_it_is_told_of_a_file_as_it_is(kind: str, t
 async def test_a_healer_may_set_attributes_of_equal_copies(kind: str, tmp_path: Path) -> None:
     async with brick_of(kind, tmp_path) as hand:
         gfid = await hand.file(b"f", b"data")
-        await learn(hand.brick, gfid, Equality((await state(hand.brick, gfid)).look, SUM, 7))
-        told = Call(xdata={LAST_EQUAL_KEY: 1})
+        await learn(hand.brick, gfid, Baseline((await state(hand.brick, gfid)).look, SUM, 7))
+        told = Call(xdata={BASELINE_KEY: 1})
         await hand.brick.setattr(told, Loc(gfid), NewAttributes(mtime_ns=10**18))
         equal = await state(hand.brick, gfid)
         assert equal.last is not None
@@ -86,7 +86,7 @@ async def test_what_a_peer_may_send(kind: str, tmp_path: Path) -> None:
     async with brick_of(kind, tmp_path) as hand:
         gfid, folder = await hand.file(b"f", b"data"), await hand.dir(b"d")
         look = (await state(hand.brick, gfid)).look
-        good = Equality(look, SUM, 7).pack()
+        good = Baseline(look, SUM, 7).pack()
         for bad in (b"", b"x", good[:-1], good + b"\0", SUM * 100):
             with fails(errno.EINVAL):
                 await learn(hand.brick, gfid, bad)
@@ -107,7 +107,7 @@ async def test_rows_of_files_that_are_gone_do_not_stay(
         for _ in range(20):
             files = {name: await hand.file(name) for name in (b"%d" % number for number in range(10))}
             for gfid in files.values():
-                await learn(hand.brick, gfid, Equality((await state(hand.brick, gfid)).look, SUM, 7))
+                await learn(hand.brick, gfid, Baseline((await state(hand.brick, gfid)).look, SUM, 7))
             for name in files:
                 await hand.brick.unlink(Call(), Loc(parent=ROOT_GFID, name=name))
     with closing(sqlite3.connect(tmp_path / ".glusterfs" / records.FILE_NAME)) as database:
@@ -119,7 +119,7 @@ async def test_a_database_that_was_cut_off_anywhere(mode: str, tmp_path: Path) -
     """The brick opens, tells nothing wrong, and remembers again."""
     async with running(tmp_path, mode) as hand:
         gfid = await hand.file(b"f", b"data")
-        told = Equality((await state(hand.brick, gfid)).look, SUM, 7)
+        told = Baseline((await state(hand.brick, gfid)).look, SUM, 7)
         await learn(hand.brick, gfid, told)
     file = tmp_path / ".glusterfs" / records.FILE_NAME
     whole = file.read_bytes()
@@ -141,11 +141,11 @@ async def test_a_brick_that_was_never_compared_has_no_database(mode: str, tmp_pa
 
 def test_a_state_is_read_back_as_it_was_packed() -> None:
     look = Look(2**63 - 1, -(2**63) + 1, 2**63 - 1, 2**64 - 1, 0o100644, 2**32 - 2, 0)
-    whole = CopyState(look, -1, 3, Equality(look, SUM, 2**63 - 1, True, False))
-    assert CopyState.unpack(whole.pack()) == whole
+    whole = BaselineState(look, -1, 3, Baseline(look, SUM, 2**63 - 1, True, False))
+    assert BaselineState.unpack(whole.pack()) == whole
 
 
 def test_a_time_may_be_beyond_any_number() -> None:
     """Some file systems keep the year 4500."""
     far = Look.of(Stat(st_mtime_ns=2**70, st_ctime_ns=-(2**70)))
-    assert CopyState.unpack(CopyState(far, 0, 0).pack()).look == far
+    assert BaselineState.unpack(BaselineState(far, 0, 0).pack()).look == far

@@ -21,14 +21,14 @@ from volgraph.translators.common.missed_changes import (
     MOVED,
     NOTHING,
     PAGE_BYTES,
-    STOOD_KEY,
-    Missed,
-    Stood,
-    copy_tag,
+    PRE_IMAGE_KEY,
+    MissedChange,
+    PreImage,
     ours,
     pack,
     page_of,
     part_of,
+    replica_tag,
     unpack,
 )
 from volgraph.translators.storage.memory import MemoryStore
@@ -36,12 +36,12 @@ from volgraph.translators.storage.memory import MemoryStore
 pytestmark = pytest.mark.anyio
 
 KEY_B, KEY_C = "trusted.afr.mirror-b", "trusted.afr.mirror-c"
-B, C = copy_tag(KEY_B), copy_tag(KEY_C)
+B, C = replica_tag(KEY_B), replica_tag(KEY_C)
 """The copies that miss changes. B comes first in a record."""
 UP, DOWN, ZERO = b"\0\0\0\1" + bytes(8), b"\xff\xff\xff\xff" + bytes(8), bytes(12)
 ENTRY = 512
 """Bytes; no entry takes so much of a page."""
-OLD, NEW = Stood(Gfid(b"o" * 16), 5, 7_000_000), Stood(Gfid(b"n" * 16), 6, 8_000_000)
+OLD, NEW = PreImage(Gfid(b"o" * 16), 5, 7_000_000), PreImage(Gfid(b"n" * 16), 6, 8_000_000)
 
 
 @attrs.define(eq=False)
@@ -71,7 +71,7 @@ class Disk:
 class Hand(FopBench):
     """A brick, with the calls that replication makes for its record."""
 
-    async def count(self, gfid: Gfid, values: Mapping[str, bytes], *missed: Missed, uid: int = 0) -> None:
+    async def count(self, gfid: Gfid, values: Mapping[str, bytes], *missed: MissedChange, uid: int = 0) -> None:
         call = Call(uid=uid, xdata={MISSED_KEY: pack(missed)} if missed else None)
         await self.top.xattrop(call, Loc(gfid), XattropKind.ADD_ARRAY, values)
 
@@ -86,7 +86,7 @@ class Hand(FopBench):
             pages.append(page)
             *_, last = unpack(page)
 
-    async def record(self, gfid: Gfid) -> list[Missed]:
+    async def record(self, gfid: Gfid) -> list[MissedChange]:
         return [entry for page in await self.pages(gfid) for entry in unpack(page)]
 
     async def forget(self, gfid: Gfid, *copy: str) -> int:
@@ -105,11 +105,15 @@ def disk(request: pytest.FixtureRequest, tmp_path: Path) -> Disk:
 
 async def test_the_first_that_is_said_of_a_name_and_a_copy_counts(disk: Disk) -> None:
     async with disk.brick() as hand:
-        await hand.count(ROOT_GFID, {KEY_B: UP}, Missed(b"x", B, OLD))
-        await hand.count(ROOT_GFID, {KEY_B: UP, KEY_C: UP}, Missed(b"x", B, NEW), Missed(b"x", C, NEW))
-        await hand.count(ROOT_GFID, {KEY_B: UP}, Missed(b"a", B, NOTHING))
+        await hand.count(ROOT_GFID, {KEY_B: UP}, MissedChange(b"x", B, OLD))
+        await hand.count(ROOT_GFID, {KEY_B: UP, KEY_C: UP}, MissedChange(b"x", B, NEW), MissedChange(b"x", C, NEW))
+        await hand.count(ROOT_GFID, {KEY_B: UP}, MissedChange(b"a", B, NOTHING))
 
-        assert await hand.record(ROOT_GFID) == [Missed(b"a", B, NOTHING), Missed(b"x", B, OLD), Missed(b"x", C, NEW)]
+        assert await hand.record(ROOT_GFID) == [
+            MissedChange(b"a", B, NOTHING),
+            MissedChange(b"x", B, OLD),
+            MissedChange(b"x", C, NEW),
+        ]
 
 
 async def test_what_a_copy_holds_of_our_own_work_replaces_what_a_file_held(disk: Disk) -> None:
@@ -117,26 +121,26 @@ async def test_what_a_copy_holds_of_our_own_work_replaces_what_a_file_held(disk:
     async with disk.brick() as hand:
         file = await hand.file(b"x")
         for gfid, name in ((file, b""), (ROOT_GFID, b"x")):
-            await hand.count(gfid, {KEY_B: UP, KEY_C: UP}, Missed(name, B, OLD), Missed(name, C, OLD))
-            await hand.count(gfid, {KEY_B: ZERO}, Missed(name, B, ours(NEW.gfid)), Missed(name, C, NEW))
-            await hand.count(gfid, {KEY_B: UP}, Missed(name, B, NEW))
+            await hand.count(gfid, {KEY_B: UP, KEY_C: UP}, MissedChange(name, B, OLD), MissedChange(name, C, OLD))
+            await hand.count(gfid, {KEY_B: ZERO}, MissedChange(name, B, ours(NEW.gfid)), MissedChange(name, C, NEW))
+            await hand.count(gfid, {KEY_B: UP}, MissedChange(name, B, NEW))
 
-        assert await hand.record(file) == [Missed(b"", B, ours(NEW.gfid)), Missed(b"", C, OLD)]
-        assert await hand.record(ROOT_GFID) == [Missed(b"x", B, OLD), Missed(b"x", C, OLD)]
+        assert await hand.record(file) == [MissedChange(b"", B, ours(NEW.gfid)), MissedChange(b"", C, OLD)]
+        assert await hand.record(ROOT_GFID) == [MissedChange(b"x", B, OLD), MissedChange(b"x", C, OLD)]
 
 
 async def test_a_removed_file_is_recorded_by_itself_if_its_place_on_the_copy_is_not_known(disk: Disk) -> None:
     """The copy has missed an earlier change of the name."""
     async with disk.brick() as hand:
         files = {name: await hand.file(name) for name in (b"x", b"y", b"stays")}
-        last = {name: Stood(gfid, 9, 9_000_000) for name, gfid in files.items()}
-        await hand.count(ROOT_GFID, {KEY_B: UP}, Missed(b"x", B, NOTHING), Missed(b"stays", B, NOTHING))
+        last = {name: PreImage(gfid, 9, 9_000_000) for name, gfid in files.items()}
+        await hand.count(ROOT_GFID, {KEY_B: UP}, MissedChange(b"x", B, NOTHING), MissedChange(b"stays", B, NOTHING))
         for name in (b"x", b"y"):
             await hand.top.unlink(Call(), at(ROOT_GFID, name))
-        await hand.count(ROOT_GFID, {KEY_B: UP}, *(Missed(name, B, stood) for name, stood in last.items()))
+        await hand.count(ROOT_GFID, {KEY_B: UP}, *(MissedChange(name, B, stood) for name, stood in last.items()))
     async with disk.brick() as hand:
         own = {name: await hand.record(gfid) for name, gfid in files.items()}
-        assert own == {b"x": [Missed(b"", B, last[b"x"])], b"y": [], b"stays": []}
+        assert own == {b"x": [MissedChange(b"", B, last[b"x"])], b"y": [], b"stays": []}
 
         for change in (DOWN, DOWN, UP):  # the copy was healed, and misses something again
             await hand.count(ROOT_GFID, {KEY_B: change})
@@ -145,14 +149,18 @@ async def test_a_removed_file_is_recorded_by_itself_if_its_place_on_the_copy_is_
 
 async def test_what_is_left_from_before_a_copy_was_healed_counts_no_more(disk: Disk) -> None:
     async with disk.brick() as hand:
-        await hand.count(ROOT_GFID, {KEY_B: UP, KEY_C: UP}, Missed(b"x", B, OLD), Missed(b"x", C, OLD))
+        await hand.count(ROOT_GFID, {KEY_B: UP, KEY_C: UP}, MissedChange(b"x", B, OLD), MissedChange(b"x", C, OLD))
         await hand.count(ROOT_GFID, {"trusted.afr.dirty": UP})
         assert len(await hand.record(ROOT_GFID)) == 2
         await hand.count(ROOT_GFID, {KEY_B: DOWN})
-        assert await hand.record(ROOT_GFID) == [Missed(b"x", C, OLD)]
+        assert await hand.record(ROOT_GFID) == [MissedChange(b"x", C, OLD)]
 
-        await hand.count(ROOT_GFID, {KEY_B: UP}, Missed(b"x", B, NEW), Missed(b"y", B, NEW))
-        assert await hand.record(ROOT_GFID) == [Missed(b"x", B, NEW), Missed(b"x", C, OLD), Missed(b"y", B, NEW)]
+        await hand.count(ROOT_GFID, {KEY_B: UP}, MissedChange(b"x", B, NEW), MissedChange(b"y", B, NEW))
+        assert await hand.record(ROOT_GFID) == [
+            MissedChange(b"x", B, NEW),
+            MissedChange(b"x", C, OLD),
+            MissedChange(b"y", B, NEW),
+        ]
 
         await hand.count(ROOT_GFID, {KEY_B: DOWN, KEY_C: DOWN})
         await hand.count(ROOT_GFID, {KEY_C: UP})
@@ -161,20 +169,20 @@ async def test_what_is_left_from_before_a_copy_was_healed_counts_no_more(disk: D
 
 async def test_a_count_that_is_refused_forgets_and_records_nothing(disk: Disk) -> None:
     async with disk.brick() as hand:
-        await hand.count(ROOT_GFID, {KEY_B: UP}, Missed(b"x", B, OLD))
+        await hand.count(ROOT_GFID, {KEY_B: UP}, MissedChange(b"x", B, OLD))
         with fails(errno.EOVERFLOW):
-            await hand.count(ROOT_GFID, {KEY_C: DOWN, KEY_B: DOWN}, Missed(b"y", C, NEW))
-        assert await hand.record(ROOT_GFID) == [Missed(b"x", B, OLD)]
+            await hand.count(ROOT_GFID, {KEY_C: DOWN, KEY_B: DOWN}, MissedChange(b"y", C, NEW))
+        assert await hand.record(ROOT_GFID) == [MissedChange(b"x", B, OLD)]
 
 
 async def test_the_record_of_a_directory_outlives_it(disk: Disk) -> None:
     async with disk.brick() as hand:
         directory = await hand.directory(b"d")
-        await hand.count(directory, {KEY_B: UP}, Missed(b"x", B, OLD))
+        await hand.count(directory, {KEY_B: UP}, MissedChange(b"x", B, OLD))
         await hand.top.rmdir(Call(), at(ROOT_GFID, b"d"))
-        assert await hand.record(directory) == [Missed(b"x", B, OLD)]
+        assert await hand.record(directory) == [MissedChange(b"x", B, OLD)]
     async with disk.brick() as hand:
-        assert await hand.record(directory) == [Missed(b"x", B, OLD)]
+        assert await hand.record(directory) == [MissedChange(b"x", B, OLD)]
         await hand.forget(directory)
         assert await hand.record(directory) == []
 
@@ -183,10 +191,10 @@ async def test_what_a_file_held_is_known_as_long_as_it_has_a_name(disk: Disk) ->
     async with disk.brick() as hand:
         files = [await hand.file(name) for name in (b"unlinked", b"replaced", b"open", b"stays")]
         for file in files:
-            await hand.count(file, {KEY_B: UP}, Missed(b"", B, OLD))
+            await hand.count(file, {KEY_B: UP}, MissedChange(b"", B, OLD))
         await hand.top.link(Call(), Loc(files[0]), at(ROOT_GFID, b"second"))
         await hand.top.unlink(Call(), at(ROOT_GFID, b"unlinked"))
-        assert await hand.record(files[0]) == [Missed(b"", B, OLD)]
+        assert await hand.record(files[0]) == [MissedChange(b"", B, OLD)]
 
         await hand.top.unlink(Call(), at(ROOT_GFID, b"second"))
         await hand.file(b"new")
@@ -194,28 +202,28 @@ async def test_what_a_file_held_is_known_as_long_as_it_has_a_name(disk: Disk) ->
         fd = Fd(files[2], os.O_RDWR)
         await hand.top.open(Call(), Loc(files[2]), os.O_RDWR, fd)
         await hand.top.unlink(Call(), at(ROOT_GFID, b"open"))
-        call = Call(xdata={MISSED_KEY: pack([Missed(b"", C, OLD)])})
+        call = Call(xdata={MISSED_KEY: pack([MissedChange(b"", C, OLD)])})
         await hand.top.fxattrop(call, fd, XattropKind.ADD_ARRAY, {KEY_C: UP})
         hand.top.release(fd)
-        assert [await hand.record(file) for file in files] == [[], [], [], [Missed(b"", B, OLD)]]
+        assert [await hand.record(file) for file in files] == [[], [], [], [MissedChange(b"", B, OLD)]]
     async with disk.brick() as hand:
-        assert [await hand.record(file) for file in files] == [[], [], [], [Missed(b"", B, OLD)]]
+        assert [await hand.record(file) for file in files] == [[], [], [], [MissedChange(b"", B, OLD)]]
 
 
 async def test_an_open_file_is_counted_with_what_it_held(disk: Disk) -> None:
     async with disk.brick() as hand:
         fd = await hand.created(b"f")
-        call = Call(xdata={MISSED_KEY: pack([Missed(b"", B, OLD)])})
+        call = Call(xdata={MISSED_KEY: pack([MissedChange(b"", B, OLD)])})
         await hand.top.fxattrop(call, fd, XattropKind.ADD_ARRAY, {KEY_B: UP})
-        assert await hand.record(fd.gfid) == [Missed(b"", B, OLD)]
+        assert await hand.record(fd.gfid) == [MissedChange(b"", B, OLD)]
         hand.close(fd)
 
 
 async def test_any_name_can_be_missed_and_what_is_none_is_passed_over(disk: Disk) -> None:
     names = sorted([b"\n", b"n" * 255, b"\xff\xfe", b"a,b:c", b" "])
-    sound = [Missed(name, B, OLD) for name in names]
-    other = [Missed(name, B, OLD) for name in (b"..", b".", b"../x", b"a/b", b"\0", b"n" * 256)]
-    other += [Missed(b"x", copy, OLD) for copy in ("", "../../../x", "a,b:c", B + "0", B.upper() + "\u0666")]
+    sound = [MissedChange(name, B, OLD) for name in names]
+    other = [MissedChange(name, B, OLD) for name in (b"..", b".", b"../x", b"a/b", b"\0", b"n" * 256)]
+    other += [MissedChange(b"x", copy, OLD) for copy in ("", "../../../x", "a,b:c", B + "0", B.upper() + "\u0666")]
     async with disk.brick() as hand:
         await hand.count(ROOT_GFID, {KEY_B: UP}, *other, *sound)
         assert await hand.record(ROOT_GFID) == sound
@@ -225,7 +233,7 @@ async def test_any_name_can_be_missed_and_what_is_none_is_passed_over(disk: Disk
 
 
 async def test_a_long_record_is_read_in_pages_and_forgotten_for_each_copy(disk: Disk) -> None:
-    wanted = [Missed(b"%05d" % number, copy, OLD) for number in range(2100) for copy in (B, C)]
+    wanted = [MissedChange(b"%05d" % number, copy, OLD) for number in range(2100) for copy in (B, C)]
     async with disk.brick() as hand:
         await hand.count(ROOT_GFID, {KEY_B: UP, KEY_C: UP}, *wanted)
         pages = await hand.pages(ROOT_GFID)
@@ -243,20 +251,20 @@ async def test_a_long_record_is_read_in_pages_and_forgotten_for_each_copy(disk: 
 
 async def test_a_page_read_after_a_change_has_the_change(disk: Disk) -> None:
     async with disk.brick() as hand:
-        await hand.count(ROOT_GFID, {KEY_B: UP}, Missed(b"a", B, OLD))
+        await hand.count(ROOT_GFID, {KEY_B: UP}, MissedChange(b"a", B, OLD))
         [first] = await hand.record(ROOT_GFID)
         await hand.top.getxattr(Call(xdata={MISSED_KEY: page_of(ROOT_GFID)}), ROOT_LOC, MISSED_KEY)
-        await hand.count(ROOT_GFID, {KEY_B: UP}, Missed(b"b", B, OLD))
+        await hand.count(ROOT_GFID, {KEY_B: UP}, MissedChange(b"b", B, OLD))
         call = Call(xdata={MISSED_KEY: page_of(ROOT_GFID, first)})
         page = (await hand.top.getxattr(call, ROOT_LOC, MISSED_KEY)).values[MISSED_KEY]
-        assert list(unpack(page)) == [Missed(b"b", B, OLD)]
+        assert list(unpack(page)) == [MissedChange(b"b", B, OLD)]
 
 
 async def test_for_others_than_the_system_there_is_no_record(disk: Disk) -> None:
     async with disk.brick() as hand:
-        await hand.count(ROOT_GFID, {KEY_B: UP}, Missed(b"x", B, OLD))
-        await hand.count(ROOT_GFID, {KEY_B: UP}, Missed(b"y", B, OLD), uid=1000)
-        assert await hand.record(ROOT_GFID) == [Missed(b"x", B, OLD)]
+        await hand.count(ROOT_GFID, {KEY_B: UP}, MissedChange(b"x", B, OLD))
+        await hand.count(ROOT_GFID, {KEY_B: UP}, MissedChange(b"y", B, OLD), uid=1000)
+        assert await hand.record(ROOT_GFID) == [MissedChange(b"x", B, OLD)]
 
         asking = {MISSED_KEY: page_of(ROOT_GFID)}
         for call, loc in (
@@ -271,37 +279,43 @@ async def test_for_others_than_the_system_there_is_no_record(disk: Disk) -> None
         with fails(errno.EINVAL):
             await hand.top.getxattr(Call(xdata={MISSED_KEY: b"short"}), ROOT_LOC, MISSED_KEY)
         assert MISSED_KEY not in (await hand.top.getxattr(Call(), ROOT_LOC, None)).values
-        assert await hand.record(ROOT_GFID) == [Missed(b"x", B, OLD)]
+        assert await hand.record(ROOT_GFID) == [MissedChange(b"x", B, OLD)]
 
 
 async def test_a_caller_that_removes_or_replaces_an_object_is_told_what_it_was(disk: Disk) -> None:
-    asking = Call(xdata={STOOD_KEY: 1})
+    asking = Call(xdata={PRE_IMAGE_KEY: 1})
     async with disk.brick() as hand:
         names = (b"unlinked", b"replaced", b"moved")
         for name in names:
             await hand.file(name, name)
         directories = [await hand.directory(name) for name in (b"removed", b"under", b"over")]
         attributes = [(await hand.top.lookup(Call(), at(ROOT_GFID, name))).iatt for name in names]
-        unlinked, replaced, moved = (Stood.from_text(Stood.of(iatt).text) for iatt in attributes)
-        await hand.count(unlinked.gfid, {KEY_B: UP}, Missed(b"", B, OLD))
+        unlinked, replaced, moved = (PreImage.from_text(PreImage.of(iatt).text) for iatt in attributes)
+        await hand.count(unlinked.gfid, {KEY_B: UP}, MissedChange(b"", B, OLD))
 
         reply: Removed | Renamed = await hand.top.unlink(asking, at(ROOT_GFID, b"unlinked"))
-        assert told(reply) == [Missed(b"", "", unlinked), Missed(b"", B, OLD)]
+        assert told(reply) == [MissedChange(b"", "", unlinked), MissedChange(b"", B, OLD)]
         reply = await hand.top.rename(asking, at(ROOT_GFID, b"moved"), at(ROOT_GFID, b"replaced"))
-        assert told(reply) == [Missed(b"", "", replaced), Missed(MOVED, "", moved)]
+        assert told(reply) == [MissedChange(b"", "", replaced), MissedChange(MOVED, "", moved)]
         reply = await hand.top.rmdir(asking, at(ROOT_GFID, b"removed"))
-        assert told(reply) == [Missed(b"", "", Stood(directories[0]))]
+        assert told(reply) == [MissedChange(b"", "", PreImage(directories[0]))]
         reply = await hand.top.rename(asking, at(ROOT_GFID, b"over"), at(ROOT_GFID, b"under"))
-        assert told(reply) == [Missed(b"", "", Stood(directories[1])), Missed(MOVED, "", Stood(directories[2]))]
+        assert told(reply) == [
+            MissedChange(b"", "", PreImage(directories[1])),
+            MissedChange(MOVED, "", PreImage(directories[2])),
+        ]
 
         reply = await hand.top.rename(asking, at(ROOT_GFID, b"replaced"), at(ROOT_GFID, b"free"))
-        assert told(reply) == [Missed(MOVED, "", moved)]
+        assert told(reply) == [MissedChange(MOVED, "", moved)]
         reply = await hand.top.rename(asking, at(ROOT_GFID, b"free"), at(ROOT_GFID, b"free"))
-        assert told(reply) == [Missed(b"", "", moved), Missed(MOVED, "", moved)]  # silence would mean "anything"
+        assert told(reply) == [
+            MissedChange(b"", "", moved),
+            MissedChange(MOVED, "", moved),
+        ]  # silence would mean "anything"
         reply = await hand.top.unlink(Call(), at(ROOT_GFID, b"free"))
         assert not reply.xdata
 
 
-def told(reply: Removed | Renamed) -> list[Missed]:
+def told(reply: Removed | Renamed) -> list[MissedChange]:
     assert reply.xdata is not None
-    return list(unpack(reply.xdata[STOOD_KEY]))
+    return list(unpack(reply.xdata[PRE_IMAGE_KEY]))

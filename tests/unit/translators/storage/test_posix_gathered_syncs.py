@@ -10,12 +10,12 @@ import pytest
 from tests.support.storage.bricks import Hand, running
 from tests.support.storage.crashes import Watched, seams_on
 from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Outcome, Translator, wind
-from volgraph.graph.xdata import GATHERED_SYNC_KEY
+from volgraph.graph.xdata import BATCH_FSYNC_KEY
 from volgraph.translators.storage.posix.fops import file_ops
 
 pytestmark = pytest.mark.anyio
 
-GATHERED = Call(pid=-6, xdata={GATHERED_SYNC_KEY: 1}, attributes=False)
+GATHERED = Call(pid=-6, xdata={BATCH_FSYNC_KEY: 1}, attributes=False)
 
 
 async def synced(hand: Hand, files: list[Gfid], call: Call = GATHERED) -> list[Outcome[Any]]:
@@ -81,7 +81,7 @@ async def test_otherwise_each_file_is_synced_by_itself(
     tmp_path: Path, why: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if why == "an old kernel":
-        monkeypatch.setattr(file_ops, "ERRORS_TOLD_SINCE", (99, 0))
+        monkeypatch.setattr(file_ops, "SYNCFS_ERRORS_SINCE", (99, 0))
     disk = Watched()
     xdata = None if why == "not asked for" else GATHERED.xdata
     async with running(tmp_path, "xattr", seams_on(disk)) as hand:

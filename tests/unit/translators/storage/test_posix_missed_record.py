@@ -15,16 +15,16 @@ from tests.support.storage.sick import seams_with
 from tests.support.waiting import until
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Loc, XattropKind
 from volgraph.translators.common.missed_changes import (
-    EVERY_COPY,
+    ALL_REPLICAS,
     MISSED_KEY,
     NOTHING,
     UNKNOWN,
-    Missed,
-    Stood,
-    copy_tag,
+    MissedChange,
+    PreImage,
     pack,
     page_of,
     part_of,
+    replica_tag,
     unpack,
 )
 
@@ -33,18 +33,18 @@ pytestmark = pytest.mark.anyio
 R = TypeVar("R")
 
 KEY_B, KEY_C = "trusted.afr.mirror-b", "trusted.afr.mirror-c"
-B, C = copy_tag(KEY_B), copy_tag(KEY_C)
+B, C = replica_tag(KEY_B), replica_tag(KEY_C)
 UP = b"\0\0\0\1" + bytes(8)
-OLD = Stood(ROOT_GFID, (1 << 28) - 1, 1_800_000_000_000_000_000)
-NEW = Stood(ROOT_GFID, 6, 8_000_000)
+OLD = PreImage(ROOT_GFID, (1 << 28) - 1, 1_800_000_000_000_000_000)
+NEW = PreImage(ROOT_GFID, 6, 8_000_000)
 NAMES = ".glusterfs/indices/entry-changes"
 
 
-async def count(hand: Hand, key: str, *missed: Missed) -> None:
+async def count(hand: Hand, key: str, *missed: MissedChange) -> None:
     await hand.brick.xattrop(Call(xdata={MISSED_KEY: pack(missed)}), ROOT_LOC, XattropKind.ADD_ARRAY, {key: UP})
 
 
-async def record(hand: Hand) -> list[Missed]:
+async def record(hand: Hand) -> list[MissedChange]:
     call = Call(xdata={MISSED_KEY: page_of(ROOT_GFID)})
     return list(unpack((await hand.brick.getxattr(call, ROOT_LOC, MISSED_KEY)).values[MISSED_KEY]))
 
@@ -58,13 +58,13 @@ def texts(directory: Path) -> dict[str, str]:
 async def test_an_entry_is_a_symlink_that_ext4_keeps_in_its_inode(tmp_path: Path, mode: str) -> None:
     async with running(tmp_path, mode) as hand:
         file = await hand.file(b"f")
-        await count(hand, KEY_B, Missed(b"x", B, OLD), Missed(b"y", B, NOTHING))
+        await count(hand, KEY_B, MissedChange(b"x", B, OLD), MissedChange(b"y", B, NOTHING))
         assert texts(tmp_path) == {"x": f"{B}:{OLD.text}", "y": f"{B}:-"}
-        await count(hand, KEY_C, Missed(b"x", C, OLD), Missed(b"y", C, NEW))
+        await count(hand, KEY_C, MissedChange(b"x", C, OLD), MissedChange(b"y", C, NEW))
         assert texts(tmp_path) == {"x": f"{B}{C}:{OLD.text}", "y": f"{B}:-,{C}:{NEW.text}"}
         assert max(map(len, texts(tmp_path).values())) < 60
 
-        call = Call(xdata={MISSED_KEY: pack([Missed(b"", B, OLD)])})
+        call = Call(xdata={MISSED_KEY: pack([MissedChange(b"", B, OLD)])})
         await hand.brick.xattrop(call, Loc(file), XattropKind.ADD_ARRAY, {KEY_B: UP})
         contents = tmp_path / ".glusterfs/indices/volgraph-contents"
         assert os.readlink(contents / file.text) == f"{B}:{OLD.text}"
@@ -86,9 +86,9 @@ async def test_names_that_glusterfs_has_listed_were_missed_by_every_copy(tmp_pat
         os.link(empty, os.fsencode(folder) + b"/" + name)
 
     async with running(tmp_path) as hand:
-        listed = [Missed(name, EVERY_COPY, UNKNOWN) for name in (b"\n", b"a", b"n" * 255, b"\xff\xfe")]
+        listed = [MissedChange(name, ALL_REPLICAS, UNKNOWN) for name in (b"\n", b"a", b"n" * 255, b"\xff\xfe")]
         assert await record(hand) == listed
-        await count(hand, KEY_B, Missed(b"a", B, OLD))
+        await count(hand, KEY_B, MissedChange(b"a", B, OLD))
         assert await record(hand) == listed
         await hand.brick.removexattr(Call(xdata={MISSED_KEY: part_of(ROOT_GFID)}), ROOT_LOC, MISSED_KEY)
         assert os.listdir(tmp_path / NAMES) == [empty.name]
@@ -100,7 +100,7 @@ async def test_what_a_crash_has_left_of_the_record_is_swept_away(tmp_path: Path,
     async with running(tmp_path, mode) as hand:
         files = [await hand.file(b"stays"), await hand.file(b"goes")]
         for file in files:
-            call = Call(xdata={MISSED_KEY: pack([Missed(b"", B, OLD)])})
+            call = Call(xdata={MISSED_KEY: pack([MissedChange(b"", B, OLD)])})
             await hand.brick.xattrop(call, Loc(file), XattropKind.ADD_ARRAY, {KEY_B: UP})
         text = os.readlink(contents / files[1].text)
         await hand.brick.unlink(Call(), Loc(parent=ROOT_GFID, name=b"goes"))
@@ -134,13 +134,13 @@ async def test_a_change_is_counted_though_there_is_no_room_to_say_what_it_was(tm
     disk = FullDisk()
     async with running(tmp_path, seams=seams_with(disk)) as hand:
         disk.code = code
-        await count(hand, KEY_B, Missed(b"x", B, OLD))
+        await count(hand, KEY_B, MissedChange(b"x", B, OLD))
         assert await record(hand) == []
         disk.code = 0
-        await count(hand, KEY_B, Missed(b"x", B, OLD), Missed(b"y", B, NOTHING))
+        await count(hand, KEY_B, MissedChange(b"x", B, OLD), MissedChange(b"y", B, NOTHING))
         disk.code = code
-        await count(hand, KEY_C, Missed(b"x", C, OLD), Missed(b"y", B, OLD), Missed(b"z", B, OLD))
-        assert await record(hand) == [Missed(b"x", B, OLD)], "what stood there stands there no more"
+        await count(hand, KEY_C, MissedChange(b"x", C, OLD), MissedChange(b"y", B, OLD), MissedChange(b"z", B, OLD))
+        assert await record(hand) == [MissedChange(b"x", B, OLD)], "what stood there stands there no more"
         disk.code = 0
         for key, times in {KEY_B: 2, KEY_C: 1}.items():
             assert (await hand.brick.getxattr(Call(), ROOT_LOC, key)).values[key][3] == times
@@ -151,7 +151,7 @@ async def test_another_error_of_the_disk_fails_the_count(tmp_path: Path) -> None
     async with running(tmp_path, seams=seams_with(disk)) as hand:
         disk.code = errno.EIO
         with pytest.raises(OSError):
-            await count(hand, KEY_B, Missed(b"x", B, OLD))
+            await count(hand, KEY_B, MissedChange(b"x", B, OLD))
         disk.code = 0
         with pytest.raises(OSError):
             await hand.brick.getxattr(Call(), ROOT_LOC, KEY_B)

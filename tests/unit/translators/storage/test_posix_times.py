@@ -12,7 +12,7 @@ import pytest
 from tests.support.storage.bricks import MODES, Hand, running
 from volgraph.graph import NOW_NS, ROOT_GFID, Attributes, Call, Fd, Gfid, Loc, NewAttributes
 from volgraph.graph.fops import PARENT_SHIFT, Stamp
-from volgraph.translators.common.missed_changes import STOOD_KEY, Stood, unpack
+from volgraph.translators.common.missed_changes import PRE_IMAGE_KEY, PreImage, unpack
 from volgraph.translators.storage.posix.fops.times import KEY, Times
 
 pytestmark = [
@@ -104,10 +104,10 @@ async def test_a_stamp_is_what_is_told_of_an_object_and_its_parent(hand: Hand) -
 async def test_what_stood_at_a_name_is_told_with_the_times_that_its_copies_bear_too(hand: Hand) -> None:
     fd = await made(hand)
 
-    removed = await hand.brick.unlink(Call(xdata={STOOD_KEY: 1}), Loc(parent=ROOT_GFID, name=b"f"))
+    removed = await hand.brick.unlink(Call(xdata={PRE_IMAGE_KEY: 1}), Loc(parent=ROOT_GFID, name=b"f"))
 
     assert removed.xdata is not None
-    assert [entry.stood for entry in unpack(removed.xdata[STOOD_KEY])] == [Stood(fd.gfid, 0, T)]
+    assert [entry.stood for entry in unpack(removed.xdata[PRE_IMAGE_KEY])] == [PreImage(fd.gfid, 0, T)]
 
 
 async def test_pre_and_post_are_the_times_before_and_after(hand: Hand) -> None:

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from volgraph.graph import XattropKind
-from volgraph.translators.storage.changelog import DIRTY, XATTROP, index_of, join, join_all, marked
+from volgraph.translators.storage.changelog import DIRTY, XATTROP, apply_xattrop, index_of, join, marked
 
 counters = st.lists(st.integers(0, (1 << 32) - 1), min_size=3, max_size=3)
 deltas = st.lists(st.integers(-(1 << 31), (1 << 31) - 1), min_size=3, max_size=3)
@@ -79,13 +79,13 @@ ZERO, ONE, MINUS = bytes(4), b"\0\0\0\1", b"\xff\xff\xff\xff"
 
 def test_zeros_only_read_and_what_ends_at_zero_is_stored_last() -> None:
     stored = {"a": ONE, "b": ONE}
-    answer, wanted = join_all(XattropKind.ADD_ARRAY, stored, {"a": MINUS, "b": ZERO, "c": ZERO, "d": ONE})
+    answer, wanted = apply_xattrop(XattropKind.ADD_ARRAY, stored, {"a": MINUS, "b": ZERO, "c": ZERO, "d": ONE})
     assert answer == {"a": ZERO, "b": ONE, "c": ZERO, "d": ONE}
     assert list(wanted.items()) == [("d", ONE), ("a", ZERO)]
 
 
 def test_get_and_set_answers_what_was_stored() -> None:
-    answer, wanted = join_all(XattropKind.GET_AND_SET, {"a": ONE}, {"a": MINUS, "b": ONE, "c": ZERO})
+    answer, wanted = apply_xattrop(XattropKind.GET_AND_SET, {"a": ONE}, {"a": MINUS, "b": ONE, "c": ZERO})
     assert answer == {"a": ONE, "b": ZERO, "c": ZERO}
     assert wanted == {"a": MINUS, "b": ONE}
 

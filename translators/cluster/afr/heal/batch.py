@@ -6,7 +6,7 @@ numbered steps:
 
 - `Batch` updates existing copies.
 - `MissingFiles` creates missing copies together with their contents.
-- `DiskToDisk` does the same directly between the local disks of this process.
+- `DirectCopy` does the same directly between the local disks of this process.
 
 All three flag a copy as partial until its data is synced. Clients may change a file again before that sync, so only the
 counters that were read earlier are cleared. A change that a copy misses meanwhile adds to its blame, and stays pending.
@@ -45,18 +45,18 @@ from volgraph.graph import (
     wind,
 )
 from volgraph.graph._attrs import define, field, frozen
-from volgraph.graph.features import WholeFile
+from volgraph.graph.features import InlineFile
 from volgraph.graph.fops import Stamp, stamped
-from volgraph.graph.xdata import CONTENT_KEY, GATHERED_SYNC_KEY, MARKS_FIRST_KEY
+from volgraph.graph.xdata import BATCH_FSYNC_KEY, CONTENT_KEY, XATTR_BARRIER_KEY
 from volgraph.translators.common.cluster import NEVER_SYNCED
 from volgraph.translators.common.missed_changes import (
-    EVERY_COPY,
+    ALL_REPLICAS,
     MISSED_KEY,
-    Missed,
-    copy_tag,
+    MissedChange,
     ours,
     pack,
     page_of,
+    replica_tag,
     unpack,
 )
 from volgraph.translators.storage.locks import Lock
@@ -66,19 +66,19 @@ from volgraph.translators.storage.posix.disk.brick import Brick
 from volgraph.translators.storage.posix.disk.create import StoredFile
 
 from ..changelog import (
+    ARBITER_OFFSET,
     COUNTERS,
     NONE,
-    STANDS_IN_COUNT,
     ZEROS,
+    Changelog,
     Kind,
-    Record,
     made_whole,
     packed,
     settling,
     taken_back,
     unpacked,
 )
-from ..journal import NO_RECORD, is_as_left
+from ..journal import NO_JOURNAL, matches_journal
 from ..locks.held import given
 from ..locks.internal import InodeLock
 from ..quorum import Copy, conflict, later_than_accusers
@@ -86,7 +86,7 @@ from ..reconcile.inode import may_hide_an_edit
 from ..replica_set import ReplicaSet
 from .compare import xattrs_to_share
 from .conflict_copies import CAPABILITY
-from .context import HealedFile, Healing, Run, lacking
+from .context import HealContext, HealedFile, Run, lacking
 from .data import PROGRAM_BITS, wrote_all
 from .renames import name_it_lacks
 
@@ -101,7 +101,7 @@ PAGE = 4096
 
 
 @frozen
-class Need:
+class HealNeed:
     """What the `sinks` of a file need from its `sources`."""
 
     sources: frozenset[int]
@@ -117,13 +117,13 @@ class Need:
     """By sink, the arbiters of the file that it does not record yet."""
 
 
-def need_of(healing: Healing) -> Need | None:
+def need_of(healing: HealContext) -> HealNeed | None:
     """Return what a file needs, or None if it must be healed individually.
 
     Its copies must have been looked up with `CONTENT_KEY`.
     """
     copies, sinks = healing.copies, frozenset(lacking(healing.copies))
-    if not _are_simply_behind(healing, sinks) or may_hide_an_edit(healing) or later_than_accusers(copies):
+    if not _are_only_stale(healing, sinks) or may_hide_an_edit(healing) or later_than_accusers(copies):
         return None
     sources = frozenset(copies) - sinks
     stand_ins, *others = {copies[source].record.stand_ins for source in sources}
@@ -151,10 +151,10 @@ def need_of(healing: Healing) -> Need | None:
         xattrs[sink] = {name: value for name, value in wanted.items() if present.get(name) != value}
     to_write = frozenset(sink for sink in sinks - stand_ins if data is not None and not _holds(healing, sink, data))
     unsaid = {sink: stand_ins - copies[sink].record.stand_ins for sink in sinks}
-    return Need(sources, sinks, data, to_write, attributes, xattrs, unsaid)
+    return HealNeed(sources, sinks, data, to_write, attributes, xattrs, unsaid)
 
 
-def need_of_missing(healing: Healing, sinks: frozenset[int]) -> Need | None:
+def need_of_missing(healing: HealContext, sinks: frozenset[int]) -> HealNeed | None:
     """Return what the `sinks` that lack a file need, or None if it must be created individually.
 
     All other copies must have been looked up with `CONTENT_KEY`.
@@ -174,15 +174,15 @@ def need_of_missing(healing: Healing, sinks: frozenset[int]) -> Need | None:
     if not plain or len(data) != iatt.size or may_have_holes(iatt, data):
         return None
     attributes = NewAttributes(None, iatt.uid, iatt.gid, None, iatt.atime_ns, iatt.mtime_ns)
-    return Need(frozenset(copies), sinks, data, sinks, attributes, dict.fromkeys(sinks, xattrs), {})
+    return HealNeed(frozenset(copies), sinks, data, sinks, attributes, dict.fromkeys(sinks, xattrs), {})
 
 
-def _kinds_missed(healing: Healing, sources: Collection[int], sink: int) -> tuple[Kind, ...]:
+def _kinds_missed(healing: HealContext, sources: Collection[int], sink: int) -> tuple[Kind, ...]:
     blame = [healing.copies[source].record.pending[sink] for source in sources]
     return tuple(kind for kind in Kind if any(counters[kind] for counters in blame))
 
 
-def _are_simply_behind(healing: Healing, sinks: frozenset[int]) -> bool:
+def _are_only_stale(healing: HealContext, sinks: frozenset[int]) -> bool:
     """Return whether this is a file of which the `sinks` have missed changes and all other copies none."""
     copies = healing.copies
     if healing.compares or not sinks or len(copies) < len(healing.afr.children) or not copies.keys() > sinks:
@@ -198,13 +198,13 @@ def _are_simply_behind(healing: Healing, sinks: frozenset[int]) -> bool:
     return not any(copies[sink].iatt.mode & PROGRAM_BITS for sink in sinks)
 
 
-def _is_special(healing: Healing) -> bool:
+def _is_special(healing: HealContext) -> bool:
     """Return whether a copy has xattrs that require an individual heal."""
     special = {CAPABILITY, *healing.afr.copies.keys.moved}
     return not all(map(special.isdisjoint, healing.xattrs.values()))
 
 
-def _holds(healing: Healing, child: int, data: Buffer) -> bool:
+def _holds(healing: HealContext, child: int, data: Buffer) -> bool:
     """Return whether a copy's contents equal `data`."""
     there: Any = healing.xattrs[child].get(CONTENT_KEY, b"")
     return healing.copies[child].iatt.size == len(data) and bytes(there) == bytes(data)
@@ -240,7 +240,7 @@ BATCH_MAX = 512
 class SmallFile:
     """One file of a batch."""
 
-    healing: Healing
+    healing: HealContext
     lock: InodeLock
     """Covers all data and the attributes."""
     locked_on: Collection[int]
@@ -249,14 +249,14 @@ class SmallFile:
     """The domains in which the lock may be held."""
     answers: list[Outcome[Any]] = field(factory=list)
     """The outcomes of the last step, in the order in which the children were called."""
-    need: Need = field(init=False)
+    need: HealNeed = field(init=False)
 
     @property
     def fd(self) -> Fd:
         return Fd(self.healing.gfid, os.O_RDWR)
 
 
-def _that_blamed(file: SmallFile) -> list[int]:
+def _blaming_sources(file: SmallFile) -> list[int]:
     """Return the sources that were blaming other copies."""
     return [child for child in file.need.sources if file.healing.copies[child].record.accuses]
 
@@ -265,28 +265,28 @@ Ask = Callable[[SmallFile, Answers[Any]], object]
 """Sends the requests of one step for one file."""
 
 
-def can_heal_many(afr: ReplicaSet, run: Run) -> bool:
+def can_batch_heal(afr: ReplicaSet, run: Run) -> bool:
     """Return whether small files may be healed in batches.
 
     They may not if a replica is offline, unclean or shared with other clients, if there is an afr below, or during a
     scrub or the resolution of split-brains.
     """
-    doubtful = run.thorough or run.resolving or afr.suspects.children or afr.suspects.being_refilled
+    doubtful = run.thorough or run.resolving or afr.suspects.children or afr.suspects.being_recopied
     plain = not afr.afrs_below and not afr.choice.shared
     return not doubtful and len(afr.copies.up) == len(afr.children) and plain
 
 
-def say_it_is_ours(
+def journal_heal_targets(
     afr: ReplicaSet, call: Call, gfid: Gfid, sources: Iterable[int], sinks: Iterable[int], to: Answers[Any]
 ) -> None:
     """Journal the `sinks` as heal targets on the `sources`."""
     told = [afr.copies.keys.pending[child] for child in sorted(sinks)]
-    saying = call.with_xdata({MISSED_KEY: pack(Missed(b"", copy_tag(key), ours(gfid)) for key in told)})
+    saying = call.with_xdata({MISSED_KEY: pack(MissedChange(b"", replica_tag(key), ours(gfid)) for key in told)})
     nodes = [afr.children[child] for child in sorted(sources)]
     to.wind(nodes, Translator.xattrop, saying, Loc(gfid), ADD, dict.fromkeys(told, ZEROS))
 
 
-async def heal_many(afr: ReplicaSet, run: Run, waiting: dict[Gfid, None]) -> tuple[list[HealedFile], list[Gfid]]:
+async def heal_batch(afr: ReplicaSet, run: Run, waiting: dict[Gfid, None]) -> tuple[list[HealedFile], list[Gfid]]:
     """Heal one batch of files, taken from `waiting`.
 
     Return those that were healed, and those that must be healed individually.
@@ -303,7 +303,7 @@ async def heal_many(afr: ReplicaSet, run: Run, waiting: dict[Gfid, None]) -> tup
             with afr.transactions.released(some):
                 await batch.copy(some)
             await anyio.lowlevel.checkpoint()  # yield, since local bricks may never suspend
-        healed = await batch.absolve()
+        healed = await batch.clear_pending()
     finally:
         await batch.unlock(batch.files)
     done = {file.gfid for file in healed}
@@ -333,23 +333,23 @@ class Batch:
         everywhere = range(len(self.afr.children))
         new = [self._file(gfid, everywhere) for gfid in gfids]
         files = await self._locked(new, self.afr.healing_domain)
-        files = await self._marked_as_incomplete(files)
+        files = await self._flag_partial_copies(files)
         files = await self._locked(files, self.afr.name)
         files = [file for file in await self._inspected(files) if self._is_marked(file)]
-        files = await self._each(files, self._say_it_is_ours)
+        files = await self._each(files, self._journal_heal_targets)
         files = await self._each(files, self._shorten)
         files = await self._each(files, self._write)
         files = [file for file in files if all(wrote_all(each, len(file.need.data or b"")) for each in file.answers)]
         files = await self._each(files, self._set_xattrs)
         files = await self._each(files, self._set_attributes)
-        self.run.pace.went_through(sum(len(file.need.data or b"") for file in files))
+        self.run.pace.account_bytes(sum(len(file.need.data or b"") for file in files))
         await self.unlock(new, self.afr.name)
         await self.unlock([file for file in new if file not in files])
         self.files = [file for file in self.files if file.locked]
 
     def _file(self, gfid: Gfid, locked_on: Collection[int]) -> SmallFile:
         """Add a file to the batch."""
-        file = SmallFile(Healing(self.afr, gfid, self.call, self.run), InodeLock(Loc(gfid), Flock()), locked_on)
+        file = SmallFile(HealContext(self.afr, gfid, self.call, self.run), InodeLock(Loc(gfid), Flock()), locked_on)
         self.files.append(file)
         return file
 
@@ -422,21 +422,21 @@ class Batch:
                 file.healing.xattrs[child][CONTENT_KEY] = bytes(answer.reply.data)
         return files
 
-    async def _marked_as_incomplete(self, files: Sequence[SmallFile]) -> list[SmallFile]:
+    async def _flag_partial_copies(self, files: Sequence[SmallFile]) -> list[SmallFile]:
         """Run step 2. No client has to wait for this sync."""
         new = [file for file in files if file.healing.gfid in self.run.made]
-        old = await self._unchanged_by_hand(await self._inspected([file for file in files if file not in new]))
-        marked = await self._synced(await self._each(old, self._say_incomplete), self._with_old_bytes)
-        return await self._marks_first(new + marked)
+        old = await self._skip_edited(await self._inspected([file for file in files if file not in new]))
+        marked = await self._synced(await self._each(old, self._flag_partial), self._sinks_with_data)
+        return await self._sync_partial_flags(new + marked)
 
-    async def _marks_first(self, files: list[SmallFile]) -> list[SmallFile]:
+    async def _sync_partial_flags(self, files: list[SmallFile]) -> list[SmallFile]:
         """Sync the flags of new files, so that a power loss cannot keep some of the data and lose the flag.
 
         One sync per replica covers all its files.
         """
         if not self.afr.ensure_durability:
             return files
-        asking, answers = self.call.with_xdata({MARKS_FIRST_KEY: 1}), Answers[Any]()
+        asking, answers = self.call.with_xdata({XATTR_BARRIER_KEY: 1}), Answers[Any]()
         one = {child: file for file in files for child in self.run.made.get(file.healing.gfid, ())}
         for child, file in one.items():
             answers.wind(self._nodes([child]), Translator.fsync, asking, file.fd, 0)
@@ -444,40 +444,40 @@ class Batch:
         failed = {child for child, each in outcomes if not each.ok and each.errno not in NEVER_SYNCED}
         return [file for file in files if failed.isdisjoint(self.run.made.get(file.healing.gfid, ()))]
 
-    async def _unchanged_by_hand(self, files: Sequence[SmallFile]) -> list[SmallFile]:
+    async def _skip_edited(self, files: Sequence[SmallFile]) -> list[SmallFile]:
         """Skip each file of which a copy that would be overwritten was edited or renamed out of band."""
 
         def ask(file: SmallFile, to: Answers[Any]) -> None:
-            if self._with_old_bytes(file):
+            if self._sinks_with_data(file):
                 asking = self.call.with_xdata({MISSED_KEY: page_of(file.healing.gfid)})
                 to.wind(self._nodes(file.need.sources), Translator.getxattr, asking, ROOT_LOC, MISSED_KEY)
 
-        return [file for file in await self._each(files, ask, NO_RECORD) if await self._is_as_recorded(file)]
+        return [file for file in await self._each(files, ask, NO_JOURNAL) if await self._is_as_recorded(file)]
 
-    def _with_old_bytes(self, file: SmallFile) -> list[int]:
+    def _sinks_with_data(self, file: SmallFile) -> list[int]:
         """Return the sinks that have data which would be overwritten."""
         return [child for child in file.need.to_write if file.healing.copies[child].iatt.size]
 
     async def _is_as_recorded(self, file: SmallFile) -> bool:
         pages = [answer.value.values.get(MISSED_KEY) for answer in file.answers if answer.value is not None]
         entries = [entry for page in pages for entry in unpack(page) if not entry.name]
-        for child in self._with_old_bytes(file):
-            known = (copy_tag(self.afr.copies.keys.pending[child]), EVERY_COPY)
+        for child in self._sinks_with_data(file):
+            known = (replica_tag(self.afr.copies.keys.pending[child]), ALL_REPLICAS)
             stood = sorted((entry.stood for entry in entries if entry.copy in known), key=lambda each: not each.is_ours)
-            if not await is_as_left(self.afr, child, file.healing.copies, stood[0] if stood else None):
+            if not await matches_journal(self.afr, child, file.healing.copies, stood[0] if stood else None):
                 return False
         return await name_it_lacks(file.healing, min(file.need.sources), file.need.to_write) is None
 
     # --- steps for one file ------------------------------------------------------------------------------------------
 
-    def _say_it_is_ours(self, file: SmallFile, to: Answers[Any]) -> None:
+    def _journal_heal_targets(self, file: SmallFile, to: Answers[Any]) -> None:
         """Journal the sinks as heal targets, even those that already have the data: their times are about to change."""
         gfid = file.healing.gfid
         sinks = file.need.sinks - self.run.made.get(gfid, set())
         if sinks and file.need.data is not None:
-            say_it_is_ours(self.afr, self.call, gfid, file.need.sources, sinks, to)
+            journal_heal_targets(self.afr, self.call, gfid, file.need.sources, sinks, to)
 
-    def _say_incomplete(self, file: SmallFile, to: Answers[Any]) -> None:
+    def _flag_partial(self, file: SmallFile, to: Answers[Any]) -> None:
         silent = [child for child in file.need.to_write if not any(file.healing.copies[child].record.incomplete)]
         values = {self.afr.copies.keys.incomplete: packed(Kind.DATA, 1)}
         to.wind(self._nodes(silent), Translator.xattrop, self.call, file.healing.loc, ADD, values)
@@ -510,7 +510,7 @@ class Batch:
 
     # --- clearing counters -------------------------------------------------------------------------------------------
 
-    async def absolve(self) -> list[HealedFile]:
+    async def clear_pending(self) -> list[HealedFile]:
         """Run steps 8 and 9, and return the healed files."""
         files = await self._synced(self.files, lambda file: file.need.sinks)
         if self.afr.copies.generation != self._began:
@@ -518,26 +518,26 @@ class Batch:
         # A new copy that is still blamed must keep its created-by-heal flag, or its data would count as an out-of-band
         # edit. So that flag is cleared last.
         files = await self._each(files, partial(self._take_back, on_new=False))
-        await self._each(list(filter(self._has_missed_more_since_made, files)), self._say_it_is_ours)
+        await self._each(list(filter(self._is_still_blamed, files)), self._journal_heal_targets)
         files = await self._each(files, partial(self._take_back, on_new=True))
         for file in files:
             self.afr.copies.ask_again(file.healing.gfid)
-        healed = [file.healing for file in await self._synced(files, _that_blamed)]
+        healed = [file.healing for file in await self._synced(files, _blaming_sources)]
         return [HealedFile(each.gfid, *each.roles()) for each in healed]
 
-    def _has_missed_more_since_made(self, file: SmallFile) -> bool:
+    def _is_still_blamed(self, file: SmallFile) -> bool:
         """Return whether a copy that this heal created is still blamed after the counters were cleared.
 
         The journal then still has the pre-image from before the copy was recreated, and the next heal would take its
         contents for an out-of-band edit.
         """
         keys, copies = self.afr.copies.keys, file.healing.copies
-        made = [keys.pending[child] for child in file.need.sinks if copies[child].record.was_made_whole]
+        made = [keys.pending[child] for child in file.need.sinks if copies[child].record.created_by_heal]
         return any(unpacked(each.reply.values.get(key))[Kind.DATA] for each in file.answers for key in made)
 
     async def _synced(self, files: list[SmallFile], which: Callable[[SmallFile], Collection[int]]) -> list[SmallFile]:
         """Sync each file on the children that `which` selects. Return the files for which that succeeded."""
-        gathered = self.call.with_xdata({GATHERED_SYNC_KEY: 1})
+        gathered = self.call.with_xdata({BATCH_FSYNC_KEY: 1})
 
         def ask(file: SmallFile, to: Answers[Any]) -> None:
             to.wind(self._nodes(which(file)), Translator.fsync, gathered, file.fd, 0)
@@ -555,7 +555,7 @@ class Batch:
             marks = {**copy.record.marks(keys), keys.incomplete: copy.record.incomplete}
             values = {key: taken_back(counters) for key, counters in marks.items() if any(counters)}
             values |= keys.standing_in(file.need.unsaid.get(child, ()))
-            if values and copy.record.was_made_whole == on_new:
+            if values and copy.record.created_by_heal == on_new:
                 to.wind(self._nodes([child]), Translator.xattrop, self.call, file.healing.loc, ADD, values)
 
     # --- locks -------------------------------------------------------------------------------------------------------
@@ -620,13 +620,13 @@ class MissingFile:
     lacked_by: frozenset[int]
 
 
-def can_make_whole(afr: ReplicaSet, run: Run) -> bool:
+def can_create_with_data(afr: ReplicaSet, run: Run) -> bool:
     """Return whether small files may be created together with their contents.
 
     They may not if a child does not support that or is an arbiter. Nor if the spec omits a replica, since what that
     replica has missed must be journaled on the new copies too.
     """
-    return can_heal_many(afr, run) and afr.whole_files and not afr.copies.left_out
+    return can_batch_heal(afr, run) and afr.whole_files and not afr.copies.left_out
 
 
 @define(eq=False)
@@ -644,18 +644,18 @@ class MissingFiles(Batch):
     async def make(self, files: Iterable[MissingFile]) -> set[tuple[bytes, int]]:
         """Run steps 1 to 4. Return the (name, child) pairs that were created."""
         made, left = set[tuple[bytes, int]](), iter(files)
-        while not (self._refused or self.run.makes_none_whole) and (some := list(islice(left, AT_ONCE))):
+        while not (self._refused or self.run.cannot_create_with_data) and (some := list(islice(left, AT_ONCE))):
             self._missing = {each.gfid: each for each in some}
             with self.afr.transactions.released(self._missing.keys()):
                 made |= await self._make(some)
             if len(self.files) >= BATCH_MAX:
                 await self.end()
-            await self.run.pace.give_way(self.afr)
+            await self.run.pace.yield_to_callers(self.afr)
         return made
 
     async def end(self) -> None:
         """Run step 5. A file that is not healed by then keeps its counters and is healed individually."""
-        self.healed += await self.absolve()
+        self.healed += await self.clear_pending()
         await self.unlock_all()
 
     async def unlock_all(self) -> None:
@@ -670,8 +670,8 @@ class MissingFiles(Batch):
         complete = await self._each(files, self._make_whole)
         errors = {answer.errno for file in files for answer in file.answers if not answer.ok}
         self._refused = bool(errors & {errno.EOPNOTSUPP, errno.ENOSYS})
-        self.run.makes_none_whole = errno.ENOSYS in errors
-        self.run.pace.went_through(sum(len(file.need.data or b"") for file in complete))
+        self.run.cannot_create_with_data = errno.ENOSYS in errors
+        self.run.pace.account_bytes(sum(len(file.need.data or b"") for file in complete))
         await self.unlock(new, self.afr.name)
         await self.unlock([file for file in new if file not in complete])
         self.files = [file for file in self.files if file.locked]
@@ -698,13 +698,13 @@ class MissingFiles(Batch):
         source = healing.copies[min(need.sources)].iatt
         for sink in sinks:
             nothing = [NONE] * len(self.afr.copies.keys.pending)
-            healing.found[sink] = Copy(source, Record(nothing, incomplete=made_whole(source)))
+            healing.found[sink] = Copy(source, Changelog(nothing, incomplete=made_whole(source)))
         healing.blamed |= sinks
         return True
 
     def _make_whole(self, file: SmallFile, to: Answers[Any]) -> None:
         need, source = file.need, file.healing.copies[min(file.need.sources)].iatt
-        new = WholeFile(need.data or b"", source.uid, source.gid, source.atime_ns, source.mtime_ns)
+        new = InlineFile(need.data or b"", source.uid, source.gid, source.atime_ns, source.mtime_ns)
         mark = {self.afr.copies.keys.incomplete: COUNTERS.pack(*made_whole(source))}
         xattrs = {"gfid-req": source.gfid, **mark, **new.xdata}
         place = self._missing[source.gfid].place
@@ -746,7 +746,7 @@ class CopiedFile(HealedFile):
 
 
 @define(eq=False)
-class DiskToDisk:
+class DirectCopy:
     """Copies the missing files of one directory, whose entries must be locked."""
 
     afr: ReplicaSet
@@ -795,7 +795,7 @@ class DiskToDisk:
             made |= await self._make(bricks, some, apart)
             if len(self.files) >= BATCH_MAX:
                 await self.end()
-            await self.run.pace.give_way(self.afr)
+            await self.run.pace.yield_to_callers(self.afr)
         return made
 
     async def _make(self, bricks: list[Brick], some: list[MissingFile], apart: set[int]) -> set[tuple[bytes, int]]:
@@ -807,7 +807,7 @@ class DiskToDisk:
                     self._build(bricks, missing, files)
                 except OSError:
                     continue
-            if files and await self._synced(apart, MARKS_FIRST_KEY) and bricks == self._bricks():
+            if files and await self._synced(apart, XATTR_BARRIER_KEY) and bricks == self._bricks():
                 for file in files:
                     try:
                         self._name(bricks, file, made, has_waited=bool(apart))
@@ -844,19 +844,19 @@ class DiskToDisk:
             file.nameless[child] = create.build(bricks[child], missing.place, first, xattrs)
             marks[child] = mark
         for child in file.sources:
-            self._nodes[child].locks.hold_free(gfid, self._lock)
+            self._nodes[child].locks.lock_if_free(gfid, self._lock)
             self._locked.append((self._nodes[child], gfid))
         for brick in bricks:
             brick.marks.unchanged[gfid] = None
         file.is_built = True
-        self.run.pace.went_through(len(first.contents))
+        self.run.pace.account_bytes(len(first.contents))
 
     def _name(self, bricks: list[Brick], file: CopiedFile, made: set[tuple[bytes, int]], has_waited: bool) -> None:
         """Run step 3."""
         if not file.is_built:
             return
         for child, st in list(file.nameless.items()):
-            if has_waited and not create.is_as_built(bricks[child], file.gfid, st):
+            if has_waited and not create.still_exists(bricks[child], file.gfid, st):
                 return
             create.give_name(bricks[child], file.place, file.gfid, st)
             del file.nameless[child]
@@ -875,7 +875,7 @@ class DiskToDisk:
                 if not key.startswith("user."):
                     return None
             elif value != ZEROS:
-                is_blame = key in keys.pending and unpacked(value)[Kind.DATA] < STANDS_IN_COUNT
+                is_blame = key in keys.pending and unpacked(value)[Kind.DATA] < ARBITER_OFFSET
                 if not is_blame or keys.pending.index(key) not in sinks:
                     return None
                 marks[key] = value
@@ -886,10 +886,10 @@ class DiskToDisk:
     async def end(self) -> None:
         """Run step 4. A file that is not healed by then keeps its counters and is healed individually."""
         healed, sinks = list[CopiedFile](), {child for file in self.files for child in file.sinks}
-        if await self._synced(sinks, GATHERED_SYNC_KEY) and (bricks := self._bricks()):
+        if await self._synced(sinks, BATCH_FSYNC_KEY) and (bricks := self._bricks()):
             healed = await self._take_back(bricks)
         blaming = {child for file in healed for child in file.sources if file.marks[child]}
-        if await self._synced(blaming, GATHERED_SYNC_KEY):
+        if await self._synced(blaming, BATCH_FSYNC_KEY):
             self.healed += [HealedFile(file.gfid, file.sinks, file.sources) for file in healed]
         await self.unlock_all()
 
@@ -904,23 +904,23 @@ class DiskToDisk:
             self.afr.copies.ask_again(file.gfid)
         for child, brick in enumerate(bricks):
             blaming = [file for file in self.files if child in file.sources and file.marks[child]]
-            failed |= await self._take_back_on(child, brick, blaming)
+            failed |= await self._clear_counters_on(child, brick, blaming)
         for child, brick in enumerate(bricks):
             new = [file for file in self.files if child in file.sinks and file.gfid not in failed]
-            failed |= await self._take_back_on(child, brick, new)
+            failed |= await self._clear_counters_on(child, brick, new)
         return [file for file in self.files if file.gfid not in failed]
 
-    async def _take_back_on(self, child: int, brick: Brick, files: list[CopiedFile]) -> set[Gfid]:
+    async def _clear_counters_on(self, child: int, brick: Brick, files: list[CopiedFile]) -> set[Gfid]:
         """Clear the counters on one child, and return the files that hit an error.
 
         If a client has changed a file meanwhile, only the values that were read are subtracted. These bricks reply
         without suspending.
         """
-        as_read = {file.gfid: file.marks[child] for file in files if create.is_as_read(brick, file.gfid)}
+        as_read = {file.gfid: file.marks[child] for file in files if create.can_clear_counters(brick, file.gfid)}
         failed = set[Gfid]()
         try:
             if as_read:
-                create.clear_marks(brick, as_read)
+                create.clear_counters(brick, as_read)
         except OSError:
             failed.update(as_read)
         for file in [file for file in files if file.gfid not in as_read]:
@@ -935,7 +935,7 @@ class DiskToDisk:
         left = (await self._nodes[child].xattrop(self._call, Loc(file.gfid), ADD, values)).values
         if child in file.sources and any(unpacked(value)[Kind.DATA] for value in left.values()):
             answers = Answers[Any]()  # or the next heal would take the new copies for out-of-band edits
-            say_it_is_ours(self.afr, self._call, file.gfid, file.sources, file.sinks, answers)
+            journal_heal_targets(self.afr, self._call, file.gfid, file.sources, file.sinks, answers)
             await answers.all()
 
     async def _synced(self, children: Collection[int], key: str) -> bool:
@@ -958,5 +958,5 @@ class DiskToDisk:
 
 def _take_copies(bricks: Iterable[Brick], directory: Gfid) -> bool:
     with suppress(OSError):
-        return all(create.takes_copies(brick, directory) for brick in bricks)
+        return all(create.accepts_copies(brick, directory) for brick in bricks)
     return False

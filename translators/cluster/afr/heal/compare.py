@@ -18,7 +18,7 @@ from volgraph.graph import Call, Fd, Gfid, Iatt, Loc, Translator, Xdata, childre
 from volgraph.graph._attrs import frozen
 from volgraph.graph.errors import DAMAGED
 from volgraph.translators.common.baseline import CHECKSUM_BYTES
-from volgraph.translators.common.cluster import KEPT_FROM_ABOVE, range_checksums
+from volgraph.translators.common.cluster import UPPER_LAYER_XATTRS, range_checksums
 from volgraph.translators.storage.changelog import AFR_PREFIX, XATTROP, index_of, marked
 
 from ..changelog import ZEROS, Keys, highest, is_dirty_key
@@ -26,14 +26,14 @@ from ..journal import journal_from_above
 from ..membership.identity import Identity
 from ..replica_set import ReplicaSet
 from ..report import difference
-from .context import Healing
+from .context import HealContext
 
 BLOCK_BYTES = 1 << 20
 PATH_MAX = 65536
 
 
 @frozen
-class Compared:
+class Comparison:
     """The result of comparing the contents of a file across replicas."""
 
     groups: Sequence[frozenset[int]]
@@ -52,7 +52,7 @@ class Compared:
         return odd[0] if len(self.groups) == 2 and len(odd) == 1 else frozenset()
 
 
-async def compare_bytes(afr: ReplicaSet, call: Call, files: Mapping[int, Iatt]) -> Compared:
+async def compare_bytes(afr: ReplicaSet, call: Call, files: Mapping[int, Iatt]) -> Comparison:
     """Compare the contents of the given file of each replica. The gfids may differ.
 
     A file that is a prefix of another counts as unfinished: it has no data of its own.
@@ -61,7 +61,7 @@ async def compare_bytes(afr: ReplicaSet, call: Call, files: Mapping[int, Iatt]) 
     for offset in range(0, min((iatt.size for iatt in files.values()), default=0), BLOCK_BYTES):
         await anyio.lowlevel.checkpoint()  # yield, since local bricks may never suspend
         length = min(BLOCK_BYTES, min(iatt.size for iatt in files.values()) - offset)
-        groups = [part for group in groups for part in await in_groups(afr, call, files, group, offset, length)]
+        groups = [part for group in groups for part in await group_by_contents(afr, call, files, group, offset, length)]
         if len(groups) == len(files):
             break
     whole = frozenset[int]()
@@ -69,10 +69,10 @@ async def compare_bytes(afr: ReplicaSet, call: Call, files: Mapping[int, Iatt]) 
         longest = max(iatt.size for iatt in files.values())
         whole = frozenset(child for child, iatt in files.items() if iatt.size == longest)
     sizes = {child: iatt.size for child, iatt in files.items()}
-    return Compared(sorted((part for group in groups for part in _split_by(sizes, group)), key=min), whole)
+    return Comparison(sorted((part for group in groups for part in _split_by(sizes, group)), key=min), whole)
 
 
-async def in_groups(
+async def group_by_contents(
     afr: ReplicaSet, call: Call, files: Mapping[int, Iatt], group: frozenset[int], offset: int, length: int
 ) -> Sequence[frozenset[int]]:
     """Split a group of copies by the contents of one byte range."""
@@ -131,7 +131,14 @@ async def targets(call: Call, children: Sequence[Translator], gfid: Gfid) -> Seq
 
 IDENTITY = "volgraph-id"
 """Suffix of the xattr in which an afr stores a replica's identity."""
-BRICKS_OWN = ("trusted.gfid", "trusted.glusterfs.", "trusted.pgfid.", "trusted.bit-rot.", "glusterfs.", "link-count")
+INTERNAL_PREFIXES = (
+    "trusted.gfid",
+    "trusted.glusterfs.",
+    "trusted.pgfid.",
+    "trusted.bit-rot.",
+    "glusterfs.",
+    "link-count",
+)
 """Prefixes of the xattrs that are private to each brick."""
 
 
@@ -149,7 +156,7 @@ def own_xattrs(keys: Keys, xdata: Xdata) -> Mapping[str, bytes]:
         for name, value in xdata.items()
         if isinstance(value, bytes)
         and "." in name
-        and (name.startswith(KEPT_FROM_ABOVE) or not name.startswith(BRICKS_OWN))
+        and (name.startswith(UPPER_LAYER_XATTRS) or not name.startswith(INTERNAL_PREFIXES))
         and not keys.owned(name)
         and (index_of(name) is None or any(value))
     }
@@ -194,16 +201,16 @@ def _siblings(key: str, one: Mapping[str, bytes], two: Mapping[str, bytes]) -> b
 # A copy may be unreadable after a bad sector or a failed authentication. It is blamed, and rewritten from one that can
 # be read to the end. EBADMSG and EUCLEAN count from any child, EIO only from a local disk.
 
-CANNOT_READ = frozenset((errno.EIO, *DAMAGED))
+READ_ERRNOS = frozenset((errno.EIO, *DAMAGED))
 
 
-async def unreadable_copies(healing: Healing, error: OSError) -> frozenset[int]:
+async def unreadable_copies(healing: HealContext, error: OSError) -> frozenset[int]:
     """Return the copies that cannot be read to the end, after a comparison failed with `error`.
 
     That error is raised again if no copy is at fault, or all are.
     """
     found = set[int]()
-    for child, copy in sorted(healing.copies.items()) if error.errno in CANNOT_READ else ():
+    for child, copy in sorted(healing.copies.items()) if error.errno in READ_ERRNOS else ():
         try:
             await checksums(healing.afr, healing.call, {child: copy.iatt})
         except OSError as refusal:
@@ -215,7 +222,7 @@ async def unreadable_copies(healing: Healing, error: OSError) -> frozenset[int]:
     return frozenset(found)
 
 
-def is_disk(healing: Healing, child: int) -> bool:
+def is_disk(healing: HealContext, child: int) -> bool:
     """Return whether a child is a local disk, so that EIO means a read error.
 
     An inner or remote afr also returns EIO for a file in split-brain, whose versions must not be overwritten.
@@ -229,7 +236,7 @@ def is_disk(healing: Healing, child: int) -> bool:
 # another replica was removed has no counters for that replica.
 
 ENTRIES_PER_CALL = 200
-NOTES = ("trusted.afr.", "trusted.volgraph.disk", *KEPT_FROM_ABOVE)
+NOTES = ("trusted.afr.", "trusted.volgraph.disk", *UPPER_LAYER_XATTRS)
 """Prefixes of translator xattrs. The second is for the ids of a unify above, which predate a disk's mirroring."""
 
 
@@ -243,10 +250,10 @@ class Seen:
 
 def has_all(keys: Keys, one: Seen, others: Iterable[Seen]) -> bool:
     """Return whether the `others` equal this copy, or differ only by lacking translator xattrs."""
-    return all(_lacks_only_notes(keys, one, other) for other in others)
+    return all(_lacks_only_translator_xattrs(keys, one, other) for other in others)
 
 
-def _lacks_only_notes(keys: Keys, one: Seen, other: Seen) -> bool:
+def _lacks_only_translator_xattrs(keys: Keys, one: Seen, other: Seen) -> bool:
     have, left = xattrs_to_share(keys, one.xattrs, other.xattrs)
     expected = {key: value for key, value in have.items() if key in left or not key.startswith(NOTES)}
     same_object = device(one.iatt) == device(other.iatt) and not difference("", one.iatt, "", other.iatt)
@@ -260,7 +267,7 @@ def differ_only_in_afr_keys(keys: Keys, one: Seen, other: Seen) -> bool:
     return not difference("", one.iatt, "", other.iatt) and all(name.startswith(AFR_PREFIX) for name in differing)
 
 
-async def copy_journal_from_above(healing: Healing, source: int, sink: int) -> None:
+async def copy_journal_from_above(healing: HealContext, source: int, sink: int) -> None:
     """Copy the journal entries that belong to the pending counters of mirrors above.
 
     With the counters alone, the sink could not tell such a mirror which objects were removed, and they would return.
@@ -273,7 +280,7 @@ async def copy_journal_from_above(healing: Healing, source: int, sink: int) -> N
             await healing.add(sink, healing.loc, {keys.dirty: ZEROS}, entries[start : start + ENTRIES_PER_CALL])
 
 
-async def keep_keys_from_above(healing: Healing, winner: int) -> None:
+async def keep_keys_from_above(healing: HealContext, winner: int) -> None:
     """Give the winner of a split-brain in the attributes what mirrors above have stored on the other replicas.
 
     To this afr those keys are ordinary attributes, which the heal would overwrite. A lost pending counter would hide a

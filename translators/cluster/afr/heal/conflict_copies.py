@@ -22,8 +22,8 @@ import anyio.lowlevel
 
 from volgraph.graph import ROOT_LOC, Call, Fd, Gfid, Iatt, Loc, NewAttributes, Translator, fail
 from volgraph.graph.helpers import write_in_full
-from volgraph.translators.common.cluster import KEPT_FROM_ABOVE, is_kept_version, version_of
-from volgraph.translators.common.missed_changes import LACKED, Missed, copy_tag
+from volgraph.translators.common.cluster import UPPER_LAYER_XATTRS, is_conflict_copy, version_of
+from volgraph.translators.common.missed_changes import LACKED, MissedChange, replica_tag
 
 from ..changelog import Kind
 from ..listing import COPYING, entries_of
@@ -31,7 +31,7 @@ from ..locks.held import held
 from ..locks.internal import InodeLock
 from ..replica_set import ReplicaSet
 from .compare import BLOCK_BYTES, PATH_MAX, own_xattrs
-from .context import Healing
+from .context import HealContext
 
 # --- the list of conflict copies --------------------------------------------------------------------------------------
 # The list is stored on the root of each replica. A conflict copy is added before it gets its name, so that no crash
@@ -48,7 +48,7 @@ Place: TypeAlias = tuple[Gfid, bytes]
 """A directory, and the name of a conflict copy in it."""
 
 
-async def remember_versions(afr: ReplicaSet, directory: Gfid, names: Iterable[bytes]) -> None:
+async def record_conflict_copies(afr: ReplicaSet, directory: Gfid, names: Iterable[bytes]) -> None:
     """Add conflict copies to the list on every online replica."""
     from volgraph.translators.features.shard.blocks import DIRECTORY as BLOCKS
 
@@ -59,7 +59,7 @@ async def remember_versions(afr: ReplicaSet, directory: Gfid, names: Iterable[by
         await _change(afr, places)
 
 
-async def forget_removed_versions(afr: ReplicaSet) -> None:
+async def prune_conflict_copies(afr: ReplicaSet) -> None:
     """Drop the conflict copies that no longer exist from the list.
 
     Call this only at the end of a heal. During one, some do not have their name yet.
@@ -70,7 +70,7 @@ async def forget_removed_versions(afr: ReplicaSet) -> None:
             await _change(afr, forget=True)
 
 
-async def count_versions(afr: ReplicaSet) -> int:
+async def count_conflict_copies(afr: ReplicaSet) -> int:
     """Return how many of the listed conflict copies still exist."""
     return sum([await _count(afr, place) for place in await _places(afr)])
 
@@ -123,7 +123,7 @@ async def _count(afr: ReplicaSet, place: Place) -> int:
 async def _count_on(afr: ReplicaSet, child: Translator, place: Place) -> int:
     directory, name = place
     if name == EVERY:
-        return sum(is_kept_version(entry.name) for entry in await entries_of(child, afr.copies.own_call(), directory))
+        return sum(is_conflict_copy(entry.name) for entry in await entries_of(child, afr.copies.own_call(), directory))
     await child.lookup(afr.copies.own_call(), Loc(parent=directory, name=name))
     return 1
 
@@ -167,7 +167,7 @@ CAPABILITY = "security.capability"
 
 
 async def set_attributes(
-    healing: Healing,
+    healing: HealContext,
     child: int,
     loc: Loc,
     iatt: Iatt,
@@ -192,26 +192,26 @@ async def set_attributes(
         await node.setxattr(call, loc, {CAPABILITY: wanted[CAPABILITY]})
 
 
-async def keep_name_beside(healing: Healing, child: int, name: bytes) -> bytes:
+async def save_entry_as_conflict(healing: HealContext, child: int, name: bytes) -> bytes:
     """Rename one replica's entry of the directory being healed to a conflict name, and return that name."""
     beside = await _free_name(healing, child, Loc(parent=healing.gfid, name=name))
     return await _renamed(healing, child, name, beside)
 
 
-async def to_free_name(healing: Healing, child: int, name: bytes, wanted: bytes) -> bytes:
+async def rename_to_free_name(healing: HealContext, child: int, name: bytes, wanted: bytes) -> bytes:
     """Rename one replica's entry to `wanted`, or to a conflict name if that is taken. Return the new name."""
     at = Loc(parent=healing.gfid, name=wanted)
     free = await _free_name(healing, child, at) if await _is_taken(healing, at) else wanted
     return await _renamed(healing, child, name, free)
 
 
-async def _renamed(healing: Healing, child: int, name: bytes, new: bytes) -> bytes:
+async def _renamed(healing: HealContext, child: int, name: bytes, new: bytes) -> bytes:
     old = Loc(parent=healing.gfid, name=name)
     await healing.child(child).rename(healing.call, old, Loc(parent=healing.gfid, name=new))
     return new
 
 
-async def keep_bytes_beside(healing: Healing, child: int) -> Gfid:
+async def save_data_as_conflict(healing: HealContext, child: int) -> Gfid:
     """Save a replica's contents of a file as a conflict copy, before they are overwritten.
 
     Return the parent directory, which needs healing because the other replicas lack the new entry. After ENOSPC nothing
@@ -222,7 +222,7 @@ async def keep_bytes_beside(healing: Healing, child: int) -> Gfid:
     try:
         async with _copied(healing, child, parent, iatt, healing.afr.seams.new_gfid()) as unfinished:
             beside = Loc(parent=place.parent, name=await _free_name(healing, child, place))
-            await _owe_name(healing, child, beside)
+            await _journal_missing_entry(healing, child, beside)
             await healing.child(child).rename(healing.call, unfinished, beside)
     except OSError as error:
         if error.errno not in (errno.ENOSPC, errno.EDQUOT):
@@ -233,7 +233,7 @@ async def keep_bytes_beside(healing: Healing, child: int) -> Gfid:
     return place.parent
 
 
-async def replace_symlink(healing: Healing, child: int, target: bytes, discard: bool) -> Gfid:
+async def replace_symlink(healing: HealContext, child: int, target: bytes, discard: bool) -> Gfid:
     """Change the target of a symlink on one replica. Return its parent directory, which needs healing.
 
     No fop changes a target, so the symlink is recreated. The old one is saved as a conflict copy unless `discard` is
@@ -244,21 +244,21 @@ async def replace_symlink(healing: Healing, child: int, target: bytes, discard: 
     if not discard:
         old = (await node.readlink(call, healing.loc, PATH_MAX)).target
         beside = Loc(parent=place.parent, name=await _free_name(healing, child, place))
-        await _owe_name(healing, child, beside)
+        await _journal_missing_entry(healing, child, beside)
         await node.symlink(call.with_xdata({"gfid-req": healing.afr.seams.new_gfid()}), old, beside, 0)
     await node.unlink(call, place)
     await node.symlink(call.with_xdata({"gfid-req": healing.gfid}), target, place, 0)
     return place.parent
 
 
-async def _owe_name(healing: Healing, child: int, new: Loc) -> None:
+async def _journal_missing_entry(healing: HealContext, child: int, new: Loc) -> None:
     """Journal that the other replicas lack an entry, before it is created on this one alone."""
     others = [other for other in range(len(healing.afr.copies.keys.pending)) if other != child]
-    missed = [Missed(new.name, copy_tag(healing.afr.copies.keys.pending[other]), LACKED) for other in others]
+    missed = [MissedChange(new.name, replica_tag(healing.afr.copies.keys.pending[other]), LACKED) for other in others]
     await healing.add(child, Loc(new.parent), healing.afr.copies.keys.owed(others, [Kind.ENTRY]), missed)
 
 
-async def give_own_gfid(healing: Healing, child: int, name: bytes, iatt: Iatt, new: Gfid) -> Iatt:
+async def give_own_gfid(healing: HealContext, child: int, name: bytes, iatt: Iatt, new: Gfid) -> Iatt:
     """Replace a file in the directory being healed with an identical one that has the gfid `new`."""
     node, at = healing.child(child), Loc(parent=healing.gfid, name=name)
     async with _copied(healing, child, healing.loc, iatt, new) as unfinished:
@@ -267,7 +267,7 @@ async def give_own_gfid(healing: Healing, child: int, name: bytes, iatt: Iatt, n
 
 
 @asynccontextmanager
-async def _copied(healing: Healing, child: int, parent: Loc, iatt: Iatt, new: Gfid) -> AsyncIterator[Loc]:
+async def _copied(healing: HealContext, child: int, parent: Loc, iatt: Iatt, new: Gfid) -> AsyncIterator[Loc]:
     """Duplicate a file on one child and yield the hidden location of the duplicate, for the caller to rename.
 
     The duplicate is complete and synced by then.
@@ -279,7 +279,7 @@ async def _copied(healing: Healing, child: int, parent: Loc, iatt: Iatt, new: Gf
         await _copy(node, call, iatt.gfid, new, iatt.size)
         found = await node.lookup(call.with_xdata({"list-xattr": 1}), Loc(iatt.gfid))
         xattrs = own_xattrs(healing.afr.copies.keys, found.xdata or {})
-        of_the_old = ("trusted.afr.", *KEPT_FROM_ABOVE)  # these describe the old gfid's object
+        of_the_old = ("trusted.afr.", *UPPER_LAYER_XATTRS)  # these describe the old gfid's object
         wanted = {name: value for name, value in xattrs.items() if not name.startswith(of_the_old)}
         await set_attributes(healing, child, Loc(new), iatt, wanted, {})
         await node.fsync(call, Fd(new, os.O_RDWR), 0)
@@ -303,7 +303,7 @@ async def _copy(node: Translator, call: Call, old: Gfid, new: Gfid, size: int) -
         offset += len(data)
 
 
-async def _free_name(healing: Healing, child: int, at: Loc) -> bytes:
+async def _free_name(healing: HealContext, child: int, at: Loc) -> bytes:
     """Return an unused conflict name, and add it to the list that `status` checks.
 
     The form is `name.conflict-b-2025-12-31.jpg`, with -2, -3 and so on after the date if an online replica has that
@@ -314,12 +314,12 @@ async def _free_name(healing: Healing, child: int, at: Loc) -> bytes:
     for number in range(1, 1000):
         name = version_of(at.name, f".conflict-{copy}-{day}{'' if number == 1 else f'-{number}'}")
         if not await _is_taken(healing, Loc(parent=at.parent, name=name)):
-            await remember_versions(healing.afr, at.parent, [name])
+            await record_conflict_copies(healing.afr, at.parent, [name])
             return name
     raise fail(errno.EEXIST, "999 versions of this name are kept from today: remove some")
 
 
-async def _is_taken(healing: Healing, at: Loc) -> bool:
+async def _is_taken(healing: HealContext, at: Loc) -> bool:
     for child in healing.members:
         try:
             await healing.child(child).lookup(healing.call, at)
@@ -343,7 +343,7 @@ CANNOT_BE_KEPT = (
 )
 
 
-async def has_more_blocks(healing: Healing, child: int, gfid: Gfid) -> bool:
+async def has_more_blocks(healing: HealContext, child: int, gfid: Gfid) -> bool:
     """Return whether the sharded file is longer than what this replica stores under its gfid."""
     from volgraph.translators.features.shard.sizes import ASKED, SIZE_KEY, Size  # lazy: rarely needed
 

@@ -1,6 +1,6 @@
 """The state of a heal, and its primitives: inspecting copies, locking, blaming and clearing counters.
 
-`Healing` is the heal of one object. `Run` is the state that the heals of several objects share.
+`HealContext` is the heal of one object. `Run` is the state that the heals of several objects share.
 
 A heal waits for an offline child, because that child may have newer changes. The exception is when every change was
 seen by a majority and a majority is online. The online replicas are then healed, and what the others have missed is
@@ -39,21 +39,21 @@ from volgraph.graph import (
 from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import DAMAGED
 from volgraph.graph.fops import stamped
-from volgraph.graph.xdata import GATHERED_SYNC_KEY
+from volgraph.graph.xdata import BATCH_FSYNC_KEY
 from volgraph.translators.common.cluster import NEVER_SYNCED
-from volgraph.translators.common.missed_changes import MISSED_KEY, Missed, Stood, copy_tag, ours, pack
+from volgraph.translators.common.missed_changes import MISSED_KEY, MissedChange, PreImage, ours, pack, replica_tag
 
-from ..changelog import NONE, ZEROS, Kind, Record, about, added, one_change, one_miss, packed, settling, taken_back
-from ..journal import LONG, OnRecord, forget, forget_list, missed_by_copies, told_again
+from ..changelog import NONE, ZEROS, Changelog, Kind, about, added, one_change, one_miss, packed, settling, taken_back
+from ..journal import LONG, Journal, delete_entry_index, forget, journal_entries_for, merged_journal
 from ..locks.held import held
 from ..locks.internal import EntryLock, InodeLock, Lock
-from ..quorum import Copy, Direction, conflict, direction, naming_full_copy, stand_ins, witnessed
+from ..quorum import Copy, Direction, conflict, direction, naming_full_replica, stand_ins, witnessed
 from ..read.inspection import ABSENT, copies_of, look
 from ..reconcile.policy import Policy, Undecided
 from ..replica_set import ReplicaSet
 from ..report import DAMAGED_ON, Conflict, NameChange, NamedPath
-from ..scan import Whereabouts
-from .throttle import AtWork, Pace
+from ..scan import GfidLocator
+from .throttle import HealProgress, Throttle
 
 # --- limit on out-of-band edits ---------------------------------------------------------------------------------------
 # A heal propagates only a limited number of out-of-band edits. A large number on one disk suggests a restored backup, a
@@ -66,7 +66,7 @@ SHARE = 10
 
 
 @define(eq=False)
-class CountedEdits:
+class EditLimit:
     """The out-of-band edits that a heal has found."""
 
     files: set[Gfid] = field(factory=set)
@@ -102,19 +102,19 @@ class Result(Enum):
     GONE = "exists nowhere"
 
 
-class NotNow(Exception):
+class HealDeferred(Exception):
     """The object cannot be healed in this pass. The message says what has to happen first."""
 
 
-class AfterOthers(NotNow):
+class HealBlocked(HealDeferred):
     """Another directory must be healed first, because an object has to move into or out of it."""
 
 
-class OthersAtWork(NotNow):
+class HealBusy(HealDeferred):
     """Another process is healing the object."""
 
 
-class CameOrWent(NotNow):
+class MembershipChanged(HealDeferred):
     """The set of online children has changed since the object was locked. The next pass uses the new set."""
 
 
@@ -142,12 +142,12 @@ def _line(conflict: Conflict) -> str:
 
 
 def never() -> bool:
-    """Default for `Run.may_soon_end`: someone waits for the heal, so the process stays until it finishes."""
+    """Default for `Run.may_exit_soon`: someone waits for the heal, so the process stays until it finishes."""
     return False
 
 
 def nothing(*_: object) -> None:
-    """Default for the callbacks `Healing.rests` and `Healing.heals_along`."""
+    """Default for the callbacks `HealContext.rests` and `HealContext.on_healed_along`."""
 
 
 @define(eq=False)
@@ -156,7 +156,7 @@ class Run:
 
     strays: dict[tuple[int, Gfid], Loc] = field(factory=dict)
     """The current location of each misplaced object, by child and gfid. It will be moved to its proper location."""
-    whereabouts: Whereabouts = field(factory=Whereabouts)
+    whereabouts: GfidLocator = field(factory=GfidLocator)
     suspicious: set[Gfid] = field(factory=set)
     """Objects whose copies are compared even without changelog counters."""
     thorough: bool = False
@@ -172,7 +172,7 @@ class Run:
     """The object that the operator's decision applies to, or None for all."""
     name: bytes = b""
     """The entry of that directory that the decision applies to, or empty for all."""
-    usual_policy: Policy = field(factory=Policy)
+    default_policy: Policy = field(factory=Policy)
     """The policy from the spec, for everything else that is healed along the way."""
     names: dict[Gfid, tuple[Gfid, bytes]] = field(factory=dict)
     """The parent and name of each object in the healed directories."""
@@ -184,7 +184,7 @@ class Run:
     """By object, the child that decides its location regardless of the journal (see `choose_leaders`)."""
     ranks: Sequence[int] = ()
     """The order in which children become the leaders of directories."""
-    is_asked_for: bool = False
+    is_requested: bool = False
     """True if the operator reads the report.
 
     Only then does a heal look for objects that a shared replica lacks, since its other clients may have removed them.
@@ -199,20 +199,20 @@ class Run:
     """Files that have already waited for their directory, because a replica had them under another name."""
     used_alone: dict[int, bool] = field(factory=dict)
     """Cache of `was_used_alone`: whether each child blames another replica for anything."""
-    makes_none_whole: bool = False
+    cannot_create_with_data: bool = False
     """True once a brick has reported that it cannot create a file together with its contents and counters."""
     out_of_reach: dict[Gfid, set[int]] = field(factory=dict)
     """By object, the children that may lack it because its entry or an ancestor is damaged."""
     unreadable: dict[Gfid, set[int]] = field(factory=dict)
     """By directory, the children whose file system cannot list it."""
 
-    may_soon_end: Callable[[], bool] = never
+    may_exit_soon: Callable[[], bool] = never
     """Returns whether the process may exit at any moment. See `require_time`."""
-    pace: Pace = field(factory=Pace)
-    at_work: AtWork | None = None
-    edits: CountedEdits = field(factory=CountedEdits)
+    pace: Throttle = field(factory=Throttle)
+    at_work: HealProgress | None = None
+    edits: EditLimit = field(factory=EditLimit)
     """The files that were edited out of band."""
-    bricks_remember: bool = True
+    baselines_supported: bool = True
     """False once a brick has reported that it does not support baselines."""
 
     def path_of(self, gfid: Gfid) -> NamedPath | None:
@@ -237,7 +237,7 @@ class HealedFile:
 
 
 @define(eq=False)
-class Healing:
+class HealContext:
     """The state of the heal of one object."""
 
     afr: ReplicaSet
@@ -246,7 +246,7 @@ class Healing:
     run: Run = field(factory=Run)
     rests: Callable[[], None] = nothing
     """Called before the heal waits for the disks. It changes no directory entries after that."""
-    heals_along: Callable[[Collection[Gfid]], None] = nothing
+    on_healed_along: Callable[[Collection[Gfid]], None] = nothing
     """Called with the files that are healed together with this directory."""
     some_copies: bool = False
     """Proceed without children that are offline or lack the object. Allowed only for non-destructive steps."""
@@ -285,12 +285,12 @@ class Healing:
     """
     made_whole: Sequence[HealedFile] = field(init=False, default=())
     """The missing files of this directory that were created with their contents and are now in sync."""
-    _on_record: OnRecord | None = field(init=False, default=None)
+    _on_record: Journal | None = field(init=False, default=None)
     seconds_left: float = field(init=False, default=math.inf)
     """The estimated remaining time, while an old version of a file is being overwritten."""
     progress: bool = field(init=False, default=False)
     """True if something was repaired, even partly, so that another pass may repair more."""
-    _against_changes: tuple[Lock, AsyncExitStack] = field(init=False)
+    _client_lock: tuple[Lock, AsyncExitStack] = field(init=False)
     """The lock that excludes clients, and the exit stack that releases it."""
     _locked_on: frozenset[int] | None = field(init=False, default=None)
     """The children on which the object is locked, or None if it is not locked."""
@@ -310,7 +310,7 @@ class Healing:
 
     @property
     def policy(self) -> Policy:
-        return self.run.usual_policy if self.run.resolving and not self.resolving else self.run.policy
+        return self.run.default_policy if self.run.resolving and not self.resolving else self.run.policy
 
     @property
     def strays(self) -> dict[tuple[int, Gfid], Loc]:
@@ -352,7 +352,7 @@ class Healing:
         if told not in remarks:  # an earlier pass may have added it
             remarks.append(told)
 
-    def look_into(self, gfid: Gfid) -> None:
+    def request_comparison(self, gfid: Gfid) -> None:
         """Have the copies of an object compared when it is healed, even without changelog counters."""
         self.run.suspicious.add(gfid)
 
@@ -390,28 +390,28 @@ class Healing:
         if not self.some_copies:
             if self._locked_on is not None and self._locked_on != self.afr.copies.up - self.damaged:
                 changed = self._locked_on ^ (self.afr.copies.up - self.damaged)
-                raise CameOrWent(f"{self.names(sorted(changed))} came or went meanwhile")
+                raise MembershipChanged(f"{self.names(sorted(changed))} came or went meanwhile")
             if self.away and not self.afr.may_heal:
                 kept_out = any(self.afr.copies.name_of(child) in self.afr.kept_out for child in self.away)
-                raise NotNow(f"{self.names(self.away)} must {'take part' if kept_out else 'be up'} first")
+                raise HealDeferred(f"{self.names(self.away)} must {'take part' if kept_out else 'be up'} first")
             self._require_all_copies_below()
         outcomes = await look(
             self.afr, self.call, self.loc, {"list-xattr": 1, **(settling(*settled) if settled else {})}
         )
         if not self.some_copies:
-            self._leave_out_damaged(outcomes)
+            self._exclude_damaged(outcomes)
         for number, outcome in outcomes.items():
             if outcome.error is not None and outcome.errno not in ABSENT and not self.some_copies:
                 unsettled = settled and outcome.errno == errno.EBUSY
                 why = "its replicas must be healed first" if unsettled else outcome.error.strerror
-                raise NotNow(f"{self.name(number)}: {why}")
+                raise HealDeferred(f"{self.name(number)}: {why}")
         if self.some_copies and self._locked_on is not None:
             outcomes = {number: outcome for number, outcome in outcomes.items() if number in self._locked_on}
         self.know(outcomes)
         if self.some_copies:
             self.members = sorted(self.found)
 
-    def _leave_out_damaged(self, outcomes: dict[int, Outcome[LookedUp]]) -> None:
+    def _exclude_damaged(self, outcomes: dict[int, Outcome[LookedUp]]) -> None:
         """Treat damaged copies as offline, provided that every change was seen by a majority and a majority remains."""
         unreadable, out_of_reach = self.run.unreadable.get(self.gfid, ()), self.run.out_of_reach.get(self.gfid, ())
         self.damaged = frozenset(
@@ -473,7 +473,7 @@ class Healing:
         """
         for node in self.afr.afrs_below:
             if not node.copies.quorum.overlaps and len(node.copies.up) < len(node.children):
-                raise NotNow(f"every copy of {node.name} must be up first")
+                raise HealDeferred(f"every copy of {node.name} must be up first")
 
     def require_all(self) -> None:
         """Check that all members have the same object.
@@ -483,7 +483,7 @@ class Healing:
         """
         absent = [number for number in self.members if number not in self.found]
         if absent:
-            raise AfterOthers(f"missing on {self.names(absent)}: its directory must be healed first")
+            raise HealBlocked(f"missing on {self.names(absent)}: its directory must be healed first")
         why = conflict([copy.iatt for copy in self.found.values()])
         if why:
             raise self.conflict(why)
@@ -493,7 +493,7 @@ class Healing:
 
         Always true while an unclean replica is being rebuilt, since it is not known what that replica has lost.
         """
-        if self.afr.suspects.being_refilled or any(copy.record.lacks((kind,)) for copy in self.found.values()):
+        if self.afr.suspects.being_recopied or any(copy.record.lacks((kind,)) for copy in self.found.values()):
             return True
         return any(
             any(about(counters, kind))
@@ -549,7 +549,7 @@ class Healing:
     # --- changelog counters ------------------------------------------------------------------------------------------
 
     async def blame(
-        self, kind: Kind, witnesses: Collection[int], sinks: Iterable[int], missed: Collection[Missed] = ()
+        self, kind: Kind, witnesses: Collection[int], sinks: Iterable[int], missed: Collection[MissedChange] = ()
     ) -> None:
         """Make the good copies blame the sinks, before the sinks are changed.
 
@@ -559,7 +559,7 @@ class Healing:
         """
         for sink in sinks:
             self.afr.copies.missed(self.gfid, [sink])
-            if sink in self.afr.suspects.being_refilled or any(
+            if sink in self.afr.suspects.being_recopied or any(
                 self.copies[witness].record.pending[sink][kind] for witness in witnesses
             ):
                 continue
@@ -585,7 +585,7 @@ class Healing:
         if values:
             await self.add(sink, self.loc, values)
 
-    async def absolve(self, kind: Kind, good: Collection[int]) -> None:
+    async def clear_pending(self, kind: Kind, good: Collection[int]) -> None:
         """Clear the mutual blame and the dirty flags of the `good` copies, which are now in sync.
 
         Only the values read in the last inspection are subtracted.
@@ -599,9 +599,13 @@ class Healing:
         """
         good = frozenset(good) | (self.found.keys() - self.copies.keys())  # clear the counters on arbiters too
         records = {witness: self.found[witness].record for witness in sorted(good)}
-        filled = self.afr.suspects.being_refilled
-        behind = (self.found.keys() - good - filled) | self._behind_elsewhere(kind, records.values())
-        missed = told_again(self.afr, await self._held_by(behind - self.found.keys(), kind), behind) if behind else []
+        filled = self.afr.suspects.being_recopied
+        behind = (self.found.keys() - good - filled) | self._stale_nonmembers(kind, records.values())
+        missed = (
+            journal_entries_for(self.afr, await self._held_by(behind - self.found.keys(), kind), behind)
+            if behind
+            else []
+        )
         healed = {other for other in good for record in records.values() if record.pending[other][kind]}
         healed |= filled & set(good)
         if kind is not Kind.DATA:
@@ -611,23 +615,23 @@ class Healing:
         for witness, record in records.items():
             keys = self.afr.copies.keys
             marks = {keys.pending[other]: about(record.pending[other], kind) for other in good}
-            marks |= {key: about(counters, kind) for key, counters in record.dirty_marks(keys).items()}
+            marks |= {key: about(counters, kind) for key, counters in record.dirty_counters(keys).items()}
             marks[keys.incomplete] = record.incomplete if kind is Kind.DATA else NONE
             values = {key: taken_back(counters) for key, counters in marks.items() if any(counters)}
             values |= keys.owed([other for other in sorted(behind) if not record.pending[other][kind]], [kind])
             if values:
                 await self.add(witness, self.loc, values, missed)
         if kind is Kind.DATA:
-            await self._absolve_on_unhealed(good)
+            await self._clear_pending_on_unhealed(good)
         if kind is Kind.ENTRY and not behind and await self.on_record():
             for witness in records:
-                await forget_list(self.afr.children[witness], self.call, self.gfid)
+                await delete_entry_index(self.afr.children[witness], self.call, self.gfid)
         await self._sync(
             {witness for witness in good if any(records[witness].pending[other][kind] for other in healed)}
         )
         self.afr.copies.ask_again(self.gfid)
 
-    async def _absolve_on_unhealed(self, good: frozenset[int]) -> None:
+    async def _clear_pending_on_unhealed(self, good: frozenset[int]) -> None:
         """Clear the blame against healed copies on any copy that could not be healed, such as on a full disk.
 
         This is done only if it does not blame all good copies, which are equal. Left in place, the blame would keep a
@@ -641,14 +645,14 @@ class Healing:
                 with suppress(OSError):
                     await self.add(witness, self.loc, values)
 
-    async def outcome_is_known(self, kind: Kind) -> None:
+    async def clear_dirty_flags(self, kind: Kind) -> None:
         """Clear the dirty flags once only journaled split-brains remain.
 
         While the flags are set, every entry counts as being changed, and a split-brain goes unnoticed.
         """
         keys = self.afr.copies.keys
         marks = {
-            child: {key: about(counters, kind) for key, counters in copy.record.dirty_marks(keys).items()}
+            child: {key: about(counters, kind) for key, counters in copy.record.dirty_counters(keys).items()}
             for child, copy in sorted(self.copies.items())
         }
         if self.away or self.afr.copies.left_out or not any(any(map(any, each.values())) for each in marks.values()):
@@ -659,7 +663,7 @@ class Healing:
                 await self.add(child, self.loc, values)
         self.afr.copies.ask_again(self.gfid)
 
-    def _behind_elsewhere(self, kind: Kind, records: Collection[Record]) -> set[int]:
+    def _stale_nonmembers(self, kind: Kind, records: Collection[Changelog]) -> set[int]:
         """Return the stale replicas among those that do not participate in this heal.
 
         Normally these are the blamed ones. All are stale if a split-brain was resolved or a change was in doubt,
@@ -672,13 +676,13 @@ class Healing:
             if just_decided or any(record.pending[child][kind] for record in records)
         }
 
-    async def on_record(self) -> OnRecord:
+    async def on_record(self) -> Journal:
         """Return the change journal of this object, merged from all replicas. It is read only once."""
         if self._on_record is None:
-            self._on_record = await missed_by_copies(self.afr, self.call, self.gfid)
+            self._on_record = await merged_journal(self.afr, self.call, self.gfid)
         return self._on_record
 
-    async def _held_by(self, away: Collection[int], kind: Kind) -> OnRecord:
+    async def _held_by(self, away: Collection[int], kind: Kind) -> Journal:
         """Return `on_record`, with further possible pre-images for the replicas in `away`.
 
         Such a replica may also hold the same contents as a source that does not blame it: its accuser may have been
@@ -691,14 +695,14 @@ class Healing:
         for child in contents.keys() & away:
             for source in sorted(sources):
                 if not any(self.found[source].record.pending[child]) and self.found[source].iatt.is_file:
-                    contents[child] = Stood.of(self.found[source].iatt).joined(contents[child])
+                    contents[child] = PreImage.of(self.found[source].iatt).joined(contents[child])
                     break
         return {**missed, b"": contents}
 
-    async def was_held_by_the_others(self, stood: Stood) -> None:
+    async def record_preimage(self, stood: PreImage) -> None:
         """Use `stood` as the pre-image of the file for non-participating replicas that have none.
 
-        They have missed the decision just made, and `absolve` journals that.
+        They have missed the decision just made, and `clear_pending` journals that.
         """
         missed = await self.on_record()
         for child in (*self.away, *self.afr.copies.left_out):
@@ -716,7 +720,7 @@ class Healing:
         elif iatt.is_dir:
             fd = Fd(self.gfid, is_dir=True)
             await self.on_each(children, Translator.opendir, self.call, self.loc, fd)
-            gathered = self.call.with_xdata({GATHERED_SYNC_KEY: 1})  # also covers what was created in it
+            gathered = self.call.with_xdata({BATCH_FSYNC_KEY: 1})  # also covers what was created in it
             outcomes = await self.on_each(children, Translator.fsyncdir, gathered, fd)
             for number in children:
                 self.afr.children[number].release(fd)
@@ -726,13 +730,15 @@ class Healing:
             if outcome.error is not None and outcome.errno not in NEVER_SYNCED:
                 raise outcome.error
 
-    async def add(self, number: int, loc: Loc, values: Mapping[str, bytes], missed: Collection[Missed] = ()) -> None:
+    async def add(
+        self, number: int, loc: Loc, values: Mapping[str, bytes], missed: Collection[MissedChange] = ()
+    ) -> None:
         """Add to the counters of an object on one child, and journal `missed` in the same xattrop."""
         call = self.call.with_xdata({MISSED_KEY: pack(missed)}) if missed else self.call
-        with naming_full_copy(self.name(number)):
+        with naming_full_replica(self.name(number)):
             await self.child(number).xattrop(call, loc, XattropKind.ADD_ARRAY, values)
 
-    async def say_it_is_ours(self, gfid: Gfid, witnesses: Iterable[int], sinks: Collection[int]) -> None:
+    async def journal_heal_targets(self, gfid: Gfid, witnesses: Iterable[int], sinks: Collection[int]) -> None:
         """Journal the `sinks` as heal targets.
 
         This must precede creating or overwriting their contents. Otherwise what a killed heal leaves behind would look
@@ -740,7 +746,7 @@ class Healing:
         """
         keys = [self.afr.copies.keys.pending[sink] for sink in sorted(sinks)]
         for witness in sorted(witnesses) if keys else ():
-            entries = [Missed(b"", copy_tag(key), ours(gfid)) for key in keys]
+            entries = [MissedChange(b"", replica_tag(key), ours(gfid)) for key in keys]
             await self.add(witness, Loc(gfid), dict.fromkeys(keys, ZEROS), entries)
 
     # --- fops on several copies --------------------------------------------------------------------------------------
@@ -788,8 +794,8 @@ class Healing:
             if kind is not Kind.METADATA:
                 locks.enter_context(self.afr.transactions.released((self.gfid,)))
             await self._take(lock, self.afr.healing_domain, waits, locks)
-            self._against_changes = lock, await locks.enter_async_context(AsyncExitStack())
-            await self._take(lock, self.afr.name, True, self._against_changes[1])
+            self._client_lock = lock, await locks.enter_async_context(AsyncExitStack())
+            await self._take(lock, self.afr.name, True, self._client_lock[1])
             self._locked_on = frozenset(self.members)
             try:
                 yield
@@ -797,9 +803,9 @@ class Healing:
                 self._locked_on = None
 
     @asynccontextmanager
-    async def letting_changes_in(self) -> AsyncIterator[None]:
+    async def allowing_changes(self) -> AsyncIterator[None]:
         """Inside `holding`, temporarily let clients change the object. Other healers stay locked out."""
-        lock, held = self._against_changes
+        lock, held = self._client_lock
         await held.aclose()
         yield
         await self._take(lock, self.afr.name, True, held)
@@ -809,8 +815,8 @@ class Healing:
             await until.enter_async_context(held(self.afr, self.members, self.call, lock, domain, waits))
         except OSError as error:
             if error.errno == errno.EAGAIN:
-                raise OthersAtWork("another healer is at work: try again") from error
-            raise NotNow(str(error)) from error
+                raise HealBusy("another healer is at work: try again") from error
+            raise HealDeferred(str(error)) from error
 
 
 def name_in_report(afr: ReplicaSet, number: int) -> str:

@@ -37,29 +37,29 @@ from volgraph.graph import (
     fail,
 )
 from volgraph.graph._attrs import define, field
-from volgraph.graph.errors import DAMAGED, CopiesDiffer
+from volgraph.graph.errors import DAMAGED, ReplicasDiffer
 
 from ..changelog import ZEROS, Kind
-from ..listing import ASIDE, inside
+from ..listing import PARKED_PREFIX, inside
 from ..membership.state import QUICK_BYTES_MAX
 from ..read.lookup import lookup
-from ..reconcile.inode import doubt_restored_marks, examine_contents, mark_verified
+from ..reconcile.inode import detect_restored_counters, examine_contents, mark_verified
 from ..reconcile.policy import Policy
 from ..replica_set import ReplicaSet
 from ..report import Conflict, HealItem, HealReport, NameChange, NamedPath
 from ..scan import INDICES, MISSED, UNDER_CHANGE, index_of, path_of_directory
 from ..superblock import Progress, heal_ended
-from .batch import BATCH_SECONDS, BYTES_MAX, can_heal_many, heal_many
-from .conflict_copies import forget_removed_versions
+from .batch import BATCH_SECONDS, BYTES_MAX, can_batch_heal, heal_batch
+from .conflict_copies import prune_conflict_copies
 from .context import (
     NAMES_IN_MESSAGE,
-    AfterOthers,
-    CameOrWent,
     Damaged,
+    HealBlocked,
+    HealBusy,
+    HealContext,
+    HealDeferred,
     HealedFile,
-    Healing,
-    NotNow,
-    OthersAtWork,
+    MembershipChanged,
     Result,
     Run,
     SplitBrain,
@@ -67,23 +67,23 @@ from .context import (
     never,
     nothing,
 )
-from .data import STAYS_SECONDS, keep_edits, to_its_end
-from .entry import heal_one_name, settle_half_made
-from .inode import forget_left_files, heal_object
-from .pending import is_conflict, marked_copies
+from .data import STAYS_SECONDS, keep_edits, run_shielded
+from .entry import heal_one_entry, settle_in_doubt
+from .inode import forget_moved_out_files, heal_object
+from .pending import copies_with_counters, is_conflict
 from .renames import (
+    all_ancestors,
+    ancestors_on,
     choose_leaders,
-    forget_moves,
-    forget_those_that_have_left,
-    homes_of,
+    clear_move_counters,
+    forget_relocated,
+    has_move_counters,
     is_below,
-    speaks_of_moves,
-    way_up,
-    without_place,
+    unplaced_objects,
 )
 from .replica_count import NumberOfCopies, give_up_unfinished, remove_surplus, want_copies
 from .resync import after_full_heal, before_full_heal
-from .throttle import AtWork, Overlapping, Pace
+from .throttle import HealPipeline, HealProgress, Throttle
 
 # --- containing unexpected exceptions ---------------------------------------------------------------------------------
 # An unexpected exception concerns one object or one step. It must not terminate the process that has the volume open: a
@@ -118,7 +118,7 @@ class Faults:
         """Convert unexpected exceptions to EIO."""
         try:
             yield
-        except (OSError, NotNow, SplitBrain):
+        except (OSError, HealDeferred, SplitBrain):
             raise
         except Exception as fault:
             raise OSError(errno.EIO, self.tell(fault, what)) from fault
@@ -132,7 +132,7 @@ ASKED_AT_ONCE = 128
 
 
 @define(eq=False)
-class Turns:
+class HealQueue:
     """The objects that are waiting to be healed."""
 
     _afr: ReplicaSet
@@ -153,7 +153,7 @@ class Turns:
     _call: Call = field(init=False)
 
     def __attrs_post_init__(self) -> None:
-        self.overlap, self._call = can_heal_many(self._afr, self._run), self._afr.copies.own_call()
+        self.overlap, self._call = can_batch_heal(self._afr, self._run), self._afr.copies.own_call()
         if not self.overlap:
             self.alone, self.waiting = self.waiting, {}
         elif ROOT_GFID in self.waiting:
@@ -221,9 +221,9 @@ HEALED_LISTED = 10_000
 """Maximum number of healed objects that a background heal lists. There may be millions."""
 AFTER_ACCEPT_MAX = 100
 """Maximum number of reports kept for the command that accepted a replica, which may have been killed."""
-OTHERS_SECONDS = (1.0, 2.0, 4.0, 8.0, 16.0, 32.0)
+BUSY_RETRY_SECONDS = (1.0, 2.0, 4.0, 8.0, 16.0, 32.0)
 """Retry delays of a requested heal while another process is healing all that remains."""
-TOLD_PAUSE_SECONDS = 8.0
+LOGGED_PAUSE_SECONDS = 8.0
 """The delay before which the reason for waiting is logged."""
 WAITS_FOR_ANOTHER_HEALER = (
     "waiting up to a minute for another program, which heals what is left. If a program that uses the volume is stopped"
@@ -250,7 +250,7 @@ def untold(item: object) -> None:
 
 
 @define(eq=False)
-class WholeRun(Run):
+class HealSweep(Run):
     """The state and results of one heal of many objects."""
 
     outcome: dict[Gfid, tuple[Result, HealItem]] = field(factory=dict)
@@ -265,7 +265,7 @@ class WholeRun(Run):
     """Directories that are unhealed for any other reason."""
     mended: bool = False
     """True if the current pass has made progress, even on a part of an object."""
-    meets_others: bool = False
+    met_other_healer: bool = False
     """True if the current pass has skipped an object that another process is healing."""
     pauses: Iterator[float] = field(factory=lambda: iter(()))
     """The successive delays to wait while other processes are healing all that remains."""
@@ -287,7 +287,7 @@ class WholeRun(Run):
         if gfid in self.outcome:  # an earlier pass did part of the work
             before = self.outcome[gfid][1]
             item.removed, item.came_back = before.removed + item.removed, before.came_back + item.came_back
-        self.pace.went_through()
+        self.pace.account_bytes()
         if self.at_work is not None:
             self.at_work.is_done(gfid, succeeded=result in (Result.HEALED, Result.NOTHING, Result.GONE))
         if result is Result.HEALED:
@@ -306,7 +306,7 @@ class WholeRun(Run):
 
 
 @define(eq=False)
-class Crawler:
+class HealDaemon:
     """The self-heal daemon of one afr. It runs on request, and automatically when a child comes back online."""
 
     afr: ReplicaSet
@@ -319,7 +319,7 @@ class Crawler:
 
     The accepting command includes them in the report of its own heal, which starts shortly afterwards.
     """
-    at_work: AtWork | None = field(init=False, default=None)
+    at_work: HealProgress | None = field(init=False, default=None)
     """Progress of the running volume-wide heal."""
     lacking: Mapping[Gfid, frozenset[int]] = field(init=False, factory=dict)
     """By directory, the replicas that lacked objects in it during the last search for `candidates`.
@@ -368,7 +368,7 @@ class Crawler:
                 self._wanted = False
                 listed = HEALED_LISTED if self.after_accept is None else math.inf
                 full = bool(self.afr.suspects.children)
-                report = await self.heal(None, full, listed=listed, may_soon_end=self._may_soon_end)
+                report = await self.heal(None, full, listed=listed, may_exit_soon=self._may_exit_soon)
                 if not report.pending and not report.failed:
                     self.pause = PAUSE_SECONDS
                 elif self.trouble or len(self.afr.copies.up) == len(self.afr.children):
@@ -380,7 +380,7 @@ class Crawler:
             if running is not None:
                 running.resolve(None)
 
-    def _may_soon_end(self) -> bool:
+    def _may_exit_soon(self) -> bool:
         """Return whether this process may exit at any moment, like a command that only lists a directory."""
         return self.afr.graph.brief or self.afr.seams.clock.monotonic() - self._began < STAYS_SECONDS
 
@@ -427,7 +427,7 @@ class Crawler:
         """
         for gfid in sorted(await self.marked([UNDER_CHANGE]) or ()):
             with self._faults.as_errors(gfid):
-                await self._heal(gfid, WholeRun())
+                await self._heal(gfid, HealSweep())
 
     async def _whole_tree(self, on: Collection[int] | None = None) -> set[Gfid]:
         """Return every object that any child has."""
@@ -465,9 +465,9 @@ class Crawler:
         policy: Policy | None = None,
         name: bytes = b"",
         told: Callable[[HealItem], object] = untold,
-        pace: Pace | None = None,
+        pace: Throttle | None = None,
         listed: float = math.inf,
-        may_soon_end: Callable[[], bool] = never,
+        may_exit_soon: Callable[[], bool] = never,
         waits_for_others: bool = False,
     ) -> HealReport:
         """Heal one object, or all if `gfid` is None, until a pass makes no more progress.
@@ -477,19 +477,19 @@ class Crawler:
 
         - `policy` is the operator's decision about the entry `name` of directory `gfid`, or about all split-brains.
         - `told` is called with each object as soon as it is healed. The report lists at most `listed` of them.
-        - `may_soon_end` returns whether the process may exit at any moment; see `require_time`.
+        - `may_exit_soon` returns whether the process may exit at any moment; see `require_time`.
         - `waits_for_others` means that the operator wants everything healed, including what another process is healing
           now.
         """
 
-        pace = pace or Pace()
+        pace = pace or Throttle()
 
-        def new_run() -> WholeRun:
+        def new_run() -> HealSweep:
             usual = Policy.parse(self.afr.favorite_child_policy, [child.name for child in self.afr.children])
-            run = WholeRun(thorough=full, policy=policy or usual, resolving=policy is not None, name=name, told=told)
-            run.about, run.usual_policy = gfid, usual
-            run.may_soon_end, run.is_asked_for = may_soon_end, waits_for_others
-            run.pauses = iter(OTHERS_SECONDS if waits_for_others else ())
+            run = HealSweep(thorough=full, policy=policy or usual, resolving=policy is not None, name=name, told=told)
+            run.about, run.default_policy = gfid, usual
+            run.may_exit_soon, run.is_requested = may_exit_soon, waits_for_others
+            run.pauses = iter(BUSY_RETRY_SECONDS if waits_for_others else ())
             run.pace, run.at_work, run.listed = pace, self.at_work if gfid is None else None, listed
             run.edits.counting, run.edits.too_many_before = gfid is None, self._too_many_edits
             return run
@@ -498,31 +498,31 @@ class Crawler:
             if waits_for_others:
                 await self.afr.laggards.until_unfenced(FENCE_SECONDS)
             if gfid is not None:
-                with self._faults.as_errors(gfid), self.afr.laggards.patiently():
+                with self._faults.as_errors(gfid), self.afr.laggards.without_fencing():
                     return await self._heal(gfid, new_run())
             try:
-                with self._faults.as_errors("everything"), self.afr.laggards.patiently():
+                with self._faults.as_errors("everything"), self.afr.laggards.without_fencing():
                     return await self._heal_everything(new_run, full, pace)
             except OSError as error:
                 self._set_trouble(f"has met: {error.strerror}")
                 raise
 
-    async def _heal_everything(self, new_run: Callable[[], WholeRun], full: bool, pace: Pace) -> HealReport:
+    async def _heal_everything(self, new_run: Callable[[], HealSweep], full: bool, pace: Throttle) -> HealReport:
         being_filled, behind = self.afr.filling.under_way(), self.afr.behind.being_healed()
-        self.at_work = AtWork(self.afr.seams.clock, pace)
+        self.at_work = HealProgress(self.afr.seams.clock, pace)
         run = new_run()
         try:
             report = await (self._heal_fully(run) if full else self._heal(None, run))
         finally:
             self.at_work = None
         self.afr.behind.healed(behind, report)
-        await self.afr.filling.end_if_filled(being_filled, report, compared=full)
+        await self.afr.filling.end_if_resynced(being_filled, report, compared=full)
         self._set_trouble(f"has met: {run.fault}" if run.fault else "")
         if report.healed or full:
             marked = await self.marked() if report.split_brain else None
             undecided = [item.gfid for item in report.split_brain if item.gfid not in (marked or ())]
             await heal_ended(self.afr, full and len(self.afr.copies.up) == len(self.afr.children), undecided)
-            await forget_removed_versions(self.afr)
+            await prune_conflict_copies(self.afr)
         self.afr.copies.parted.clear()
         return report
 
@@ -532,28 +532,30 @@ class Crawler:
         try:
             yield
         finally:
-            if self._turn.statistics().owner == anyio.get_current_task():  # not the owner if cancelled in `_give_way`
+            if (
+                self._turn.statistics().owner == anyio.get_current_task()
+            ):  # not the owner if cancelled in `_yield_to_waiters`
                 self._turn.release()
 
-    async def _give_way(self) -> None:
+    async def _yield_to_waiters(self) -> None:
         """Let waiting heals run first.
 
         Not while an unclean replica is being rebuilt: another scrub must not start then, because its end would declare
         that replica complete.
         """
-        if self._turn.statistics().tasks_waiting and not self.afr.suspects.being_refilled:
+        if self._turn.statistics().tasks_waiting and not self.afr.suspects.being_recopied:
             at_work = self.at_work
             self._turn.release()
             await self._turn.acquire()
             self.at_work = at_work
 
-    async def _rest(self, run: WholeRun, lets_others_go: bool) -> None:
+    async def _rest(self, run: HealSweep, lets_others_go: bool) -> None:
         """Throttle the heal, letting other heals run during the pause if `lets_others_go`.
 
         A background scrub may pause for a minute after a large file. Changes that a replica is known to have missed
         must not wait for that.
         """
-        if not lets_others_go or self.afr.suspects.being_refilled:
+        if not lets_others_go or self.afr.suspects.being_recopied:
             await run.pace.rest(self.afr)
             return
         at_work = self.at_work
@@ -569,21 +571,21 @@ class Crawler:
             self.trouble = trouble
             self.afr.graph.node_changed()
 
-    async def _heal_fully(self, run: WholeRun) -> HealReport:
+    async def _heal_fully(self, run: HealSweep) -> HealReport:
         """Scrub and heal everything. If nothing remains to heal, unclean replicas are trusted again."""
         suspects = self.afr.suspects
         try:
             await before_full_heal(self.afr)
-            if not suspects.being_refilled and not run.resolving:
-                await self._heal_many_first(run)
+            if not suspects.being_recopied and not run.resolving:
+                await self._heal_batches_first(run)
             report = await self._heal(None, run)
             if report.waits_for_repair:
                 await after_full_heal(self.afr)
         finally:
-            suspects.being_refilled.clear()
+            suspects.being_recopied.clear()
         return report
 
-    async def _heal_many_first(self, run: WholeRun) -> None:
+    async def _heal_batches_first(self, run: HealSweep) -> None:
         """Heal the indexed small files in batches, ahead of a scrub.
 
         The scrub heals one file at a time and waits for the disks each time. It also finds more than the changelog
@@ -594,30 +596,30 @@ class Crawler:
         if self.afr.copies.unfilled:
             await self._pass_once(run, marked, None)
         else:
-            turns = Turns(self.afr, run, dict.fromkeys(marked))
+            turns = HealQueue(self.afr, run, dict.fromkeys(marked))
             while turns.overlap and turns:
                 if await turns.next() is None and turns.small:
-                    await self._heal_many(run, turns)
+                    await self._heal_batch(run, turns)
         run.thorough = True
 
-    async def _heal(self, gfid: Gfid | None, run: WholeRun) -> HealReport:
+    async def _heal(self, gfid: Gfid | None, run: HealSweep) -> HealReport:
         everything = run.thorough or run.resolving
         waiting = {gfid} if gfid is not None else await self.candidates(everything)
         if gfid is None and run.thorough:  # no entry leads to a file that was moved out of a brick
             waiting |= await self.marked() or set()
-        run.suspicious.update(self.lacking if gfid is None and run.is_asked_for else ())
-        await self._pass_over(run, waiting)
+        run.suspicious.update(self.lacking if gfid is None and run.is_requested else ())
+        await self._run_passes(run, waiting)
         if gfid is None and not everything and waiting and (later := await self._marked_by_glusterfs()):
-            await self._pass_over(run, later - waiting - run.outcome.keys())
-        if hidden := {place.parent for place in run.strays.values() if place.name.startswith(ASIDE)}:
-            homes = await self._homes_of_hidden(run)
+            await self._run_passes(run, later - waiting - run.outcome.keys())
+        if hidden := {place.parent for place in run.strays.values() if place.name.startswith(PARKED_PREFIX)}:
+            homes = await self._parents_of_parked(run)
             run.suspicious |= homes
-            await self._pass_over(run, homes | hidden)
+            await self._run_passes(run, homes | hidden)
         if gfid is None:
-            await self._forget_left_files(run)
-            await self._end_deadlocks(run)
+            await self._forget_moved_out_files(run)
+            await self._break_rename_cycles(run)
         if run.moved and gfid is None and run.clean and len(self.afr.copies.up) == len(self.afr.children):
-            await self._forget_moves(run)
+            await self._clear_move_counters(run)
         if gfid is None:
             self._too_many_edits = run.edits.files if run.edits.are_too_many(0) else ()
         if run.outcome:
@@ -640,27 +642,27 @@ class Crawler:
             return None
         return await self.marked([MISSED])
 
-    async def _homes_of_hidden(self, run: WholeRun) -> set[Gfid]:
+    async def _parents_of_parked(self, run: HealSweep) -> set[Gfid]:
         """Return the directories in which other replicas have the objects that are still parked, and their ancestors.
 
         No changelog counter leads there if the object was moved out of band, or if a heal was killed.
         """
-        hidden = [key for key, place in run.strays.items() if place.name.startswith(ASIDE)]
+        hidden = [key for key, place in run.strays.items() if place.name.startswith(PARKED_PREFIX)]
         shown = [(child, gfid) for hiding, gfid in hidden for child in sorted(self.afr.copies.up - {hiding})]
-        return await homes_of(self.afr, run, shown)
+        return await all_ancestors(self.afr, run, shown)
 
-    async def _forget_left_files(self, run: WholeRun) -> None:
+    async def _forget_moved_out_files(self, run: HealSweep) -> None:
         """Give up on waiting files that were moved out of their bricks.
 
         The search reads the whole tree. While a directory is `hindered`, files may merely be waiting for it, so only a
         scrub searches then: it reads the tree anyway.
         """
         if run.waiting and (run.thorough or not run.hindered):
-            for gfid in await forget_left_files(self.afr, run, run.waiting - without_place(run)):
+            for gfid in await forget_moved_out_files(self.afr, run, run.waiting - unplaced_objects(run)):
                 run.waiting.discard(gfid)
                 run.outcome.pop(gfid, None)
 
-    async def _end_deadlocks(self, run: WholeRun) -> None:
+    async def _break_rename_cycles(self, run: HealSweep) -> None:
         """Resolve directories that wait only for each other.
 
         First compare every directory that contains an object without a settled location. If that does not help, let one
@@ -668,21 +670,21 @@ class Crawler:
         """
         up = sorted(self.afr.copies.up)
         while (run.waiting or run.hindered) and len(up) == len(self.afr.children):
-            gfids = without_place(run)
+            gfids = unplaced_objects(run)
             if run.hindered:
                 gfids = await self._beside_conflicts(run, gfids)
                 if not gfids:
                     return
-            homes = await homes_of(self.afr, run, product(up, sorted(gfids)))
+            homes = await all_ancestors(self.afr, run, product(up, sorted(gfids)))
             # On a shared replica, there may be no counter on the parent of an object that another replica lacks.
-            homes |= await homes_of(self.afr, run, product(sorted(self.afr.choice.shared), sorted(run.waiting)))
+            homes |= await all_ancestors(self.afr, run, product(sorted(self.afr.choice.shared), sorted(run.waiting)))
             if homes <= run.suspicious and not await choose_leaders(self.afr, run, gfids):
                 return
             run.suspicious |= homes
-            await self._pass_over(run, homes | run.waiting)
+            await self._run_passes(run, homes | run.waiting)
             up = sorted(self.afr.copies.up)
 
-    async def _beside_conflicts(self, run: WholeRun, gfids: set[Gfid]) -> set[Gfid]:
+    async def _beside_conflicts(self, run: HealSweep, gfids: set[Gfid]) -> set[Gfid]:
         """Return the `gfids` whose location is decided now, although split-brains are unresolved.
 
         Until then no path leads to them. They are those that are not at or below an entry in split-brain, and
@@ -691,10 +693,12 @@ class Crawler:
         if any(gfid not in run.outcome or run.outcome[gfid][0] is not Result.SPLIT for gfid in run.hindered):
             return set()
         names = {(gfid, each.name) for gfid in run.hindered for each in run.outcome[gfid][1].conflicts}
-        crossed = run.crossed | await homes_of(self.afr, run, product(sorted(self.afr.copies.up), sorted(run.crossed)))
+        crossed = run.crossed | await all_ancestors(
+            self.afr, run, product(sorted(self.afr.copies.up), sorted(run.crossed))
+        )
         return {gfid for gfid in sorted(gfids) if gfid in crossed or not await is_below(self.afr, run, gfid, names)}
 
-    async def _forget_moves(self, run: WholeRun) -> None:
+    async def _clear_move_counters(self, run: HealSweep) -> None:
         """Clear the counters for missed moves.
 
         They must stay until both directories are healed, so all other indexed objects are healed first.
@@ -702,15 +706,15 @@ class Crawler:
         moved = sorted(run.moved)
 
         async def heal_the_rest() -> bool:
-            await self._pass_over(run, await self.candidates(False))
+            await self._run_passes(run, await self.candidates(False))
             return run.clean
 
         try:
-            await forget_moves(self.afr, self.afr.copies.own_call(), moved, heal_the_rest)
+            await clear_move_counters(self.afr, self.afr.copies.own_call(), moved, heal_the_rest)
         except OSError as error:
             run.outcome |= {each: (Result.FAILED, HealItem(each, reason=str(error))) for each in moved}
 
-    async def _pass_over(self, run: WholeRun, waiting: set[Gfid]) -> None:
+    async def _run_passes(self, run: HealSweep, waiting: set[Gfid]) -> None:
         """Heal these objects and any found along the way. Retry the rest while a pass makes progress."""
         comparison = Progress(self.afr, self.afr.copies.own_call()) if run.thorough and len(waiting) > 1 else None
         order = sorted(waiting) if comparison is None else await comparison.in_turn(waiting)
@@ -720,8 +724,8 @@ class Crawler:
             run.edits.counting = False
             if not order:
                 break
-            if run.meets_others and not run.mended and (pause := next(run.pauses, None)) is not None:
-                if pause == TOLD_PAUSE_SECONDS:
+            if run.met_other_healer and not run.mended and (pause := next(run.pauses, None)) is not None:
+                if pause == LOGGED_PAUSE_SECONDS:
                     log.warning("%s: %s", self.afr.name, WAITS_FOR_ANOTHER_HEALER)
                 await self.afr.seams.clock.sleep(pause)
             elif not (run.mended or counted):
@@ -731,14 +735,14 @@ class Crawler:
         if comparison is not None:
             await comparison.ended()
 
-    async def _pass_once(self, run: WholeRun, order: Iterable[Gfid], comparison: Progress | None) -> None:
-        run.unhealed, run.mended, run.with_two_places, run.meets_others = set(), False, set(), False
+    async def _pass_once(self, run: HealSweep, order: Iterable[Gfid], comparison: Progress | None) -> None:
+        run.unhealed, run.mended, run.with_two_places, run.met_other_healer = set(), False, set(), False
         generation = self.afr.copies.generation
-        turns = Turns(self.afr, run, dict.fromkeys(order))
+        turns = HealQueue(self.afr, run, dict.fromkeys(order))
         if run.at_work is not None:
             run.at_work.begin_pass(turns)
-        async with Overlapping.heals() as heals:
-            while turns or await heals.end_of_one():
+        async with HealPipeline.heals() as heals:
+            while turns or await heals.wait_for_oldest():
                 await anyio.lowlevel.checkpoint()  # yield, since local bricks may never suspend
                 await self._rest(run, lets_others_go=comparison is not None)
                 each = await turns.next()
@@ -746,19 +750,19 @@ class Crawler:
                     await heals.start(each, partial(self._heal_one, each, run, turns))
                 elif each is not None:
                     if comparison is not None:
-                        await self._give_way()
+                        await self._yield_to_waiters()
                         await comparison.reached(each)
                     await self._heal_one(each, run, turns)
                 elif turns.small:
-                    await self._heal_many(run, turns)
+                    await self._heal_batch(run, turns)
         if self.afr.copies.generation != generation:  # membership changed, which is all that some objects wait for
             run.mended = True
 
-    async def _heal_many(self, run: WholeRun, turns: Turns) -> None:
+    async def _heal_batch(self, run: HealSweep, turns: HealQueue) -> None:
         """Heal a batch of small files."""
         waiting = list(turns.small)
         try:
-            healed, left = await to_its_end(self.afr, heal_many(self.afr, run, turns.small), lambda: BATCH_SECONDS)
+            healed, left = await run_shielded(self.afr, heal_batch(self.afr, run, turns.small), lambda: BATCH_SECONDS)
         except OSError:
             raise
         except Exception as fault:
@@ -767,7 +771,7 @@ class Crawler:
         turns.alone.update(dict.fromkeys(left))
         self._note_files(healed, run)
 
-    def _note_files(self, healed: Iterable[HealedFile], run: WholeRun) -> None:
+    def _note_files(self, healed: Iterable[HealedFile], run: HealSweep) -> None:
         @cache
         def named(children: frozenset[int]) -> tuple[str, ...]:
             return self._named(tuple(name_in_report(self.afr, child) for child in sorted(children)))
@@ -777,20 +781,22 @@ class Crawler:
             run.note(Result.HEALED, HealItem(file.gfid, named(file.sinks), named(file.sources), path=path))
             run.names.pop(file.gfid, None)  # the item has its path, and a file is never an ancestor
 
-    async def _heal_one(self, gfid: Gfid, run: WholeRun, turns: Turns, rests: Callable[[], None] = nothing) -> None:
+    async def _heal_one(
+        self, gfid: Gfid, run: HealSweep, turns: HealQueue, rests: Callable[[], None] = nothing
+    ) -> None:
         """Heal one object, and add to `turns` the objects that need healing as a result."""
         # The attributes in replies to changes are not used.
         call = attrs.evolve(self.afr.copies.own_call(), attributes=False)
-        healing = Healing(self.afr, gfid, call, run, rests=rests, heals_along=turns.forget)
+        healing = HealContext(self.afr, gfid, call, run, rests=rests, on_healed_along=turns.forget)
         reason, conflicts, damaged = "", tuple[Conflict, ...](), frozenset[int]()
         run.waiting.discard(gfid)
         run.hindered.discard(gfid)
         try:
-            result = await to_its_end(self.afr, heal_object(healing, turns.add), lambda: healing.seconds_left)
-        except NotNow as error:
+            result = await run_shielded(self.afr, heal_object(healing, turns.add), lambda: healing.seconds_left)
+        except HealDeferred as error:
             result, reason = Result.PENDING, str(error)
-            run.meets_others = run.meets_others or isinstance(error, OthersAtWork)
-            if isinstance(error, AfterOthers):
+            run.met_other_healer = run.met_other_healer or isinstance(error, HealBusy)
+            if isinstance(error, HealBlocked):
                 run.waiting.add(gfid)
         except SplitBrain as error:
             result, reason, conflicts = Result.SPLIT, str(error), error.conflicts
@@ -803,7 +809,7 @@ class Crawler:
             result, reason = Result.FAILED, run.fault
         except anyio.get_cancelled_exc_class():  # a short command is exiting; the next heal could not report this
             if came_back := healing.name_changes()[1]:
-                self._log_what_came_back(run.path_of(gfid), came_back)
+                self._log_reappeared(run.path_of(gfid), came_back)
             raise
         self._note_files(healing.made_whole, run)
         item = self._item(healing)
@@ -815,16 +821,16 @@ class Crawler:
             if result is Result.HEALED:
                 reason = "; ".join(filter(None, (healing.because, *remarks)))
             # Log the remarks unless they appear in a report that the operator reads.
-            if remarks and not (result is Result.HEALED and run.is_asked_for):
+            if remarks and not (result is Result.HEALED and run.is_requested):
                 await self._log_remarks(gfid, remarks, item.path)
-        if item.came_back and not run.is_asked_for:
-            self._log_what_came_back(item.path or await path_of_directory(self.afr, gfid), item.came_back)
+        if item.came_back and not run.is_requested:
+            self._log_reappeared(item.path or await path_of_directory(self.afr, gfid), item.came_back)
         item.reason, item.conflicts = reason, conflicts
         run.note(result, item)
         if gfid in run.unhealed and gfid not in run.waiting and healing.may_be_directory:
             run.hindered.add(gfid)
         run.mended = run.mended or healing.progress
-        if speaks_of_moves(healing):
+        if has_move_counters(healing):
             run.moved.add(gfid)
         elif result in (Result.GONE, Result.NOTHING) and not run.thorough:
             await self._drop_stale(gfid, result)
@@ -852,7 +858,7 @@ class Crawler:
         path = path or await path_of_directory(self.afr, gfid) or b"a directory"
         log.warning("%s has healed %s (%s)", self.afr.name, os.fsdecode(path), "; ".join(remarks[:NAMES_IN_MESSAGE]))
 
-    def _log_what_came_back(self, directory: bytes | None, came_back: Sequence[NameChange]) -> None:
+    def _log_reappeared(self, directory: bytes | None, came_back: Sequence[NameChange]) -> None:
         """Log entries that reappeared, since nobody reads the report of a background heal."""
         path = os.fsdecode(directory or b"a directory")
         names = ", ".join(repr(os.fsdecode(each.path)) for each in came_back[:NAMES_IN_MESSAGE])
@@ -860,7 +866,7 @@ class Crawler:
         told = f"{names} and {more:,} more" if more > 0 else names
         log.warning("%s: in %s, %s came back: remove again what was removed on purpose", self.afr.name, path, told)
 
-    def _item(self, healing: Healing) -> HealItem:
+    def _item(self, healing: HealContext) -> HealItem:
         """Build the report item of an object. Its `sources` are the replicas that were not blamed."""
         blamed, sources = healing.roles()
         removed, came_back = healing.name_changes()
@@ -883,17 +889,17 @@ class Crawler:
         An edit is journaled before a client reads one copy and writes to all. Also returns False if the check is not
         possible now.
         """
-        healing = Healing(self.afr, gfid, self.afr.copies.own_call())
+        healing = HealContext(self.afr, gfid, self.afr.copies.own_call())
         try:
             with self._faults.as_errors(gfid):
                 await healing.inspect()
                 async with healing.holding(Kind.DATA):
                     await healing.inspect()
                     await examine_contents(healing, quick=True)
-                    await doubt_restored_marks(healing, quick=True)
+                    await detect_restored_counters(healing, quick=True)
                     self.afr.copies.saved_anew.discard(gfid)
                     await healing.inspect()
-        except (OSError, NotNow, SplitBrain):
+        except (OSError, HealDeferred, SplitBrain):
             return False
         if healing.followed:
             await self._follow(healing)
@@ -904,12 +910,12 @@ class Crawler:
 
         Does nothing while a replica is offline. Raises EBUSY if the comparison has to wait.
         """
-        await self._with_those_that_stay(partial(self._compare, gfid))
+        await self._retry_with_online(partial(self._compare, gfid))
 
     async def _compare(self, gfid: Gfid) -> None:
         if len(self.afr.copies.up) < len(self.afr.children):
             return
-        healing = Healing(self.afr, gfid, self.afr.copies.own_call())
+        healing = HealContext(self.afr, gfid, self.afr.copies.own_call())
         await healing.inspect()
         if len(healing.found) == len(healing.members):  # otherwise it was removed, or awaits a heal
             async with healing.holding(Kind.DATA, waits=True):
@@ -931,15 +937,15 @@ class Crawler:
             self._being_compared.add(gfid)
             self.afr.tasks.start(compare())
 
-    async def _follow(self, edited: Healing) -> None:
+    async def _follow(self, edited: HealContext) -> None:
         """Propagate an out-of-band edit while a caller waits. A large file is left to the background heal."""
         if edited.size > QUICK_BYTES_MAX:
             self.wake()
             return
-        healing = Healing(self.afr, edited.gfid, edited.call, Run(suspicious={edited.gfid}))
+        healing = HealContext(self.afr, edited.gfid, edited.call, Run(suspicious={edited.gfid}))
         healing.followed = True
         # The other copies are already blamed, so the next heal continues after a failure.
-        with suppress(OSError, NotNow, SplitBrain), self._faults.as_errors(edited.gfid):
+        with suppress(OSError, HealDeferred, SplitBrain), self._faults.as_errors(edited.gfid):
             await heal_object(healing, untold)
 
     async def keep_edits(self, gfid: Gfid) -> None:
@@ -947,10 +953,10 @@ class Crawler:
 
         Raises EBUSY if this has to wait, and other errors if it cannot be done.
         """
-        await self._with_those_that_stay(partial(self._keep_edits, gfid))
+        await self._retry_with_online(partial(self._keep_edits, gfid))
 
     async def _keep_edits(self, gfid: Gfid) -> None:
-        healing, found = Healing(self.afr, gfid, self.afr.copies.own_call(), some_copies=True), list[Gfid]()
+        healing, found = HealContext(self.afr, gfid, self.afr.copies.own_call(), some_copies=True), list[Gfid]()
         await healing.inspect()
         if healing.marked(Kind.DATA):
             async with healing.holding(Kind.DATA, waits=True):
@@ -965,18 +971,18 @@ class Crawler:
         The missing copies are blamed. A small file is copied immediately, a large one in the background. Raises EBUSY
         if this has to wait.
         """
-        if not await self._with_those_that_stay(partial(want_copies, self.afr, gfid, number)):
+        if not await self._retry_with_online(partial(want_copies, self.afr, gfid, number)):
             return
-        healing = Healing(self.afr, gfid, self.afr.copies.own_call())
+        healing = HealContext(self.afr, gfid, self.afr.copies.own_call())
         # The copies are already blamed, so the next heal continues after a failure.
-        with suppress(OSError, NotNow, SplitBrain), self._faults.as_errors(gfid):
+        with suppress(OSError, HealDeferred, SplitBrain), self._faults.as_errors(gfid):
             await healing.inspect()
             if healing.size <= QUICK_BYTES_MAX:
                 await heal_object(healing, untold)
                 return
         self.wake()
 
-    async def _with_those_that_stay(self, work: Callable[[], Awaitable[R]]) -> R:
+    async def _retry_with_online(self, work: Callable[[], Awaitable[R]]) -> R:
         """Run `work` for a waiting caller, and retry without any replica that goes offline meanwhile.
 
         The caller would not have noticed had the replica gone earlier. Raises EBUSY if the work has to wait.
@@ -987,7 +993,7 @@ class Crawler:
             try:
                 with self._faults.as_errors("what a caller waits for"):
                     return await work()
-            except (NotNow, SplitBrain, OSError) as error:
+            except (HealDeferred, SplitBrain, OSError) as error:
                 why = error if isinstance(error, OSError) else error.__cause__
                 if may_go and isinstance(why, OSError) and why.errno == errno.ENOTCONN:
                     continue
@@ -995,17 +1001,17 @@ class Crawler:
                     raise
                 raise fail(errno.EBUSY, str(error)) from None
 
-    async def give_wanted_copies(
-        self, report: HealReport, compares: bool, told: Callable[[HealItem], object], pace: Pace | None
+    async def apply_replica_counts(
+        self, report: HealReport, compares: bool, told: Callable[[HealItem], object], pace: Throttle | None
     ) -> None:
         """After a clean heal, give each file its configured replica count and add the results to `report`.
 
         Unless `compares` is set, this is done only if the configuration has changed.
         """
         with self._faults.as_errors("the number of copies"):
-            await self._give_wanted_copies(report, compares, told, pace)
+            await self._apply_replica_counts(report, compares, told, pace)
 
-    async def give_up_unwanted(self, failed: Sequence[HealItem], compares: bool) -> bool:
+    async def drop_unwanted_copies(self, failed: Sequence[HealItem], compares: bool) -> bool:
         """Drop the unfinished copies of `failed` files that a lowered replica count no longer requires.
 
         Called after a heal has failed for those files. Return whether any copy was dropped.
@@ -1017,12 +1023,12 @@ class Crawler:
             wrong = await numbers.wrong()
             for item in failed:
                 if (file := wrong.get(item.gfid)) is not None and file.has_surplus(len(self.afr.children)):
-                    with suppress(NotNow):
+                    with suppress(HealDeferred):
                         any_given_up |= await give_up_unfinished(self.afr, item.gfid, file.wanted)
         return any_given_up
 
-    async def _give_wanted_copies(
-        self, report: HealReport, compares: bool, told: Callable[[HealItem], object], pace: Pace | None
+    async def _apply_replica_counts(
+        self, report: HealReport, compares: bool, told: Callable[[HealItem], object], pace: Throttle | None
     ) -> None:
         numbers = NumberOfCopies(self.afr)
         if await numbers.is_settled() and (self.afr.wanted_copies.everywhere or not compares):
@@ -1034,7 +1040,7 @@ class Crawler:
         for gfid in missing:
             try:
                 await want_copies(self.afr, gfid, wrong[gfid].wanted)
-            except NotNow as error:
+            except HealDeferred as error:
                 report.pending.append(HealItem(gfid, reason=str(error)))
         if missing:
             report.add(await self.heal(None, False, told=told, pace=pace))
@@ -1057,9 +1063,9 @@ class Crawler:
             item = HealItem(gfid)
             try:
                 removed = await remove_surplus(self.afr, gfid, number)
-            except (NotNow, OSError) as error:
+            except (HealDeferred, OSError) as error:
                 item.reason = str(error)
-                (report.pending if isinstance(error, NotNow) else report.failed).append(item)
+                (report.pending if isinstance(error, HealDeferred) else report.failed).append(item)
                 continue
             if removed:  # otherwise the replicas merely disagreed about the arbiters
                 item.reason = f"copy removed from {' and '.join(map(self.afr.copies.name_of, sorted(removed)))}"
@@ -1075,7 +1081,7 @@ class Crawler:
         """
         return await self._settle(Run(), directory, name, frees)
 
-    async def settle_way(self, directory: Gfid) -> None:
+    async def settle_ancestors(self, directory: Gfid) -> None:
         """Call `settle` for each component of the path to a directory that a replica lacks."""
         parent, call = ROOT_GFID, self.afr.copies.own_call()
         with suppress(OSError):
@@ -1083,7 +1089,7 @@ class Crawler:
                 await self.settle(parent, name)
                 parent = (await lookup(self.afr, call, Loc(parent=parent, name=name), settled=True)).iatt.gfid
 
-    async def settle_half_made(self, directories: Collection[Gfid], waits: bool = True) -> None:
+    async def settle_in_doubt(self, directories: Collection[Gfid], waits: bool = True) -> None:
         """Settle in-doubt entry operations while a caller waits. Contents follow in the background.
 
         Unless `waits` is set, directories that other clients have locked are skipped.
@@ -1091,7 +1097,7 @@ class Crawler:
         run = Run()
         with suppress(OSError), self._faults.as_errors("what a caller waits for"):
             marked = {*directories, *(await self.marked([UNDER_CHANGE]) or ())}
-            await settle_half_made(self.afr, run, marked, untold, waits)
+            await settle_in_doubt(self.afr, run, marked, untold, waits)
             for gfid, remarks in run.remarks.items():
                 await self._log_remarks(gfid, remarks)
         self.wake()
@@ -1101,11 +1107,11 @@ class Crawler:
 
         What cannot be done now stays pending, and the contents of a directory's entries follow in the background.
         """
-        with suppress(OSError, NotNow, SplitBrain), self._faults.as_errors(gfid):
-            await heal_object(Healing(self.afr, gfid, self.afr.copies.own_call()), untold)
+        with suppress(OSError, HealDeferred, SplitBrain), self._faults.as_errors(gfid):
+            await heal_object(HealContext(self.afr, gfid, self.afr.copies.own_call()), untold)
         self.wake()
 
-    async def settle_place(self, parent: Gfid, directory: Gfid) -> bool:
+    async def settle_location(self, parent: Gfid, directory: Gfid) -> bool:
         """Heal the location of a directory that replicas have in different places, while a caller waits.
 
         Until it has one location, whatever a caller removes at the old one would also disappear from the new one.
@@ -1114,33 +1120,33 @@ class Crawler:
         run = Run()
         changed = await self._settle(run, parent)
         for _ in range(PLACING_ROUNDS):  # its new parent may have moved too
-            if directory not in without_place(run):
+            if directory not in unplaced_objects(run):
                 return changed
-            unplaced, run.with_two_places, changed = sorted(without_place(run)), set(), True
-            ways = [await way_up(self.afr, run, *each) for each in product(sorted(self.afr.copies.up), unplaced)]
+            unplaced, run.with_two_places, changed = sorted(unplaced_objects(run)), set(), True
+            ways = [await ancestors_on(self.afr, run, *each) for each in product(sorted(self.afr.copies.up), unplaced)]
             for above in dict.fromkeys(above for way in ways for above in reversed(way)):
                 await self._settle(run, above)
             await self._settle(run, parent)
-            await forget_those_that_have_left(self.afr, run)
-        if directory in without_place(run):
-            raise CopiesDiffer(f"{self.afr.name}: the copies have this directory at different places")
+            await forget_relocated(self.afr, run)
+        if directory in unplaced_objects(run):
+            raise ReplicasDiffer(f"{self.afr.name}: the copies have this directory at different places")
         return True
 
     async def _settle(self, run: Run, directory: Gfid, name: bytes = b"", frees: bool = False) -> bool:
-        healing, found = Healing(self.afr, directory, self.afr.copies.own_call(), run), list[Gfid]()
+        healing, found = HealContext(self.afr, directory, self.afr.copies.own_call(), run), list[Gfid]()
         try:
             with self._faults.as_errors(directory):
                 await healing.inspect()
                 async with healing.holding(Kind.ENTRY, waits=True):
                     await healing.inspect()
                     healing.require_all()
-                    settled = await heal_one_name(healing, name, found.append, frees)
+                    settled = await heal_one_entry(healing, name, found.append, frees)
                 if remarks := run.remarks.pop(directory, []):
                     await self._log_remarks(directory, remarks)
                 return settled
-        except CameOrWent:
+        except MembershipChanged:
             return await self._settle(run, directory, name, frees)
-        except (OSError, NotNow, SplitBrain):
+        except (OSError, HealDeferred, SplitBrain):
             return False
         finally:
             if came_back := healing.name_changes()[1]:
@@ -1154,8 +1160,8 @@ class Crawler:
         `on` selects the children whose counters are read; the default is those online.
         """
         report = HealReport()
-        async for gfid, copies in marked_copies(self.afr, sorted(await self.candidates(False, on)), on):
-            healing = Healing(self.afr, gfid, self.afr.copies.own_call())
+        async for gfid, copies in copies_with_counters(self.afr, sorted(await self.candidates(False, on)), on):
+            healing = HealContext(self.afr, gfid, self.afr.copies.own_call())
             healing.found = dict(copies)
             item = self._item(healing)
             if is_conflict(self.afr, copies):

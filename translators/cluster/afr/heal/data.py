@@ -38,22 +38,22 @@ from volgraph.graph import (
 )
 from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import DAMAGED
-from volgraph.graph.xdata import MARKS_FIRST_KEY
-from volgraph.translators.common.missed_changes import Stood
+from volgraph.graph.xdata import XATTR_BARRIER_KEY
+from volgraph.translators.common.missed_changes import PreImage
 
 from ..changelog import Kind
-from ..journal import is_as_left, is_stamped
+from ..journal import is_stamped, matches_journal
 from ..quorum import Copy, Direction, best_file
 from ..reconcile.inode import (
     choose,
-    copies_that_count,
-    doubt_restored_marks,
+    detect_restored_counters,
     examine_attributes,
     examine_contents,
     examine_target,
     latest_of_equal_directories,
+    matches_baseline,
     other_attributes,
-    was_on_all_copies,
+    sources_by_baseline,
     was_written_later,
 )
 from ..replica_set import ReplicaSet
@@ -63,14 +63,14 @@ from .compare import (
     compare_bytes,
     copy_journal_from_above,
     device,
-    in_groups,
+    group_by_contents,
     is_disk,
     keep_keys_from_above,
     targets,
     xattrs_to_share,
 )
-from .conflict_copies import CANNOT_BE_KEPT, CAPABILITY, has_more_blocks, keep_bytes_beside, set_attributes
-from .context import AfterOthers, Healing, NotNow
+from .conflict_copies import CANNOT_BE_KEPT, CAPABILITY, has_more_blocks, save_data_as_conflict, set_attributes
+from .context import HealBlocked, HealContext, HealDeferred
 from .renames import require_same_name
 
 # --- shielding a heal from interruption -------------------------------------------------------------------------------
@@ -90,23 +90,23 @@ LONG_BYTES = 16 << 20
 """The threshold for a large file. A slow USB stick takes a few seconds to write this much."""
 STAYS_SECONDS = 30.0
 """A process that has had the volume open for this long will probably keep running."""
-END_SECONDS = 10.0
+EXIT_DELAY_SECONDS = 10.0
 """The longest that a heal may delay the exit of a process."""
 TOLD_SECONDS = 1.0
 """A longer delay is logged."""
 
 
-def require_time(healing: Healing, judged: Direction) -> None:
+def require_time(healing: HealContext, judged: Direction) -> None:
     """Raise NotNow if the process may exit soon and a complete old version of a large file would be overwritten."""
-    if not healing.run.may_soon_end() or healing.size <= LONG_BYTES:
+    if not healing.run.may_exit_soon() or healing.size <= LONG_BYTES:
         return
     unclear = judged.split or healing.in_doubt(Kind.DATA, judged.sources)
     if any(healing.has_version(child) for child in (healing.copies if unclear else judged.sinks)):
-        raise NotNow("it is long, and this program may end before it is healed")
+        raise HealDeferred("it is long, and this program may end before it is healed")
 
 
-async def to_its_end(afr: ReplicaSet, heal: Coroutine[Any, Any, R], seconds_left: Callable[[], float]) -> R:
-    """Run a heal. If the caller is cancelled, finish it anyway if that takes at most `END_SECONDS`."""
+async def run_shielded(afr: ReplicaSet, heal: Coroutine[Any, Any, R], seconds_left: Callable[[], float]) -> R:
+    """Run a heal. If the caller is cancelled, finish it anyway if that takes at most `EXIT_DELAY_SECONDS`."""
     ended: ReplyFuture[R] = ReplyFuture()
     scope = anyio.CancelScope(shield=True)
 
@@ -124,9 +124,9 @@ async def to_its_end(afr: ReplicaSet, heal: Coroutine[Any, Any, R], seconds_left
                 await ended
         except anyio.get_cancelled_exc_class():
             left = seconds_left()
-            if TOLD_SECONDS < left <= END_SECONDS:
+            if TOLD_SECONDS < left <= EXIT_DELAY_SECONDS:
                 log.warning("%s: the heal of a file ends first, in some %.0f s", afr.name, left)
-            scope.deadline = anyio.current_time() + (END_SECONDS if left <= END_SECONDS else 0)
+            scope.deadline = anyio.current_time() + (EXIT_DELAY_SECONDS if left <= EXIT_DELAY_SECONDS else 0)
             raise
     return ended.result()
 
@@ -137,8 +137,8 @@ P = ParamSpec("P")
 
 LOCKED_SECONDS = 0.05
 """How long the heal of a large file holds the lock before it lets waiting clients write."""
-UNLIKE_ENOUGH, UNSEEN_MAX = 4, 64
-"""After more than `UNLIKE_ENOUGH` differing blocks in a row, send up to `UNSEEN_MAX` without comparing them."""
+DIFFERING_BLOCKS_MAX, UNCOMPARED_MAX = 4, 64
+"""After more than `DIFFERING_BLOCKS_MAX` differing blocks in a row, send up to `UNCOMPARED_MAX` uncompared."""
 SLOW_BYTES = 16 << 20
 """Assumed disk throughput in bytes per second, until the real one has been measured."""
 PROGRAM_BITS = stat.S_ISUID | stat.S_ISGID
@@ -146,7 +146,7 @@ CANNOT = frozenset((errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL))
 """Errors that mean that the file system does not support holes."""
 
 
-async def heal_data(healing: Healing, found: Callable[[Gfid], None]) -> bool:
+async def heal_data(healing: HealContext, found: Callable[[Gfid], None]) -> bool:
     """Heal the contents of a file. Return whether there was anything to heal.
 
     The sources are chosen as follows:
@@ -161,11 +161,11 @@ async def heal_data(healing: Healing, found: Callable[[Gfid], None]) -> bool:
         await examine_contents(healing)
     if not healing.marked(Kind.DATA):
         return False
-    await doubt_restored_marks(healing)
+    await detect_restored_counters(healing)
     judged = healing.directed(Kind.DATA)
     may_choose = healing.resolving and healing.copies
     if judged.split and healing.stand_ins and healing.away and not may_choose:
-        raise NotNow(f"{healing.names(healing.away)} must be up first: no copy here has all bytes")
+        raise HealDeferred(f"{healing.names(healing.away)} must be up first: no copy here has all bytes")
     require_time(healing, judged)
     direction = await _decided(healing, found) if judged.split else judged
     sources, sinks = set(direction.sources), set(direction.sinks)
@@ -178,32 +178,32 @@ async def heal_data(healing: Healing, found: Callable[[Gfid], None]) -> bool:
         edited += await _changed_since_doubt(healing, source, sources - {source})
         sinks |= sources - {source}
         sources = {source}
-    behind_and_edited, equal = await _changed_by_hand(healing, source, unkept)
+    behind_and_edited, equal = await _check_edited_sinks(healing, source, unkept)
     edited += behind_and_edited
     for child in edited:
         try:
-            found(await keep_bytes_beside(healing, child))
+            found(await save_data_as_conflict(healing, child))
         except FileNotFoundError as error:
-            raise AfterOthers(f"it has no name on {healing.name(child)}: its directory must be healed first") from error
+            raise HealBlocked(f"it has no name on {healing.name(child)}: its directory must be healed first") from error
     sinks -= equal
     sources |= equal
-    await healing.say_it_is_ours(healing.gfid, sources, sinks)
+    await healing.journal_heal_targets(healing.gfid, sources, sinks)
     await healing.blame(Kind.DATA, sources, sinks)
     settled = not judged.split and not healing.in_doubt(Kind.DATA, sources)
-    rewriting = Rewriting(healing, source, sinks, settled)
+    rewriting = DataCopier(healing, source, sinks, settled)
     await rewriting.run()
     await rewriting.rewrite_corrupt()
-    await healing.absolve(Kind.DATA, sources | rewriting.sinks)
+    await healing.clear_pending(Kind.DATA, sources | rewriting.sinks)
     healing.seconds_left = math.inf
     _raise_for_unhealed(healing, rewriting.errors)
     return True
 
 
-async def _decided(healing: Healing, found: Callable[[Gfid], None]) -> Direction:
+async def _decided(healing: HealContext, found: Callable[[Gfid], None]) -> Direction:
     """Choose the sources of a file of which every copy is blamed.
 
     1. All copies are identical: all of them, unless an arbiter knows of later writes.
-    2. Only one has changed since the baseline: that one (see `copies_that_count`).
+    2. Only one has changed since the baseline: that one (see `sources_by_baseline`).
     3. They differ in another way, or no copy is complete: those that the policy chooses. Every other version is saved
        as a conflict copy, unless the policy discards it. Raises SplitBrain if there is no policy or it cannot decide.
 
@@ -213,8 +213,10 @@ async def _decided(healing: Healing, found: Callable[[Gfid], None]) -> Direction
     """
     incomplete = frozenset(child for child, copy in healing.copies.items() if any(copy.record.incomplete))
     if incomplete and healing.away and not healing.resolving:
-        raise NotNow(f"{healing.names(healing.away)} must be up first: only a part is on {healing.names(incomplete)}")
-    unfilled = await _not_filled_yet(healing)
+        raise HealDeferred(
+            f"{healing.names(healing.away)} must be up first: only a part is on {healing.names(incomplete)}"
+        )
+    unfilled = await _awaiting_resync(healing)
     whole = (healing.copies.keys() - incomplete - unfilled) or frozenset(filter(healing.has_version, unfilled))
     nowhere_whole = not whole
     versions = whole or {child for child, copy in healing.copies.items() if copy.iatt.size}
@@ -223,11 +225,11 @@ async def _decided(healing: Healing, found: Callable[[Gfid], None]) -> Direction
     compared = await compare_bytes(healing.afr, healing.call, files)
     if nowhere_whole:
         why = NOWHERE_WHOLE
-    elif _arbiter_knows_later_bytes(healing, files):
+    elif _arbiter_blames_all(healing, files):
         why = "the arbiter says that later bytes were on a disk that has been replaced"
     elif compared.alike:
         return Direction(frozenset(files), healing.without_version)
-    elif not healing.resolving and (edited := await copies_that_count(healing, compared.groups)):
+    elif not healing.resolving and (edited := await sources_by_baseline(healing, compared.groups)):
         return Direction(edited, frozenset(files) - edited)
     else:
         alone = f", {healing.names(compared.alone)} alone" if compared.alone else ""
@@ -241,20 +243,20 @@ async def _decided(healing: Healing, found: Callable[[Gfid], None]) -> Direction
     if not nowhere_whole:
         healing.afr.files.decided(healing.gfid, right)
     for child in losers:
-        found(await keep_bytes_beside(healing, child))
+        found(await save_data_as_conflict(healing, child))
     others = frozenset(files) - right
-    await healing.was_held_by_the_others(Stood.of(files[min(others or right)]))
+    await healing.record_preimage(PreImage.of(files[min(others or right)]))
     return Direction(right, others | healing.without_version)
 
 
-def _arbiter_knows_later_bytes(healing: Healing, whole: Collection[int]) -> bool:
+def _arbiter_blames_all(healing: HealContext, whole: Collection[int]) -> bool:
     """Return whether an arbiter blames every complete copy, and the replica with the missed writes was replaced."""
     arbiters = [healing.found[child] for child in healing.afr.copies.keys.arbiters if child in healing.found]
     blames_all = any(all(arbiter.record.pending[child][Kind.DATA] for child in whole) for arbiter in arbiters)
     return blames_all and bool(healing.without_version)
 
 
-async def _not_filled_yet(healing: Healing) -> frozenset[int]:
+async def _awaiting_resync(healing: HealContext) -> frozenset[int]:
     """Return the copies that a heal has created on resyncing replicas.
 
     They blame no other copy and are journaled as heal targets. The result is empty if there is no other copy, since
@@ -269,7 +271,7 @@ async def _not_filled_yet(healing: Healing) -> frozenset[int]:
     return found if found < healing.copies.keys() else frozenset()
 
 
-async def _changed_by_hand(healing: Healing, source: int, sinks: Collection[int]) -> tuple[list[int], set[int]]:
+async def _check_edited_sinks(healing: HealContext, source: int, sinks: Collection[int]) -> tuple[list[int], set[int]]:
     """Check the sinks that no longer match their pre-image.
 
     Return those that were edited out of band, and those that are identical to the source.
@@ -278,18 +280,18 @@ async def _changed_by_hand(healing: Healing, source: int, sinks: Collection[int]
     edited, equal = list[int](), set[int]()
     for child in sorted(sinks):
         files = {each: healing.copies[each].iatt for each in (source, child)}
-        if not await is_as_left(healing.afr, child, healing.copies, stood.get(child)):
+        if not await matches_journal(healing.afr, child, healing.copies, stood.get(child)):
             compared = await compare_bytes(healing.afr, healing.call, files)
             if compared.alike:
                 equal.add(child)
             elif source in compared.whole:
                 continue  # the sink is a prefix of the source
-            elif child not in healing.afr.copies.unfilled or not await was_on_all_copies(healing, child):
+            elif child not in healing.afr.copies.unfilled or not await matches_baseline(healing, child):
                 edited.append(child)
     return edited, equal
 
 
-async def _changed_since_doubt(healing: Healing, source: int, others: Collection[int]) -> list[int]:
+async def _changed_since_doubt(healing: HealContext, source: int, others: Collection[int]) -> list[int]:
     """Return the `others` that differ from the source, if any copy was edited out of band after the in-doubt change.
 
     An edit of the source hides the time of that change, so each of the others may have been edited too.
@@ -308,25 +310,25 @@ async def _changed_since_doubt(healing: Healing, source: int, others: Collection
     return edited
 
 
-async def _is_later_edit(healing: Healing, child: int) -> bool:
+async def _is_later_edit(healing: HealContext, child: int) -> bool:
     """Return whether a replica was written long after the change of unknown outcome, and not by that change itself."""
     copy = healing.copies[child]
     if not await was_written_later(healing, Kind.DATA, child, copy.iatt):
         return False
-    return not await is_stamped(healing.afr, child, copy.iatt, Stood.of(copy.iatt), not copy.record.dirty[Kind.DATA])
+    return not await is_stamped(healing.afr, child, copy.iatt, PreImage.of(copy.iatt), not copy.record.dirty[Kind.DATA])
 
 
-async def keep_edits(healing: Healing, found: Callable[[Gfid], None]) -> None:
+async def keep_edits(healing: HealContext, found: Callable[[Gfid], None]) -> None:
     """Save out-of-band edits of stale copies as conflict copies. The heal itself may follow later."""
     direction = healing.directed(Kind.DATA)
     if not direction.split and direction.sinks:
-        edited, _ = await _changed_by_hand(healing, min(direction.sources), direction.sinks)
+        edited, _ = await _check_edited_sinks(healing, min(direction.sources), direction.sinks)
         for child in edited:
-            found(await keep_bytes_beside(healing, child))
-        await healing.say_it_is_ours(healing.gfid, direction.sources, edited)
+            found(await save_data_as_conflict(healing, child))
+        await healing.journal_heal_targets(healing.gfid, direction.sources, edited)
 
 
-def _raise_for_unhealed(healing: Healing, errors: Mapping[int, OSError]) -> None:
+def _raise_for_unhealed(healing: HealContext, errors: Mapping[int, OSError]) -> None:
     """Raise an OSError that names each replica that could not be healed, with the reason."""
     if errors:
         reasons = [f"{healing.name(child)}: {error.strerror or error}" for child, error in sorted(errors.items())]
@@ -335,7 +337,7 @@ def _raise_for_unhealed(healing: Healing, errors: Mapping[int, OSError]) -> None
 
 
 @define(eq=False)
-class Rewriting:
+class DataCopier:
     """Copies the contents of a source over the sinks.
 
     Holes are neither read nor filled. For a large file, a remote sink is sent only the blocks that differ.
@@ -344,11 +346,11 @@ class Rewriting:
     copies alike, so blocks that are already copied stay equal, and the rest will become equal.
     """
 
-    healing: Healing
+    healing: HealContext
     source: int
     sinks: set[int]
     """The copies being rewritten. A copy is dropped from this set when a step fails on it."""
-    lets_changes_in: bool
+    allows_changes: bool
     """False if the choice of source is in doubt: the copies must then be equal before a client changes them."""
     errors: dict[int, OSError] = field(init=False, factory=dict)
     """The error of each sink that was dropped."""
@@ -363,7 +365,7 @@ class Rewriting:
     """The remote sinks. On a local disk, comparing a block takes as long as writing it."""
     _unlike: int = field(init=False, default=0)
     """The number of consecutive blocks that were found to differ."""
-    _sent_unseen: int = field(init=False, default=0)
+    _uncompared_left: int = field(init=False, default=0)
     """The number of upcoming blocks to send without comparing them."""
 
     def __attrs_post_init__(self) -> None:
@@ -391,7 +393,7 @@ class Rewriting:
         if self._size and any(self._had[sink].size for sink in self.sinks):
             # Check that the source is readable before the sinks lose their contents.
             await self._read(1, 0)
-        await self._say_incomplete()
+        await self._flag_partial()
         await self._on_each(self.sinks, Translator.ftruncate, self.healing.call, self.fd, self._size)
         while self.sinks and end < self._size:
             start, after = await self._next_data(end, self._size)
@@ -402,11 +404,11 @@ class Rewriting:
             if self.healing.run.at_work is not None:
                 self.healing.run.at_work.is_done_to(self.healing.gfid, end / self._size)
             if end < after and self.sinks:
-                await self._let_changes_in(partial(self.healing.run.pace.rest, self.healing.afr))
+                await self._yield_lock(partial(self.healing.run.pace.rest, self.healing.afr))
                 long = True
         self.healing.rests()
         if long:  # this sync may be slow, but leaves little for the final one
-            await self._let_changes_in(self._sync)
+            await self._yield_lock(self._sync)
         for child in sorted(self.sinks):
             await self._restore_attributes(child)
         # Sync last: a copy that kept the heal's mtime after a power loss would look edited out of band.
@@ -421,12 +423,12 @@ class Rewriting:
         corrupt = [sink for sink, error in self.errors.items() if error.errno in DAMAGED]
         corrupt = [sink for sink in corrupt if any(healing.copies[sink].record.incomplete)]
         emptied = await healing.done_on(corrupt, Translator.ftruncate, healing.call, self.fd, 0)
-        again = Rewriting(healing, self.source, emptied, self.lets_changes_in)
+        again = DataCopier(healing, self.source, emptied, self.allows_changes)
         await again.run()
         self.sinks |= again.sinks
         self.errors = {sink: error for sink, error in self.errors.items() if sink not in emptied} | again.errors
 
-    async def _say_incomplete(self) -> None:
+    async def _flag_partial(self) -> None:
         """Flag each sink as partial before it is written.
 
         A power loss must not keep some of the new data and lose the flag, so a file that has data to overwrite is
@@ -440,22 +442,22 @@ class Rewriting:
         if not self.healing.afr.ensure_durability:
             return
         if not any(self._had[sink].size for sink in self.sinks):
-            await self._sync({MARKS_FIRST_KEY: 1})
-        elif self.lets_changes_in:
-            await self._let_changes_in(self._sync)
+            await self._sync({XATTR_BARRIER_KEY: 1})
+        elif self.allows_changes:
+            await self._yield_lock(self._sync)
         else:
             await self._sync()
 
     async def _sync(self, how: Xdata | None = None) -> None:
         await self._on_each(self.sinks, Translator.fsync, self.healing.call.with_xdata(how), self.fd, 0)
 
-    async def _let_changes_in(self, meanwhile: Callable[[], Awaitable[None]] | None = None) -> None:
+    async def _yield_lock(self, meanwhile: Callable[[], Awaitable[None]] | None = None) -> None:
         """Release the lock so that waiting clients can change the file, then take it again.
 
         Raises NotNow if the source has missed such a change, or may have.
         """
         healing, before = self.healing, self.healing.found
-        async with healing.letting_changes_in():
+        async with healing.allowing_changes():
             if meanwhile is not None:
                 await meanwhile()
             asked = self._now()
@@ -464,7 +466,7 @@ class Rewriting:
         healing.require_all()
         judged = healing.directed(Kind.DATA)
         if self.source not in judged.sources or healing.in_doubt(Kind.DATA, judged.sources):
-            raise NotNow("it was changed meanwhile, and a good copy missed that")
+            raise HealDeferred("it was changed meanwhile, and a good copy missed that")
         # Keep the counters that were read first. Only those are cleared, so whatever a sink missed since stays pending.
         healing.found = {child: Copy(copy.iatt, before[child].record) for child, copy in healing.found.items()}
         healing.turn_to(Kind.DATA)
@@ -499,9 +501,9 @@ class Rewriting:
                 await self._write(differing if any(data) else differing & self._holding(offset), data, offset)
                 length = len(data)
             offset += length
-            self.healing.run.pace.went_through(length)
+            self.healing.run.pace.account_bytes(length)
             now = self._now()
-            if self.lets_changes_in and (now > self._locked_until or self.healing.run.pace.is_due(now)):
+            if self.allows_changes and (now > self._locked_until or self.healing.run.pace.is_due(now)):
                 break
         return offset
 
@@ -522,17 +524,19 @@ class Rewriting:
         holding = self._holding(offset) & self._far
         if self._size <= BLOCK_BYTES or not holding:
             return set(self.sinks)
-        if self._sent_unseen:
-            self._sent_unseen -= 1
+        if self._uncompared_left:
+            self._uncompared_left -= 1
             return set(self.sinks)
         files = {child: self.healing.copies[child].iatt for child in (self.source, *holding)}
         try:
-            groups = await in_groups(self.healing.afr, self.healing.call, files, frozenset(files), offset, length)
+            groups = await group_by_contents(
+                self.healing.afr, self.healing.call, files, frozenset(files), offset, length
+            )
         except OSError:  # the write will show which replica is failing
             return set(self.sinks)
         alike = next(group for group in groups if self.source in group)
         self._unlike = 0 if holding <= alike else self._unlike + 1
-        self._sent_unseen = min(self._unlike - 1, UNSEEN_MAX) if self._unlike > UNLIKE_ENOUGH else 0
+        self._uncompared_left = min(self._unlike - 1, UNCOMPARED_MAX) if self._unlike > DIFFERING_BLOCKS_MAX else 0
         return self.sinks - alike
 
     async def _clear(self, start: int, end: int) -> None:
@@ -614,7 +618,7 @@ def wrote_all(outcome: Outcome[Written], size: int) -> bool:
     return outcome.value is not None and outcome.value.count == size
 
 
-async def heal_metadata(healing: Healing, found: Callable[[Gfid], None]) -> bool:
+async def heal_metadata(healing: HealContext, found: Callable[[Gfid], None]) -> bool:
     """Heal mode, owner, times and xattrs. Return whether there was anything to heal.
 
     The sources are chosen as follows:
@@ -650,12 +654,12 @@ async def heal_metadata(healing: Healing, found: Callable[[Gfid], None]) -> bool
             await copy_journal_from_above(healing, source, sink)
         except OSError as error:
             errors[sink] = error
-    await healing.absolve(Kind.METADATA, sources | (sinks - errors.keys()))
+    await healing.clear_pending(Kind.METADATA, sources | (sinks - errors.keys()))
     _raise_for_unhealed(healing, errors)
     return True
 
 
-async def _require_same_object(healing: Healing) -> None:
+async def _require_same_object(healing: HealContext) -> None:
     """Raise SplitBrain if the copies differ in symlink target or device number.
 
     Both are fixed at creation, and no fop changes them.
@@ -668,7 +672,7 @@ async def _require_same_object(healing: Healing) -> None:
         raise healing.conflict("the copies have different targets")
 
 
-async def _copy_attributes(healing: Healing, source: int, sink: int) -> None:
+async def _copy_attributes(healing: HealContext, source: int, sink: int) -> None:
     """Copy the attributes of the source to a sink."""
     wanted, present = xattrs_to_share(healing.afr.copies.keys, healing.xattrs[source], healing.xattrs[sink])
     iatt = healing.copies[source].iatt

@@ -1,7 +1,7 @@
 """Entry self-heal: bringing the entries of a directory in sync.
 
 Objects that were created out of band are first assigned a gfid (see `Adoption`). Each name is then decided separately
-(see `Judge`). Finally, objects that are in the way are moved or removed, and missing ones are put in place (see
+(see `EntryJudge`). Finally, objects that are in the way are moved or removed, and missing ones are put in place (see
 `Places`). A damaged object counts neither as a version nor as a deletion.
 """
 
@@ -22,36 +22,36 @@ from volgraph.graph import NULL_GFID, Entry, Gfid, Iatt, Loc, ObjectsChanged
 from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import DAMAGED, UNUSABLE
 from volgraph.graph.replies import FILE
-from volgraph.translators.common.cluster import is_kept_version
-from volgraph.translators.common.missed_changes import LACKED, Missed, Stood, copy_tag
+from volgraph.translators.common.cluster import is_conflict_copy
+from volgraph.translators.common.missed_changes import LACKED, MissedChange, PreImage, replica_tag
 from volgraph.volspec.errors import printable
 
 from ..changelog import Kind
-from ..journal import forget, keeps_record, missed_by_copies, owe_contents
-from ..listing import ASIDE, COPYING, GLUSTERFS_OWN, attributes_of, entries_of, inside
+from ..journal import blame_contents, forget, keeps_journal, merged_journal
+from ..listing import COPYING, GLUSTERFS_OWN, PARKED_PREFIX, attributes_of, entries_of, inside
 from ..quorum import conflict, contents_of, taking_part
 from ..read.inspection import copies_of, look, may_be_newer
 from ..read.lookup import is_abandoned
-from ..reconcile.entry import Decision, Judge, holders_of
+from ..reconcile.entry import Decision, EntryJudge, holders_of
 from ..replica_set import ReplicaSet
 from ..report import MOVED_ELSEWHERE, Conflict
 from ..scan import path_of_directory
-from .batch import BYTES_MAX, MissingFile, MissingFiles, can_make_whole
-from .conflict_copies import give_own_gfid, has_more_blocks, keep_name_beside, remember_versions
-from .context import AfterOthers, CameOrWent, Healing, NotNow, Run, SplitBrain, lacking
+from .batch import BYTES_MAX, MissingFile, MissingFiles, can_create_with_data
+from .conflict_copies import give_own_gfid, has_more_blocks, record_conflict_copies, save_entry_as_conflict
+from .context import HealBlocked, HealContext, HealDeferred, MembershipChanged, Run, SplitBrain, lacking
 from .entry_actions import Places
 from .renames import (
     forget_removed_directories,
     forget_tree,
-    has_name_from_a_person,
     has_removed,
-    spare_archive,
-    spare_if_archived,
+    protect_archive,
+    protect_if_archived,
+    was_renamed_out_of_band,
 )
-from .replica_count import nobody_has_bytes
+from .replica_count import only_arbiters_have
 
 if TYPE_CHECKING:
-    from .batch import DiskToDisk
+    from .batch import DirectCopy
 
 # --- damaged objects --------------------------------------------------------------------------------------------------
 # A file system refuses every call on an object that it reports as damaged, even removal or replacement, until the
@@ -66,7 +66,7 @@ if TYPE_CHECKING:
 #   `lacks_only_damaged`).
 
 
-async def note_damage(healing: Healing) -> None:
+async def note_damage(healing: HealContext) -> None:
     """Make the good copies blame the damaged ones for every kind of change, unless they already do.
 
     The objects in a damaged directory are noted as out of reach, since they cannot be copied there either.
@@ -74,14 +74,14 @@ async def note_damage(healing: Healing) -> None:
     afr = healing.afr
     newer = await may_be_newer(afr, healing.gfid, healing.damaged - healing.found.keys(), healing.found)
     for witness, copy in sorted(healing.found.items()):
-        values, missed = dict[str, bytes](), list[Missed]()
+        values, missed = dict[str, bytes](), list[MissedChange]()
         for child in sorted(healing.damaged - {witness, *newer}):
             cannot_list = child in healing.run.unreadable.get(healing.gfid, ())  # its attributes are intact
             all_kinds = (Kind.ENTRY,) if cannot_list else contents_of(copy.iatt)
             kinds = [kind for kind in all_kinds if not copy.record.pending[child][kind]]
             values |= afr.copies.keys.owed([child], kinds) if kinds else {}
             if Kind.DATA in kinds:
-                missed.append(Missed(b"", copy_tag(afr.copies.keys.pending[child]), Stood.of(copy.iatt)))
+                missed.append(MissedChange(b"", replica_tag(afr.copies.keys.pending[child]), PreImage.of(copy.iatt)))
         if values:
             await healing.add(witness, healing.loc, values, missed)
             afr.copies.ask_again(healing.gfid)
@@ -92,7 +92,7 @@ async def note_damage(healing: Healing) -> None:
                 known |= healing.damaged
 
 
-async def blame_for_names(healing: Healing, damaged: Mapping[bytes, Collection[int]]) -> bool:
+async def journal_damaged_entries(healing: HealContext, damaged: Mapping[bytes, Collection[int]]) -> bool:
     """Journal which entries of a directory are damaged, and on which replicas.
 
     All other entries are in sync by now, so the earlier counters may be cleared afterwards. Return False if exactly
@@ -112,7 +112,7 @@ async def blame_for_names(healing: Healing, damaged: Mapping[bytes, Collection[i
         await forget(healing.afr, healing.call, healing.gfid, [child], witnesses)
         # Keep the pre-images, from which the next heal can tell whether the entries are unchanged.
         stood = {name: on_record.get(name, {}).get(child, LACKED) for name in sorted(names)}
-        told = [Missed(name, copy_tag(keys.pending[child]), each) for name, each in stood.items()]
+        told = [MissedChange(name, replica_tag(keys.pending[child]), each) for name, each in stood.items()]
         for witness in witnesses:
             await healing.add(witness, healing.loc, keys.owed([child], [Kind.ENTRY]), told)
     return True
@@ -136,8 +136,8 @@ class Adoption:
     `found` is called with each object that needs healing as a result.
     """
 
-    healing: Healing
-    judge: Judge
+    healing: HealContext
+    judge: EntryJudge
     found: Callable[[Gfid], None]
     changed: bool = field(init=False, default=False)
     damaged: dict[bytes, set[int]] = field(init=False, factory=dict)
@@ -195,7 +195,7 @@ class Adoption:
                 self.without_gfid.add(name)
                 continue
             await anyio.lowlevel.checkpoint()
-            await self._part_backups(name, kinds, holders)
+            await self._separate_backups(name, kinds, holders)
             await self._adopt(name, kinds, holders.setdefault(name, {}))
         return {name: holding for name, holding in holders.items() if holding}
 
@@ -223,7 +223,9 @@ class Adoption:
         healing.damaged, healing.progress = frozenset((child,)), True
         raise healing.damage()
 
-    async def _part_backups(self, name: bytes, kinds: dict[int, int], holders: dict[bytes, dict[int, Iatt]]) -> None:
+    async def _separate_backups(
+        self, name: bytes, kinds: dict[int, int], holders: dict[bytes, dict[int, Iatt]]
+    ) -> None:
         """Give an editor's backup file a gfid of its own.
 
         Some editors rename the old file to `name~` and write a new one. The new file can then take the old gfid and is
@@ -261,31 +263,31 @@ class Adoption:
             kind = own_kind if kind is None else kind
             alike = own_kind == kind
             holders = [each for each, iatt in holding.items() if iatt.gfid == shared]
-            stood = list[Stood]()
+            stood = list[PreImage]()
             if alike and (judge.outdated(name, child) or await self._is_blamed(child, shared)):
-                stood = await self._stood_before(name, child, shared)
-                await owe_contents(self.healing.afr, self.healing.call, shared, child, holders)
+                stood = await self._preimages(name, child, shared)
+                await blame_contents(self.healing.afr, self.healing.call, shared, child, holders)
             if alike and holders and own_kind == FILE:
                 self.healing.afr.copies.saved_anew.add(shared)
                 self.healing.afr.copies.ask_again(shared)
             iatt = await self._give(child, name, shared if alike else self._new_gfid())
             if iatt is not None and await self._is_one_of(child, iatt, stood):
-                await self.healing.say_it_is_ours(shared, holders, [child])
+                await self.healing.journal_heal_targets(shared, holders, [child])
             if iatt is None:  # the replica has that gfid under another name: moved or copied out of band
                 iatt = await self._give(child, name, self._new_gfid())
             if iatt is not None:
                 holding[child] = iatt
                 self.changed = self.healing.progress = True
-                self.healing.look_into(iatt.gfid)
+                self.healing.request_comparison(iatt.gfid)
                 self.found(iatt.gfid)
 
-    async def _stood_before(self, name: bytes, child: int, gfid: Gfid) -> list[Stood]:
+    async def _preimages(self, name: bytes, child: int, gfid: Gfid) -> list[PreImage]:
         """Return this replica's pre-images: the file that the volume replaced, and the current file's old state."""
-        contents = await missed_by_copies(self.healing.afr, self.healing.call, gfid)
+        contents = await merged_journal(self.healing.afr, self.healing.call, gfid)
         found = [record.get(child) for record in (self.judge.missed.get(name, {}), contents.get(b"", {}))]
         return [stood for stood in found if stood is not None and stood.size >= 0]
 
-    async def _is_one_of(self, child: int, iatt: Iatt, files: Sequence[Stood]) -> bool:
+    async def _is_one_of(self, child: int, iatt: Iatt, files: Sequence[PreImage]) -> bool:
         """Return whether the replica's file matches one of these pre-images, ignoring the gfid."""
         for stood in files:
             if await self.healing.afr.clocks.is_still(child, iatt, attrs.evolve(stood, gfid=iatt.gfid)):
@@ -324,13 +326,13 @@ class Adoption:
 log = logging.getLogger("volgraph.afr")
 
 PROBLEMS_IN_MESSAGE = 5
-STEPS_AT_ONCE = 16
+STEPS_PER_YIELD = 16
 """The number of per-entry steps after which the heal yields to other tasks."""
 QUICK_STEP = 1 / 8
 """The weight of a step that rarely calls a child."""
 
 
-async def heal_names(healing: Healing, found: Callable[[Gfid], None]) -> bool:
+async def heal_entries(healing: HealContext, found: Callable[[Gfid], None]) -> bool:
     """Heal all entries of a directory. Return whether there was anything to heal.
 
     If one entry cannot be healed, the others still are. The directory then keeps its counters, and NotNow or SplitBrain
@@ -341,7 +343,7 @@ async def heal_names(healing: Healing, found: Callable[[Gfid], None]) -> bool:
     await names.read()
     batches = _batches(healing)
     try:
-        names.tell_of_two_successors()
+        names.report_two_successors()
         await names.heal(batches)
         for batch in batches:
             if batch.files:
@@ -358,13 +360,13 @@ async def heal_names(healing: Healing, found: Callable[[Gfid], None]) -> bool:
     if names.split:
         if not names.problems:
             await names.put_on_record()
-            await healing.outcome_is_known(Kind.ENTRY)
+            await healing.clear_dirty_flags(Kind.ENTRY)
         raise SplitBrain(*names.split)
     if names.problems:
-        raise (NotNow if names.met_errors else AfterOthers)("; ".join(names.problems[:PROBLEMS_IN_MESSAGE]))
+        raise (HealDeferred if names.met_errors else HealBlocked)("; ".join(names.problems[:PROBLEMS_IN_MESSAGE]))
     if names.damaged:
         healing.damaged_names = await names.damage()
-        if not await blame_for_names(healing, names.damaged):
+        if not await journal_damaged_entries(healing, names.damaged):
             return names.changed
     elif not names.changed and not healing.marked(Kind.ENTRY):
         return False
@@ -372,23 +374,23 @@ async def heal_names(healing: Healing, found: Callable[[Gfid], None]) -> bool:
     all_may_differ = names.judge.outcome_unknown or direction.split
     await healing.restore_times(source, (everyone if all_may_differ else direction.sinks) - {source})
     await forget_removed_directories(healing, await healing.on_record(), everyone)
-    await healing.absolve(Kind.ENTRY, everyone)
+    await healing.clear_pending(Kind.ENTRY, everyone)
     return names.changed or not names.damaged
 
 
-def _batches(healing: Healing) -> Sequence[DiskToDisk | MissingFiles]:
+def _batches(healing: HealContext) -> Sequence[DirectCopy | MissingFiles]:
     """Return the usable ways of creating small files with their contents, fastest first."""
     afr, run = healing.afr, healing.run
-    if not can_make_whole(afr, run):
+    if not can_create_with_data(afr, run):
         return ()
     if afr.servers:
         return [MissingFiles(afr, run)]
-    from .batch import DiskToDisk  # lazy: imports storage/posix, which remote clients do not need
+    from .batch import DirectCopy  # lazy: imports storage/posix, which remote clients do not need
 
-    return DiskToDisk(afr, run), MissingFiles(afr, run)
+    return DirectCopy(afr, run), MissingFiles(afr, run)
 
 
-async def heal_one_name(healing: Healing, name: bytes, found: Callable[[Gfid], None], frees: bool = False) -> bool:
+async def heal_one_entry(healing: HealContext, name: bytes, found: Callable[[Gfid], None], frees: bool = False) -> bool:
     """Heal one entry, or all if `name` is empty, while a caller waits. Return whether anything changed.
 
     For `frees`, see `Names.frees_names`.
@@ -402,7 +404,7 @@ async def heal_one_name(healing: Healing, name: bytes, found: Callable[[Gfid], N
     return names.changed
 
 
-async def _names_of(healing: Healing, found: Callable[[Gfid], None]) -> Names:
+async def _names_of(healing: HealContext, found: Callable[[Gfid], None]) -> Names:
     """Return the `Names` of the directory, with the judge that decides them.
 
     If every replica is blamed, each lacks entries that others have, so all count as sources. A resyncing replica is a
@@ -412,20 +414,20 @@ async def _names_of(healing: Healing, found: Callable[[Gfid], None]) -> Names:
     complete = direction.sources - healing.afr.copies.unfilled
     sources = frozenset(healing.members) if direction.split else complete or direction.sources
     outcome_unknown = not direction.split and healing.in_doubt(Kind.ENTRY, sources)
-    if await spare_if_archived(healing):
-        missed = await missed_by_copies(healing.afr, healing.call, healing.gfid)
+    if await protect_if_archived(healing):
+        missed = await merged_journal(healing.afr, healing.call, healing.gfid)
     else:
         missed = await healing.on_record()
-    return Names(healing, found, Judge(healing, sources, outcome_unknown, missed))
+    return Names(healing, found, EntryJudge(healing, sources, outcome_unknown, missed))
 
 
 @define(eq=False)
 class Names:
     """The entries of one directory on all replicas."""
 
-    healing: Healing
+    healing: HealContext
     found: Callable[[Gfid], None]
-    judge: Judge
+    judge: EntryJudge
     holders: dict[bytes, dict[int, Iatt]] = field(init=False, factory=dict)
     """By name, the object that each child has there."""
     decisions: dict[bytes, Decision] = field(init=False, factory=dict)
@@ -464,7 +466,7 @@ class Names:
         await self._skip_unusable(adoption)
         self.beside_damaged = {name: self.holders.pop(name) for name in self.damaged if name in self.holders}
         await self._bring_back()
-        await self._drop_without_bytes()
+        await self._drop_dataless_files()
         for name, holding in list(self.holders.items()):
             await self._let_other_tasks_run(QUICK_STEP if len(holding) == 1 else 1)
             try:
@@ -475,7 +477,7 @@ class Names:
                 self.undecided[name] = self.holders.pop(name)
                 self.split += error.conflicts
         for name, holding in self.beside_damaged.items():
-            self._keep_beside_damaged(name, holding)
+            self._decide_damaged_name(name, holding)
 
     async def _skip_unusable(self, adoption: Adoption) -> None:
         """Report the entries that a brick cannot use, and leave their names unchanged on every replica.
@@ -496,7 +498,7 @@ class Names:
                     directory = await path_of_directory(afr, self.healing.gfid) or b"a directory"
                     log.warning("%s: %s", afr.name, printable(f"in {_text(directory)}, {message}"))
 
-    def _keep_beside_damaged(self, name: bytes, holding: dict[int, Iatt]) -> None:
+    def _decide_damaged_name(self, name: bytes, holding: dict[int, Iatt]) -> None:
         """Decide a name that is damaged on one replica.
 
         The damaged object may be the right one, so nothing is removed from the other replicas. If the good ones agree
@@ -509,7 +511,7 @@ class Names:
         if iatts and not conflict(iatts) and not self.judge.outcome_unknown and holding.keys() <= self.judge.sources:
             self.holders[name], self.decisions[name] = holding, Decision(iatts[0], frozenset(holding))
 
-    def tell_of_two_successors(self) -> None:
+    def report_two_successors(self) -> None:
         """Add a remark if two replicas each removed the same file and created new ones while the other was offline.
 
         An application may have replaced the parts of a data set on each. The merged directory then shows both versions
@@ -542,20 +544,20 @@ class Names:
                 pending = self.healing.copies[witness].record.pending
                 others = [other for other in holding if holding[other].gfid != iatt.gfid]
                 if any(not pending[other][Kind.ENTRY] for other in others):
-                    told = others if await keeps_record(self.healing.child(witness), self.healing.call) else ()
-                    missed = [Missed(name, copy_tag(keys.pending[other]), LACKED) for other in told]
+                    told = others if await keeps_journal(self.healing.child(witness), self.healing.call) else ()
+                    missed = [MissedChange(name, replica_tag(keys.pending[other]), LACKED) for other in told]
                     await self.healing.add(witness, self.healing.loc, keys.owed(others, [Kind.ENTRY]), missed)
         self.healing.afr.copies.ask_again(self.healing.gfid)
 
     async def _bring_back(self) -> None:
         """Unpark the objects that survive only where a killed heal has parked them."""
-        for name in [each for each in self.holders if each.startswith(ASIDE)]:
+        for name in [each for each in self.holders if each.startswith(PARKED_PREFIX)]:
             for child, iatt in sorted(self.holders.pop(name).items()):
                 now = await self.places.bring_back(child, name, iatt)
                 self.holders.setdefault(now, {})[child] = iatt
                 self.changed = self.changed or now != name
 
-    async def _drop_without_bytes(self) -> None:
+    async def _drop_dataless_files(self) -> None:
         """After an in-doubt change, remove each file whose data no replica has.
 
         Otherwise it would remain as an empty file, which is neither the old state nor the requested one.
@@ -563,7 +565,7 @@ class Names:
         for name, holding in list(self.holders.items()) if self.judge.outcome_unknown else ():
             for gfid in {iatt.gfid for iatt in holding.values() if iatt.is_file}:
                 having = [child for child in sorted(holding) if holding[child].gfid == gfid]
-                if len(having) < len(self.healing.members) and await nobody_has_bytes(self.healing, gfid):
+                if len(having) < len(self.healing.members) and await only_arbiters_have(self.healing, gfid):
                     for child in having:
                         await self.healing.child(child).unlink(self.healing.call, self.places.at(name))
                         del holding[child]
@@ -571,7 +573,7 @@ class Names:
             if not holding:
                 del self.holders[name]
 
-    async def heal(self, batches: Sequence[DiskToDisk | MissingFiles] = ()) -> None:
+    async def heal(self, batches: Sequence[DirectCopy | MissingFiles] = ()) -> None:
         """Remove what is in the way at any name, then put the missing objects in place.
 
         Small files are created with their contents by the first of the `batches` that accepts them.
@@ -586,12 +588,12 @@ class Names:
             for name, child in await batch.make(self._missing_files()):
                 self.holders[name][child] = self.holders[name][min(self.decisions[name].by)]
                 self.changed = self.healing.progress = True
-            self.healing.heals_along(batch.begun)
+            self.healing.on_healed_along(batch.begun)
         if self._lacked():
             await self._for_each(self._part, filter(self._is_lacked, self._new_names_first()))
             await self._for_each(self._fill, filter(self._is_lacked, sorted(self.holders)))
-        if versions := list(filter(is_kept_version, self.holders)):
-            await remember_versions(self.healing.afr, self.healing.gfid, versions)
+        if versions := list(filter(is_conflict_copy, self.holders)):
+            await record_conflict_copies(self.healing.afr, self.healing.gfid, versions)
         for (child, gfid), place in self.healing.strays.items():
             if place.parent == self.healing.gfid and child in self.healing.run.out_of_reach.get(gfid, ()):
                 self._leave(place.name, child)
@@ -699,9 +701,9 @@ class Names:
     async def _let_other_tasks_run(self, steps: float = 1) -> None:
         """Yield periodically. Local bricks may never suspend, so other tasks would wait for the whole directory."""
         self._steps += steps
-        if self._steps >= STEPS_AT_ONCE:
+        if self._steps >= STEPS_PER_YIELD:
             self._steps = 0
-            await self.healing.run.pace.give_way(self.healing.afr)
+            await self.healing.run.pace.yield_to_callers(self.healing.afr)
 
     async def _for_each(self, step: Callable[[bytes, int], Awaitable[None]], names: Iterable[bytes]) -> None:
         """Run one step for these names on every child. An error is recorded and does not stop the others."""
@@ -712,12 +714,12 @@ class Names:
                     await step(name, child)
                 except SplitBrain as error:
                     self.split += error.conflicts
-                except (OSError, NotNow) as error:
+                except (OSError, HealDeferred) as error:
                     if isinstance(error, OSError) and error.errno in DAMAGED:
                         self.damaged.setdefault(name, set()).add(child)
                         continue
                     self.problems.append(f"{_text(name)}: {error}")
-                    self.met_errors = self.met_errors or not isinstance(error, AfterOthers)
+                    self.met_errors = self.met_errors or not isinstance(error, HealBlocked)
 
     # --- steps for one name on one child -----------------------------------------------------------------------------
 
@@ -746,13 +748,13 @@ class Names:
         if child in decision.beside:
             if decision.chosen and there.is_dir:
                 await self.places.take_out_of(child, there, decision.by)
-            await self._keep_beside(name, child, there)
+            await self._save_as_conflict(name, child, there)
             self.healing.progress = True
         elif child in decision.merged:
             assert decision.iatt is not None
             await self.places.become(child, name, there, decision.iatt)
             self.found(decision.iatt.gfid)
-            self.healing.look_into(decision.iatt.gfid)
+            self.healing.request_comparison(decision.iatt.gfid)
             self.changed = self.healing.progress = True
             self.holders[name][child] = decision.iatt
             return
@@ -760,18 +762,18 @@ class Names:
             await self.places.set_aside(child, self.places.at(name), there, stays=not needed)
         else:
             if decision.iatt is not None:
-                await spare_archive(self.healing, child, there, decision.by)
+                await protect_archive(self.healing, child, there, decision.by)
             await self.places.take_away(child, name, there, needed, holders)
         del self.holders[name][child]
         self.changed = True
 
-    async def _keep_beside(self, name: bytes, child: int, iatt: Iatt) -> None:
+    async def _save_as_conflict(self, name: bytes, child: int, iatt: Iatt) -> None:
         """Rename an object to a conflict name, the same on all replicas that have it. The others receive it there."""
         new = self._beside.get((name, iatt.gfid))
         if new is None:
-            new = self._beside[name, iatt.gfid] = await keep_name_beside(self.healing, child, name)
+            new = self._beside[name, iatt.gfid] = await save_entry_as_conflict(self.healing, child, name)
             # Nobody reads the report. Log it now, since a script may exit before the heal ends.
-            if not self.healing.run.is_asked_for:
+            if not self.healing.run.is_requested:
                 names = self.healing.afr.name, self.healing.name(child), os.fsdecode(name), os.fsdecode(new)
                 log.warning("%s: %s had another version of %r: it is kept beside, as %r", *names)
         else:
@@ -792,7 +794,7 @@ class Names:
         await self.places.put(child, name, decision.iatt, sorted(decision.by), by_hand)
         if decision.iatt.is_dir:  # only now, or two that cannot be nested would queue each other forever
             self.found(decision.iatt.gfid)
-        if self._comes_back(name, child) and not is_kept_version(name):
+        if self._comes_back(name, child) and not is_conflict_copy(name):
             self.healing.came_back[name] = min(decision.by)
         self.changed = self.healing.progress = True
 
@@ -808,15 +810,15 @@ class Names:
         has_missed_move = judge.outdated(name, child) if (name, child) in judge.by_hand else judge.may_link(name, child)
         if has_missed_move and (child not in judge.named - judge.interrupted or judge.outcome_unknown):
             return
-        if await self.places.renamed_by_hand(child, decision.iatt) and (
-            not has_missed_move or await has_name_from_a_person(self.healing, child, decision.iatt.gfid)
+        if await self.places.renamed_out_of_band(child, decision.iatt) and (
+            not has_missed_move or await was_renamed_out_of_band(self.healing, child, decision.iatt.gfid)
         ):
             if await has_more_blocks(self.healing, min(decision.by), decision.iatt.gfid):
                 self.healing.remark(name, "it is cut into blocks, so it stays one file with two names")
                 return
             await self._require_latest_bytes(name, child, decision.iatt.gfid)
             await self._stop_writers(name, child, decision.iatt.gfid)
-            self.decisions[name] = await self._made_own_file(name, decision.iatt, decision.by)
+            self.decisions[name] = await self._assign_own_gfid(name, decision.iatt, decision.by)
 
     async def _stop_writers(self, name: bytes, child: int, gfid: Gfid) -> None:
         """Stop the writers of a file that was moved out of the brick, or replaced by a duplicate, out of band.
@@ -827,7 +829,7 @@ class Names:
         if not afr.files.is_written(gfid):
             return
         had_a_copy = any(at == name and child in holders for (at, _), holders in self._cleared.items())
-        if had_a_copy or await healing.run.whereabouts.find_soon(healing.child(child), healing.call, gfid) is None:
+        if had_a_copy or await healing.run.whereabouts.find_bounded(healing.child(child), healing.call, gfid) is None:
             afr.files.stop_writers(gfid)
             await afr.transactions.close(gfid)
 
@@ -840,11 +842,11 @@ class Names:
         healing, holders = self.healing, self.decisions[name].by
         own = copies_of(healing.afr.copies.keys, await look(healing.afr, healing.call, Loc(gfid))).get(child)
         is_newer = own is not None and all(own.record.pending[holder][Kind.DATA] for holder in holders)
-        if is_newer and await healing.run.whereabouts.find_soon(healing.child(child), healing.call, gfid) is None:
+        if is_newer and await healing.run.whereabouts.find_bounded(healing.child(child), healing.call, gfid) is None:
             self.decisions[name] = Decision(None, holders)  # keep this pass from filling the name
             healing.afr.copies.parted.add(gfid)
             self.found(gfid)
-            raise AfterOthers(f"its latest version was moved out of {healing.name(child)}, and must be healed first")
+            raise HealBlocked(f"its latest version was moved out of {healing.name(child)}, and must be healed first")
 
     async def _keep_renamed_tree(self, name: bytes, child: int, gfid: Gfid, holders: frozenset[int]) -> None:
         """Keep the contents of a directory that the child is about to get, if it was both removed and renamed.
@@ -853,7 +855,7 @@ class Names:
         volume.
         """
         healing, judge = self.healing, self.judge
-        for holder in sorted(holders) if not is_kept_version(name) else ():
+        for holder in sorted(holders) if not is_conflict_copy(name) else ():
             if judge.outdated(name, holder):
                 continue
             if await judge.moved_at(holder, gfid) and not await healing.has(child, gfid):
@@ -861,11 +863,11 @@ class Names:
                 return
         missed = judge.missed.get(name, {})
         was_here = any(missed.get(holder, LACKED).gfid == gfid for holder in holders)
-        was_moved_here = missed.get(child, LACKED) != LACKED and not was_here and not is_kept_version(name)
+        was_moved_here = missed.get(child, LACKED) != LACKED and not was_here and not is_conflict_copy(name)
         if was_moved_here and not healing.afr.copies.quorum.overlaps and await has_removed(healing, child, gfid):
             await forget_tree(healing, gfid, holders)
 
-    async def _made_own_file(self, name: bytes, iatt: Iatt, holders: frozenset[int]) -> Decision:
+    async def _assign_own_gfid(self, name: bytes, iatt: Iatt, holders: frozenset[int]) -> Decision:
         """Give the file at this name a gfid of its own.
 
         One replica has the same gfid only under another name, because the file was renamed there out of band. If they
@@ -904,7 +906,7 @@ PASSES = 3
 """Each of the two directories of a move may have to wait for a step in the other."""
 
 
-async def settle_half_made(
+async def settle_in_doubt(
     afr: ReplicaSet, run: Run, gfids: Collection[Gfid], found: Callable[[Gfid], None], waits: bool
 ) -> None:
     """Settle the `gfids` that are directories with an in-doubt operation. What cannot be settled now stays pending."""
@@ -912,16 +914,16 @@ async def settle_half_made(
     for _ in range(PASSES):
         this_pass, waiting = waiting, []
         for gfid in this_pass:
-            healing = Healing(afr, gfid, afr.copies.own_call(), run, some_copies=not afr.may_heal)
-            with suppress(OSError, NotNow, SplitBrain):
+            healing = HealContext(afr, gfid, afr.copies.own_call(), run, some_copies=not afr.may_heal)
+            with suppress(OSError, HealDeferred, SplitBrain):
                 try:
                     if await _is_in_doubt(healing) and (waits or await is_abandoned(afr, gfid)):
                         await _settle(healing, found)
-                except (AfterOthers, CameOrWent):
+                except (HealBlocked, MembershipChanged):
                     waiting.append(gfid)
 
 
-async def _settle(healing: Healing, found: Callable[[Gfid], None]) -> None:
+async def _settle(healing: HealContext, found: Callable[[Gfid], None]) -> None:
     """Settle one directory. If too many replicas are offline for a heal, blame those instead.
 
     They then cannot outvote, in one directory, a result that a caller has built on in the other.
@@ -934,9 +936,9 @@ async def _settle(healing: Healing, found: Callable[[Gfid], None]) -> None:
             await healing.blame(Kind.ENTRY, frozenset(healing.members), sorted(away))
         else:
             healing.require_all()
-            await heal_names(healing, found)
+            await heal_entries(healing, found)
 
 
-async def _is_in_doubt(healing: Healing) -> bool:
+async def _is_in_doubt(healing: HealContext) -> bool:
     await healing.inspect()
     return any(healing.copies[child].iatt.is_dir for child in taking_part(healing.copies))

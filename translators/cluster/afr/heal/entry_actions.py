@@ -18,17 +18,25 @@ from volgraph.graph import Gfid, Iatt, Loc
 from volgraph.graph._attrs import define, field
 from volgraph.graph.fops import Stamp, stamped
 from volgraph.translators.common.cluster import cut
-from volgraph.translators.common.missed_changes import LACKED, Missed, copy_tag, ours
+from volgraph.translators.common.missed_changes import LACKED, MissedChange, ours, replica_tag
 
 from ..changelog import Kind, packed
-from ..journal import forget, forget_list, keeps_record, missed_at, missed_by_copies, told_again, was_removed
-from ..listing import ASIDE, entries_of, list_all, list_directory
-from ..quorum import contents_of, naming_full_copy
+from ..journal import (
+    delete_entry_index,
+    forget,
+    journal_entries_for,
+    keeps_journal,
+    merged_journal,
+    pre_images_at,
+    was_removed,
+)
+from ..listing import PARKED_PREFIX, entries_of, list_all, list_directory
+from ..quorum import contents_of, naming_full_replica
 from ..read.inspection import ABSENT
 from ..report import NameChange
-from .conflict_copies import to_free_name
-from .context import AfterOthers, Healing
-from .replica_count import said_of_stand_ins
+from .conflict_copies import rename_to_free_name
+from .context import HealBlocked, HealContext
+from .replica_count import arbiter_xattrs
 
 GFID_DIGITS = 32
 
@@ -37,10 +45,10 @@ GFID_DIGITS = 32
 class Places:
     """Performs entry operations in one directory. `sources` are the replicas that decide its entries."""
 
-    healing: Healing
+    healing: HealContext
     sources: frozenset[int]
     _lacking: set[tuple[int, Gfid]] = field(init=False, factory=set)
-    """The files that `renamed_by_hand` found missing on a child, until they are put there."""
+    """The files that `renamed_out_of_band` found missing on a child, until they are put there."""
 
     def at(self, name: bytes) -> Loc:
         return Loc(parent=self.healing.gfid, name=name)
@@ -69,20 +77,20 @@ class Places:
             await self._make(child, name, iatt, holders, by_hand)
         elif iatt.is_dir:
             healing.run.with_two_places.add(iatt.gfid)
-            raise AfterOthers(f"its other name on {healing.name(child)} must be healed first")
+            raise HealBlocked(f"its other name on {healing.name(child)} must be healed first")
         else:
             await node.link(healing.call, Loc(iatt.gfid), self.at(name))
 
     async def _move(self, child: int, old: Loc, name: bytes, iatt: Iatt, holders: Sequence[int]) -> None:
         """Move an object to its proper name. Add a remark if that undoes a directory move on this replica."""
         healing, former = self.healing, _former(old.name) or old.name
-        missed = await missed_at(healing.afr, healing.call, old.parent, former) if iatt.is_dir else {}
+        missed = await pre_images_at(healing.afr, healing.call, old.parent, former) if iatt.is_dir else {}
         try:
             await healing.child(child).rename(healing.call, old, self.at(name))
         except OSError as error:
             if error.errno == errno.EINVAL and iatt.is_dir:
                 healing.run.crossed.add(iatt.gfid)
-                raise AfterOthers(f"on {healing.name(child)} it holds the directory that it moved to") from error
+                raise HealBlocked(f"on {healing.name(child)} it holds the directory that it moved to") from error
             raise
         if child not in missed and any(missed.get(holder, LACKED) != LACKED for holder in holders):
             where = former.decode(errors="replace") if old.parent == healing.gfid else "another directory"
@@ -95,7 +103,7 @@ class Places:
         if self.healing.strays.get((child, iatt.gfid)) == self.at(name):
             del self.healing.strays[child, iatt.gfid]
 
-    async def renamed_by_hand(self, child: int, iatt: Iatt) -> bool:
+    async def renamed_out_of_band(self, child: int, iatt: Iatt) -> bool:
         """Return whether the replica has this file only under another name, while the others have it only here.
 
         It was then renamed out of band.
@@ -106,7 +114,7 @@ class Places:
             self._lacking.add((child, iatt.gfid))
         return has
 
-    async def _to_record(self, witness: int, sink: int, iatt: Iatt, by_hand: bool) -> list[Missed]:
+    async def _to_record(self, witness: int, sink: int, iatt: Iatt, by_hand: bool) -> list[MissedChange]:
         """Return the journal entries that accompany the blame for a new object.
 
         - A file is journaled as a heal target.
@@ -114,11 +122,11 @@ class Places:
           Otherwise they would count as missed moves, and if the directory was moved out of the brick, they would become
           links to the moved files.
         """
-        healing, tag = self.healing, copy_tag(self.healing.afr.copies.keys.pending[sink])
+        healing, tag = self.healing, replica_tag(self.healing.afr.copies.keys.pending[sink])
         if iatt.is_dir and by_hand:
             entries = await entries_of(healing.child(witness), healing.call, iatt.gfid)
-            return [Missed(entry.name, tag, LACKED) for entry in entries[:1]]
-        return [Missed(b"", tag, ours(iatt.gfid))] if iatt.is_file else []
+            return [MissedChange(entry.name, tag, LACKED) for entry in entries[:1]]
+        return [MissedChange(b"", tag, ours(iatt.gfid))] if iatt.is_file else []
 
     async def _make(self, sink: int, name: bytes, iatt: Iatt, holders: Sequence[int], by_hand: bool) -> None:
         """Create an object on a sink.
@@ -127,16 +135,16 @@ class Places:
         that is being rebuilt receives those without blame.
         """
         healing, node = self.healing, self.healing.child(sink)
-        for witness in holders if sink not in healing.afr.suspects.being_refilled else ():
+        for witness in holders if sink not in healing.afr.suspects.being_recopied else ():
             missed = await self._to_record(witness, sink, iatt, by_hand)
             await healing.add(witness, Loc(iatt.gfid), healing.afr.copies.keys.owed([sink], contents_of(iatt)), missed)
         healing.afr.copies.ask_again(iatt.gfid)
         asked: dict[str, Any] = {"gfid-req": iatt.gfid}
         if iatt.is_file:  # it starts empty, and must not be read like that if the other replicas go offline
             asked[healing.afr.copies.keys.incomplete] = packed(Kind.DATA, 1)
-            asked |= await said_of_stand_ins(healing, iatt.gfid, holders)
+            asked |= await arbiter_xattrs(healing, iatt.gfid, holders)
         making = stamped(healing.call.with_xdata(asked), iatt.ctime_ns, Stamp.ALL)
-        with naming_full_copy(healing.name(sink)):
+        with naming_full_replica(healing.name(sink)):
             if iatt.is_dir:
                 await node.mkdir(making, self.at(name), stat.S_IMODE(iatt.mode), 0)
             elif iatt.is_symlink:
@@ -149,9 +157,9 @@ class Places:
     async def take_away(self, child: int, name: bytes, iatt: Iatt, needed: bool, holders: Collection[int]) -> None:
         """Remove a wrong object from a name, with everything below it. The `holders` all have it there.
 
-        Only an object that no other replica has (see `Healing.witnesses`) is deleted. Any other is moved to its proper
-        location in a later step. Until then it keeps its name if that is in this directory and not `needed` for another
-        object, and is parked otherwise.
+        Only an object that no other replica has (see `HealContext.witnesses`) is deleted. Any other is moved to its
+        proper location in a later step. Until then it keeps its name if that is in this directory and not `needed` for
+        another object, and is parked otherwise.
         """
         node, call = self.healing.child(child), self.healing.call
         doomed = [(self.at(name), iatt)]
@@ -180,7 +188,7 @@ class Places:
                 gone[paths[place.gfid]] = True
                 await forget(self.healing.afr, call, place.gfid, [child], self.sources - {child})
                 for source in self.sources if not self.healing.away else ():
-                    await forget_list(self.healing.child(source), call, place.gfid)
+                    await delete_entry_index(self.healing.child(source), call, place.gfid)
         finally:
             self.healing.progress = self.healing.progress or any(gone.values())
             if needed:  # another object takes the name
@@ -213,10 +221,10 @@ class Places:
             making = call.with_xdata({"gfid-req": wanted.gfid})
             await node.mkdir(making, new, stat.S_IMODE(iatt.mode), 0)
         others = [other for other in range(len(healing.afr.copies.keys.pending)) if other != child]
-        missed = told_again(healing.afr, await missed_by_copies(healing.afr, call, iatt.gfid), others)
+        missed = journal_entries_for(healing.afr, await merged_journal(healing.afr, call, iatt.gfid), others)
         # Without this blame, a file that was moved in here would be mistaken for one that was moved out. On GlusterFS
         # bricks, a file would count as replaced by the file of the same name in the other directory.
-        if missed or (below and not await keeps_record(node, call)):
+        if missed or (below and not await keeps_journal(node, call)):
             await healing.add(child, Loc(wanted.gfid), healing.afr.copies.keys.owed(others, [Kind.ENTRY]), missed)
         for inside, _ in below:
             await node.rename(call, Loc(parent=iatt.gfid, name=inside), Loc(parent=wanted.gfid, name=inside))
@@ -252,9 +260,9 @@ class Places:
         The replica is blamed first, so that the next heal looks here if the healer is killed.
         """
         healing, former = self.healing, _former(name) or name
-        missed = [Missed(former, copy_tag(healing.afr.copies.keys.pending[child]), LACKED)]
+        missed = [MissedChange(former, replica_tag(healing.afr.copies.keys.pending[child]), LACKED)]
         await healing.blame(Kind.ENTRY, (self.sources or frozenset(healing.members)) - {child}, [child], missed)
-        return self.at(hidden_name(former, gfid))
+        return self.at(parked_name(former, gfid))
 
     async def bring_back(self, child: int, name: bytes, iatt: Iatt) -> bytes:
         """Give a parked object a visible name if no other replica shows it. Return its resulting name.
@@ -277,11 +285,11 @@ class Places:
         if empty and not hidden and not is_leader:
             return name
         healing.strays.pop((child, iatt.gfid), None)
-        return await to_free_name(healing, child, name, _former(name) or iatt.gfid.text.encode())
+        return await rename_to_free_name(healing, child, name, _former(name) or iatt.gfid.text.encode())
 
     def _hides(self, child: int, gfid: Gfid) -> bool:
         place = self.healing.strays.get((child, gfid))
-        return place is not None and place.name.startswith(ASIDE)
+        return place is not None and place.name.startswith(PARKED_PREFIX)
 
     async def _stands_at(self, child: int, place: Loc, gfid: Gfid) -> bool:
         try:
@@ -292,11 +300,11 @@ class Places:
             raise
 
 
-def hidden_name(name: bytes, gfid: Gfid) -> bytes:
+def parked_name(name: bytes, gfid: Gfid) -> bytes:
     """Return the name that an object has while it is parked."""
-    return cut(ASIDE + gfid.hex().encode() + b"-" + name)
+    return cut(PARKED_PREFIX + gfid.hex().encode() + b"-" + name)
 
 
 def _former(name: bytes) -> bytes:
     """Return the name that an object had before it was parked, or `b""` if that is not known."""
-    return name[len(ASIDE) + GFID_DIGITS + 1 :] if name.startswith(ASIDE) else b""
+    return name[len(PARKED_PREFIX) + GFID_DIGITS + 1 :] if name.startswith(PARKED_PREFIX) else b""

@@ -14,17 +14,17 @@ from ..quorum import contents_of
 from ..reconcile.inode import contents_seem_alike, mark_verified, may_hide_an_edit, seem_alike, was_changed_by_others
 from ..replica_set import ReplicaSet
 from ..scan import Walk
-from .context import Damaged, Healing, NotNow, Result, Run, lacking
+from .context import Damaged, HealContext, HealDeferred, Result, Run, lacking
 from .data import heal_data, heal_metadata
-from .entry import heal_names, note_damage
+from .entry import heal_entries, note_damage
 from .pending import is_local
-from .replica_count import agree_on_stand_ins
-from .resync import overrule
+from .replica_count import agree_on_arbiters
+from .resync import heal_nested_split_brain
 
-HEALERS = {Kind.DATA: heal_data, Kind.METADATA: heal_metadata, Kind.ENTRY: heal_names}
+HEALERS = {Kind.DATA: heal_data, Kind.METADATA: heal_metadata, Kind.ENTRY: heal_entries}
 
 
-async def heal_object(healing: Healing, found: Callable[[Gfid], None]) -> Result:
+async def heal_object(healing: HealContext, found: Callable[[Gfid], None]) -> Result:
     """Heal one object (see `_heal`). If a replica reports it as damaged, journal that and finally raise Damaged."""
     try:
         result = await _heal(healing, found)
@@ -41,7 +41,7 @@ async def heal_object(healing: Healing, found: Callable[[Gfid], None]) -> Result
     return result
 
 
-async def _heal(healing: Healing, found: Callable[[Gfid], None]) -> Result:
+async def _heal(healing: HealContext, found: Callable[[Gfid], None]) -> Result:
     """Heal every kind of change of one object.
 
     `found` is called with each other object that needs healing as a result. Raises NotNow or SplitBrain if the object
@@ -55,10 +55,10 @@ async def _heal(healing: Healing, found: Callable[[Gfid], None]) -> Result:
     await healing.inspect()
     if not healing.copies:
         return Result.GONE
-    await overrule(healing)
+    await heal_nested_split_brain(healing)
     if was_changed_by_others(healing) or may_hide_an_edit(healing) or _is_due_for_verification(healing):
-        healing.look_into(healing.gfid)
-    marked = healing.afr.suspects.being_refilled or any(copy.record.marked for copy in healing.copies.values())
+        healing.request_comparison(healing.gfid)
+    marked = healing.afr.suspects.being_recopied or any(copy.record.marked for copy in healing.copies.values())
     if not marked and not healing.compares and not healing.run.resolving:
         return Result.NOTHING
     healing.require_all()
@@ -78,30 +78,30 @@ async def _heal(healing: Healing, found: Callable[[Gfid], None]) -> Result:
             if not compared and not healing.marked(kind):
                 continue  # the dirty flag was that of a live client, which has released its lock for this heal
             if kind is Kind.DATA:
-                await agree_on_stand_ins(healing)
+                await agree_on_arbiters(healing)
             healed = await HEALERS[kind](healing, found) or healed
     if unseen:
         await _compare_after_heal(healing, found)
     for kind in Kind:
         if kind not in kinds and not (kind is Kind.DATA and Kind.ENTRY in kinds):  # missed entries also count as data
-            await take_back_marks(healing, kind)
+            await clear_counters(healing, kind)
     healing.turn_to(None)
     away = [child for child in healing.away if child not in healing.damaged]
     if any(any(copy.record.pending[child]) for copy in healing.copies.values() for child in away):
         healing.progress = healing.progress or healed
-        raise NotNow(f"{healing.names(away)} must be up first")
+        raise HealDeferred(f"{healing.names(away)} must be up first")
     if healed and Kind.DATA in kinds and (healing.compares or healing.followed):
-        await _let_bricks_remember(healing)
+        await _store_baselines(healing)
     return Result.HEALED if healed else Result.NOTHING
 
 
-def _is_due_for_verification(healing: Healing) -> bool:
+def _is_due_for_verification(healing: HealContext) -> bool:
     """An unverified file is compared by a full run or on request, but not by a heal that a caller's fop waits for."""
-    has_time = healing.run.is_asked_for or healing.run.at_work is not None
+    has_time = healing.run.is_requested or healing.run.at_work is not None
     return has_time and not healing.away and any(any(copy.record.unverified) for copy in healing.found.values())
 
 
-async def _compare_after_heal(healing: Healing, found: Callable[[Gfid], None]) -> None:
+async def _compare_after_heal(healing: HealContext, found: Callable[[Gfid], None]) -> None:
     """Compare a file after it was healed by its counters alone, since two unblamed copies may still differ."""
     healing.turn_to(Kind.DATA)
     await healing.inspect()
@@ -113,20 +113,20 @@ async def _compare_after_heal(healing: Healing, found: Callable[[Gfid], None]) -
             await heal_data(healing, found)
 
 
-async def _let_bricks_remember(healing: Healing) -> None:
+async def _store_baselines(healing: HealContext) -> None:
     """Compare the copies of a healed file, and store a baseline if they are equal.
 
     A large file waits for the next heal that compares it, unless an edit of it was propagated.
     """
     healing.turn_to(Kind.DATA)
-    with suppress(NotNow, OSError):  # the baseline is optional
+    with suppress(HealDeferred, OSError):  # the baseline is optional
         await healing.inspect()
         healing.require_all()  # a client may have removed the file meanwhile
         if healing.followed or healing.size <= QUICK_BYTES_MAX:
             await contents_seem_alike(healing)
 
 
-async def take_back_marks(healing: Healing, kind: Kind) -> None:
+async def clear_counters(healing: HealContext, kind: Kind) -> None:
     """Clear all counters of a kind of change that needs no heal.
 
     They remain, for example, if a client tried to create an entry in a regular file, and died or lost a child before it
@@ -153,7 +153,7 @@ async def take_back_marks(healing: Healing, kind: Kind) -> None:
 log = logging.getLogger("volgraph.afr")
 
 
-async def forget_left_files(afr: ReplicaSet, run: Run, gfids: Iterable[Gfid]) -> list[Gfid]:
+async def forget_moved_out_files(afr: ReplicaSet, run: Run, gfids: Iterable[Gfid]) -> list[Gfid]:
     """Clear the counters of those `gfids` that have left their bricks, and return them.
 
     If one is moved back later, it is treated like any file that only one replica has.
@@ -162,8 +162,8 @@ async def forget_left_files(afr: ReplicaSet, run: Run, gfids: Iterable[Gfid]) ->
         return []
     walks, left, missed = [*map(Walk, afr.children)], list[Gfid](), list[Collection[int]]()
     for gfid in sorted(gfids):
-        healing = Healing(afr, gfid, afr.copies.own_call(), run, some_copies=True)
-        with suppress(OSError, NotNow):
+        healing = HealContext(afr, gfid, afr.copies.own_call(), run, some_copies=True)
+        with suppress(OSError, HealDeferred):
             await healing.inspect()
             copies = healing.copies
             if not 0 < len(copies) < len(walks) or any(copy.iatt.is_dir for copy in copies.values()):
@@ -172,7 +172,7 @@ async def forget_left_files(afr: ReplicaSet, run: Run, gfids: Iterable[Gfid]) ->
                 continue  # the walk may miss a file being moved, and a stale copy would then count as good
             if not any([await walks[child].to(healing.call, gfid) for child in copies]):
                 for kind in Kind:
-                    await take_back_marks(healing, kind)
+                    await clear_counters(healing, kind)
                 left.append(gfid)
                 missed += [copies.keys()] if lacking(copies) else []
     if missed:

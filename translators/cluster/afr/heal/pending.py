@@ -20,7 +20,7 @@ from volgraph.translators.common.missed_changes import LACKED
 from volgraph.translators.storage.changelog import COUNT_KEY, COUNT_VALUE
 
 from ..changelog import Kind
-from ..journal import DIRECTORIES_MAX, NAMES_MAX, first_missed, missed_by_copies, names_to_remove
+from ..journal import DIRECTORIES_MAX, NAMES_MAX, first_journal_page, merged_journal, names_to_remove
 from ..listing import entries_of, inside
 from ..quorum import Copy, conflict, contents_of, direction, stand_ins
 from ..read.inspection import ABSENT, copies_of, look
@@ -102,7 +102,7 @@ async def _damaged_in(afr: ReplicaSet, directory: Gfid, child: int) -> set[Gfid]
     Return an empty set if the child has missed other names too.
     """
     call, found, others = afr.copies.own_call(), {directory}, list[Gfid | None]()
-    names = [name for name, copies in (await missed_by_copies(afr, call, directory)).items() if child in copies]
+    names = [name for name, copies in (await merged_journal(afr, call, directory)).items() if child in copies]
     for name in names if len(names) <= DAMAGE_CHECKS_MAX else ():
         outcomes = await look(afr, call, Loc(parent=directory, name=name))
         if (here := outcomes.pop(child, None)) is None:
@@ -121,7 +121,7 @@ async def damaged_names(afr: ReplicaSet, directories: Sequence[Gfid]) -> dict[st
     """Return the damaged paths of each replica, as far as they are journaled and cheap to find."""
     call, found = afr.copies.own_call(), dict[str, tuple[str, ...]]()
     for directory in directories[:DIRECTORIES_MAX]:
-        missed = await first_missed(afr, call, directory)
+        missed = await first_journal_page(afr, call, directory)
         for name, copies in islice(missed.items(), NAMES_MAX):
             outcomes = await look(afr, call, Loc(parent=directory, name=name))
             for child in sorted(copies):
@@ -169,7 +169,7 @@ def is_local(afr: ReplicaSet) -> bool:
     return not any(node.remote for node in children_first(afr))
 
 
-async def marked_copies(
+async def copies_with_counters(
     afr: ReplicaSet, gfids: Sequence[Gfid], on: Collection[int] | None = None
 ) -> AsyncGenerator[tuple[Gfid, Mapping[int, Copy]], None]:
     """Yield each of the `gfids` that has changelog counters, with its copies. Lookups are batched.
@@ -214,7 +214,7 @@ async def _has_name_in_conflict(afr: ReplicaSet, gfid: Gfid, copies: Mapping[int
         return False
     call = afr.copies.own_call()
     with suppress(OSError):
-        for name, parts in islice((await first_missed(afr, call, gfid)).items(), NAMES_MAX):
+        for name, parts in islice((await first_journal_page(afr, call, gfid)).items(), NAMES_MAX):
             if name and len(parts) > 1 and all(stood == LACKED for stood in parts.values()):
                 found = copies_of(afr.copies.keys, await look(afr, call, Loc(parent=gfid, name=name)))
                 if conflict([copy.iatt for copy in found.values()]):
@@ -231,7 +231,7 @@ async def count(afr: ReplicaSet, candidates: Collection[Gfid], unmarked: Mapping
     marked, conflicts, unfinished, missed, lacks = 0, 0, list[Gfid](), Counter[str](), Counter[str]()
     directories, unmarked = list[Gfid](), {gfid: unmarked[gfid] for gfid in unmarked if gfid in candidates}
     to_lock: dict[Gfid, Collection[Copy]] = {}
-    async for gfid, copies in marked_copies(afr, looked_at):
+    async for gfid, copies in copies_with_counters(afr, looked_at):
         unmarked.pop(gfid, None)
         blamed = lacking(copies)
         if not blamed and afr.transactions.is_open(gfid):
@@ -251,7 +251,7 @@ async def count(afr: ReplicaSet, candidates: Collection[Gfid], unmarked: Mapping
     left = 0
     if is_local(afr):  # otherwise another client may be changing it
         # Check again: a change that was in progress the first time and has since ended leaves no dirty flag.
-        async for gfid, copies in marked_copies(afr, unfinished):
+        async for gfid, copies in copies_with_counters(afr, unfinished):
             left += not lacking(copies) and not afr.transactions.is_open(gfid)
         marked += left - len(unfinished)
     else:

@@ -27,17 +27,26 @@ from volgraph.graph import (
     children_first,
 )
 from volgraph.graph.xdata import PATH_KEY
-from volgraph.translators.common.missed_changes import LACKED, MISSED_KEY, NOTHING, copy_tag, pack
+from volgraph.translators.common.missed_changes import LACKED, MISSED_KEY, NOTHING, pack, replica_tag
 
-from ..changelog import ZEROS, Kind, Record, taken_back
-from ..journal import LONG, OnRecord, forget, missed_at, missed_by_copies, missed_nothing_at, owe_contents, read_record
-from ..listing import ASIDE, inside
+from ..changelog import ZEROS, Changelog, Kind, taken_back
+from ..journal import (
+    LONG,
+    Journal,
+    blame_contents,
+    forget,
+    merged_journal,
+    missed_nothing_at,
+    pre_images_at,
+    read_journal,
+)
+from ..listing import PARKED_PREFIX, inside
 from ..locks.held import held
 from ..locks.internal import InodeLock
-from ..read.inspection import ABSENT, copies_of, look, look_for_moves, moved_copies
+from ..read.inspection import ABSENT, copies_of, look, lookup_move_counters, moved_copies
 from ..replica_set import ReplicaSet
 from ..scan import MISSED, index_of, stands
-from .context import AfterOthers, Healing, Run
+from .context import HealBlocked, HealContext, Run
 
 # --- out-of-band renames ----------------------------------------------------------------------------------------------
 # A file that was renamed out of band on an offline replica, and since written through the volume, is two files now:
@@ -46,17 +55,17 @@ from .context import AfterOthers, Healing, Run
 # If not, the directory is healed first, which gives one of the two a new gfid.
 
 
-async def name_it_lacks(healing: Healing, source: int, sinks: Collection[int]) -> Loc | None:
+async def name_it_lacks(healing: HealContext, source: int, sinks: Collection[int]) -> Loc | None:
     """Return the file's location on the source if a sink has its old contents under another name, or else None.
 
-    The result is also None if the name is not found quickly (see `Whereabouts.find_soon`).
+    The result is also None if the name is not found quickly (see `GfidLocator.find_bounded`).
     """
     old = [healing.child(sink) for sink in sorted(sinks) if healing.copies[sink].iatt.size]
     local = list(filter(_is_local, old))
     if not local or healing.copies[source].iatt.nlink > 1 or healing.gfid in healing.run.renamed:
         return None
     with suppress(OSError):
-        place = await healing.run.whereabouts.find_soon(healing.child(source), healing.call, healing.gfid)
+        place = await healing.run.whereabouts.find_bounded(healing.child(source), healing.call, healing.gfid)
         for child in local:
             if place is not None and not await stands(child, healing.call, place, healing.gfid):
                 return place
@@ -64,7 +73,7 @@ async def name_it_lacks(healing: Healing, source: int, sinks: Collection[int]) -
 
 
 async def require_same_name(
-    healing: Healing, source: int, sinks: Collection[int], found: Callable[[Gfid], None]
+    healing: HealContext, source: int, sinks: Collection[int], found: Callable[[Gfid], None]
 ) -> None:
     """Raise AfterOthers, once per heal, if a sink has the file under another name.
 
@@ -72,29 +81,31 @@ async def require_same_name(
     """
     if (place := await name_it_lacks(healing, source, sinks)) is not None:
         healing.run.renamed.add(healing.gfid)
-        for directory in await _way_that_differs(healing, source, sinks, place.parent):
-            healing.look_into(directory)
+        for directory in await _diverging_ancestors(healing, source, sinks, place.parent):
+            healing.request_comparison(directory)
             found(directory)
         if any(map(healing.has_version, sinks)):
             healing.progress = True
-            raise AfterOthers("a copy has it at another name: its directory must be healed first")
+            raise HealBlocked("a copy has it at another name: its directory must be healed first")
 
 
-async def _way_that_differs(healing: Healing, source: int, sinks: Collection[int], directory: Gfid) -> list[Gfid]:
+async def _diverging_ancestors(
+    healing: HealContext, source: int, sinks: Collection[int], directory: Gfid
+) -> list[Gfid]:
     """Return the directories down to `directory`, from the deepest that all sinks have at the same location.
 
     The others may have been moved away out of band, and no counter leads to them.
     """
     way, call = [directory], healing.call
     while way[0] != ROOT_GFID:
-        place = await healing.run.whereabouts.find_soon(healing.child(source), call, way[0])
+        place = await healing.run.whereabouts.find_bounded(healing.child(source), call, way[0])
         if place is None or all([await stands(healing.child(sink), call, place, way[0]) for sink in sorted(sinks)]):
             break
         way.insert(0, place.parent)
     return way
 
 
-async def has_name_from_a_person(healing: Healing, child: int, gfid: Gfid) -> bool:
+async def was_renamed_out_of_band(healing: HealContext, child: int, gfid: Gfid) -> bool:
     """Return whether a file that the volume moved while the child was offline was also renamed there out of band.
 
     Its name there is then in no journal, so nothing would remove it, and both names would stay one file forever. Return
@@ -105,8 +116,8 @@ async def has_name_from_a_person(healing: Healing, child: int, gfid: Gfid) -> bo
         return False
     if not _is_local(node) and not await was_used_alone(healing, child):
         return False
-    place = await healing.run.whereabouts.find_soon(node, call, gfid)
-    if place is None or place.name.startswith(ASIDE) or not await stands(node, call, place, gfid):
+    place = await healing.run.whereabouts.find_bounded(node, call, gfid)
+    if place is None or place.name.startswith(PARKED_PREFIX) or not await stands(node, call, place, gfid):
         return False
     others = [other for other in healing.members if other != child]
     if any([await stands(healing.child(other), call, place, gfid) for other in others]):
@@ -116,10 +127,10 @@ async def has_name_from_a_person(healing: Healing, child: int, gfid: Gfid) -> bo
         return False
     if any(copy.record.pending[child][Kind.ENTRY] for copy in copies.values()):
         return bool(await missed_nothing_at(afr, call, place.parent, place.name, [child]))
-    return (await missed_at(afr, call, place.parent, place.name)).get(child, LACKED) == LACKED
+    return (await pre_images_at(afr, call, place.parent, place.name)).get(child, LACKED) == LACKED
 
 
-async def was_used_alone(healing: Healing, child: int) -> bool:
+async def was_used_alone(healing: HealContext, child: int) -> bool:
     """Return whether this replica has changes that another lacks. That is rare, and justifies a tree search."""
     afr, known = healing.afr, healing.run.used_alone
     if afr.copies.quorum.overlaps or not afr.has_only_our_bricks:
@@ -144,24 +155,24 @@ def _is_local(child: Translator) -> bool:
 # that none ends up inside itself. Nothing is removed, and whatever is in the way is saved as a conflict copy.
 
 
-def without_place(run: Run) -> set[Gfid]:
+def unplaced_objects(run: Run) -> set[Gfid]:
     """Return the objects whose location the last pass could not settle."""
     return {gfid for _, gfid in run.strays} | run.with_two_places
 
 
-async def forget_those_that_have_left(afr: ReplicaSet, run: Run) -> None:
+async def forget_relocated(afr: ReplicaSet, run: Run) -> None:
     """Forget the misplaced objects that have since been moved, for example by another heal."""
     for (child, gfid), place in list(run.strays.items()):
         if not await stands(afr.children[child], afr.copies.own_call(), place, gfid):
             del run.strays[child, gfid]
 
 
-async def homes_of(afr: ReplicaSet, run: Run, objects: Iterable[tuple[int, Gfid]]) -> set[Gfid]:
+async def all_ancestors(afr: ReplicaSet, run: Run, objects: Iterable[tuple[int, Gfid]]) -> set[Gfid]:
     """Return all ancestor directories of the given (child, gfid) pairs."""
-    return {home for child, gfid in objects for home in await way_up(afr, run, child, gfid)}
+    return {home for child, gfid in objects for home in await ancestors_on(afr, run, child, gfid)}
 
 
-async def way_up(afr: ReplicaSet, run: Run, child: int, gfid: Gfid) -> list[Gfid]:
+async def ancestors_on(afr: ReplicaSet, run: Run, child: int, gfid: Gfid) -> list[Gfid]:
     """Return the ancestors of an object on one child, starting with its parent."""
     call, way = afr.copies.own_call(), list[Gfid]()
     with suppress(OSError):  # the child lacks it, or the next heal retries
@@ -204,7 +215,7 @@ async def choose_leaders(afr: ReplicaSet, run: Run, gfids: Collection[Gfid]) -> 
 
 
 async def _has_name(afr: ReplicaSet, run: Run, child: int, gfid: Gfid) -> bool:
-    return (child, gfid) in run.strays or bool(await way_up(afr, run, child, gfid))
+    return (child, gfid) in run.strays or bool(await ancestors_on(afr, run, child, gfid))
 
 
 async def _copies_of(afr: ReplicaSet, gfid: Gfid) -> dict[int, Iatt]:
@@ -219,7 +230,7 @@ def _ranked(afr: ReplicaSet, run: Run, objects: dict[Gfid, dict[int, Iatt]]) -> 
     """
 
     def merit(child: int) -> tuple[bool, bool, int]:
-        shown = [gfid for gfid in objects if not run.strays.get((child, gfid), Loc()).name.startswith(ASIDE)]
+        shown = [gfid for gfid in objects if not run.strays.get((child, gfid), Loc()).name.startswith(PARKED_PREFIX)]
         latest = max((objects[gfid][child].ctime_ns for gfid in shown if child in objects[gfid]), default=-1)
         is_complete = child not in afr.copies.unfilled and child not in afr.suspects.children
         return run.policy.source == afr.children[child].name, is_complete, latest
@@ -233,12 +244,12 @@ def _ranked(afr: ReplicaSet, run: Run, objects: dict[Gfid, dict[int, Iatt]]) -> 
 # directories.
 
 
-def speaks_of_moves(healing: Healing) -> bool:
+def has_move_counters(healing: HealContext) -> bool:
     """Return whether any copy blames a replica for a missed move of this object."""
-    return any(Record.of_moves(healing.afr.copies.keys, xattrs).marked for xattrs in healing.xattrs.values())
+    return any(Changelog.of_moves(healing.afr.copies.keys, xattrs).marked for xattrs in healing.xattrs.values())
 
 
-async def forget_moves(
+async def clear_move_counters(
     afr: ReplicaSet, call: Call, gfids: Collection[Gfid], heal_the_rest: Callable[[], Awaitable[bool]]
 ) -> None:
     """Clear the move counters of these objects, provided that `heal_the_rest` leaves nothing unhealed.
@@ -259,16 +270,16 @@ async def forget_moves(
             raise
 
 
-async def _marks_of(afr: ReplicaSet, call: Call, gfid: Gfid) -> dict[int, Record]:
+async def _marks_of(afr: ReplicaSet, call: Call, gfid: Gfid) -> dict[int, Changelog]:
     """Return the move counters of an object on each child that has any."""
-    outcomes = await look_for_moves(afr, call, gfid)
+    outcomes = await lookup_move_counters(afr, call, gfid)
     for outcome in outcomes.values():
         if outcome.error is not None and outcome.errno not in ABSENT:
             raise outcome.error
     return {child: copy.record for child, copy in moved_copies(afr.copies.keys, outcomes).items() if copy.record.marked}
 
 
-async def _take_back(afr: ReplicaSet, call: Call, gfid: Gfid, child: int, record: Record) -> None:
+async def _take_back(afr: ReplicaSet, call: Call, gfid: Gfid, child: int, record: Changelog) -> None:
     marks = zip(afr.copies.keys.moved, record.pending, strict=True)
     values = {key: taken_back(counters) for key, counters in marks if any(counters)}
     try:
@@ -286,7 +297,7 @@ async def _take_back(afr: ReplicaSet, call: Call, gfid: Gfid, child: int, record
 # later brought the directory back, the files in it would be removed again while those next to it would not.
 
 
-async def forget_removed_directories(healing: Healing, names: OnRecord, copies: Collection[int]) -> None:
+async def forget_removed_directories(healing: HealContext, names: Journal, copies: Collection[int]) -> None:
     """Delete the journals of the removed directories that `names` refers to.
 
     `names` is the journal of what these `copies` missed in a directory whose entries are now healed.
@@ -296,18 +307,18 @@ async def forget_removed_directories(healing: Healing, names: OnRecord, copies: 
         gfid, child = todo.pop()
         if await _is_anywhere(healing, gfid):
             continue
-        missed = await missed_by_copies(healing.afr, healing.call, gfid)
+        missed = await merged_journal(healing.afr, healing.call, gfid)
         todo += _directories(missed, [child])
         if any(child in parts for parts in missed.values()):
             await forget(healing.afr, healing.call, gfid, [child], copies)
 
 
-async def has_removed(healing: Healing, child: int, gfid: Gfid) -> bool:
+async def has_removed(healing: HealContext, child: int, gfid: Gfid) -> bool:
     """Return whether the volume emptied and removed a directory on this replica while another was offline."""
-    return not await healing.has(child, gfid) and bool(await read_record(healing.child(child), healing.call, gfid))
+    return not await healing.has(child, gfid) and bool(await read_journal(healing.child(child), healing.call, gfid))
 
 
-async def forget_tree(healing: Healing, gfid: Gfid, holders: Collection[int]) -> None:
+async def forget_tree(healing: HealContext, gfid: Gfid, holders: Collection[int]) -> None:
     """Delete the journal entries about the `holders` for a directory and its former subdirectories.
 
     The deepest come first, so that the next heal still finds the rest if this one is killed.
@@ -316,7 +327,7 @@ async def forget_tree(healing: Healing, gfid: Gfid, holders: Collection[int]) ->
     found = {gfid: None}
     todo = [gfid]
     while todo:
-        missed = await missed_by_copies(healing.afr, healing.call, todo.pop())
+        missed = await merged_journal(healing.afr, healing.call, todo.pop())
         below = [each for each, _ in _directories(missed, holders) if each not in found]
         below = [each for each in dict.fromkeys(below) if not await healing.any_has(others, each)]
         found |= dict.fromkeys(below)
@@ -325,7 +336,7 @@ async def forget_tree(healing: Healing, gfid: Gfid, holders: Collection[int]) ->
         await forget(healing.afr, healing.call, each, sorted(holders), healing.members)
 
 
-def _directories(names: OnRecord, copies: Collection[int]) -> list[tuple[Gfid, int]]:
+def _directories(names: Journal, copies: Collection[int]) -> list[tuple[Gfid, int]]:
     """Return the directories among the pre-images, each with the replica that missed the change."""
     return [
         (stood.gfid, child)
@@ -335,7 +346,7 @@ def _directories(names: OnRecord, copies: Collection[int]) -> list[tuple[Gfid, i
     ]
 
 
-async def _is_anywhere(healing: Healing, gfid: Gfid) -> bool:
+async def _is_anywhere(healing: HealContext, gfid: Gfid) -> bool:
     outcomes = await healing.on_each(healing.members, Translator.lookup, healing.call, Loc(gfid))
     return any(outcome.errno not in ABSENT for outcome in outcomes.values())
 
@@ -348,7 +359,7 @@ async def _is_anywhere(healing: Healing, gfid: Gfid) -> bool:
 # replace is saved as a conflict copy, and what they remove is kept.
 
 
-async def spare_archive(healing: Healing, child: int, old: Iatt, others: Collection[int]) -> None:
+async def protect_archive(healing: HealContext, child: int, old: Iatt, others: Collection[int]) -> None:
     """Protect the tree `old`, which `child` has at a name where the `others` have a different object.
 
     The others may have renamed `old` rather than removed it.
@@ -357,14 +368,14 @@ async def spare_archive(healing: Healing, child: int, old: Iatt, others: Collect
     while todo:
         iatt = todo.pop()
         if iatt.is_file:
-            await _spare_bytes(healing, child, iatt.gfid, others)
+            await _protect_data(healing, child, iatt.gfid, others)
         elif iatt.is_dir:
             for other in sorted(others):
-                await _spare_names(healing, child, iatt.gfid, other, old.gfid)
+                await _protect_entries(healing, child, iatt.gfid, other, old.gfid)
             todo += await inside(healing.child(child), healing.call, iatt.gfid)
 
 
-async def spare_if_archived(healing: Healing) -> bool:
+async def protect_if_archived(healing: HealContext) -> bool:
     """Protect an archived directory that is healed before the directory it was moved out of.
 
     Return whether its change journal was modified.
@@ -374,11 +385,11 @@ async def spare_if_archived(healing: Healing) -> bool:
         for other in healing.members:
             is_blamed = copy.record.pending[other][Kind.ENTRY]
             if is_blamed and await was_used_alone(healing, other) and (top := await _archived(healing, other, child)):
-                changed = await _spare_names(healing, child, healing.gfid, other, top) or changed
+                changed = await _protect_entries(healing, child, healing.gfid, other, top) or changed
     return changed
 
 
-async def _archived(healing: Healing, other: int, child: int) -> Gfid | None:
+async def _archived(healing: HealContext, other: int, child: int) -> Gfid | None:
     """Return the directory on the path to this one on `child` that was replaced on `other`, or None."""
     call, parent = healing.call, ROOT_GFID
     with suppress(OSError):
@@ -386,28 +397,30 @@ async def _archived(healing: Healing, other: int, child: int) -> Gfid | None:
             place = Loc(parent=parent, name=name)
             own, others = [(await healing.child(each).lookup(call, place)).iatt.gfid for each in (child, other)]
             if own != others:
-                stood = (await missed_at(healing.afr, call, parent, name)).get(child, LACKED)
+                stood = (await pre_images_at(healing.afr, call, parent, name)).get(child, LACKED)
                 return own if stood.gfid == own else None
             parent = own
     return None
 
 
-async def _spare_bytes(healing: Healing, child: int, gfid: Gfid, others: Collection[int]) -> None:
+async def _protect_data(healing: HealContext, child: int, gfid: Gfid, others: Collection[int]) -> None:
     afr = healing.afr
     copies = copies_of(afr.copies.keys, await look(afr, healing.call, Loc(gfid)))
     for other in sorted(copies.keys() & others) if child in copies else ():
         if copies[child].record.pending[other][Kind.DATA] and not any(copies[other].record.incomplete):
-            await owe_contents(afr, healing.call, gfid, other, [child], [Kind.DATA])
+            await blame_contents(afr, healing.call, gfid, other, [child], [Kind.DATA])
 
 
-async def _spare_names(healing: Healing, child: int, directory: Gfid, other: int, archive: Gfid) -> bool:
+async def _protect_entries(healing: HealContext, child: int, directory: Gfid, other: int, archive: Gfid) -> bool:
     """Drop the removals of files from the change journal of `directory` on `child`, if `other` has it inside `archive`.
 
     This includes removals further down. The files on `other` then count as created out of band. Removed directories
     stay journaled, or they would be merged with their replacements. Return whether the journal was modified.
     """
     afr, call, key = healing.afr, healing.call, healing.afr.copies.keys.pending[other]
-    entries = [each for each in await read_record(healing.child(child), call, directory) if each.copy == copy_tag(key)]
+    entries = [
+        each for each in await read_journal(healing.child(child), call, directory) if each.copy == replica_tag(key)
+    ]
     if not any(each.name for each in entries) or afr.below_a_unify:
         return False
     top, path = [await _path_on(healing, other, each) for each in (archive, directory)]
@@ -430,7 +443,7 @@ async def _spare_names(healing: Healing, child: int, directory: Gfid, other: int
     return bool(gone)
 
 
-async def _path_on(healing: Healing, child: int, directory: Gfid) -> bytes:
+async def _path_on(healing: HealContext, child: int, directory: Gfid) -> bytes:
     """Return the path of a directory on one replica, or `b""` if the replica does not report it."""
     with suppress(OSError):
         return bytes((await healing.child(child).getxattr(healing.call, Loc(directory), PATH_KEY)).values[PATH_KEY])

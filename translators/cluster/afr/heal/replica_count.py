@@ -22,22 +22,22 @@ import anyio.lowlevel
 
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Fd, Gfid, Loc, Translator
 from volgraph.graph._attrs import define
-from volgraph.translators.common.missed_changes import NOTHING, Missed, copy_tag
+from volgraph.translators.common.missed_changes import NOTHING, MissedChange, replica_tag
 
-from ..changelog import STANDS_IN, STANDS_IN_COUNT, Kind, Record, packed
+from ..changelog import ARBITER_MARKER, ARBITER_OFFSET, Changelog, Kind, packed
 from ..listing import HIDDEN, entries_if_present
 from ..quorum import stand_ins, unblamed
 from ..read.inspection import copies_of
 from ..reconcile.inode import contents_seem_alike
 from ..replica_set import ReplicaSet
-from .context import Healing, NotNow
+from .context import HealContext, HealDeferred
 
 # --- agreeing on the arbiters -----------------------------------------------------------------------------------------
 # Every copy must record the same set of arbiters. Copies may disagree if a replica was offline when the set changed, or
 # if a process died while changing it.
 
 
-async def agree_on_stand_ins(healing: Healing) -> None:
+async def agree_on_arbiters(healing: HealContext) -> None:
     """Make all copies agree on the arbiters. Call this under the file's lock, before its data is healed.
 
     The sources decide; if there are none, the arbiters that have missed nothing do. If those disagree about a replica,
@@ -48,10 +48,10 @@ async def agree_on_stand_ins(healing: Healing) -> None:
     telling = healing.directed(Kind.DATA).sources or healing.stand_ins & unblamed(healing.found, (Kind.DATA,))
     said = [healing.found[child].record.stand_ins for child in telling]
     if said:
-        await say_who_stands_in(healing, frozenset.intersection(*said))
+        await record_arbiters(healing, frozenset.intersection(*said))
 
 
-async def say_who_stands_in(healing: Healing, right: frozenset[int]) -> None:
+async def record_arbiters(healing: HealContext, right: frozenset[int]) -> None:
     """Record on all copies that exactly the replicas in `right` are arbiters.
 
     A former arbiter is blamed for the data, so that the heal copies it. Anything written there out of band in the
@@ -60,13 +60,13 @@ async def say_who_stands_in(healing: Healing, right: frozenset[int]) -> None:
     keys, changed = healing.afr.copies.keys, False
     for witness, copy in sorted(healing.found.items()):
         said = copy.record.stand_ins
-        values = {keys.pending[child]: packed(Kind.DATA, 1 - STANDS_IN_COUNT) for child in said - right}
-        values |= {keys.pending[child]: STANDS_IN for child in right - said}
+        values = {keys.pending[child]: packed(Kind.DATA, 1 - ARBITER_OFFSET) for child in said - right}
+        values |= {keys.pending[child]: ARBITER_MARKER for child in right - said}
         if values:
             away = {*healing.away, *healing.afr.copies.left_out}
             unaware = [child for child in sorted(away) if not any(copy.record.pending[child])]
             values |= {key: value for key, value in keys.owed(unaware, [Kind.DATA]).items() if key not in values}
-            missed = [Missed(b"", copy_tag(keys.pending[child]), NOTHING) for child in said - right]
+            missed = [MissedChange(b"", replica_tag(keys.pending[child]), NOTHING) for child in said - right]
             await healing.add(witness, healing.loc, values, missed)
             changed = True
     if changed:
@@ -75,7 +75,7 @@ async def say_who_stands_in(healing: Healing, right: frozenset[int]) -> None:
         healing.afr.copies.ask_again(healing.gfid)
 
 
-async def said_of_stand_ins(healing: Healing, gfid: Gfid, holders: Collection[int]) -> Mapping[str, bytes]:
+async def arbiter_xattrs(healing: HealContext, gfid: Gfid, holders: Collection[int]) -> Mapping[str, bytes]:
     """Return the xattrs that give a new copy of a file the arbiters on which all `holders` agree.
 
     Without them, a client would write data to every replica until the file is healed, and it would stay there.
@@ -89,7 +89,7 @@ async def said_of_stand_ins(healing: Healing, gfid: Gfid, holders: Collection[in
     return keys.standing_in(frozenset.intersection(*said) - keys.arbiters) if said else {}
 
 
-async def nobody_has_bytes(healing: Healing, gfid: Gfid) -> bool:
+async def only_arbiters_have(healing: HealContext, gfid: Gfid) -> bool:
     """Return whether only arbiters have this file, which means that its creation or removal failed midway.
 
     Return False if the data may be on a disk that is offline or was replaced. `healing` is that of the parent
@@ -181,7 +181,7 @@ class NumberOfCopies:
                 if entry.iatt.is_dir:
                     directories.append(entry.iatt.gfid)
                 elif entry.iatt.is_file:
-                    yield entry.iatt.gfid, entry.name, entry.iatt.nlink, Record.read(keys, entry.xdata).stand_ins
+                    yield entry.iatt.gfid, entry.name, entry.iatt.nlink, Changelog.read(keys, entry.xdata).stand_ins
 
 
 async def want_copies(afr: ReplicaSet, gfid: Gfid, number: int) -> bool:
@@ -189,15 +189,15 @@ async def want_copies(afr: ReplicaSet, gfid: Gfid, number: int) -> bool:
 
     Return whether there were any. Raises NotNow if too few children are online.
     """
-    healing = Healing(afr, gfid, afr.copies.own_call(), some_copies=True)
+    healing = HealContext(afr, gfid, afr.copies.own_call(), some_copies=True)
     await healing.inspect()
     if all(child >= number for child in healing.stand_ins):
         return False
     async with healing.holding(Kind.DATA, waits=True):
         await healing.inspect()
         if not afr.copies.quorum.met(healing.found):
-            raise NotNow(f"{healing.names(healing.away)} must be up first")
-        await say_who_stands_in(healing, frozenset(child for child in healing.stand_ins if child >= number))
+            raise HealDeferred(f"{healing.names(healing.away)} must be up first")
+        await record_arbiters(healing, frozenset(child for child in healing.stand_ins if child >= number))
     return True
 
 
@@ -206,7 +206,7 @@ async def give_up_unfinished(afr: ReplicaSet, gfid: Gfid, number: int) -> bool:
 
     Otherwise every heal would try to fill a full disk with data that the pattern does not require.
     """
-    healing = Healing(afr, gfid, afr.copies.own_call())
+    healing = HealContext(afr, gfid, afr.copies.own_call())
     await healing.inspect()
     async with healing.holding(Kind.DATA, waits=True):
         await healing.inspect()
@@ -215,7 +215,7 @@ async def give_up_unfinished(afr: ReplicaSet, gfid: Gfid, number: int) -> bool:
         unwanted = frozenset(child for child in judged.sinks if child >= number and not healing.has_version(child))
         if not unwanted or healing.away or not judged.sources.issuperset(range(number)):
             return False
-        await say_who_stands_in(healing, healing.stand_ins | unwanted)
+        await record_arbiters(healing, healing.stand_ins | unwanted)
         await healing.on_each(unwanted, Translator.ftruncate, healing.call, Fd(gfid, os.O_RDWR), 0)
     return True
 
@@ -225,22 +225,22 @@ async def remove_surplus(afr: ReplicaSet, gfid: Gfid, number: int) -> frozenset[
 
     Raises NotNow if a child is offline, or if a copy that is to stay is not known to be good.
     """
-    healing = Healing(afr, gfid, afr.copies.own_call())
+    healing = HealContext(afr, gfid, afr.copies.own_call())
     healing.turn_to(Kind.DATA)
     await healing.inspect()
     healing.require_all()
     if afr.suspects.children or not await contents_seem_alike(healing):
-        raise NotNow("its copies differ, or one may have lost something: volgraph heal --verify comes first")
+        raise HealDeferred("its copies differ, or one may have lost something: volgraph heal --verify comes first")
     async with healing.holding(Kind.DATA, waits=True):
         await healing.inspect()
         healing.require_all()
         away = [*healing.away, *sorted(afr.copies.left_out)]
         if away:
-            raise NotNow(f"a surplus copy stays until {healing.names(away)} is back")
+            raise HealDeferred(f"a surplus copy stays until {healing.names(away)} is back")
         surplus = frozenset(child for child in healing.copies if child >= number)
         if healing.marked(Kind.DATA) or len(healing.copies) - len(surplus) < number:
-            raise NotNow("the copies that stay must be healed first")
-        await say_who_stands_in(healing, healing.stand_ins | surplus)
+            raise HealDeferred("the copies that stay must be healed first")
+        await record_arbiters(healing, healing.stand_ins | surplus)
         emptied = await healing.on_each(surplus, Translator.ftruncate, healing.call, Fd(gfid, os.O_RDWR), 0)
         for outcome in emptied.values():
             if outcome.error is not None:

@@ -1,6 +1,6 @@
 """The full heal after a power loss, and the heal of a split-brain in an inner afr.
 
-A power loss leaves children unclean (see `Suspects`):
+A power loss leaves children unclean (see `UncleanReplicas`):
 
 1. If some children are unclean, they are rebuilt: everything is copied to them.
 2. If all are unclean, each has kept only part of what was not fsynced, and may have lost counters. Copies may then
@@ -38,14 +38,14 @@ from volgraph.graph._attrs import define, field
 from volgraph.graph.graph import own_nodes
 from volgraph.graph.xdata import SUSPECT_KEY
 
-from ..changelog import Kind, Record, about, packed
+from ..changelog import Changelog, Kind, about, packed
 from ..listing import list_directory
 from ..membership.state import UNRECONCILED
 from ..quorum import Copy, conflict, contents_of, direction
 from ..read.inspection import ABSENT, copies_of, look
 from ..replica_set import ReplicaSet
 from .compare import compare_bytes, device, keep_keys_from_above, own_xattrs, targets, without_dirty_flags
-from .context import Healing
+from .context import HealContext
 
 log = logging.getLogger("volgraph.afr")
 
@@ -67,9 +67,9 @@ async def before_full_heal(afr: ReplicaSet) -> None:
     if len(copies.up) < len(copies.children):
         return
     if len(suspects.children) == len(copies.children):
-        await mark_what_differs(afr)
+        await flag_differing_objects(afr)
     else:
-        suspects.being_refilled |= suspects.children
+        suspects.being_recopied |= suspects.children
 
 
 async def after_full_heal(afr: ReplicaSet) -> None:
@@ -82,7 +82,7 @@ async def after_full_heal(afr: ReplicaSet) -> None:
     if len(copies.up) < len(copies.children):
         return
     all_suspect = len(suspects.children) == len(copies.children)
-    suspects.refilled |= suspects.children if all_suspect else suspects.children & suspects.being_refilled
+    suspects.refilled |= suspects.children if all_suspect else suspects.children & suspects.being_recopied
     if suspects.decisive and afr.below_another:
         return
     if suspects.decisive and suspects.refilled and afr.is_inner:
@@ -125,7 +125,7 @@ async def _trust(afr: ReplicaSet, child: int) -> None:
 # --- all replicas are unclean -----------------------------------------------------------------------------------------
 
 
-async def mark_what_differs(afr: ReplicaSet) -> None:
+async def flag_differing_objects(afr: ReplicaSet) -> None:
     """Flag every object whose good copies differ as dirty, since its last change is in doubt.
 
     Raises EBUSY if an inner afr must be healed first. Errors of children propagate.
@@ -161,7 +161,7 @@ async def _compare_and_mark(afr: ReplicaSet, gfid: Gfid) -> list[Iatt]:
     found = {
         afr.copies.index[outcome.child]: reply for outcome in outcomes if (reply := _reply_of(outcome)) is not None
     }
-    copies = {child: Copy(reply.iatt, Record.read(afr.copies.keys, reply.xdata)) for child, reply in found.items()}
+    copies = {child: Copy(reply.iatt, Changelog.read(afr.copies.keys, reply.xdata)) for child, reply in found.items()}
 
     def good(kind: Kind) -> list[int]:
         return sorted(direction(copies, kind, afr.copies.quorum.majority).sources)
@@ -254,12 +254,12 @@ HEALED_FROM_ABOVE = (Kind.METADATA, Kind.DATA)
 
 
 @define
-class Torn:
+class NestedSplitBrain:
     """The children that have a split-brain below them."""
 
     nodes: dict[Kind, dict[int, list[ReplicaSet]]] = field(factory=lambda: defaultdict(dict))
     """The inner afrs that are in split-brain, by kind of change and by child."""
-    records: list[Record] = field(factory=list)
+    records: list[Changelog] = field(factory=list)
     """The outer afr's changelog counters, as stored on each replica below these children."""
 
     @property
@@ -267,15 +267,15 @@ class Torn:
         return {child for nodes in self.nodes.values() for child in nodes}
 
 
-async def overrule(healing: Healing) -> None:
+async def heal_nested_split_brain(healing: HealContext) -> None:
     """Heal a split-brain below one child, provided that another child has missed nothing."""
     if not healing.afr.afrs_below:
         return
-    torn, good = await _find_torn(healing)
+    torn, good = await _find_nested_split_brains(healing)
     for kind in [kind for kind in HEALED_FROM_ABOVE if torn.nodes[kind]] if good else ():
         async with healing.holding(kind):
             await healing.inspect()
-            torn, good = await _find_torn(healing)
+            torn, good = await _find_nested_split_brains(healing)
             if good and torn.nodes[kind]:
                 await healing.blame(kind, good, sorted(torn.nodes[kind]))
                 for node in [each for nodes in torn.nodes[kind].values() for each in nodes]:
@@ -289,13 +289,13 @@ def _afrs_by_child(afr: ReplicaSet) -> list[tuple[int, ReplicaSet]]:
     return [(child, node) for child, node in nodes if isinstance(node, ReplicaSet)]
 
 
-async def _find_torn(healing: Healing) -> tuple[Torn, frozenset[int]]:
+async def _find_nested_split_brains(healing: HealContext) -> tuple[NestedSplitBrain, frozenset[int]]:
     """Return the nested split-brains, and the children that no replica blames."""
-    afr, torn = healing.afr, Torn()
+    afr, torn = healing.afr, NestedSplitBrain()
     if len(healing.copies) < len(afr.children) or conflict([copy.iatt for copy in healing.copies.values()]):
         return torn, frozenset()
     kinds = contents_of(next(iter(healing.copies.values())).iatt)
-    records: dict[int, list[Record]] = defaultdict(list)
+    records: dict[int, list[Changelog]] = defaultdict(list)
     unsure: set[int] = set()  # a replica below did not reply, or lacks the object
     for child, node in _afrs_by_child(afr):
         outcomes = await look(node, healing.call, healing.loc, afr.copies.keys.asked)
@@ -303,7 +303,7 @@ async def _find_torn(healing: Healing) -> tuple[Torn, frozenset[int]]:
         if len(node.children) not in (len(copies), sum(each.errno in ABSENT for each in outcomes.values())):
             unsure.add(child)
         records[child] += [
-            Record.read(afr.copies.keys, each.value.xdata) for each in outcomes.values() if each.value is not None
+            Changelog.read(afr.copies.keys, each.value.xdata) for each in outcomes.values() if each.value is not None
         ]
         for kind in kinds if copies else ():
             if direction(node.suspects.as_if_blamed(copies, kind), kind, node.copies.quorum.majority).split:
@@ -316,7 +316,7 @@ async def _find_torn(healing: Healing) -> tuple[Torn, frozenset[int]]:
     return torn, good
 
 
-def _right(healing: Healing, torn: Torn, kinds: Sequence[Kind]) -> frozenset[int]:
+def _right(healing: HealContext, torn: NestedSplitBrain, kinds: Sequence[Kind]) -> frozenset[int]:
     """Return the children that are blamed neither at this level nor by a replica below a torn child."""
     afr = healing.afr
     good = frozenset(healing.copies) - torn.children
@@ -327,7 +327,7 @@ def _right(healing: Healing, torn: Torn, kinds: Sequence[Kind]) -> frozenset[int
 
 async def _take_one_copy(node: ReplicaSet, gfid: Gfid, kind: Kind) -> None:
     """Resolve an inner afr's split-brain in favor of its first replica, preferring one that is not unclean."""
-    healing = Healing(node, gfid, node.copies.own_call())
+    healing = HealContext(node, gfid, node.copies.own_call())
     await healing.inspect()
     async with healing.holding(kind):
         await healing.inspect()

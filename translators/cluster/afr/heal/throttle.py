@@ -1,6 +1,6 @@
 """Throttling, progress reporting and pipelining of heals.
 
-The throttle (`Pace`) keeps a heal from starving the clients of the same disks.
+The throttle (`Throttle`) keeps a heal from starving the clients of the same disks.
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ CALLERS_SHARE = 1.5
 
 With equal shares they kept less than half of their speed (`make bench`, table sharing).
 """
-GIVES_WAY_SECONDS = 0.5
+YIELD_SECONDS_MAX = 0.5
 """The longest pause for active callers."""
 
 
 @define(eq=False)
-class Pace:
+class Throttle:
     """The throttle of one heal, which counts the bytes copied and compared.
 
     The heal calls `rest` at points where it does not lock clients out of the object.
@@ -52,7 +52,7 @@ class Pace:
     _paused: float | None = field(init=False, default=None)
     """When the last `rest`, or a later pause for callers, ended."""
 
-    def went_through(self, size: int = OBJECT_BYTES) -> None:
+    def account_bytes(self, size: int = OBJECT_BYTES) -> None:
         self.bytes += size
         self._ahead += size / self.rate
 
@@ -64,12 +64,12 @@ class Pace:
         """Pause to keep to the rate.
 
         While callers are reading or changing files, pause for longer than the heal has worked, up to
-        `GIVES_WAY_SECONDS`, so that they get at least half of the time.
+        `YIELD_SECONDS_MAX`, so that they get at least half of the time.
         """
         clock = afr.seams.clock
         now = clock.monotonic()
         worked = 0.0 if self._since is None else now - self._since
-        pause = max(self._ahead - worked, self._owed_to_callers(afr, now))
+        pause = max(self._ahead - worked, self._callers_share(afr, now))
         if pause > PAUSE_SECONDS:
             await clock.sleep(pause)
         elif self._since is not None and worked < CREDIT_SECONDS:
@@ -77,7 +77,7 @@ class Pace:
         self._ahead = 0.0
         self._since = self._paused = clock.monotonic()
 
-    async def give_way(self, afr: ReplicaSet) -> None:
+    async def yield_to_callers(self, afr: ReplicaSet) -> None:
         """Let callers run between the steps of healing a large, locked directory.
 
         Local bricks may never suspend, so callers run only if the heal yields. With servers there is no pause, since
@@ -87,18 +87,18 @@ class Pace:
         now = clock.monotonic()
         if self._paused is None:
             self._paused = now
-        pause = 0.0 if afr.servers else self._owed_to_callers(afr, now)
+        pause = 0.0 if afr.servers else self._callers_share(afr, now)
         if pause > PAUSE_SECONDS:
             await clock.sleep(pause)
             self._paused = clock.monotonic()
         else:
             await anyio.lowlevel.checkpoint()
 
-    def _owed_to_callers(self, afr: ReplicaSet, now: float) -> float:
+    def _callers_share(self, afr: ReplicaSet, now: float) -> float:
         """Return the callers' share of time for the work since the last pause, in seconds; 0 if they are idle."""
         if self._paused is None or not (afr.transactions.any_open or any(afr.choice.under_way)):
             return 0.0
-        return min((now - self._paused) * CALLERS_SHARE, GIVES_WAY_SECONDS)
+        return min((now - self._paused) * CALLERS_SHARE, YIELD_SECONDS_MAX)
 
 
 # --- progress reporting -----------------------------------------------------------------------------------------------
@@ -108,11 +108,11 @@ SECONDS_MIN = 2.0
 
 
 @define(eq=False)
-class AtWork:
+class HealProgress:
     """Progress of a heal, counted in objects. The total may grow as more are found."""
 
     _clock: Clock
-    pace: Pace
+    pace: Throttle
     done: int = 0
     waiting: Sized = ()
     """The objects that are still queued."""
@@ -166,7 +166,7 @@ Heal = Callable[[Callable[[], None]], Awaitable[None]]
 
 
 @define(eq=False)
-class Overlapping:
+class HealPipeline:
     """The heals of several objects, run in a task group."""
 
     _group: anyio.abc.TaskGroup
@@ -175,7 +175,7 @@ class Overlapping:
 
     @classmethod
     @asynccontextmanager
-    async def heals(cls) -> AsyncIterator[Overlapping]:
+    async def heals(cls) -> AsyncIterator[HealPipeline]:
         """Run heals, and wait for all of them on exit. An error is raised directly, not in an exception group."""
         try:
             async with anyio.create_task_group() as group:
@@ -189,13 +189,13 @@ class Overlapping:
     async def start(self, gfid: Gfid, heal: Heal) -> None:
         """Start the heal of an object, and return as soon as the next one may start."""
         while gfid in self._under_way or len(self._under_way) >= AT_ONCE:
-            await self.end_of_one()
+            await self.wait_for_oldest()
         self._under_way[gfid] = anyio.Event()
         next_may_begin = anyio.Event()
         self._group.start_soon(self._run, gfid, heal, next_may_begin)
         await next_may_begin.wait()
 
-    async def end_of_one(self) -> bool:
+    async def wait_for_oldest(self) -> bool:
         """Wait for the oldest heal to end. Return False if none is running."""
         for over in self._under_way.values():
             await over.wait()

@@ -107,7 +107,7 @@ TURNS_MAX = 64
 
 
 @define(eq=False)
-class Asking:
+class LockAcquisition:
     """The acquisition of one caller's lock on the online replicas."""
 
     afr: ReplicaSet
@@ -269,7 +269,7 @@ class CallerLocks:
         copies = self._afr.copies
         if not copies.quorum.met(copies.up):
             raise fail(errno.ENOTCONN, f"{copies.name}: too few children are up")
-        asking = Asking(self._afr, call, lock, domain, waiter)
+        asking = LockAcquisition(self._afr, call, lock, domain, waiter)
         with self.waiters.waiting(waiter, call, lock, domain):
             await asking.everywhere()
             if asking.busy:

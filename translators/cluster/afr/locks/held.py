@@ -37,7 +37,7 @@ async def held(
             asked.append(child)
             # A healer tries without blocking first: a distant replica would not grant even a free lock before the
             # request is withdrawn.
-            for waits in (False, True) if wait and afr.laggard_timeout and afr.laggards.is_patient else (wait,):
+            for waits in (False, True) if wait and afr.laggard_timeout and afr.laggards.fencing_suspended else (wait,):
                 answers, node = Answers(), (afr.children[child],)
                 lock.take(answers, node, call, domain, waits)
                 withdraw = partial(lock.give, Answers(), node, call, domain) if waits else None
@@ -52,11 +52,11 @@ async def held(
     finally:
         unlocked = give(afr, asked, call, lock, domain)
         if not answers.complete:
-            afr.tasks.start(_give_once_granted(afr, asked[-1], answers, call, lock, domain))
+            afr.tasks.start(_unlock_once_granted(afr, asked[-1], answers, call, lock, domain))
         await given(afr, unlocked)
 
 
-async def _give_once_granted(
+async def _unlock_once_granted(
     afr: ReplicaSet, child: int, answers: Answers[Any], call: Call, lock: Lock, domain: str
 ) -> None:
     """Release a lock that is granted late by a child that cannot withdraw a blocked request."""

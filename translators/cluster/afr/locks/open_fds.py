@@ -35,11 +35,11 @@ from volgraph.graph import (
     wind,
 )
 from volgraph.graph._attrs import define
-from volgraph.graph.errors import CopiesDiffer
+from volgraph.graph.errors import ReplicasDiffer
 
 from ..membership.state import Copies
 from ..quorum import combined_error
-from ..read.inode_read import certain_copies, good_copies
+from ..read.inode_read import good_copies, quorum_copies
 from ..read.inspection import readable_copies
 from ..read.readdir import JoinedListing
 from ..replica_set import ReplicaSet
@@ -52,7 +52,7 @@ NOT_FOR_CHILDREN = os.O_TRUNC | os.O_APPEND
 
 Truncation is a change like any other, and the offset of an append must not be left to each replica.
 """
-DONE_BY_OPENING = os.O_CREAT | os.O_EXCL
+CREATION_FLAGS = os.O_CREAT | os.O_EXCL
 """Open flags that have no further effect once the file is open."""
 REOPENING = Call(pid=-1, attributes=False)
 """The internal call that reopens an fd.
@@ -82,7 +82,7 @@ class OpenFd:
     """The reopen attempt in progress, if any."""
     lost: bool = False
     """Whether another client may hold a lock that was taken through this fd. Reads and writes then fail."""
-    were_away: Missing = frozenset()
+    were_offline: Missing = frozenset()
     """The replicas that were offline at any time since the file was opened."""
     of_other_version: bool = False
     """Whether the file was in split-brain and the caller may have seen the losing version.
@@ -108,7 +108,7 @@ ANONYMOUS = OpenFd(os.O_RDWR)
 class LocksOfFiles(Protocol):
     """The interface of `ApplicationLocks` that `OpenFiles` uses."""
 
-    async def retake(self, fd: Fd, children: frozenset[int]) -> frozenset[int]: ...
+    async def reacquire(self, fd: Fd, children: frozenset[int]) -> frozenset[int]: ...
     def bad_on(self, fd: Fd, child: int) -> None: ...
 
 
@@ -163,7 +163,7 @@ class OpenFiles:
         """Open a directory after a fresh inspection, so that the listing reflects other clients' changes so far."""
         afr = self._afr
         if afr.strict_reads:
-            good = await certain_copies(afr, call, loc.gfid)
+            good = await quorum_copies(afr, call, loc.gfid)
         else:
             good = await readable_copies(afr, call, loc.gfid, fresh=True)
         outcomes = await self._open_on_all(fd, Translator.opendir, call, loc, fd)
@@ -213,7 +213,7 @@ class OpenFiles:
 
     def _is_open(self, fd: Fd, slot: OpenFd, gfid: Gfid = NULL_GFID) -> None:
         """Register an open fd. `gfid` is given for a new file, whose fd does not have it yet."""
-        fd.slots[self._afr], slot.were_away = slot, slot.missing
+        fd.slots[self._afr], slot.were_offline = slot, slot.missing
         self._pinned[fd] = fd.gfid if gfid == NULL_GFID else gfid
         self._afr.copies.inodes.pin(self._pinned[fd])
 
@@ -256,7 +256,7 @@ class OpenFiles:
             slot: OpenFd = fd.slots.get(self._afr, ANONYMOUS)
             if slot is not ANONYMOUS and not slot.flags & os.O_DIRECTORY:
                 slot.doubt({child})
-                slot.were_away |= {child}
+                slot.were_offline |= {child}
 
     def opened_for(self, fd: Fd, access: int) -> OpenFd:
         """Return the fd's state after checking that it may be used for `access`.
@@ -278,7 +278,7 @@ class OpenFiles:
         """Raise EIO if the fd's caller may have seen a losing version (see `in_conflict`)."""
         if fd.slots.get(self._afr, ANONYMOUS).of_other_version:
             why = "the copies differed while it was open; open it again, and if that fails"
-            raise CopiesDiffer(self._afr.name, why)
+            raise ReplicasDiffer(self._afr.name, why)
 
     def refuse_lost(self, fd: Fd) -> None:
         """Raise EBADFD if a lock taken through this fd was lost."""
@@ -325,7 +325,7 @@ class OpenFiles:
         since = list(afr.copies.departures)
         try:
             there = await self._open_where_missing(fd, slot)
-            there = await self.locks.retake(fd, there)
+            there = await self.locks.reacquire(fd, there)
             stayed = {child for child in there if afr.copies.departures[child] == since[child]}
             slot.missing -= there if slot.flags & os.O_DIRECTORY else stayed
             slot.unsure &= slot.missing
@@ -359,7 +359,7 @@ class OpenFiles:
         if slot.flags & os.O_DIRECTORY:
             answers = wind(self._children(wanted), Translator.opendir, REOPENING, loc, fd)
         else:
-            flags = slot.flags & ~(NOT_FOR_CHILDREN | DONE_BY_OPENING)
+            flags = slot.flags & ~(NOT_FOR_CHILDREN | CREATION_FLAGS)
             answers = wind(self._children(wanted), Translator.open, REOPENING, loc, flags, fd)
         opened = wanted - not_open(afr.copies, await afr.laggards.gather(answers, good, others))
         self.expect_late(fd, wanted & afr.laggards.fenced)
@@ -378,15 +378,15 @@ class OpenFiles:
         This cannot wait for the resolution, which another client may perform.
         """
         for slot in self._slots_of(gfid):
-            slot.of_other_version = slot.of_other_version or bool(slot.were_away)
+            slot.of_other_version = slot.of_other_version or bool(slot.were_offline)
 
     def decided(self, gfid: Gfid, right: frozenset[int]) -> None:
         """Record that the version on `right` has won. Only fds that never saw another version stay usable."""
         everyone = frozenset(range(len(self._afr.children)))
         for slot in self._slots_of(gfid):
-            if not everyone - slot.were_away <= right:
-                slot.were_away = everyone  # no later resolution can undo what it has seen
-            slot.of_other_version = slot.were_away == everyone
+            if not everyone - slot.were_offline <= right:
+                slot.were_offline = everyone  # no later resolution can undo what it has seen
+            slot.of_other_version = slot.were_offline == everyone
 
     def is_written(self, gfid: Gfid) -> bool:
         """Return whether any caller has the file open for writing."""
@@ -396,7 +396,7 @@ class OpenFiles:
         """Fail the file's writable fds, because a copy is about to take its name and would miss their later writes."""
         for slot in self._slots_of(gfid):
             if slot.flags & os.O_ACCMODE != os.O_RDONLY:
-                slot.of_other_version, slot.were_away = True, frozenset(range(len(self._afr.children)))
+                slot.of_other_version, slot.were_offline = True, frozenset(range(len(self._afr.children)))
 
     def _slots_of(self, gfid: Gfid) -> list[OpenFd]:
         return [fd.slots[self._afr] for fd, of in self._pinned.items() if of == gfid and self._afr in fd.slots]

@@ -43,7 +43,7 @@ from .internal import FcntlLock
 from .open_fds import OpenFd, OpenFiles
 
 LOCKS_MAX = 65536
-FDS_AT_ONCE = 64
+RECOVERY_BATCH = 64
 RETRY_SECONDS = 1.0
 RETRY_SECONDS_MAX = 30.0
 """The upper bound of the backoff, which starts at `RETRY_SECONDS`, between attempts to reacquire locks.
@@ -73,7 +73,7 @@ class ApplicationLocks:
         """The open fds on which a lock has ever been requested."""
         self._requests: dict[Owner, list[Waiter]] = {}
         """Each owner's requests in flight."""
-        self._retaking: dict[Owner, ReplyFuture[None]] = {}
+        self._reacquiring: dict[Owner, ReplyFuture[None]] = {}
         """A future for each owner whose lock is being reacquired, settled when that is done.
 
         For one owner, a replica never gets a reacquisition and a new request concurrently.
@@ -100,8 +100,8 @@ class ApplicationLocks:
         owner = (call.client, call.lk_owner, fd.gfid)
         if flock.type != LockType.UNLOCK:
             self._files.refuse_other_version(fd)  # otherwise SQLite would write its cached pages to a new journal
-            await self._until_given_back(owner)
-        await self._until_retaken(owner)
+            await self._until_released(owner)
+        await self._until_reacquired(owner)
         with self._request(fd, owner, slot) as waiter:
             if flock.type == LockType.UNLOCK:
                 self.held.given_back(call.client, call.lk_owner, fd.gfid, flock)
@@ -135,15 +135,15 @@ class ApplicationLocks:
             slot.doubt(self._all_children - on)
         return granted.reply  # type: ignore[no-any-return]
 
-    async def _until_retaken(self, owner: Owner) -> None:
+    async def _until_reacquired(self, owner: Owner) -> None:
         """Wait until none of this owner's locks is being reacquired."""
-        while owner in self._retaking:
-            await self._retaking[owner]
+        while owner in self._reacquiring:
+            await self._reacquiring[owner]
 
     async def _after_wait(self, fd: Fd, owner: Owner) -> None:
         """Recover the fd and its locks after a blocking wait, during which replicas may have reconnected."""
         await self._files.caught_up(fd)
-        await self._until_retaken(owner)
+        await self._until_reacquired(owner)
 
     @contextmanager
     def _request(self, fd: Fd, owner: Owner, slot: OpenFd | None) -> Iterator[Waiter]:
@@ -165,7 +165,7 @@ class ApplicationLocks:
         if not self._requests[owner]:
             del self._requests[owner]
 
-    async def _until_given_back(self, owner: Owner) -> None:
+    async def _until_released(self, owner: Owner) -> None:
         """Wait until this owner's cancelled requests are undone, so that their unlocks cannot release a new lock."""
         for waiter in list(self._requests.get(owner, ())):
             if waiter.giving_back is not None:
@@ -210,7 +210,7 @@ class ApplicationLocks:
         for slot in self._users.values():
             slot.doubt({child})
         for lock in self.held:
-            self._forgotten_by(lock, child)
+            self._dropped_by(lock, child)
 
     def changed(self, child: int) -> None:
         """Recheck the locks on a child that is a cluster, below which a brick may have disconnected or returned."""
@@ -238,9 +238,9 @@ class ApplicationLocks:
     def bad_on(self, fd: Fd, child: int) -> None:
         """Record that a child reports the fd as invalid. If it is a cluster, one of its bricks may have reconnected."""
         for lock in self.held.through(fd):
-            self._forgotten_by(lock, child)
+            self._dropped_by(lock, child)
 
-    def _forgotten_by(self, lock: FdLock, child: int) -> None:
+    def _dropped_by(self, lock: FdLock, child: int) -> None:
         lock.on -= {child}
         if self.held.holds(lock) and self._may_be_lost(lock.on):
             self._lost(lock)
@@ -273,11 +273,11 @@ class ApplicationLocks:
     def wake(self) -> None:
         """Start reacquiring locks on replicas that have returned or lack a lock that others hold."""
         self._news.resolve(None)
-        if self._fds_behind() and not self._catching_up and not self._closed:
+        if self._fds_to_recover() and not self._catching_up and not self._closed:
             self._catching_up = True
             self._afr.tasks.start_daemon(self._catch_up())
 
-    def _fds_behind(self) -> list[Fd]:
+    def _fds_to_recover(self) -> list[Fd]:
         """Return the fds that have locks and are not fully recovered on some online replica."""
         behind = {fd: slot for fd, slot in self._users.items() if slot.missing & self._afr.copies.up}
         return [fd for fd in behind if self.held.through(fd)]
@@ -286,36 +286,36 @@ class ApplicationLocks:
         """Reacquire locks, with backoff, until all online replicas hold them."""
         pause = RETRY_SECONDS
         try:
-            while behind := self._fds_behind():
+            while behind := self._fds_to_recover():
                 self._news = ReplyFuture()
-                for first in range(0, len(behind), FDS_AT_ONCE):
-                    for done in [self._start_following(fd) for fd in behind[first : first + FDS_AT_ONCE]]:
+                for first in range(0, len(behind), RECOVERY_BATCH):
+                    for done in [self._start_reopen(fd) for fd in behind[first : first + RECOVERY_BATCH]]:
                         await done
-                if self._fds_behind():
+                if self._fds_to_recover():
                     heard = await self._afr.seams.clock.within(pause, self._news)
                     pause = RETRY_SECONDS if heard else min(2 * pause, RETRY_SECONDS_MAX)
         finally:
             self._catching_up = False
 
-    def _start_following(self, fd: Fd) -> Awaitable[None]:
+    def _start_reopen(self, fd: Fd) -> Awaitable[None]:
         return self._afr.tasks.start(self._files.follow(fd, self._users[fd], again=True))
 
-    async def retake(self, fd: Fd, children: frozenset[int]) -> frozenset[int]:
+    async def reacquire(self, fd: Fd, children: frozenset[int]) -> frozenset[int]:
         """Reacquire an fd's locks on those of `children` that lack them. Return the ones that now hold them all."""
         for lock in self.held.through(fd):
             owner = (lock.client, lock.owner, fd.gfid)
-            await self._until_retaken(owner)
+            await self._until_reacquired(owner)
             wanted = children - lock.on - self._in_use(owner)
             if wanted and self.held.holds(lock):
-                gate = self._retaking[owner] = ReplyFuture()
+                gate = self._reacquiring[owner] = ReplyFuture()
                 try:
-                    await self._retake(lock, wanted)
+                    await self._reacquire(lock, wanted)
                 finally:
-                    del self._retaking[owner]
+                    del self._reacquiring[owner]
                     gate.resolve(None)
         return frozenset(child for child in children if all(child in lock.on for lock in self.held.through(fd)))
 
-    async def _retake(self, lock: FdLock, wanted: frozenset[int]) -> None:
+    async def _reacquire(self, lock: FdLock, wanted: frozenset[int]) -> None:
         afr = self._afr
         since = list(afr.copies.departures)
         nodes = [afr.children[child] for child in sorted(wanted - afr.laggards.fenced)]

@@ -22,7 +22,7 @@ from pathlib import Path
 from volgraph.graph import ROOT_LOC, Answers, Call, Flock, LockType, State, Translator, children_first, fail
 from volgraph.graph._attrs import define, field
 from volgraph.graph.net.asyncio import Sockets
-from volgraph.graph.runtime.syscalls import folder_of, own_folder
+from volgraph.graph.runtime.syscalls import folder_of, runtime_dir
 from volgraph.graph.translator import FIRST_RELEASE
 from volgraph.graph.xdata import CLIENTS_KEY, KNOWING_KEY, NOT_KNOWING_KEY
 from volgraph.translators.storage.base import DOMAIN_PREFIX
@@ -121,7 +121,7 @@ AGAIN_SECONDS = 0.3
 
 
 @define(eq=False)
-class DoingWithout:
+class DegradedLocks:
     afr: ReplicaSet
     kept_out: set[int] = field(init=False, factory=set)
     _away: set[int] = field(init=False, factory=set)
@@ -139,7 +139,7 @@ class DoingWithout:
         self._away -= afr.copies.up
         unused, servers = self._away | afr.behind.children | self.kept_out, _servers(afr)
         if any(self._locked.get(server, set()) - unused for server in servers):
-            self._count_on_all()
+            self._invalidate_cache()
         for server in servers:
             locked = self._locked.get(server, set())
             kept = locked & unused if server in self._told else set()
@@ -150,7 +150,7 @@ class DoingWithout:
             self._locked[server] = unused
         self._told = servers
 
-    def _count_on_all(self) -> None:
+    def _invalidate_cache(self) -> None:
         """Invalidate the cached good copies of all objects.
 
         The cache may still blame a replica that another client has healed. A change would then fail if the other
@@ -234,7 +234,7 @@ Identities = Mapping[int, Identity | None]
 
 
 @define(eq=False)
-class ToldBehind:
+class StaleMarkers:
     afr: ReplicaSet
     given_up: bool = False
     """Whether the operator has abandoned the newer replica through this client, or the client is shutting down."""
@@ -297,7 +297,7 @@ def _noted(disk: Identity, newer: Collection[str], ending: str = ENDING) -> tupl
     The marker gets its final name only once it is written and locked. Other clients would delete an unlocked one and
     take an empty one for complete.
     """
-    note = Path(own_folder(), f"{disk.own.hex()}.{os.getpid()}-{os.urandom(4).hex()}{ending}")
+    note = Path(runtime_dir(), f"{disk.own.hex()}.{os.getpid()}-{os.urandom(4).hex()}{ending}")
     begun = note.with_suffix(".begun")
     file = os.open(begun, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     try:

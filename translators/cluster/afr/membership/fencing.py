@@ -54,7 +54,7 @@ log = logging.getLogger("volgraph.afr")
 
 POLL_SECONDS = 0.01
 
-_patient: ContextVar[Laggards | None] = ContextVar("patient", default=None)
+_patient: ContextVar[Fencing | None] = ContextVar("patient", default=None)
 """The afr whose children the current task waits for without a timeout."""
 
 
@@ -89,7 +89,7 @@ class Fence:
     """Fds that callers have closed. The child may still open them late, so they are released again at the end."""
 
 
-class Laggards:
+class Fencing:
     """Tracks the fenced replicas of an afr, and waits for replies subject to `laggard-timeout`."""
 
     def __init__(
@@ -104,7 +104,7 @@ class Laggards:
         self.timeout = timeout
         """The value of `laggard-timeout`; 0 means wait indefinitely."""
         self._clock = clock
-        self._take_part = take_part
+        self._set_online = take_part
         """Called when a fence starts or ends."""
         self._ask_identity = ask_identity
         self.fences: dict[int, Fence] = {}
@@ -132,7 +132,7 @@ class Laggards:
     # --- waiting -----------------------------------------------------------------------------------------------------
 
     @contextmanager
-    def patiently(self) -> Iterator[None]:
+    def without_fencing(self) -> Iterator[None]:
         """Fence no child for a call of the current task or its subtasks.
 
         Heals run in this context. Otherwise a replica that is further away than the timeout could never be healed. A
@@ -145,7 +145,7 @@ class Laggards:
             _patient.reset(token)
 
     @property
-    def is_patient(self) -> bool:
+    def fencing_suspended(self) -> bool:
         return _patient.get() is self
 
     async def until_unfenced(self, seconds: float) -> None:
@@ -218,18 +218,18 @@ class Laggards:
             if silent <= self.fenced and (decided or withdraw is not None):
                 if withdraw is not None:
                     withdraw()
-                self._leave_behind(answers)
+                self._fence_stragglers(answers)
                 break
-            if decided and deadline == math.inf and (withdraw is not None or not self.is_patient):
+            if decided and deadline == math.inf and (withdraw is not None or not self.fencing_suspended):
                 deadline = clock.monotonic() + self.timeout
             if await self._answer_or_fence(missing, deadline - clock.monotonic()):
                 continue
             if withdraw is None:
-                self._leave_behind(answers)
+                self._fence_stragglers(answers)
                 break
             withdraw()
             withdrawn = [outcome for outcome, _ in missing]
-            withdraw, deadline = None, math.inf if self.is_patient else clock.monotonic() + self.timeout
+            withdraw, deadline = None, math.inf if self.fencing_suspended else clock.monotonic() + self.timeout
         outcomes = await answers.all()
         for outcome in withdrawn:
             if outcome.ok and unlock is not None:
@@ -250,7 +250,7 @@ class Laggards:
 
     # --- fences ------------------------------------------------------------------------------------------------------
 
-    def _leave_behind(self, answers: Answers[R]) -> None:
+    def _fence_stragglers(self, answers: Answers[R]) -> None:
         """Fence every replica that has not replied, and set its outcome to ENOTCONN."""
         copies = self._copies
         for outcome, answer in answers.give_up():
@@ -264,7 +264,7 @@ class Laggards:
             good = copies.last_readable(gfid)
             if good and good <= self.fenced:
                 self._fenced_good[gfid] = good
-        self._take_part(copies.admitted, False)
+        self._set_online(copies.admitted, False)
         for news in list(self._waiting):
             news.resolve(None)
 
@@ -312,7 +312,7 @@ class Laggards:
         for fd in self.fences.pop(child).released:
             self._copies.children[child].release(fd)
         self._forget_good_copies(child)
-        self._take_part(self._copies.admitted, True)
+        self._set_online(self._copies.admitted, True)
         if not self._down(child):
             self._ask_identity(child)
 

@@ -38,7 +38,7 @@ from volgraph.graph._attrs import frozen
 from volgraph.translators.common.cluster import INTERNAL_PID, synced
 
 from .. import superblock
-from ..journal import keeps_record
+from ..journal import keeps_journal
 from ..replica_set import ReplicaSet
 from .identity import NO_ID, Identity
 from .outdated import time_of_use
@@ -64,45 +64,45 @@ class Word:
     """The root state that one child last reported."""
 
     identity: Identity
-    milestones: tuple[int, ...]
+    generation_numbers: tuple[int, ...]
     """By replica: the child's own generation, and those it has recorded for the others."""
     moment: int
-    """When it replied, as a value of `Milestones.moment`."""
+    """When it replied, as a value of `Generations.moment`."""
     predecessors: tuple[bytes, ...]
-    farewells: superblock.Farewells
-    passed_without: superblock.Runs
+    tombstones: superblock.Tombstones
+    solo_runs: superblock.Runs
 
     def has_lost(self, child: int, witness: Word) -> bool:
         """Return whether the witness recorded a generation that this child has not reached, or reached without it."""
-        noted = witness.milestones[child]
-        is_too_high = noted > self.milestones[child]
-        return is_too_high or superblock.was_away(self.passed_without, witness.identity.own, noted)
+        noted = witness.generation_numbers[child]
+        is_too_high = noted > self.generation_numbers[child]
+        return is_too_high or superblock.in_solo_run(self.solo_runs, witness.identity.own, noted)
 
-    def went_on_without(self, disk: bytes) -> bool:
+    def has_retired(self, disk: bytes) -> bool:
         """Return whether this child knows that the disk with this UUID was replaced or removed."""
-        return disk in self.predecessors or superblock.last_seen(self.farewells, disk) is not None
+        return disk in self.predecessors or superblock.last_seen(self.tombstones, disk) is not None
 
 
 class Known(Protocol):
-    """The interface of `KnownChildren` that `Milestones` uses."""
+    """The interface of `MembershipMonitor` that `Generations` uses."""
 
     @property
     def checking(self) -> bool: ...
     def ask(self, child: int) -> None: ...
     def members(self, child: int) -> list[int]: ...
-    def milestones_on(self, child: int) -> Sequence[str]: ...
-    async def read_lists(self) -> None: ...
-    async def tell_copies(self) -> None: ...
+    def generation_keys_on(self, child: int) -> Sequence[str]: ...
+    async def read_member_lists(self) -> None: ...
+    async def write_member_lists(self) -> None: ...
 
 
-class Milestones:
+class Generations:
     """Advances the replicas' generation numbers and detects rolled-back replicas."""
 
     def __init__(self, afr: ReplicaSet) -> None:
         self._afr = afr
         self.known: Known
-        """Set by `KnownChildren`."""
-        self.gone_back: set[int] = set()
+        """Set by `MembershipMonitor`."""
+        self.rolled_back: set[int] = set()
         """The rolled-back replicas, according to their last replies."""
         self.moment = 0
         """The sequence number of the last reply."""
@@ -117,9 +117,9 @@ class Milestones:
         self._not_before = -math.inf
         """When the minimum interval after the last advance ends."""
         self._closing = False
-        self.know_a_copy = False
+        self.seen_uuid = False
         """Whether any replica has reported its own UUID, even if it is now offline. If so, the first use is over."""
-        self._with_milestones: dict[int, bool] = {}
+        self._has_generations: dict[int, bool] = {}
         """Whether each child supports generation numbers."""
 
     # --- rollback detection ------------------------------------------------------------------------------------------
@@ -128,17 +128,21 @@ class Milestones:
     def asked(self) -> dict[str, int]:
         """The xdata with which a root lookup requests generation numbers, tombstones and solo runs."""
         keys = self._afr.copies.keys
-        return dict.fromkeys(keys.milestones, NUMBER.size) | {keys.farewells: superblock.BYTES_MAX} | self._runs_asked
+        return (
+            dict.fromkeys(keys.generation_numbers, NUMBER.size)
+            | {keys.tombstones: superblock.BYTES_MAX}
+            | self._runs_asked
+        )
 
     @property
     def _runs_asked(self) -> dict[str, int]:
         keys = self._afr.copies.keys
-        return {keys.passed_without: superblock.BYTES_EACH * len(keys.milestones)}
+        return {keys.solo_runs: superblock.BYTES_EACH * len(keys.generation_numbers)}
 
     @property
     def notes(self) -> dict[int, tuple[int, ...]]:
         """By child, its own generation and those it has recorded for the others."""
-        return {child: word.milestones for child, word in self._answers.items()}
+        return {child: word.generation_numbers for child, word in self._answers.items()}
 
     def learn(self, child: int, identity: Identity | None, xdata: Xdata, asked: int) -> set[int]:
         """Record a child's reply to a probe sent at moment `asked`. Return the children to probe again.
@@ -153,25 +157,25 @@ class Milestones:
         self._keep_former(child, identity)
         if identity is None:
             self._answers.pop(child, None)
-            self.gone_back.discard(child)
+            self.rolled_back.discard(child)
             return set()
-        self.know_a_copy = self.know_a_copy or identity.own != NO_ID
-        milestones = tuple(_number(xdata.get(key)) for key in self.known.milestones_on(child))
+        self.seen_uuid = self.seen_uuid or identity.own != NO_ID
+        generation_numbers = tuple(_number(xdata.get(key)) for key in self.known.generation_keys_on(child))
         keys = self._afr.copies.keys
         gone = (
             superblock.decode_predecessors(xdata.get(keys.replaced)),
-            superblock.decode_tombstones(xdata.get(keys.farewells)),
+            superblock.decode_tombstones(xdata.get(keys.tombstones)),
         )
-        runs = superblock.decode_solo_runs(xdata.get(keys.passed_without))
-        self._answers[child] = Word(identity, milestones, self.moment, *gone, runs)
+        runs = superblock.decode_solo_runs(xdata.get(keys.solo_runs))
+        self._answers[child] = Word(identity, generation_numbers, self.moment, *gone, runs)
         word = self._answers[child]
-        again = {other for other in self._answers if self._knows_better(child, word, other)} - self.gone_back
-        noted = [word.moment for _, word in self._better_words(child)]
+        again = {other for other in self._answers if self._knows_better(child, word, other)} - self.rolled_back
+        noted = [word.moment for _, word in self._newer_records(child)]
         if not noted:
-            self.gone_back.discard(child)
+            self.rolled_back.discard(child)
         elif min(noted) <= asked:
-            self.gone_back.add(child)
-        elif child not in self.gone_back:
+            self.rolled_back.add(child)
+        elif child not in self.rolled_back:
             again.add(child)
         return again
 
@@ -188,11 +192,11 @@ class Milestones:
         others = [each for other, each in self._answers.items() if other != child]
         return any(each.identity.at(child) == word.identity.own for each in others)
 
-    def give_up_former(self, child: int) -> Collection[int]:
+    def discard_former(self, child: int) -> Collection[int]:
         """Discard a child's former disk, which the operator has declared lost. Return the children to probe again."""
-        return sorted(self.gone_back) if self._former.pop(child, None) else ()
+        return sorted(self.rolled_back) if self._former.pop(child, None) else ()
 
-    def _better_words(self, child: int) -> list[tuple[int, Word]]:
+    def _newer_records(self, child: int) -> list[tuple[int, Word]]:
         """Return the (replica, reply) pairs that record a generation which this child has lost."""
         words = (*self._answers.items(), *self._former.items()) if child in self._answers else ()
         return [(witness, word) for witness, word in words if self._knows_better(witness, word, child)]
@@ -209,25 +213,25 @@ class Milestones:
         if not one.identity.fits(witness) or not other.identity.fits(child):
             return False
         listed = other.identity.at(witness)
-        return listed == one.identity.own or (listed != NO_ID and not other.went_on_without(one.identity.own))
+        return listed == one.identity.own or (listed != NO_ID and not other.has_retired(one.identity.own))
 
     def witnesses(self, child: int) -> list[int]:
         """Return the replicas, online or not, that recorded a generation which this one has lost."""
-        return sorted({witness for witness, _ in self._better_words(child)})
+        return sorted({witness for witness, _ in self._newer_records(child)})
 
     def is_given_up(self, child: int, others: Collection[int]) -> bool:
         """Return whether one of `others` has replaced or removed this disk, and not also the reverse."""
         word, words = self._answers.get(child), [self._answers[each] for each in others if each in self._answers]
         return word is not None and any(
-            other.went_on_without(word.identity.own) and not word.went_on_without(other.identity.own) for other in words
+            other.has_retired(word.identity.own) and not word.has_retired(other.identity.own) for other in words
         )
 
     def own_number(self, child: int) -> int:
-        return self._answers[child].milestones[child] if child in self._answers else 0
+        return self._answers[child].generation_numbers[child] if child in self._answers else 0
 
     def noted(self, child: int) -> int:
         """Return the highest generation that other replicas have recorded for this one."""
-        return max((word.milestones[child] for each, word in self._answers.items() if each != child), default=0)
+        return max((word.generation_numbers[child] for each, word in self._answers.items() if each != child), default=0)
 
     def present(self, child: int, keeps_id: bool) -> dict[int, bytes]:
         """Return the generation numbers, by replica, to store on the root of a child that is being accepted.
@@ -238,11 +242,11 @@ class Milestones:
         With `keeps_id`, the numbers it has recorded for the others are not raised. They passed their latest generations
         without it, so they would appear rolled back if it recorded those.
         """
-        numbers = {other: word.milestones[other] for other, word in self._answers.items()}
+        numbers = {other: word.generation_numbers[other] for other, word in self._answers.items()}
         if keeps_id:
             notes = self.notes.get(child)
             numbers = {other: min(number, notes[other] if notes else 0) for other, number in numbers.items()}
-        numbers[child] = max(word.milestones[child] for word in self._answers.values())
+        numbers[child] = max(word.generation_numbers[child] for word in self._answers.values())
         return {other: NUMBER.pack(number) for other, number in numbers.items()}
 
     # --- advancing ---------------------------------------------------------------------------------------------------
@@ -258,25 +262,25 @@ class Milestones:
         now = self._afr.seams.clock.monotonic()
         seconds = max(FIRST_SECONDS, self._not_before - now)
         self._not_before = now + seconds + PAUSE_SECONDS
-        self._pass_after(seconds)
+        self._schedule_advance(seconds)
 
     def close(self) -> None:
         """Start any pending advance now. The graph waits for it before it stops."""
         self._closing = True
         if self._due:
-            self._afr.tasks.start(self._pass())
+            self._afr.tasks.start(self._advance_once())
 
-    def _pass_after(self, seconds: float) -> None:
+    def _schedule_advance(self, seconds: float) -> None:
         self._due = True
         if self._closing:
-            self._afr.tasks.start(self._pass())
+            self._afr.tasks.start(self._advance_once())
         else:
-            self._afr.tasks.start_daemon(self._pass_later(seconds))
+            self._afr.tasks.start_daemon(self._advance_later(seconds))
 
-    async def _pass_later(self, seconds: float) -> None:
+    async def _advance_later(self, seconds: float) -> None:
         await self._afr.seams.clock.sleep(seconds)
         with suppress(OSError):  # ENOTCONN: an asyncio application has cancelled all its tasks
-            await self._afr.tasks.start(self._pass())
+            await self._afr.tasks.start(self._advance_once())
         for child in sorted(self._afr.copies.up):  # an old disk may have been swapped in while this client runs
             self.known.ask(child)
 
@@ -289,16 +293,16 @@ class Milestones:
         up = self._afr.copies.up
         if len(up) > 1 and self.away & up and self.known.checking:
             self.away -= up
-            self._pass_after(BACK_SECONDS)
+            self._schedule_advance(BACK_SECONDS)
 
-    async def _pass(self) -> None:
+    async def _advance_once(self) -> None:
         """Advance the generation once. Every recorded number remains true if the process is killed partway."""
         self._due = False
         afr, passed = self._afr, dict[int, int]()
-        await self.known.read_lists()
-        await self.known.tell_copies()
+        await self.known.read_member_lists()
+        await self.known.write_member_lists()
         up = sorted(afr.copies.up)
-        children = [child for child in up if await self._takes_milestones(child)]
+        children = [child for child in up if await self._supports_generations(child)]
         is_alone = len(afr.copies.up) == 1 and len(self.known.members(min(afr.copies.up))) > 1
         step = NUMBER.pack(0) if is_alone else ONE_MORE
         for child, number in [(child, afr.tasks.start(self._next(child, step, up))) for child in children]:
@@ -308,11 +312,11 @@ class Milestones:
             with suppress(OSError):
                 await noted
 
-    async def _takes_milestones(self, child: int) -> bool:
+    async def _supports_generations(self, child: int) -> bool:
         """Return False for a GlusterFS brick, which would list its root as needing a heal forever."""
-        if child not in self._with_milestones:
-            self._with_milestones[child] = await keeps_record(self._afr.children[child], Call(pid=INTERNAL_PID))
-        return self._with_milestones[child]
+        if child not in self._has_generations:
+            self._has_generations[child] = await keeps_journal(self._afr.children[child], Call(pid=INTERNAL_PID))
+        return self._has_generations[child]
 
     async def _next(self, child: int, step: bytes, up: Collection[int]) -> int:
         """Add `step` to a child's own generation, and return the number once it is durable.
@@ -320,8 +324,8 @@ class Milestones:
         Only the replicas in `up` will record it. Raise ESTALE if the disk was restored underneath this client, since it
         must not catch up.
         """
-        node, key, call = self._afr.children[child], self.known.milestones_on(child)[child], Call(pid=INTERNAL_PID)
-        keys, before, away = self._afr.copies.keys, self.own_number(child), self._ids_away(child, up)
+        node, key, call = self._afr.children[child], self.known.generation_keys_on(child)[child], Call(pid=INTERNAL_PID)
+        keys, before, away = self._afr.copies.keys, self.own_number(child), self._offline_ids(child, up)
         root = (await node.lookup(call.with_xdata({key: NUMBER.size, **self._runs_asked}), ROOT_LOC)).xdata or {}
         if _number(root.get(key)) < before:
             raise fail(errno.ESTALE)
@@ -331,12 +335,12 @@ class Milestones:
             await node.setxattr(call, ROOT_LOC, {keys.used: await time_of_use(self._afr, child)})
         await synced(node)
         if away and step == ONE_MORE:  # after the sync, so that a power loss cannot leave a run without its number
-            runs = superblock.with_one_more(superblock.decode_solo_runs(root.get(keys.passed_without)), away, number)
+            runs = superblock.extend_solo_runs(superblock.decode_solo_runs(root.get(keys.solo_runs)), away, number)
             with suppress(OSError):
-                await node.setxattr(call, ROOT_LOC, {keys.passed_without: runs})
+                await node.setxattr(call, ROOT_LOC, {keys.solo_runs: runs})
         return number
 
-    def _ids_away(self, child: int, up: Collection[int]) -> list[bytes]:
+    def _offline_ids(self, child: int, up: Collection[int]) -> list[bytes]:
         """Return the UUIDs in the child's member list whose replicas are not in `up`."""
         word = self._answers.get(child)
         return [word.identity.at(copy) for copy in self.known.members(child) if copy not in up] if word else []
@@ -346,7 +350,7 @@ class Milestones:
 
         If a higher number was already stored, another client was faster and its number is written back.
         """
-        node, keys = self._afr.children[witness], self.known.milestones_on(witness)
+        node, keys = self._afr.children[witness], self.known.generation_keys_on(witness)
         news = {keys[child]: number for child, number in passed.items() if child != witness}
         while news:
             values = {key: NUMBER.pack(number) for key, number in news.items()}

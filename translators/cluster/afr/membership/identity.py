@@ -1,4 +1,4 @@
-"""Replica UUIDs and the admission decision, as pure functions. `KnownChildren` does the I/O.
+"""Replica UUIDs and the admission decision, as pure functions. `MembershipMonitor` does the I/O.
 
 Each child's root stores `trusted.afr.<afr>.volgraph-id`: its own 16-byte UUID, followed by the UUIDs of all replicas in
 order.
@@ -72,14 +72,14 @@ class Identity:
         """Return whether this identity lists its own UUID at this position."""
         return self.own != NO_ID and self.at(child) == self.own
 
-    def is_friend(self, child: int, other: Identity, place: int) -> bool:
+    def lists_mutually(self, child: int, other: Identity, place: int) -> bool:
         """Return whether this identity fits `child`, `other` fits `place`, and each lists the other."""
         return self.fits(child) and other.fits(place) and self.at(place) == other.own and other.at(child) == self.own
 
 
 MISPLACED = "it is the copy that belongs at the place of "
 """Rejection reason prefix: the child has the disk of another child, whose name follows."""
-STRANGERS = ("it does not belong together with ", "it belongs to other copies than these")
+FOREIGN_REASONS = ("it does not belong together with ", "it belongs to other copies than these")
 """Rejection reason prefixes: the child has a disk of another mirror."""
 
 Identities = Mapping[int, Identity | None]
@@ -95,7 +95,7 @@ class Admission:
     write: tuple[int, Identity, int] | None = None
     """The child, its identity, and the setxattr flags."""
     first_use: bool = False
-    gone_back: frozenset[int] = frozenset()
+    rolled_back: frozenset[int] = frozenset()
     """The rolled-back replicas."""
     unfilled: frozenset[int] = frozenset()
     """The replicas that would be admitted if a complete replica were present."""
@@ -106,7 +106,7 @@ def admit(
     identities: Identities,
     serving: Collection[int],
     new_ids: Sequence[bytes],
-    gone_back: Collection[int] = (),
+    rolled_back: Collection[int] = (),
     unfilled: Mapping[int, str] = MappingProxyType({}),
     replaced: Mapping[int, str] = MappingProxyType({}),
     whole_together: frozenset[int] = frozenset(),
@@ -116,7 +116,7 @@ def admit(
     - `names`: the names of all children.
     - `serving`: the children that are already online.
     - `new_ids`: the UUIDs to assign if this is the first use.
-    - `gone_back`: the rolled-back replicas.
+    - `rolled_back`: the rolled-back replicas.
     - `unfilled`: the incomplete replicas, with the reason.
     - `replaced`: the disks that were, or may have been, replaced by another, with the reason.
     - `whole_together`: replicas that lack only each other's changes.
@@ -124,7 +124,7 @@ def admit(
     ids = _ids_of_first_use(identities, len(names), new_ids)
     if ids is not None:
         return _first_use(identities, ids, serving)
-    older = frozenset(identities) & frozenset(gone_back)
+    older = frozenset(identities) & frozenset(rolled_back)
     out = older | (replaced.keys() & identities.keys()).difference(serving)
     admitted = agreeing({child: identities[child] for child in identities if child not in out}, serving)
     reasons = {child: _why_not(names, child, identities, admitted) for child in identities if child not in admitted}
@@ -132,8 +132,8 @@ def admit(
     reasons |= dict.fromkeys(older, "it is an older state of itself: restored from a backup?")
     if admitted <= unfilled.keys() and not (whole_together and whole_together <= admitted):
         reasons |= {child: unfilled[child] for child in admitted}
-        return Admission(frozenset(), reasons, gone_back=older, unfilled=admitted)
-    return Admission(admitted, reasons, gone_back=older)
+        return Admission(frozenset(), reasons, rolled_back=older, unfilled=admitted)
+    return Admission(admitted, reasons, rolled_back=older)
 
 
 def agreeing(identities: Identities, serving: Collection[int] = ()) -> frozenset[int]:
@@ -154,7 +154,7 @@ def agreeing(identities: Identities, serving: Collection[int] = ()) -> frozenset
     placed = {child: identity for child, identity in placed.items() if child in serving or child not in forgotten}
 
     def know(one: int, other: int) -> bool:
-        return placed[one].is_friend(one, placed[other], other)
+        return placed[one].lists_mutually(one, placed[other], other)
 
     friends = {child: sum(know(child, other) for other in placed) for child in placed}
     admitted: list[int] = []
@@ -256,8 +256,8 @@ def _why_not(names: Sequence[str], child: int, identities: Identities, admitted:
     if was_replaced(child, identities):
         return REPLACED
     if admitted and identity.fits(child):
-        return f"{STRANGERS[0]}{names[min(admitted)]}"
-    return STRANGERS[1]
+        return f"{FOREIGN_REASONS[0]}{names[min(admitted)]}"
+    return FOREIGN_REASONS[1]
 
 
 # --- duplicate slots --------------------------------------------------------------------------------------------------
@@ -279,7 +279,7 @@ def replaced(identities: Identities, notes: Notes) -> dict[int, str]:
     known = {child: identity for child, identity in identities.items() if identity is not None}
     found = dict[int, str]()
     for child, rival in permutations(known, 2):
-        if not _were_one_copy(known[child], known[rival]):
+        if not _same_slot(known[child], known[rival]):
             continue
         if _is_later(rival, child, known, notes):
             found[child] = REPLACED
@@ -288,7 +288,7 @@ def replaced(identities: Identities, notes: Notes) -> dict[int, str]:
     return found
 
 
-def _were_one_copy(one: Identity, other: Identity) -> bool:
+def _same_slot(one: Identity, other: Identity) -> bool:
     """Return whether two different disks hold the same position in the lists of one mirror."""
     place = _place(one)
     return place >= 0 and place == _place(other) and one.own != other.own and any(_in_both(one, other))
@@ -343,7 +343,7 @@ def next_step(child: Translator, why: str, can_be_filled: bool = True) -> str:
     name = child.name
     if BUG in why:
         return "correct that code and start the program again; the disk needs nothing"
-    if why.startswith(STRANGERS):
+    if why.startswith(FOREIGN_REASONS):
         return "is the right disk mounted for each copy? status tells how many files each has"
     if why == ANOTHER_MIRROR:
         return "mount the right disk; if this one is meant: start the program again"

@@ -39,17 +39,17 @@ from volgraph.graph import (
     fan_out,
 )
 from volgraph.graph.errors import with_errno
-from volgraph.graph.reply_checks import fault_in_words
+from volgraph.graph.reply_checks import describe_fault
 from volgraph.graph.xdata import SUSPECT_KEY
 from volgraph.translators.common.cluster import INTERNAL_PID, NEVER_SYNCED, REFUSALS
 from volgraph.translators.storage.changelog import COUNT_KEY, COUNT_VALUE
 
-from ..changelog import Field, Keys, milestone_keys, parse_key
+from ..changelog import Field, Keys, generation_keys, parse_key
 from ..replica_set import ReplicaSet
 from ..superblock import PREDECESSORS_MAX, Places, encode_members, known_keys, replaced_before, unpacked
 from ..superblock import decode_predecessors as read_predecessors
 from .clients import questions
-from .generations import Milestones
+from .generations import Generations
 from .identity import (
     ANOTHER_MIRROR,
     BUG,
@@ -70,7 +70,7 @@ from .outdated import Filling
 
 log = logging.getLogger("volgraph.afr")
 
-HEARING_SECONDS = 2.0
+STARTUP_WAIT_SECONDS = 2.0
 """How long admission waits at startup for a child that has not replied."""
 RETRY_SECONDS = 3.0
 """The interval between probes while a child is up but not serving."""
@@ -88,17 +88,17 @@ The generator yields each fop's awaitable and is resumed with the reply, or with
 """
 
 
-class KnownChildren:
+class MembershipMonitor:
     """Probes each child that comes up for its identity, and decides which children are admitted."""
 
     def __init__(
-        self, afr: ReplicaSet, milestones: Milestones, take_part: Callable[[Collection[int], bool], None]
+        self, afr: ReplicaSet, generation_numbers: Generations, take_part: Callable[[Collection[int], bool], None]
     ) -> None:
         self._afr = afr
-        self.milestones = self._milestones = milestones
-        milestones.known = self
+        self.generation_numbers = self._milestones = generation_numbers
+        generation_numbers.known = self
         self.filling = Filling(afr)
-        self._take_part = take_part
+        self._set_online = take_part
         self.identities: dict[int, Identity | None] = {}
         """The identity on the root of each child that has replied, or None if it has none."""
         self.predecessors: dict[int, tuple[bytes, ...]] = {}
@@ -116,7 +116,7 @@ class KnownChildren:
         self._unconfirmed: dict[int, set[int]] = {}
         """For each returning child, the other children that have yet to confirm its membership."""
         self._closed = False
-        self._hears = True
+        self._awaits_first_replies = True
         """Whether admission is still waiting for the children's first replies."""
         self._timed = False
         self._troubles: dict[int, str] = {}
@@ -142,7 +142,7 @@ class KnownChildren:
         self.began_new = False
         """Whether this client initialized a new mirror because no child had a UUID."""
         self._watching = self._listening = False
-        self._bugs_told: dict[int, str] = {}
+        self._logged_bugs: dict[int, str] = {}
         """The last bug logged for each child, to avoid repeating it at every probe."""
 
     @property
@@ -176,8 +176,8 @@ class KnownChildren:
         accepted = {self._afr.children[child].name for child in self.unfilled}
         can_be_filled = bool(self._admission.admitted) or any(map(self.filling.is_behind, self.unfilled))
         nodes = {child.name: child for child in self._afr.children}
-        older = {self._afr.children[child].name for child in self._milestones.gone_back}
-        newer = {each for child in self._milestones.gone_back for each in self._milestones.witnesses(child)}
+        older = {self._afr.children[child].name for child in self._milestones.rolled_back}
+        newer = {each for child in self._milestones.rolled_back for each in self._milestones.witnesses(child)}
         if newer and newer <= self.kept_out and not can_be_filled:  # the disks with the newer state are gone
             back = f"bring the disk of {' or '.join(map(self._afr.copies.name_of, sorted(newer)))} back"
             steps = {name: back if name in older else next_step(nodes[name], why) for name, why in self.reasons.items()}
@@ -197,8 +197,8 @@ class KnownChildren:
         words += [f"no word yet from {', '.join(silent)}"] if silent else []
         words += [f"{name} is kept out: {reason}" for name, reason in self.advice.items()]
         words += self._afr.behind.reasons(self.identities.keys())
-        new = bool(self.identities) and not any(self.identities.values()) and not self._milestones.know_a_copy
-        first_use = new and (self._admission.first_use or (self._hears and self.checking))
+        new = bool(self.identities) and not any(self.identities.values()) and not self._milestones.seen_uuid
+        first_use = new and (self._admission.first_use or (self._awaits_first_replies and self.checking))
         # It may still be an existing mirror whose disks are all offline except for new ones.
         what = "no copy here is known yet, and a new mirror needs every child" if first_use else "below quorum"
         return f"{what}: {'; '.join(words)}"
@@ -214,7 +214,7 @@ class KnownChildren:
             self.identities[child] = None
             self._decide(better=True)
         elif child in self.heard:
-            self._ask_others_about(child)
+            self._probe_others(child)
         self.ask(child)
 
     def went(self, child: int) -> None:
@@ -261,7 +261,7 @@ class KnownChildren:
 
     # --- probing -----------------------------------------------------------------------------------------------------
 
-    def _ask_others_about(self, child: int) -> None:
+    def _probe_others(self, child: int) -> None:
         """Probe the other children again before admitting one that has returned.
 
         While it was offline, the operator may have accepted another disk in its place through another client, so their
@@ -318,15 +318,15 @@ class KnownChildren:
         if xdata is None:
             self.heard.add(child)
             if self.checking:
-                self._keep_out(child, trouble)
+                self._exclude(child, trouble)
             self._afr.graph.node_changed()  # the code that opens the volume waits for this reply
-        elif self._learn_places(child, xdata):
+        elif self._learn_member_order(child, xdata):
             for each in (child, *self.identities):
                 self.ask(each)
-        elif not self._must_ask_again(child, xdata, moment):
+        elif not self._must_reprobe(child, xdata, moment):
             self._learn(child, xdata)
 
-    def _learn_places(self, child: int, xdata: Xdata) -> bool:
+    def _learn_member_order(self, child: int, xdata: Xdata) -> bool:
         """Learn from a root which replicas the spec renames, reorders or omits.
 
         Return True if this is new. All children must then be probed again, because the order of the UUIDs in earlier
@@ -334,7 +334,7 @@ class KnownChildren:
         """
         afr = self._afr
         self._copies_on_root[child] = xdata.get(afr.copies.keys.copies)
-        self._learn_who_was_forgotten()
+        self._detect_removed()
         if not self.checking or afr.state is State.UP or self._places.order:
             return False
         keys = known_keys(self._keys_of_spec, self._copies_on_root.values())
@@ -349,7 +349,7 @@ class KnownChildren:
         copies = self._afr.copies
         copies.keys = Keys.of(self._afr.name, pending, copies.keys.dirty, copies.keys.arbiters)
 
-    def _learn_who_was_forgotten(self) -> None:
+    def _detect_removed(self) -> None:
         """Detect replicas that were removed through another client, which no root lists any more.
 
         Such a replica no longer needs to be blamed if the spec omits it, and nobody waits for the changes that only it
@@ -364,7 +364,7 @@ class KnownChildren:
             for copy in gone:
                 self._afr.behind.given_up(copy)
 
-    def _must_ask_again(self, child: int, xdata: Xdata, moment: int) -> bool:
+    def _must_reprobe(self, child: int, xdata: Xdata, moment: int) -> bool:
         """Record the child's generation numbers. Return True if the reply may be out of date and was discarded.
 
         The child is then probed again. Other children may be probed again in either case.
@@ -377,7 +377,7 @@ class KnownChildren:
 
     def _identity(self, child: int, xdata: Xdata) -> Identity | None:
         """Return the identity on a root, in spec order."""
-        return self._places_on(child).seen(Identity.read(xdata.get(self.key)))
+        return self._member_order_on(child).seen(Identity.read(xdata.get(self.key)))
 
     def _learn(self, child: int, xdata: Xdata) -> None:
         """Record a child's reply, and decide admission again if anything changed."""
@@ -394,8 +394,8 @@ class KnownChildren:
             news = predecessors != self.predecessors.get(child, ()) or news
             self.predecessors[child] = predecessors
             news = self._learn_identity(child, self._identity(child, xdata)) or news
-            news = (child in self._milestones.gone_back) != (child in self._admission.gone_back) or news
-        if news or (self.settled and self._owes_identity):
+            news = (child in self._milestones.rolled_back) != (child in self._admission.rolled_back) or news
+        if news or (self.settled and self._identity_write_due):
             self._decide(better=True)
         elif self.settled:
             self._afr.graph.node_changed()
@@ -412,7 +412,7 @@ class KnownChildren:
         afr.is_inner = bool(afr.mirrors_above or (on_roots and set.intersection(*on_roots)))
 
     @property
-    def _owes_identity(self) -> bool:
+    def _identity_write_due(self) -> bool:
         """Whether an identity is due to be written.
 
         Writes start only when no probe is in flight, so the last reply must trigger them even if it brings nothing new.
@@ -429,12 +429,12 @@ class KnownChildren:
             self._stop_checking(child, "it accepts the value and does not store it")
             return True
         if news and identity not in (None, written):
-            self._ask_children_without_identity(child)
+            self._probe_blank_children(child)
         if news:
-            self._go_on(self._tell_new_copies(child, identity))
+            self._go_on(self._register_replicas(child, identity))
         return news
 
-    def _tell_new_copies(self, child: int, identity: Identity | None) -> Conversation:
+    def _register_replicas(self, child: int, identity: Identity | None) -> Conversation:
         """Register the replicas that this client knows with the child's server."""
         for question in questions(self._afr, child, identity):
             try:
@@ -442,7 +442,7 @@ class KnownChildren:
             except Exception as error:  # an older server refuses, which is harmless
                 self._failure(child, error)
 
-    def _ask_children_without_identity(self, child: int) -> None:
+    def _probe_blank_children(self, child: int) -> None:
         """Probe blank children again, because `child` has an identity written by another client.
 
         That client may have initialized the others too, after they replied.
@@ -473,10 +473,10 @@ class KnownChildren:
                 self._new_ids = tuple(self._volume_ids.get(child, own) for child, own in enumerate(self._new_ids))
             # Never initialize again in this client: if all disks are unmounted, the empty mount points are not a new
             # mirror.
-            new_ids = () if self._milestones.know_a_copy else self._new_ids
+            new_ids = () if self._milestones.seen_uuid else self._new_ids
             serving: Collection[int] = afr.copies.up if afr.state is State.UP else ()
             unfilled = {child: mark.why for child, mark in self.filling.marks.items()}
-            gone_back = self._milestones.gone_back
+            rolled_back = self._milestones.rolled_back
             identities = self._confirmed
             retired = replaced_before(identities, self.predecessors, self._witnesses)
             # A replaced disk is dropped even if it is serving, since no other client would see what is written there.
@@ -487,16 +487,16 @@ class KnownChildren:
                     older.setdefault(child, REPLACED)
             if not serving:  # otherwise the serving children already exclude it
                 older |= dict.fromkeys(self._of_another_mirror(identities), ANOTHER_MIRROR)
-            together = self.filling.behind_each_other
-            self._admission = admit(names, identities, serving, new_ids, gone_back, unfilled, older, together)
+            together = self.filling.mutually_outdated
+            self._admission = admit(names, identities, serving, new_ids, rolled_back, unfilled, older, together)
             for child in self._admission.admitted:
                 if (identity := identities.get(child)) is not None:
                     self._ids_used.update(identity.everyone)
                     self._witnesses[identity.own] = self.predecessors.get(child, ())
         admission = self._admission
         if admission.write is None or afr.copies.up - admission.admitted:
-            self._take_part(admission.admitted, better)
-        if self._not_taking_part and not self._watching:
+            self._set_online(admission.admitted, better)
+        if self._not_serving and not self._watching:
             self._watching = True
             self._afr.tasks.start_daemon(self._watch())
         if admission.write is not None and self.settled:
@@ -535,23 +535,23 @@ class KnownChildren:
         """Return whether admission at startup must still wait for more children to reply.
 
         Without this wait the fastest child would win, even a disk of another mirror or a removed replica. A silent
-        child is waited for at most `HEARING_SECONDS`.
+        child is waited for at most `STARTUP_WAIT_SECONDS`.
         """
-        if not self._hears or not self.checking:
+        if not self._awaits_first_replies or not self.checking:
             return False
         count = len(self._afr.children)
         if len(self.heard) == count or 2 * len(agreeing(self.identities)) > count:  # the rest cannot outvote them
-            self._hears = False
+            self._awaits_first_replies = False
             return False
         if not self._timed and any(node.remote for node in children_first(self._afr)):
             self._timed = True
-            self._afr.tasks.start_daemon(self._end_hearing())
+            self._afr.tasks.start_daemon(self._end_startup_wait())
         return True
 
-    async def _end_hearing(self) -> None:
-        await self._afr.seams.clock.sleep(HEARING_SECONDS)
-        if self._hears:
-            self._hears = False
+    async def _end_startup_wait(self) -> None:
+        await self._afr.seams.clock.sleep(STARTUP_WAIT_SECONDS)
+        if self._awaits_first_replies:
+            self._awaits_first_replies = False
             self._decide(better=True)
 
     def _write_identity(self, child: int, identity: Identity, flags: int) -> Conversation:
@@ -591,7 +591,7 @@ class KnownChildren:
             self._stop_checking(child, str(error.strerror))
             self._decide(better=True)
         else:
-            self._keep_out(child, f"its id cannot be written: {error.strerror}")
+            self._exclude(child, f"its id cannot be written: {error.strerror}")
             self._afr.graph.node_changed()
 
     def _stop_checking(self, child: int, reason: str) -> None:
@@ -603,7 +603,7 @@ class KnownChildren:
         )
         self._unchecked = True
 
-    def _keep_out(self, child: int, trouble: str) -> None:
+    def _exclude(self, child: int, trouble: str) -> None:
         """Exclude a child that is up but failing, until it replies properly."""
         self._forget(child)
         self._troubles[child] = trouble
@@ -636,7 +636,7 @@ class KnownChildren:
         return self._admission.unfilled
 
     @property
-    def _not_taking_part(self) -> set[int]:
+    def _not_serving(self) -> set[int]:
         """The children that are up but not serving, for any reason other than a fence."""
         held_back = self.admitted - self._afr.copies.up - self._afr.laggards.fenced
         return self.kept_out | self._troubles.keys() | held_back
@@ -647,7 +647,7 @@ class KnownChildren:
         Its fault may have cleared. Or another client may have accepted it, or removed the replica it is waiting for,
         which changes the UUID lists on every child.
         """
-        while self._not_taking_part:
+        while self._not_serving:
             await self._afr.seams.clock.sleep(RETRY_SECONDS)
             for child in sorted((self.identities.keys() | self._troubles.keys()) - self._asked.keys()):
                 self.ask(child)
@@ -672,7 +672,7 @@ class KnownChildren:
 
     # --- member lists ------------------------------------------------------------------------------------------------
 
-    def _places_on(self, child: int) -> Places:
+    def _member_order_on(self, child: int) -> Places:
         """Return the replicas' positions in the lists on this child's root.
 
         They differ from those on other roots if the child was removed, or was offline when another replica was. Another
@@ -684,31 +684,31 @@ class KnownChildren:
     def members(self, child: int) -> list[int]:
         """Return the members according to a child's root, in the order of its lists."""
         identity = self.identities.get(child)
-        in_order = self._places_on(child).sorted(range(len(self._afr.copies.keys.pending)))
+        in_order = self._member_order_on(child).sorted(range(len(self._afr.copies.keys.pending)))
         return [copy for copy in in_order if identity is not None and identity.at(copy) != NO_ID]
 
-    def milestones_on(self, child: int) -> tuple[str, ...]:
+    def generation_keys_on(self, child: int) -> tuple[str, ...]:
         """Return the key of each replica's generation number on this child's root."""
-        order = self._places_on(child).order or range(len(self._afr.copies.keys.pending))
-        every = milestone_keys(self._afr.name, len(order))
+        order = self._member_order_on(child).order or range(len(self._afr.copies.keys.pending))
+        every = generation_keys(self._afr.name, len(order))
         return tuple(every[place] for place in order)
 
-    async def read_lists(self) -> None:
+    async def read_member_lists(self) -> None:
         """Reread the member lists on the roots. Call before a write that depends on their order."""
         copies, key = self._afr.copies, self._afr.copies.keys.copies
         call = Call(pid=INTERNAL_PID, xdata={key: 1})
         for outcome in await fan_out(copies.children_up(), Translator.lookup, call, ROOT_LOC):
             if outcome.value is not None:
                 self._copies_on_root[copies.index[outcome.child]] = (outcome.value.xdata or {}).get(key)
-        self._learn_who_was_forgotten()
+        self._detect_removed()
 
-    async def tell_copies(self) -> None:
+    async def write_member_lists(self) -> None:
         """Write all members' pending keys to every root, so that a client whose spec omits a replica learns of it."""
         afr = self._afr
         if self._places.others or len(afr.copies.up) < len(afr.children):
             return
         for child in sorted(afr.copies.up):
-            value = encode_members(self._places_on(child).sorted(afr.copies.keys.pending))
+            value = encode_members(self._member_order_on(child).sorted(afr.copies.keys.pending))
             if self._copies_on_root.get(child) != value:
                 with suppress(OSError):
                     await afr.children[child].setxattr(
@@ -725,9 +725,9 @@ class KnownChildren:
         """
         if isinstance(error, OSError):
             return with_errno(error)
-        said = fault_in_words(error)
-        if self._bugs_told.get(child) != said:
-            self._bugs_told[child] = said
+        said = describe_fault(error)
+        if self._logged_bugs.get(child) != said:
+            self._logged_bugs[child] = said
             log.error("%s: %s", self._afr.name, said, exc_info=error)
         return OSError(errno.EIO, BUG + said.replace(",", ""))  # commas separate the reasons of different children
 

@@ -18,7 +18,7 @@ import anyio.lowlevel
 
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Gfid, Iatt, Loc, Translator, XattropKind, Xdata, children_first
 from volgraph.graph._attrs import define, field, frozen
-from volgraph.graph.errors import CopiesDiffer
+from volgraph.graph.errors import ReplicasDiffer
 from volgraph.graph.xdata import HANDLE_TIME_KEY
 from volgraph.translators.common.cluster import synced
 from volgraph.translators.common.missed_changes import (
@@ -27,19 +27,19 @@ from volgraph.translators.common.missed_changes import (
     LACKED,
     MISSED_KEY,
     NOTHING,
-    Missed,
-    Stood,
-    copy_tag,
+    MissedChange,
+    PreImage,
     pack,
+    replica_tag,
 )
 
-from ..changelog import Kind, Record
+from ..changelog import Changelog, Kind
 from ..heal.context import MANY, lacking
-from ..heal.pending import LOOKED_AT_MAX, is_conflict, marked_copies
-from ..journal import first_missed, forget, read_record
+from ..heal.pending import LOOKED_AT_MAX, copies_with_counters, is_conflict
+from ..journal import first_journal_page, forget, read_journal
 from ..listing import inside, list_directory
 from ..quorum import direction
-from ..read.inspection import ABSENT, copies_of, look, nothing_is_marked
+from ..read.inspection import ABSENT, copies_of, look, nothing_is_pending
 from ..read.lookup import lookup
 from ..reconcile.votes import disagree
 from ..replica_set import ReplicaSet
@@ -51,9 +51,10 @@ from ..superblock import history_of
 # complete, read stale files and see removed ones. It therefore gets the resync marker. This is unnecessary if any two
 # quorums overlap. Remote replicas get no marker, because GlusterFS's healer would not clear it.
 #
-# The client that made the changes already knows which replica is outdated (see `Behind`). Other clients see at startup
-# that one of two replicas blames the other. If they blame each other, the objects with pending counters show which one
-# is outdated. Split-brain does not count: no heal resolves it, and it must not make the other files unavailable.
+# The client that made the changes already knows which replica is outdated (see `OutdatedReplicas`). Other clients see
+# at startup that one of two replicas blames the other. If they blame each other, the objects with pending counters show
+# which one is outdated. Split-brain does not count: no heal resolves it, and it must not make the other files
+# unavailable.
 
 Blaming: TypeAlias = Mapping[int, bool]
 """Whether each child's root reports any object that needs a heal on another replica."""
@@ -61,7 +62,7 @@ Blaming: TypeAlias = Mapping[int, bool]
 
 def left_behind(afr: ReplicaSet, blaming: Blaming) -> Mapping[int, frozenset[int]]:
     """Return the online replicas that are outdated, each with the replicas that have its missed changes."""
-    if not _get_marks(afr):
+    if not _uses_markers(afr):
         return {}
     up = afr.copies.up
     found = {child: have_it & up for child, have_it in afr.behind.being_healed()}
@@ -76,14 +77,14 @@ def left_behind(afr: ReplicaSet, blaming: Blaming) -> Mapping[int, frozenset[int
 def blame_each_other(afr: ReplicaSet, blaming: Blaming) -> bool:
     """Return whether both replicas of a pair are online and may both be outdated."""
     up = afr.copies.up
-    return len(afr.copies.names) == len(up) == 2 and all(map(blaming.get, up)) and _get_marks(afr)
+    return len(afr.copies.names) == len(up) == 2 and all(map(blaming.get, up)) and _uses_markers(afr)
 
 
 def may_blame_unseen_copy(afr: ReplicaSet, blaming: Blaming) -> bool:
     """Return whether one replica of a pair is online with pending heals and this client never saw the other."""
     copies = afr.copies
     is_alone = len(copies.names) == 2 and len(copies.up) == 1 and not any(copies.departures)
-    return is_alone and all(map(blaming.get, copies.up)) and _get_marks(afr)
+    return is_alone and all(map(blaming.get, copies.up)) and _uses_markers(afr)
 
 
 async def remember_blamed_copy(afr: ReplicaSet) -> None:
@@ -93,18 +94,18 @@ async def remember_blamed_copy(afr: ReplicaSet) -> None:
     """
     with suppress(OSError):
         marked = sorted(await afr.healer.marked() or ())[:LOOKED_AT_MAX]
-        async with aclosing(marked_copies(afr, marked)) as found:
+        async with aclosing(copies_with_counters(afr, marked)) as found:
             async for _, copies in found:
                 if away := lacking(copies) - afr.copies.up - copies.keys():
                     afr.behind.missed(away, frozenset(copies))
                     return
 
 
-def _get_marks(afr: ReplicaSet) -> bool:
+def _uses_markers(afr: ReplicaSet) -> bool:
     return not (afr.copies.quorum.overlaps or any(node.remote for node in children_first(afr)))
 
 
-async def behind_beside_conflicts(afr: ReplicaSet) -> set[int]:
+async def outdated_ignoring_conflicts(afr: ReplicaSet) -> set[int]:
     """Return the replicas that lack something that a heal would give them.
 
     An object that exists on only one replica may be part of an entry split-brain, so its directory decides.
@@ -117,23 +118,23 @@ async def behind_beside_conflicts(afr: ReplicaSet) -> set[int]:
         if len(copies) < 2 or is_conflict(afr, copies) or behind >= (blamed := lacking(copies)):
             continue
         are_joined = direction(copies, Kind.ENTRY, afr.copies.quorum.majority).split
-        behind |= await _behind_in_names(afr, gfid) if are_joined else blamed
+        behind |= await _outdated_in_directory(afr, gfid) if are_joined else blamed
         if behind >= afr.copies.up:
             break
     return behind
 
 
-async def _behind_in_names(afr: ReplicaSet, directory: Gfid) -> set[int]:
-    """Like `behind_beside_conflicts`, for a directory in which every replica is blamed.
+async def _outdated_in_directory(afr: ReplicaSet, directory: Gfid) -> set[int]:
+    """Like `outdated_ignoring_conflicts`, for a directory in which every replica is blamed.
 
     Its journal is kept until its last conflict is resolved, so it also lists entries that are already healed.
     """
     call, behind = afr.copies.own_call(), set[int]()
-    for name, parts in (await first_missed(afr, call, directory)).items():
+    for name, parts in (await first_journal_page(afr, call, directory)).items():
         missing = {child for child, stood in parts.items() if stood != LACKED}
         place = Loc(parent=directory, name=name)
         if name and not behind >= missing and disagree(await look(afr, call, place)):
-            with suppress(CopiesDiffer):
+            with suppress(ReplicasDiffer):
                 with suppress(FileNotFoundError):
                     await lookup(afr, call, place)
                 behind |= missing
@@ -159,14 +160,14 @@ async def _behind_in_names(afr: ReplicaSet, directory: Gfid) -> set[int]:
 NOT_COMPLETE = "it is not complete"
 """The prefix of the reason for a replica that cannot serve without a complete one."""
 SEPARATOR = b"\0"
-ALL_OWED = b"all"
+ALL_BLAMED = b"all"
 """The marker's first field if the others blame this replica for everything it may lack."""
 BEHIND = b"behind"
 """The marker's first field if the replica was complete and has since missed changes."""
 
 
 @frozen
-class Unfilled:
+class ResyncMarker:
     """The decoded resync marker of one root."""
 
     sources: tuple[str, ...] = ()
@@ -176,7 +177,7 @@ class Unfilled:
 
     On a rolled-back disk that is not yet accepted, this is instead the root's ctime before the marker was set.
     """
-    all_owed: bool = False
+    all_blamed: bool = False
     """Whether the others blame this replica for everything it may lack, so that an index heal completes it.
 
     Otherwise the whole tree must be compared.
@@ -185,7 +186,7 @@ class Unfilled:
     """Whether the replica is only outdated: it was complete and has since missed changes."""
 
     @classmethod
-    def read(cls, value: object) -> Unfilled | None:
+    def read(cls, value: object) -> ResyncMarker | None:
         """Decode a marker. Return None if there is none."""
         if not isinstance(value, (bytes, bytearray, memoryview)) or not value:
             return None
@@ -195,7 +196,7 @@ class Unfilled:
         return cls(
             sources,
             int(began) if began.isdigit() and len(began) < 20 else 0,
-            word in (ALL_OWED, BEHIND),
+            word in (ALL_BLAMED, BEHIND),
             word == BEHIND,
         )
 
@@ -206,7 +207,7 @@ class Unfilled:
     @property
     def packed(self) -> bytes:
         names = [name.encode("utf-8", "surrogateescape") for name in self.sources]
-        word = BEHIND if self.is_behind else ALL_OWED if self.all_owed else b""
+        word = BEHIND if self.is_behind else ALL_BLAMED if self.all_blamed else b""
         return SEPARATOR.join((word, b"%d" % self.began_ns, *names))
 
     @property
@@ -223,7 +224,7 @@ class Filling:
 
     def __init__(self, afr: ReplicaSet) -> None:
         self._afr = afr
-        self.marks: dict[int, Unfilled] = {}
+        self.marks: dict[int, ResyncMarker] = {}
         self.notes: list[Awaitable[None]] = []
         """Marker writes that may be in flight. A heal awaits them, or it could finish first and leave a marker set."""
         self._being_marked: set[int] = set()
@@ -234,9 +235,9 @@ class Filling:
 
     def learn(self, child: int, xdata: Xdata) -> bool:
         """Update from the reply to a root lookup. Return whether a marker appeared or disappeared."""
-        return self._know(child, Unfilled.read(xdata.get(self.key)))
+        return self._know(child, ResyncMarker.read(xdata.get(self.key)))
 
-    def _know(self, child: int, mark: Unfilled | None) -> bool:
+    def _know(self, child: int, mark: ResyncMarker | None) -> bool:
         news = (mark is None) == (child in self.marks)
         if mark is None:
             self.marks.pop(child, None)
@@ -248,7 +249,7 @@ class Filling:
         return news
 
     @property
-    def behind_each_other(self) -> frozenset[int]:
+    def mutually_outdated(self) -> frozenset[int]:
         """The marked replicas, if they are outdated only relative to each other.
 
         They must be admitted, or no heal could ever clear their markers.
@@ -268,33 +269,33 @@ class Filling:
             if mark.is_behind:
                 continue
             name = self._afr.copies.name_of(child)
-            command = "heal" if mark.all_owed else f"heal --accept {name}"
+            command = "heal" if mark.all_blamed else f"heal --accept {name}"
             words.append(f"{name} is being filled and not complete: {command} goes on")
         return "; ".join(words)
 
-    async def begin(self, child: int, sources: Collection[int], all_owed: bool) -> None:
+    async def begin(self, child: int, sources: Collection[int], all_blamed: bool) -> None:
         """Durably mark a replica before its resync starts."""
         await self._noted()
         names = tuple(self._afr.copies.name_of(source) for source in sorted(sources))
         known = self.marks.get(child)
         began = known.began_ns if known is not None and not known.is_behind else await self._afr.clocks.time_on(child)
-        await self._mark(child, Unfilled(names, began, all_owed))
+        await self._mark(child, ResyncMarker(names, began, all_blamed))
 
-    async def note_behind(self, child: int, sources: Collection[int]) -> None:
+    async def mark_outdated(self, child: int, sources: Collection[int]) -> None:
         """Mark a replica as outdated. If it cannot store the marker, it is used as before."""
         names = tuple(self._afr.copies.name_of(source) for source in sorted(sources))
         with suppress(OSError):
-            await self._mark(child, Unfilled(names, all_owed=True, is_behind=True))
-            if await nothing_is_marked(self._afr):  # another client healed everything meanwhile
+            await self._mark(child, ResyncMarker(names, all_blamed=True, is_behind=True))
+            if await nothing_is_pending(self._afr):  # another client healed everything meanwhile
                 await self.end([child])
 
-    def note_older(self, child: int, sources: Sequence[int]) -> None:
+    def mark_rolled_back(self, child: int, sources: Sequence[int]) -> None:
         """Mark a rolled-back replica in the background."""
         if sources and child not in self.marks and child not in self._being_marked:
             self._being_marked.add(child)
-            self.notes.append(self._afr.tasks.start(self._mark_older(child, sources)))
+            self.notes.append(self._afr.tasks.start(self._mark_rolled_back(child, sources)))
 
-    async def _mark_older(self, child: int, sources: Sequence[int]) -> None:
+    async def _mark_rolled_back(self, child: int, sources: Sequence[int]) -> None:
         """Set the marker on a rolled-back replica, unless it has one: another client may have just accepted it.
 
         A replica that cannot store the marker is rejected only while the others are present.
@@ -303,30 +304,30 @@ class Filling:
         try:
             with suppress(OSError):
                 root = (await self._afr.children[child].lookup(self._afr.copies.own_call(), ROOT_LOC)).iatt
-                mark = Unfilled(names, max(0, root.ctime_ns), all_owed=True, is_behind=True)
+                mark = ResyncMarker(names, max(0, root.ctime_ns), all_blamed=True, is_behind=True)
                 await self._mark(child, mark, os.XATTR_CREATE)
         finally:
             self._being_marked.discard(child)
 
-    async def _mark(self, child: int, mark: Unfilled, flags: int = 0) -> None:
+    async def _mark(self, child: int, mark: ResyncMarker, flags: int = 0) -> None:
         node = self._afr.children[child]
         await node.setxattr(self._afr.copies.own_call(), ROOT_LOC, {self.key: mark.packed}, flags)
         await synced(node)
         self._know(child, mark)
 
-    def under_way(self) -> Mapping[int, tuple[int, Unfilled | None]]:
-        """Return each online replica's departure count and marker before a heal, for `end_if_filled`."""
+    def under_way(self) -> Mapping[int, tuple[int, ResyncMarker | None]]:
+        """Return each online replica's departure count and marker before a heal, for `end_if_resynced`."""
         return {child: (self._afr.copies.departures[child], self.marks.get(child)) for child in self._afr.copies.up}
 
-    async def end_behind(self) -> None:
+    async def clear_outdated(self) -> None:
         """Clear the markers of outdated replicas. Call when another client has healed everything that was pending."""
         await self.end([child for child in sorted(self._afr.copies.up) if self.is_behind(child)])
 
     def is_behind(self, child: int) -> bool:
         return child in self.marks and self.marks[child].is_behind
 
-    async def end_if_filled(
-        self, under_way: Mapping[int, tuple[int, Unfilled | None]], report: HealReport, compared: bool
+    async def end_if_resynced(
+        self, under_way: Mapping[int, tuple[int, ResyncMarker | None]], report: HealReport, compared: bool
     ) -> None:
         """After a full heal, clear the marker of each replica that is now complete.
 
@@ -334,11 +335,11 @@ class Filling:
         """
         await self._noted()
         for child, (departures, mark) in under_way.items():
-            is_whole = self._lacks_nothing(child, report) or await self._only_waits_for_decisions(child, report)
+            is_whole = self._lacks_nothing(child, report) or await self._lacks_only_split_brain(child, report)
             if self._afr.copies.departures[child] != departures or not is_whole:
                 continue
-            mark = self.marks.get(child) if mark is not None else await self._told_behind(child)
-            if mark is None or not (compared or mark.all_owed):
+            mark = self.marks.get(child) if mark is not None else await self._read_outdated_marker(child)
+            if mark is None or not (compared or mark.all_blamed):
                 continue
             if mark.is_behind or not report.split_brain:  # each replica records a file's split-brain itself
                 await self.end([child])
@@ -347,11 +348,13 @@ class Filling:
         while self.notes:
             await self.notes.pop()
 
-    async def _told_behind(self, child: int) -> Unfilled | None:
+    async def _read_outdated_marker(self, child: int) -> ResyncMarker | None:
         """Read the replica's outdated marker, which another client may have set in the meantime."""
         call = self._afr.copies.own_call().with_xdata({self.key: 1})
         with suppress(OSError):
-            mark = Unfilled.read(((await self._afr.children[child].lookup(call, ROOT_LOC)).xdata or {}).get(self.key))
+            mark = ResyncMarker.read(
+                ((await self._afr.children[child].lookup(call, ROOT_LOC)).xdata or {}).get(self.key)
+            )
             return mark if mark is not None and mark.is_behind else None
         return None
 
@@ -365,10 +368,10 @@ class Filling:
         left = [item for item in (*report.pending, *report.failed) if name not in item.damaged]
         return all(item.blamed and name not in item.blamed for item in left)
 
-    async def _only_waits_for_decisions(self, child: int, report: HealReport) -> bool:
+    async def _lacks_only_split_brain(self, child: int, report: HealReport) -> bool:
         """Return whether an outdated replica lacks only entries that are in split-brain."""
         may_be = self.is_behind(child) and report.split_brain and not report.failed and len(self._afr.copies.up) == 2
-        return bool(may_be) and child not in await behind_beside_conflicts(self._afr)
+        return bool(may_be) and child not in await outdated_ignoring_conflicts(self._afr)
 
     async def end(self, children: Sequence[int]) -> None:
         """Sync each replica and then remove its marker. If a power loss restores it, a heal removes it again."""
@@ -501,7 +504,7 @@ async def _root_as_restored(afr: ReplicaSet, child: int) -> Iatt:
     """Return the root's attributes, with its ctime from before it was marked as rolled back."""
     key = afr.copies.keys.filling
     root = await afr.children[child].lookup(afr.copies.own_call().with_xdata({key: 1}), ROOT_LOC)
-    mark = Unfilled.read((root.xdata or {}).get(key))
+    mark = ResyncMarker.read((root.xdata or {}).get(key))
     return root.iatt.replaced(ctime_ns=mark.began_ns) if mark and mark.is_behind and mark.began_ns else root.iatt
 
 
@@ -513,7 +516,7 @@ class OlderDisk:
     child: int
     witnesses: Collection[int]
     last_use: LastUse
-    _own_changes: dict[Gfid, Sequence[Missed]] = field(init=False, factory=dict)
+    _own_changes: dict[Gfid, Sequence[MissedChange]] = field(init=False, factory=dict)
     """This disk's journal for each directory in which it has changes that the witnesses missed."""
 
     def _is_earlier(self, old: Iatt, now: Iatt) -> bool:
@@ -528,7 +531,7 @@ class OlderDisk:
         is_recent = self.afr.seams.clock.time_ns() - now.mtime_ns < 60 * 10**9
         return abs(old.mtime_ns - now.mtime_ns) <= ALIKE_NS and not is_recent
 
-    async def state_of(self, old: Iatt, record: Record) -> Stood:
+    async def state_of(self, old: Iatt, record: Changelog) -> PreImage:
         """Return the pre-image to journal for a file before the witnesses blame this replica for it.
 
         That is the file's own state if it is an earlier version, or `NOTHING` if it may have been edited out of band.
@@ -544,17 +547,17 @@ class OlderDisk:
             found = await self.afr.children[min(self.witnesses)].lookup(asking, Loc(old.gfid))
         except OSError as error:
             if error.errno in ABSENT:
-                return Stood.of(old)  # removed from the volume: it is restored, and nothing is overwritten
+                return PreImage.of(old)  # removed from the volume: it is restored, and nothing is overwritten
             raise
-        if any(Record.read(keys, found.xdata).pending[self.child]):
+        if any(Changelog.read(keys, found.xdata).pending[self.child]):
             await forget(self.afr, call, old.gfid, [self.child], self.witnesses)
         if any(record.pending[other][Kind.DATA] for other in self.witnesses):
             return NOTHING
         if self._is_same_write(old, found.iatt):
             return NOTHING  # if the data differs, one disk has corrupted it, possibly the other one
-        return Stood.of(old) if self._is_earlier(old, found.iatt) else NOTHING
+        return PreImage.of(old) if self._is_earlier(old, found.iatt) else NOTHING
 
-    async def is_ahead(self, old: Iatt, record: Record) -> bool:
+    async def is_ahead(self, old: Iatt, record: Changelog) -> bool:
         """Return whether this disk has the latest change of a file and no witness has changed it since.
 
         This happens when the operator accepted an empty mount point while the disk was merely unmounted. The disk
@@ -564,16 +567,18 @@ class OlderDisk:
         if not all(record.pending[other][Kind.DATA] for other in self.witnesses):
             return False
         call, keys = self.afr.copies.own_call(), self.afr.copies.keys
-        missed = {entry.copy: entry.stood for entry in await read_record(self.afr.children[self.child], call, old.gfid)}
+        missed = {
+            entry.copy: entry.stood for entry in await read_journal(self.afr.children[self.child], call, old.gfid)
+        }
         for witness in self.witnesses:
-            stood = missed.get(copy_tag(keys.pending[witness]))
+            stood = missed.get(replica_tag(keys.pending[witness]))
             try:
                 found = await self.afr.children[witness].lookup(call.with_xdata(keys.asked), Loc(old.gfid))
             except OSError as error:
                 if error.errno in ABSENT:
                     return False
                 raise
-            now = Record.read(keys, found.xdata)
+            now = Changelog.read(keys, found.xdata)
             if (
                 stood is None
                 or any(now.pending[self.child])
@@ -582,21 +587,21 @@ class OlderDisk:
                 return False
         return True
 
-    async def know_directory(self, gfid: Gfid, record: Record) -> None:
+    async def save_directory_journal(self, gfid: Gfid, record: Changelog) -> None:
         """Save a directory's journal if its changelog, `record`, blames a witness. Both are about to be deleted."""
         if any(record.pending[other][Kind.ENTRY] for other in self.witnesses):
             call, node = self.afr.copies.own_call(), self.afr.children[self.child]
-            self._own_changes[gfid] = await read_record(node, call, gfid)
+            self._own_changes[gfid] = await read_journal(node, call, gfid)
 
-    async def tell_replaced_files(self, directory: Gfid) -> None:
+    async def journal_replaced_files(self, directory: Gfid) -> None:
         """Journal the files in a directory that the volume has since replaced."""
         if directory in self._own_changes:
-            await self._tell_own_files(directory)
+            await self._journal_own_files(directory)
             return
         old, now = await self._files(self.child, directory), await self._files(min(self.witnesses), directory)
-        tag = copy_tag(self.afr.copies.keys.pending[self.child])
+        tag = replica_tag(self.afr.copies.keys.pending[self.child])
         missed = [
-            Missed(name, tag, Stood.of(iatt))
+            MissedChange(name, tag, PreImage.of(iatt))
             for name, iatt in sorted(old.items())
             if name in now and iatt.gfid != now[name].gfid and self._is_earlier(iatt, now[name])
         ]
@@ -606,14 +611,14 @@ class OlderDisk:
             for witness in sorted(self.witnesses):
                 await self.afr.children[witness].xattrop(telling, Loc(directory), XattropKind.ADD_ARRAY, owed)
 
-    async def _tell_own_files(self, directory: Gfid) -> None:
+    async def _journal_own_files(self, directory: Gfid) -> None:
         """Journal the files that only this disk has replaced (see `is_ahead`).
 
         Each witness that still has the previous file is blamed, so that it receives the new one.
         """
         own, node = await self._files(self.child, directory), self.afr.children[self.child]
         for witness in sorted(self.witnesses):
-            there, tag = await self._files(witness, directory), copy_tag(self.afr.copies.keys.pending[witness])
+            there, tag = await self._files(witness, directory), replica_tag(self.afr.copies.keys.pending[witness])
             missed = [
                 entry
                 for entry in self._own_changes[directory]
@@ -656,7 +661,7 @@ async def has_missed_something(afr: ReplicaSet, child: int, marked: Collection[G
 
     `marked` holds the objects that may have changelog counters.
     """
-    async with aclosing(marked_copies(afr, sorted(marked)[:LOOKED_AT_MAX])) as found:
+    async with aclosing(copies_with_counters(afr, sorted(marked)[:LOOKED_AT_MAX])) as found:
         async for _, copies in found:
             if any(any(copy.record.pending[child]) for copy in copies.values()):
                 return True
@@ -680,8 +685,8 @@ async def watch(afr: ReplicaSet) -> None:
         await afr.seams.clock.sleep(ASK_SECONDS)
         behind = afr.behind.being_healed()
         # The counters of a change in flight may not be on disk yet.
-        if not afr.copies.under_way and not afr.transactions.any_open and await nothing_is_marked(afr):
+        if not afr.copies.under_way and not afr.transactions.any_open and await nothing_is_pending(afr):
             afr.behind.healed(behind, HealReport())
             with suppress(OSError):
-                await afr.filling.end_behind()
+                await afr.filling.clear_outdated()
     afr.behind.is_watched = False

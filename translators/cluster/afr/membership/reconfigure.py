@@ -21,18 +21,18 @@ from volgraph.graph.helpers import NO_FILES
 from volgraph.graph.helpers import entries_of as list_entries
 from volgraph.graph.translator import MAKE_WRITABLE
 from volgraph.translators.common.cluster import synced
-from volgraph.translators.common.missed_changes import MISSED_KEY, NOTHING, Missed, copy_tag, pack
+from volgraph.translators.common.missed_changes import MISSED_KEY, NOTHING, MissedChange, pack, replica_tag
 from volgraph.translators.storage.changelog import AFR_PREFIX
 
 from .. import superblock
-from ..changelog import Field, Kind, Record, milestone_keys, parse_key, taken_back
+from ..changelog import Changelog, Field, Kind, generation_keys, parse_key, taken_back
 from ..heal.compare import compare_bytes
 from ..heal.replica_count import NumberOfCopies
-from ..journal import forget, owe_contents
+from ..journal import blame_contents, forget
 from ..listing import GLUSTERFS_OWN, entries_if_present, entries_of, inside, list_all
 from ..locks.held import held
 from ..locks.internal import InodeLock
-from ..quorum import Copy, contents_of, naming_full_copy
+from ..quorum import Copy, contents_of, naming_full_replica
 from ..read.inspection import ABSENT
 from ..replica_set import ReplicaSet
 from ..report import difference
@@ -40,8 +40,18 @@ from ..superblock import encode_members, encode_predecessors, unpacked
 from ..superblock import encode_members as packed_keys
 from .clients import require_known_to_all, require_used_by_none, warn_of_first_release
 from .generations import NUMBER
-from .identity import NO_ID, REPLACED, SAME_COPY, STRANGERS, Identity, agreeing, is_on_no_list, swap, was_forgotten
-from .monitor import KnownChildren
+from .identity import (
+    FOREIGN_REASONS,
+    NO_ID,
+    REPLACED,
+    SAME_COPY,
+    Identity,
+    agreeing,
+    is_on_no_list,
+    swap,
+    was_forgotten,
+)
+from .monitor import MembershipMonitor
 from .outdated import OlderDisk, last_use
 from .state import Copies
 
@@ -53,7 +63,7 @@ from .state import Copies
 #   use are mirrored, or when a process was killed while accepting a replica.
 # - The configured replica counts have changed.
 
-LOOKS_AGAIN = 2
+RELISTINGS = 2
 """How many more times two replicas are listed before their entries count as different."""
 
 
@@ -71,7 +81,7 @@ async def _unmarked_names(afr: ReplicaSet, child: int) -> set[bytes] | None:
     """Return the entries in a replica's root, or None if the root has changelog counters set."""
     call, node = afr.copies.own_call(), afr.children[child]
     found = await node.lookup(call.with_xdata(dict(afr.copies.keys.asked)), ROOT_LOC)
-    if Record.read(afr.copies.keys, found.xdata).marked:
+    if Changelog.read(afr.copies.keys, found.xdata).marked:
         return None
     return await _root_names(afr, child)
 
@@ -90,10 +100,10 @@ async def _drop_mount_points(afr: ReplicaSet, names: dict[str, set[bytes]]) -> N
             there.remove(name)
 
 
-async def _go_on_differing(afr: ReplicaSet, one: str, other: str, differing: set[bytes]) -> bool:
+async def _still_differ(afr: ReplicaSet, one: str, other: str, differing: set[bytes]) -> bool:
     """Return whether one of these names differs in every listing. Clients may change entries between listings."""
     children = [afr.copies.names.index(name) for name in (one, other)]
-    for _ in range(LOOKS_AGAIN):
+    for _ in range(RELISTINGS):
         differing &= await _root_names(afr, children[0]) ^ await _root_names(afr, children[1])
     return bool(differing)
 
@@ -135,7 +145,7 @@ async def advice(afr: ReplicaSet) -> str:
     if empty := [name for name in names if full and not names[name]]:
         return "; ".join(f"{name} is empty and {full} is not: heal --accept {name} fills it" for name in empty)
     for name, has in names.items():
-        if full and has != names[full] and await _go_on_differing(afr, name, full, has ^ names[full]):
+        if full and has != names[full] and await _still_differ(afr, name, full, has ^ names[full]):
             return f"{name} and {full} have different names: heal --verify gives each what it lacks"
     if full and not await NumberOfCopies(afr).is_settled():
         return "files may have other numbers of copies than are wanted now: heal copies and removes what differs"
@@ -265,25 +275,25 @@ async def count_files(afr: ReplicaSet, child: int) -> int | None:
 # unique changes and is resynced like any other replica.
 
 
-async def leave_to_a_person(afr: ReplicaSet, child: int, others: Collection[int]) -> None:
+async def flag_possible_conflicts(afr: ReplicaSet, child: int, others: Collection[int]) -> None:
     """Flag every object of which the child may have a newer version, before it is admitted.
 
     Its own counters are kept, so a rerun after a crash finds the same objects.
     """
     node, directories, seen = afr.children[child], [ROOT_GFID], {ROOT_GFID}
-    await _leave_open(afr, child, others, ROOT_GFID)
+    await _flag_conflict(afr, child, others, ROOT_GFID)
     while directories:
         for iatt in await inside(node, afr.copies.own_call(), directories.pop()):
             if iatt.gfid in seen:
                 continue
             seen.add(iatt.gfid)
             await anyio.lowlevel.checkpoint()  # yield to other tasks even if all bricks reply immediately
-            await _leave_open(afr, child, others, iatt.gfid)
+            await _flag_conflict(afr, child, others, iatt.gfid)
             if iatt.is_dir:
                 directories.append(iatt.gfid)
 
 
-async def _leave_open(afr: ReplicaSet, child: int, others: Collection[int], gfid: Gfid) -> None:
+async def _flag_conflict(afr: ReplicaSet, child: int, others: Collection[int], gfid: Gfid) -> None:
     own = await _copy(afr, child, gfid)
     if own is None:
         return
@@ -299,10 +309,10 @@ async def _leave_open(afr: ReplicaSet, child: int, others: Collection[int], gfid
     if len(iatts) < 2:
         return
     if Kind.ENTRY in kinds:
-        await _leave_names_open(afr, child, iatts, gfid)
+        await _flag_entry_conflict(afr, child, iatts, gfid)
     if contents := [kind for kind in kinds if await _differ(afr, kind, iatts)]:
         for each in iatts:
-            await owe_contents(afr, afr.copies.own_call(), gfid, each, iatts, contents)
+            await blame_contents(afr, afr.copies.own_call(), gfid, each, iatts, contents)
 
 
 async def _copy(afr: ReplicaSet, child: int, gfid: Gfid) -> Copy | None:
@@ -314,7 +324,7 @@ async def _copy(afr: ReplicaSet, child: int, gfid: Gfid) -> Copy | None:
         if error.errno in ABSENT:
             return None
         raise
-    return Copy(found.iatt, Record.read(keys, found.xdata))
+    return Copy(found.iatt, Changelog.read(keys, found.xdata))
 
 
 async def _differ(afr: ReplicaSet, kind: Kind, iatts: Mapping[int, Iatt]) -> bool:
@@ -325,7 +335,7 @@ async def _differ(afr: ReplicaSet, kind: Kind, iatts: Mapping[int, Iatt]) -> boo
     return kind is Kind.METADATA and any(difference(str(one), first, str(two), second) for two, second in rest)
 
 
-async def _leave_names_open(afr: ReplicaSet, child: int, copies: Collection[int], gfid: Gfid) -> None:
+async def _flag_entry_conflict(afr: ReplicaSet, child: int, copies: Collection[int], gfid: Gfid) -> None:
     """Make the replicas blame each other for a directory, so that a heal merges its entries.
 
     The child's journal for the directory is deleted, since it would remove or replace entries that the others have used
@@ -362,7 +372,7 @@ async def same_brick(afr: ReplicaSet, child: int) -> str:
     return ""
 
 
-async def accept(afr: ReplicaSet, known: KnownChildren, name: str, join: bool = False) -> None:
+async def accept(afr: ReplicaSet, known: MembershipMonitor, name: str, join: bool = False) -> None:
     """Schedule a resync of a child from the other replicas.
 
     If the process is killed partway, the command must be run again. Until a heal completes the resync, the child serves
@@ -379,30 +389,30 @@ async def accept(afr: ReplicaSet, known: KnownChildren, name: str, join: bool = 
     child = next((number for number, node in enumerate(afr.children) if node.name == name), None)
     if child is None:
         raise fail(errno.EINVAL, f"{afr.name} has no child '{name}'")
-    others = _right_children(afr, known, child)
+    others = _resync_sources(afr, known, child)
     await _require_acceptable(afr, known, child, others, join)
     lock, domain = InodeLock.for_metadata(ROOT_LOC), f"{afr.name}:accept"
     async with held(afr, sorted(others), afr.copies.own_call(), lock, domain, wait=True):
-        await _give_gfids(afr, others)
+        await _assign_gfids(afr, others)
         if child in afr.copies.up:
             if child not in afr.copies.unfilled and await has_files(afr, child):
                 return
             if known.checking:
-                await known.filling.begin(child, others, all_owed=False)
-            await owe_everything(afr, child, others)
+                await known.filling.begin(child, others, all_blamed=False)
+            await blame_everything(afr, child, others)
             if known.checking:
-                await known.filling.begin(child, others, all_owed=True)
+                await known.filling.begin(child, others, all_blamed=True)
             return
         if any(identity is not None and identity.at(child) != NO_ID for identity in known.identities.values()):
             await report_possible_loss(afr, others, on={*others, child})
-        await _give_up_what_was_there(known, name, others)
-        await _take_in(afr, known, child, others)
+        await _abandon_former_disk(known, name, others)
+        await _admit_rejected(afr, known, child, others)
     for place in (*sorted(others), child):
         known.ask(place)
 
 
 async def _require_acceptable(
-    afr: ReplicaSet, known: KnownChildren, child: int, others: frozenset[int], join: bool
+    afr: ReplicaSet, known: MembershipMonitor, child: int, others: frozenset[int], join: bool
 ) -> None:
     """Raise an error if the child must not be accepted.
 
@@ -426,29 +436,29 @@ async def _require_acceptable(
     warn_of_first_release(afr, others)
 
 
-async def _take_in(afr: ReplicaSet, known: KnownChildren, child: int, others: frozenset[int]) -> None:
+async def _admit_rejected(afr: ReplicaSet, known: MembershipMonitor, child: int, others: frozenset[int]) -> None:
     """Accept a rejected child: blame it, mark it as resyncing, and write the member lists."""
-    went_back, older = child in known.milestones.gone_back, None
+    went_back, older = child in known.generation_numbers.rolled_back, None
     if forgotten := was_forgotten(child, known.identities):
-        await leave_to_a_person(afr, child, others)
+        await flag_possible_conflicts(afr, child, others)
     has_left = forgotten or known.reasons.get(afr.children[child].name) == REPLACED
     left = await superblock.on_roots(afr, others)
-    own_id, number = (known.identities[child] or Identity(NO_ID, ())).own, known.milestones.own_number(child)
+    own_id, number = (known.identities[child] or Identity(NO_ID, ())).own, known.generation_numbers.own_number(child)
     replaced = {each for other in others for each in known.predecessors.get(other, ())}
-    if went_back or (has_left and not superblock.may_have_more(left, own_id, number, replaced)):
+    if went_back or (has_left and not superblock.may_have_unseen_writes(left, own_id, number, replaced)):
         older = OlderDisk(afr, child, others, await last_use(afr, child))
-    await owe_everything(afr, child, others, drop_its_blame=not forgotten, older=older)
-    await known.filling.begin(child, others, all_owed=True)
+    await blame_everything(afr, child, others, drop_its_blame=not forgotten, older=older)
+    await known.filling.begin(child, others, all_blamed=True)
     await _write_lists(afr, known, child, others, went_back, left, {own_id: number} if forgotten else {})
 
 
 async def _write_lists(
     afr: ReplicaSet,
-    known: KnownChildren,
+    known: MembershipMonitor,
     child: int,
     others: frozenset[int],
     went_back: bool,
-    left: superblock.Farewells,
+    left: superblock.Tombstones,
     former: Mapping[bytes, int],
 ) -> None:
     """Add the child to the member lists on every root, its own last.
@@ -466,14 +476,14 @@ async def _write_lists(
         [known.predecessors.get(other, ()) for other in sorted(others)], before, ids.values()
     )
     copies = packed_keys([afr.copies.keys.pending[copy] for copy in members])
-    milestones = dict(zip(members, milestone_keys(afr.name, len(members)), strict=True))
-    numbers = known.milestones.present(child, keeps_id=ids[child] == before)
-    passed = {milestones[copy]: number for copy, number in numbers.items() if copy in ids}
-    passed[afr.copies.keys.passed_without] = superblock.NONE
-    leaving = {} if went_back else {**former, before: known.milestones.noted(child)}
+    generation_numbers = dict(zip(members, generation_keys(afr.name, len(members)), strict=True))
+    numbers = known.generation_numbers.present(child, keeps_id=ids[child] == before)
+    passed = {generation_numbers[copy]: number for copy, number in numbers.items() if copy in ids}
+    passed[afr.copies.keys.solo_runs] = superblock.NONE
+    leaving = {} if went_back else {**former, before: known.generation_numbers.noted(child)}
     for place in (*sorted(others), child):
         values = {
-            **superblock.with_those_of(afr, left, leaving),
+            **superblock.with_tombstones(afr, left, leaving),
             afr.copies.keys.identity: Identity(ids[place], tuple(ids.values())).packed,
             afr.copies.keys.copies: copies,
             afr.copies.keys.replaced: predecessors,
@@ -492,7 +502,7 @@ async def report_possible_loss(afr: ReplicaSet, remaining: Collection[int], on: 
         await afr.suspects.report_to_mirror_above(on)
 
 
-async def _give_up_what_was_there(known: KnownChildren, name: str, others: Collection[int]) -> None:
+async def _abandon_former_disk(known: MembershipMonitor, name: str, others: Collection[int]) -> None:
     """Clear the outdated marker of replicas that only the replaced disk could have healed.
 
     By accepting a new disk, the operator declares the previous one lost.
@@ -505,18 +515,20 @@ async def _give_up_what_was_there(known: KnownChildren, name: str, others: Colle
     await known.quiet()
 
 
-def older_than(afr: ReplicaSet, known: KnownChildren, name: str) -> list[str]:
+def older_than(afr: ReplicaSet, known: MembershipMonitor, name: str) -> list[str]:
     """Return the replicas that cannot serve because they lack changes that only the former disk of `name` has."""
     if name not in known.reasons or afr.copies.up or len(known.identities) < len(afr.children):
         return []
-    milestones, name_of = known.milestones, afr.copies.name_of
+    generation_numbers, name_of = known.generation_numbers, afr.copies.name_of
     marked = {child for child, mark in known.filling.marks.items() if mark.is_behind_only(name)}
-    restored = {child for child in milestones.gone_back if name in map(name_of, milestones.witnesses(child))}
+    restored = {
+        child for child in generation_numbers.rolled_back if name in map(name_of, generation_numbers.witnesses(child))
+    }
     refused = (known.admitted - afr.behind.may_serve(known.admitted)) | afr.behind.told.keys()
     return [name_of(child) for child in sorted(marked | restored | refused) if name_of(child) != name]
 
 
-def _right_children(afr: ReplicaSet, known: KnownChildren, child: int) -> frozenset[int]:
+def _resync_sources(afr: ReplicaSet, known: MembershipMonitor, child: int) -> frozenset[int]:
     """Return the members from which `child` can be resynced.
 
     All other replicas must have replied, since each may hold changes that the rest missed; otherwise raise ENOTCONN.
@@ -527,14 +539,18 @@ def _right_children(afr: ReplicaSet, known: KnownChildren, child: int) -> frozen
     if name in silent:
         node = afr.children[child]
         raise fail(errno.ENOTCONN, f"{name} cannot be filled: {node.down_reason or 'no answer yet'}{_first(node)}")
-    lists = {number: identity for number, identity in identities.items() if number not in known.milestones.gone_back}
+    lists = {
+        number: identity
+        for number, identity in identities.items()
+        if number not in known.generation_numbers.rolled_back
+    }
     if silent := [each for each in silent if not is_on_no_list(afr.copies.names.index(each), lists)]:
         once = f"once {', '.join(silent)} can be asked, which may have newer files"
         lost = f"only if {silent[0]} is lost for good: heal --forget {silent[0]}"
         way_back = afr.children[afr.copies.names.index(silent[0])].way_back
         first = f"{way_back}; " if MAKE_WRITABLE in way_back else ""  # the disk is present and has its files
         raise fail(errno.ENOTCONN, f"{afr.name}: {name} can be accepted {once} ({first}{lost})")
-    out = {child, *known.milestones.gone_back}
+    out = {child, *known.generation_numbers.rolled_back}
     candidates = {number: identity for number, identity in identities.items() if number not in out}
     others = agreeing(candidates, afr.copies.up)
     if not others:
@@ -551,7 +567,7 @@ def _first(node: Translator) -> str:
     return f": {node.way_back} first" if node.way_back else ""
 
 
-async def _give_gfids(afr: ReplicaSet, witnesses: Collection[int]) -> None:
+async def _assign_gfids(afr: ReplicaSet, witnesses: Collection[int]) -> None:
     """Assign a gfid, the same on all `witnesses`, to every object that was added out of band and has none."""
     directories, seen = [ROOT_GFID], {ROOT_GFID}
     while directories:
@@ -586,7 +602,7 @@ async def _with_gfid(afr: ReplicaSet, witnesses: Collection[int], loc: Loc) -> I
     return next((outcome.value.iatt for outcome in outcomes if outcome.value is not None), None)
 
 
-async def owe_everything(
+async def blame_everything(
     afr: ReplicaSet,
     child: int,
     witnesses: Collection[int],
@@ -608,7 +624,7 @@ async def owe_everything(
     while directories:
         directory = directories.pop()
         if older is not None:
-            await older.tell_replaced_files(directory)
+            await older.journal_replaced_files(directory)
         for iatt in await _inside(afr, witnesses, directory):
             if iatt.gfid in seen:
                 continue
@@ -622,7 +638,7 @@ async def owe_everything(
 async def _inside(afr: ReplicaSet, witnesses: Collection[int], gfid: Gfid) -> list[Iatt]:
     found = list[Iatt]()
     for child in sorted(witnesses):
-        with naming_full_copy(afr.children[child].name):  # listing creates handles for objects added out of band
+        with naming_full_replica(afr.children[child].name):  # listing creates handles for objects added out of band
             found += await inside(afr.children[child], afr.copies.own_call(), gfid)
     return found
 
@@ -637,18 +653,18 @@ async def _blame_for(
 ) -> None:
     call, loc, node = afr.copies.own_call(), Loc(gfid), afr.children[child]
     try:
-        found = await node.lookup(call.with_xdata({**afr.copies.keys.asked, **afr.copies.keys.asked_moves}), loc)
+        found = await node.lookup(call.with_xdata({**afr.copies.keys.asked, **afr.copies.keys.move_request}), loc)
     except OSError as error:
         if error.errno in ABSENT:
             return
         raise
     kinds = contents_of(found.iatt)
-    record, moves = Record.read(afr.copies.keys, found.xdata), Record.of_moves(afr.copies.keys, found.xdata)
+    record, moves = Changelog.read(afr.copies.keys, found.xdata), Changelog.of_moves(afr.copies.keys, found.xdata)
     if older is not None and drop_its_blame and found.iatt.is_file and await older.is_ahead(found.iatt, record):
         return
     stood = NOTHING  # may be an out-of-band edit, which a heal saves as a conflict copy if it differs
     if older is not None and found.iatt.is_dir:
-        await older.know_directory(gfid, record)
+        await older.save_directory_journal(gfid, record)
     elif older is not None and found.iatt.is_file:
         stood = await older.state_of(found.iatt, record)
     if drop_its_blame and (record.marked or moves.marked):
@@ -658,18 +674,20 @@ async def _blame_for(
         await node.xattrop(call, loc, XattropKind.ADD_ARRAY, values)
     blaming = call
     if found.iatt.is_file:
-        blaming = call.with_xdata({MISSED_KEY: pack([Missed(b"", copy_tag(afr.copies.keys.pending[child]), stood)])})
+        blaming = call.with_xdata(
+            {MISSED_KEY: pack([MissedChange(b"", replica_tag(afr.copies.keys.pending[child]), stood)])}
+        )
     for witness in sorted(witnesses):
         missed = [kind for kind in kinds if drop_its_blame or not record.pending[witness][kind]]
         if missed:
-            await _add_marks(afr.children[witness], blaming, loc, afr.copies.keys.owed([child], missed))
+            await _add_counters(afr.children[witness], blaming, loc, afr.copies.keys.owed([child], missed))
     afr.copies.missed(gfid, [child])
 
 
-async def _add_marks(node: Translator, call: Call, loc: Loc, values: dict[str, bytes]) -> None:
+async def _add_counters(node: Translator, call: Call, loc: Loc, values: dict[str, bytes]) -> None:
     """Add to an object's counters, ignoring a child that lacks the object."""
     try:
-        with naming_full_copy(node.name):
+        with naming_full_replica(node.name):
             await node.xattrop(call, loc, XattropKind.ADD_ARRAY, values)
     except OSError as error:
         if error.errno not in ABSENT:
@@ -684,7 +702,7 @@ async def _add_marks(node: Translator, call: Call, loc: Loc, values: dict[str, b
 # and are used as they are.
 
 
-def require_forgettable(afr: ReplicaSet, known: KnownChildren, name: str) -> int:
+def require_removable(afr: ReplicaSet, known: MembershipMonitor, name: str) -> int:
     """Return the index of the named replica, or raise an error if it may not be removed.
 
     Call this before abandoning anything. Otherwise an outdated replica would serve stale files even though the command
@@ -713,13 +731,13 @@ def require_forgettable(afr: ReplicaSet, known: KnownChildren, name: str) -> int
 
 
 async def take_out(
-    afr: ReplicaSet, known: KnownChildren, marked: Callable[[], Awaitable[Collection[Gfid]]], name: str
+    afr: ReplicaSet, known: MembershipMonitor, marked: Callable[[], Awaitable[Collection[Gfid]]], name: str
 ) -> None:
     """Remove the named replica. `marked` returns all objects that have changelog counters.
 
-    Raise the errors of `require_forgettable`, and ENOTCONN if no other replica is available.
+    Raise the errors of `require_removable`, and ENOTCONN if no other replica is available.
     """
-    copy = require_forgettable(afr, known, name)
+    copy = require_removable(afr, known, name)
     remaining = afr.copies.up or known.unfilled
     await report_possible_loss(afr, remaining, on=remaining)
     if known.unfilled == frozenset(range(len(afr.copies.names))) - {copy}:
@@ -744,20 +762,20 @@ async def _drop_blame(afr: ReplicaSet, copy: int, gfid: Gfid) -> None:
         node, call = afr.children[child], afr.copies.own_call()
         try:
             found = await node.lookup(
-                call.with_xdata({**afr.copies.keys.asked, **afr.copies.keys.asked_moves}), Loc(gfid)
+                call.with_xdata({**afr.copies.keys.asked, **afr.copies.keys.move_request}), Loc(gfid)
             )
         except OSError as error:
             if error.errno in ABSENT:
                 continue
             raise
-        counted = {afr.copies.keys.pending[copy]: Record.read(afr.copies.keys, found.xdata).pending[copy]}
-        counted[afr.copies.keys.moved[copy]] = Record.of_moves(afr.copies.keys, found.xdata).pending[copy]
+        counted = {afr.copies.keys.pending[copy]: Changelog.read(afr.copies.keys, found.xdata).pending[copy]}
+        counted[afr.copies.keys.moved[copy]] = Changelog.of_moves(afr.copies.keys, found.xdata).pending[copy]
         values = {key: taken_back(counters) for key, counters in counted.items() if any(counters)}
         if values:
             await node.xattrop(call, Loc(gfid), XattropKind.ADD_ARRAY, values)
 
 
-async def _remove_from_lists(afr: ReplicaSet, known: KnownChildren, copy: int, others: Collection[int]) -> None:
+async def _remove_from_lists(afr: ReplicaSet, known: MembershipMonitor, copy: int, others: Collection[int]) -> None:
     """Remove the replica from the UUID and key lists on all roots.
 
     Later replicas move up one position and keep their generation numbers. Another client may have the mirror open, and
@@ -768,12 +786,12 @@ async def _remove_from_lists(afr: ReplicaSet, known: KnownChildren, copy: int, o
         identity = known.identities[child]
         if identity is None:
             continue
-        node, before = afr.children[child], known.milestones_on(child)
+        node, before = afr.children[child], known.generation_keys_on(child)
         left = [each for each in known.members(child) if each != copy]
-        after = dict(zip(left, milestone_keys(afr.name, len(left)), strict=True))
+        after = dict(zip(left, generation_keys(afr.name, len(left)), strict=True))
         found = (await node.lookup(call.with_xdata(dict.fromkeys(before, NUMBER.size)), ROOT_LOC)).xdata or {}
         values = {
-            **superblock.with_those_of(afr, gone, {identity.at(copy): known.milestones.noted(copy)}),
+            **superblock.with_tombstones(afr, gone, {identity.at(copy): known.generation_numbers.noted(copy)}),
             afr.copies.keys.identity: Identity(identity.own, tuple(map(identity.at, left))).packed,
             afr.copies.keys.copies: encode_members([afr.copies.keys.pending[each] for each in left]),
         }
@@ -791,7 +809,7 @@ async def _remove_from_lists(afr: ReplicaSet, known: KnownChildren, copy: int, o
         known.ask(child)
 
 
-async def take_back_blame(copies: Copies, disk: Translator) -> None:
+async def clear_disk_blame(copies: Copies, disk: Translator) -> None:
     """Clear the pending counters of all files on an old disk that is part of a replica, as in a cluster/unify."""
     keys, call, directories = copies.keys, copies.own_call(), [ROOT_GFID]
     while directories:
@@ -800,7 +818,7 @@ async def take_back_blame(copies: Copies, disk: Translator) -> None:
             if entry.iatt is not None and entry.iatt.is_dir:
                 directories.append(entry.iatt.gfid)
             elif entry.iatt is not None:
-                counted = zip(keys.pending, Record.read(keys, entry.xdata).pending, strict=False)
+                counted = zip(keys.pending, Changelog.read(keys, entry.xdata).pending, strict=False)
                 if values := {key: taken_back(counters) for key, counters in counted if any(counters)}:
                     await disk.xattrop(call, Loc(entry.iatt.gfid), XattropKind.ADD_ARRAY, values)
 
@@ -816,10 +834,10 @@ async def take_back_blame(copies: Copies, disk: Translator) -> None:
 #   higher generations is right.
 
 
-async def which_to_keep(afr: ReplicaSet, known: KnownChildren) -> str:
+async def which_to_keep(afr: ReplicaSet, known: MembershipMonitor) -> str:
     """Return a hint with each replica's file count and how to keep all files, or "" if they belong together."""
     reasons = known.reasons.values()
-    if not any(why.startswith((*STRANGERS, SAME_COPY)) for why in reasons):
+    if not any(why.startswith((*FOREIGN_REASONS, SAME_COPY)) for why in reasons):
         return ""
     name_of, children = afr.copies.name_of, sorted(known.identities)
     counts = {child: await count_files(afr, child) or 0 for child in children}
@@ -829,15 +847,15 @@ async def which_to_keep(afr: ReplicaSet, known: KnownChildren) -> str:
     if SAME_COPY in reasons:
         return f"{words}; {name_of(latest)} was used last: take the older disk away"
     if afr.copies.up:  # these keep serving, and files unique to another disk are merged in
-        strangers = [name for name, why in known.reasons.items() if why.startswith(STRANGERS)]
+        strangers = [name for name, why in known.reasons.items() if why.startswith(FOREIGN_REASONS)]
         fills = [_filling(name, " and ".join(map(name_of, sorted(afr.copies.up)))) for name in strangers]
         return f"{words}: {'; '.join(fills)}"
     if len(children) != 2:
         return f"{words}: mount the missing disks"
     other, right = sorted(children, key=lambda child: (counts[child], -child))
-    if counts[other] and await _have_a_common_past(afr, other, right):
+    if counts[other] and await _share_gfids(afr, other, right):
         # A new disk inherits the generations of the one it replaces, so its own are higher.
-        passed = {child: sum(known.milestones.notes.get(child, ())) for child in children}
+        passed = {child: sum(known.generation_numbers.notes.get(child, ())) for child in children}
         other, right = sorted((other, right), key=lambda child: (passed[child], used[child]))
         words += f"; {name_of(right)} has the later state"
     return f"{words}: {_filling(name_of(other), name_of(right))}"
@@ -847,7 +865,7 @@ def _filling(name: str, source: str) -> str:
     return f"if its disk is not mounted, mount it; else heal --accept {name} --join fills {name} from {source}"
 
 
-async def _have_a_common_past(afr: ReplicaSet, small: int, large: int) -> bool:
+async def _share_gfids(afr: ReplicaSet, small: int, large: int) -> bool:
     """Return whether any object on the smaller disk also exists on the larger one, by gfid.
 
     Mirrors that were created separately share no gfid, except that of the features/shard directory.

@@ -2,9 +2,9 @@
 
 - `Copies`: which replicas are online, the quorum, and the cache of each object's good copies. A cached result is valid
   for one membership epoch.
-- `Absences`: logs replicas that go offline and return.
-- `Suspects`: replicas that may have lost data in an unclean shutdown.
-- `Behind`: replicas that missed changes made by this client.
+- `OfflineLog`: logs replicas that go offline and return.
+- `UncleanReplicas`: replicas that may have lost data in an unclean shutdown.
+- `OutdatedReplicas`: replicas that missed changes made by this client.
 - `Clocks`: clock skew between replicas.
 """
 
@@ -25,7 +25,7 @@ from volgraph.graph.helpers import clocks_below
 from volgraph.graph.runtime.seams import Clock
 from volgraph.graph.xdata import SUSPECT_KEY
 from volgraph.translators.common.cluster import synced
-from volgraph.translators.common.missed_changes import Stood
+from volgraph.translators.common.missed_changes import PreImage
 
 from ..changelog import NOBODY, NONE, Counters, Keys, Kind, added, one_miss
 from ..quorum import Copy, Quorum, combined_error, contents_of, readable, stand_ins, unblamed
@@ -35,7 +35,7 @@ R = TypeVar("R")
 
 HEALER_PID = -6
 """The pid by which a brick recognizes a healer."""
-NO_GENERATION = -1
+NO_EPOCH = -1
 """An invalid membership epoch, which forces an inspection before the next read."""
 SAME_TIME_NS = 2_000_000_000
 """Timestamps closer than this are treated as equal, because FAT has a resolution of two seconds."""
@@ -48,7 +48,7 @@ QUICK_BYTES_MAX = 64 << 20
 class InodeState:
     """This client's cached knowledge of the copies of one object."""
 
-    generation: int = NO_GENERATION
+    generation: int = NO_EPOCH
     """The membership epoch (`Copies.generation`) for which `readable` is valid."""
     readable: frozenset[int] = frozenset()
     """The replicas with a good copy."""
@@ -78,10 +78,10 @@ class InodeState:
         self.stand_ins, self.witnesses = inspection.stand_ins, inspection.witnesses
         self.split, self.in_doubt = inspection.split, inspection.in_doubt
         # A change in flight, perhaps by another client, may blame a replica as soon as it ends.
-        self.generation = NO_GENERATION if inspection.changing else inspection.generation
+        self.generation = NO_EPOCH if inspection.changing else inspection.generation
         return True
 
-    def learn_that_all_are_good(self, generation: int, moment: int, copies: frozenset[int]) -> None:
+    def cache_all_good(self, generation: int, moment: int, copies: frozenset[int]) -> None:
         """Like `learn`, for an inspection that found all of `copies` alike and no counters set."""
         if self.changed_at <= moment:
             self.generation, self.readable, self.split = generation, copies, False
@@ -97,7 +97,7 @@ class Inspection:
     copies: Mapping[int, Copy]
     readable: frozenset[int]
     """The replicas with a good copy."""
-    own_marks: Mapping[int, Counters]
+    own_dirty_counts: Mapping[int, Counters]
     """The dirty counters set by this client's own transaction, by replica. They are not evidence of other changes."""
     changing: bool = field(init=False)
     """Whether another client is changing the object or has left dirty flags."""
@@ -109,7 +109,7 @@ class Inspection:
         self.changing = self._marked(self.copies)
 
     def _marked(self, copies: Mapping[int, Copy]) -> bool:
-        return any(copy.record.dirty != self.own_marks.get(child, NONE) for child, copy in copies.items())
+        return any(copy.record.dirty != self.own_dirty_counts.get(child, NONE) for child, copy in copies.items())
 
     @property
     def may_change(self) -> bool:
@@ -136,7 +136,7 @@ class Inspection:
         sign that its disk was restored. The mtime check leaves large files to the healer, since a wrong clock would
         cause them to be read on every lookup.
         """
-        if len(self.readable) < 2 or self.changing or self.own_marks:
+        if len(self.readable) < 2 or self.changing or self.own_dirty_counts:
             return False
         iatts = [self.copies[child].iatt for child in self.readable]
         if not iatts[0].is_file:
@@ -162,7 +162,7 @@ class Inspection:
         return any(copy.record.pending[child][Kind.ENTRY] for copy in self.copies.values() for child in self.readable)
 
 
-class UnderWay(Protocol):
+class InFlightChange(Protocol):
     """A change in flight."""
 
     live: set[int]
@@ -201,13 +201,13 @@ class Copies:
     An inspection that started at a lower number does not reflect the change.
     """
     inodes: Inodes[InodeState] = field(init=False, factory=lambda: Inodes(InodeState))
-    under_way: set[UnderWay] = field(init=False, factory=set)
+    under_way: set[InFlightChange] = field(init=False, factory=set)
     """Changes that have their own transaction, until its last step completes."""
-    announcing: dict[Gfid, set[UnderWay]] = field(init=False, factory=dict)
+    announcing: dict[Gfid, set[InFlightChange]] = field(init=False, factory=dict)
     """This client's transactions that have sent their pre-op but not their post-op, by directory."""
     forgotten: frozenset[int] = field(init=False, default=NOBODY)
     """Replicas missing from the spec that the operator has permanently removed since this process started."""
-    told_of_moves: bool = field(init=False, default=False)
+    warned_of_moves: bool = field(init=False, default=False)
     """Whether the warning that listings may lack directories until a heal has been logged."""
     skipped_mounts: set[tuple[Gfid, bytes, int]] = field(init=False, factory=set)
     """The mount points inside bricks that have been logged, as directory, name and child."""
@@ -222,7 +222,7 @@ class Copies:
     A heal or lookup has given their copies one gfid but has not yet compared them.
     """
     unverified: dict[Gfid, int] = field(init=False, factory=dict)
-    """The sizes of the files that were seen with `Record.unverified`. Each is compared before it is changed."""
+    """The sizes of the files that were seen with `Changelog.unverified`. Each is compared before it is changed."""
     _owners: Iterator[int] = field(init=False, factory=lambda: itertools.count(1))
 
     def __attrs_post_init__(self) -> None:
@@ -286,7 +286,7 @@ class Copies:
         A stale copy may have been healed since, so this is not sufficient for the next read.
         """
         state = self.inodes.known(gfid)
-        valid = state is not None and state.generation in (self.generation, NO_GENERATION)
+        valid = state is not None and state.generation in (self.generation, NO_EPOCH)
         return state.readable if state is not None and valid else frozenset()
 
     def stand_ins(self, gfid: Gfid) -> frozenset[int]:
@@ -299,10 +299,10 @@ class Copies:
         state = None if gfid in self.unverified else self.inodes.known(gfid)
         return state is not None and state.generation == self.generation and self._are_all(state)
 
-    def all_good_at_last(self, gfid: Gfid) -> bool:
+    def last_all_good(self, gfid: Gfid) -> bool:
         """Return whether all online replicas were current at the last inspection (see `last_readable`)."""
         state = self.inodes.known(gfid)
-        return state is not None and state.generation in (self.generation, NO_GENERATION) and self._are_all(state)
+        return state is not None and state.generation in (self.generation, NO_EPOCH) and self._are_all(state)
 
     def _are_all(self, state: InodeState) -> bool:
         return (state.readable | state.witnesses if state.witnesses else state.readable) == self.up
@@ -314,11 +314,11 @@ class Copies:
             state.readable -= frozenset(children)
             state.witnesses -= frozenset(children)
             if not state.readable:
-                state.generation = NO_GENERATION
+                state.generation = NO_EPOCH
 
     def ask_again(self, gfid: Gfid) -> None:
         """Force an inspection before the next read, as after a change with an unknown outcome."""
-        self._changed(gfid).generation = NO_GENERATION
+        self._changed(gfid).generation = NO_EPOCH
 
     def _changed(self, gfid: Gfid) -> InodeState:
         state = self.inodes[gfid]
@@ -347,7 +347,7 @@ class Copies:
 log = logging.getLogger("volgraph")
 
 
-class Absences:
+class OfflineLog:
     def __init__(self, copies: Copies) -> None:
         self._copies = copies
         self._away: set[int] = set()
@@ -363,7 +363,7 @@ class Absences:
             self._tell("has lost", child, reason or "down")
         self._away.add(child)
 
-    def tell_missing(self, kept_out: Collection[str], why: Callable[[str], str]) -> None:
+    def log_missing(self, kept_out: Collection[str], why: Callable[[str], str]) -> None:
         """Log the replicas that are offline when the mirror is opened. `why` maps a child's name to the reason.
 
         Rejected replicas (`kept_out`) are reported elsewhere, with the command that accepts them.
@@ -418,13 +418,13 @@ SUSPECT, UNRECONCILED = 1, 2
 """The values of `SUSPECT_KEY` in a reply. `UNRECONCILED` means that the afr's replicas may still differ."""
 
 
-class Suspects:
+class UncleanReplicas:
     """The unclean replicas of an afr, according to their last replies."""
 
     def __init__(self, copies: Copies) -> None:
         self._copies = copies
         self.children: set[int] = set()
-        self.being_refilled: set[int] = set()
+        self.being_recopied: set[int] = set()
         """The unclean replicas to which the current full heal is copying everything."""
         self.refilled: set[int] = set()
         """The unclean replicas that a full heal has completely repaired since they last came up."""
@@ -443,7 +443,7 @@ class Suspects:
 
     def went(self, child: int) -> None:
         """Handle a child going down. It may lose power again, and with it whatever a heal copied to it."""
-        self.being_refilled.discard(child)
+        self.being_recopied.discard(child)
         self.refilled.discard(child)
 
     @property
@@ -508,10 +508,10 @@ class Suspects:
             if child not in directory or not _blames_all(directory[child], trusted, names)
         )
 
-    def holds(self, child: int, iatt: Iatt, stood: Stood, ahead_ns: int = 0) -> bool:
+    def holds(self, child: int, iatt: Iatt, stood: PreImage, ahead_ns: int = 0) -> bool:
         """Return whether a replica's copy matches the pre-image, or an earlier state if the replica is unclean.
 
-        See `Stood.is_still` for `ahead_ns`.
+        See `PreImage.is_still` for `ahead_ns`.
         """
         return (stood.is_no_newer if child in self.children else stood.is_still)(iatt, ahead_ns)
 
@@ -554,7 +554,7 @@ Debt: TypeAlias = tuple[int, frozenset[int]]
 """An outdated replica, and the replicas that have all the changes it missed."""
 
 
-class Behind:
+class OutdatedReplicas:
     def __init__(self, copies: Copies, ends_with_heal: bool, changed: Callable[[], None]) -> None:
         self._copies = copies
         self._changed = changed
@@ -565,7 +565,7 @@ class Behind:
         """The sequence number of the last missed change, for each `Debt`."""
         self._count = 0
         self.told: Mapping[int, str] = {}
-        """By replica, the message explaining why other clients do not use it alone (see `ToldBehind`)."""
+        """By replica, the message explaining why other clients do not use it alone (see `StaleMarkers`)."""
         self.is_watched = False
         """Whether the replicas are being polled to detect a heal by another client."""
 
@@ -632,7 +632,7 @@ class Behind:
 @define(eq=False)
 class Clocks:
     _copies: Copies
-    _suspects: Suspects
+    _suspects: UncleanReplicas
     _clock: Clock
     _ahead: dict[int, tuple[object, frozenset[int]]] = field(factory=dict)
     """By child: the state in which its clocks were read, and their offsets from ours in ns.
@@ -640,7 +640,7 @@ class Clocks:
     A child that is a cluster has several bricks, any of which may hold the file.
     """
 
-    async def is_still(self, child: int, iatt: Iatt, stood: Stood) -> bool:
+    async def is_still(self, child: int, iatt: Iatt, stood: PreImage) -> bool:
         """Return whether a copy still matches the pre-image, or an earlier state if the replica is unclean.
 
         The journaled mtime may come from another replica's clock.
@@ -650,24 +650,24 @@ class Clocks:
                 return True
         return False
 
-    async def _is_still(self, child: int, iatt: Iatt, stood: Stood) -> bool:
+    async def _is_still(self, child: int, iatt: Iatt, stood: PreImage) -> bool:
         if self._suspects.holds(child, iatt, stood):
             return True
         sized = iatt.size in [size for size, _ in stood.states] or child in self._suspects.children
         if stood.gfid != iatt.gfid or not sized:
             return False
-        own = await self.ahead_of_ours(child)
+        own = await self.clock_offsets(child)
         for other in sorted(self._copies.up - {child}):
-            differences = {mine - its for mine, its in product(own, await self.ahead_of_ours(other))}
+            differences = {mine - its for mine, its in product(own, await self.clock_offsets(other))}
             if any(self._suspects.holds(child, iatt, stood, ahead_ns) for ahead_ns in differences):
                 return True
         return False
 
     async def time_on(self, child: int) -> int:
         """Return the current time on the child's bricks in ns; the earliest if they differ."""
-        return self._clock.time_ns() + min(await self.ahead_of_ours(child), default=0)
+        return self._clock.time_ns() + min(await self.clock_offsets(child), default=0)
 
-    async def ahead_of_ours(self, child: int) -> frozenset[int]:
+    async def clock_offsets(self, child: int) -> frozenset[int]:
         """Return how many ns each of the child's brick clocks is ahead of ours. Empty if no brick is reachable."""
         node = self._copies.children[child]
         now = self._copies.generation, [disk.state for disk in copies_below(node)]

@@ -1,6 +1,6 @@
 """Fast paths for stat and lookup, for objects whose copies are all good and agree.
 
-`glance` is a synchronous stat by path, `glances` a batched one, and `usual_answer` and `usual_absence` shorten a
+`glance` is a synchronous stat by path, `glances` a batched one, and `fast_lookup` and `fast_enoent` shorten a
 lookup. None of them decides between replicas: in any other case they decline, and the caller falls back to the full
 lookup.
 """
@@ -41,7 +41,7 @@ def glance(afr: ReplicaSet, call: Call, loc: Loc, path: bytes) -> Iatt | None:
         iatt = afr.children[child].glance(call, loc, path)
         if iatt is None:
             return None
-        if not (first is None or first is iatt or alike(first, iatt) or _may_stand_in(copies, first, iatt)):
+        if not (first is None or first is iatt or alike(first, iatt) or _may_be_arbiter(copies, first, iatt)):
             return None
         first = found[child] = iatt
     if first is NO_OBJECT or first is None:
@@ -65,7 +65,7 @@ def _same_object(one: Iatt, other: Iatt) -> bool:
     return one.gfid == other.gfid and mode_bits.S_IFMT(one.st.st_mode) == mode_bits.S_IFMT(other.st.st_mode)
 
 
-def _may_stand_in(copies: Copies, one: Iatt, other: Iatt) -> bool:
+def _may_be_arbiter(copies: Copies, one: Iatt, other: Iatt) -> bool:
     """Return whether these copies may differ in size because the counters show that the file has arbiters.
 
     Which replicas those are is checked once all have replied.
@@ -112,7 +112,7 @@ async def glances(afr: ReplicaSet, call: Call, paths: Paths) -> Seen:
     for (_, path), found in zip(paths, zip(*told, strict=True), strict=True):
         iatt = _agreed(afr, everyone, found) if GLUSTERFS_OWN not in path else None
         if iatt is not None and iatt is not NO_OBJECT:
-            copies.inodes[iatt.gfid].learn_that_all_are_good(generation, moment, everyone)
+            copies.inodes[iatt.gfid].cache_all_good(generation, moment, everyone)
         seen.append(iatt)
     return seen
 
@@ -132,11 +132,11 @@ def _agreed(afr: ReplicaSet, everyone: frozenset[int], found: Sequence[Iatt | No
 
 # --- lookup -----------------------------------------------------------------------------------------------------------
 
-NO_MARK = frozenset((None, ZEROS))
+ZERO_COUNTERS = frozenset((None, ZEROS))
 """The values of a counter that was never set, or has been cleared."""
 
 
-def usual_answer(
+def fast_lookup(
     afr: ReplicaSet,
     loc: Loc,
     generation: int,
@@ -170,15 +170,15 @@ def usual_answer(
     gfid, good = first.gfid, frozenset(voters)
     if (loc.name and loc.gfid not in (NULL_GFID, gfid)) or gfid in copies.saved_anew:
         return None
-    if afr.transactions.own_marks(gfid, moment) or afr.laggards.readable(gfid, good) != good:
+    if afr.transactions.own_dirty_counts(gfid, moment) or afr.laggards.readable(gfid, good) != good:
         return None
-    copies.inodes[gfid].learn_that_all_are_good(generation, moment, good)
+    copies.inodes[gfid].cache_all_good(generation, moment, good)
     answer = outcomes[afr.choice.of(good, gfid)].reply
     xdata = afr.suspects.shown(answer.xdata) if gfid == ROOT_GFID else answer.xdata
     return LookedUp(answer.iatt, answer.postparent, without_own(copies.keys, xdata))
 
 
-def usual_absence(outcomes: Mapping[int, Outcome[LookedUp]], voters: Collection[int]) -> OSError | None:
+def fast_enoent(outcomes: Mapping[int, Outcome[LookedUp]], voters: Collection[int]) -> OSError | None:
     """Return the ENOENT error if all replicas asked are good for the directory and none has the name."""
     for outcome in outcomes.values():
         if outcome.error is None or outcome.error.errno != errno.ENOENT:
@@ -188,4 +188,4 @@ def usual_absence(outcomes: Mapping[int, Outcome[LookedUp]], voters: Collection[
 
 def _marked(keys: Keys, xdata: Xdata) -> bool:
     """Return whether a copy has any nonzero changelog counter."""
-    return not NO_MARK.issuperset(map(xdata.get, keys.asked))
+    return not ZERO_COUNTERS.issuperset(map(xdata.get, keys.asked))

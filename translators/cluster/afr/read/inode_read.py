@@ -12,7 +12,7 @@ from contextlib import asynccontextmanager
 from typing import TypeVar
 
 from volgraph.graph import Call, Fd, Flock, Gfid, Iatt, Loc, LockType, Translator, fail
-from volgraph.graph.errors import DAMAGED, CopiesDiffer
+from volgraph.graph.errors import DAMAGED, ReplicasDiffer
 
 from ..changelog import Kind
 from ..locks.held import held
@@ -38,20 +38,20 @@ from .inspection import ABSENT, INSPECTIONS_MAX, inspect, readable_copies, reada
 # - A file that has lost its last name cannot be looked up. A caller that has it open reads it by the default rule.
 
 
-async def certain_for(afr: ReplicaSet, call: Call, target: Loc | Fd) -> Mapping[int, Iatt | None]:
+async def strict_copies_for(afr: ReplicaSet, call: Call, target: Loc | Fd) -> Mapping[int, Iatt | None]:
     """Return the copies that may be read, with their attributes.
 
     For a file that was unlinked while open, the attributes are None.
     """
     try:
-        return await certain_attributes(afr, call, target.gfid)
+        return await quorum_attributes(afr, call, target.gfid)
     except OSError as error:
         if isinstance(target, Loc) or error.errno not in ABSENT:
             raise
     return dict.fromkeys(await readable_for(afr, call, target))
 
 
-def was_certain(reply: object, copies: Mapping[int, Iatt | None]) -> bool:
+def matches_quorum(reply: object, copies: Mapping[int, Iatt | None]) -> bool:
     """Return whether a reply was read from a copy in the state that the quorum agreed on.
 
     Another client may since have begun to change the file, and if that change fails, a heal may undo what was read. The
@@ -65,12 +65,12 @@ def was_certain(reply: object, copies: Mapping[int, Iatt | None]) -> bool:
     )
 
 
-async def certain_copies(afr: ReplicaSet, call: Call, gfid: Gfid) -> frozenset[int]:
+async def quorum_copies(afr: ReplicaSet, call: Call, gfid: Gfid) -> frozenset[int]:
     """Return the copies that a quorum agrees on."""
-    return frozenset(await certain_attributes(afr, call, gfid))
+    return frozenset(await quorum_attributes(afr, call, gfid))
 
 
-async def certain_attributes(afr: ReplicaSet, call: Call, gfid: Gfid) -> dict[int, Iatt]:
+async def quorum_attributes(afr: ReplicaSet, call: Call, gfid: Gfid) -> dict[int, Iatt]:
     """Return the copies that a quorum agrees on, with their attributes.
 
     Raises EIO if there is no such quorum and a heal cannot establish one now.
@@ -90,7 +90,7 @@ async def certain_attributes(afr: ReplicaSet, call: Call, gfid: Gfid) -> dict[in
 
 
 @asynccontextmanager
-async def certain_under_lock(afr: ReplicaSet, call: Call, gfid: Gfid) -> AsyncIterator[frozenset[int]]:
+async def quorum_copies_locked(afr: ReplicaSet, call: Call, gfid: Gfid) -> AsyncIterator[frozenset[int]]:
     """Lock a file against changes, and yield the copies that a quorum agrees on. Raises EIO if there are none."""
     async with _read_locked(afr, gfid, is_dir=False):
         good = _agreed(afr, call, await inspect(afr, call, gfid))
@@ -109,8 +109,8 @@ def _agreed(afr: ReplicaSet, call: Call, inspection: Inspection) -> frozenset[in
     return certain(inspection.good, _may_change(inspection), quorum, inspection.witnesses)
 
 
-def _no_quorum(afr: ReplicaSet, gfid: Gfid) -> CopiesDiffer:
-    return CopiesDiffer(f"{afr.name}: too few copies of {gfid.text} are known to be good")
+def _no_quorum(afr: ReplicaSet, gfid: Gfid) -> ReplicasDiffer:
+    return ReplicasDiffer(f"{afr.name}: too few copies of {gfid.text} are known to be good")
 
 
 def may_be_undone(afr: ReplicaSet, inspection: Inspection) -> bool:
@@ -119,7 +119,7 @@ def may_be_undone(afr: ReplicaSet, inspection: Inspection) -> bool:
     For a directory this concerns only its attributes, since its entries are read separately.
     """
     copies = inspection.copies.values()
-    if any(copy.iatt.is_dir and not copy.record.speaks_of(Kind.METADATA) for copy in copies):
+    if any(copy.iatt.is_dir and not copy.record.has_counters(Kind.METADATA) for copy in copies):
         return False
     return not certain(inspection.good, _may_change(inspection), afr.copies.quorum, inspection.witnesses)
 
@@ -149,7 +149,7 @@ async def _read_locked(afr: ReplicaSet, gfid: Gfid, is_dir: bool) -> AsyncIterat
 
 R = TypeVar("R")
 
-ABOUT_THE_REQUEST = frozenset(
+REQUEST_ERRNOS = frozenset(
     (errno.ENODATA, errno.EINVAL, errno.EACCES, errno.EPERM, errno.ENOTDIR, errno.EISDIR, errno.ENXIO, errno.EOPNOTSUPP)
 )
 """Errors that cause no failover, because every good copy would return the same."""
@@ -157,7 +157,7 @@ ABOUT_THE_REQUEST = frozenset(
 
 async def good_copies(afr: ReplicaSet, call: Call, gfid: Gfid) -> frozenset[int]:
     """Return the authoritative copies of an object. With `strict-reads`, only those that a quorum agrees on."""
-    return await (certain_copies if afr.strict_reads else readable_copies)(afr, call, gfid)
+    return await (quorum_copies if afr.strict_reads else readable_copies)(afr, call, gfid)
 
 
 async def read(afr: ReplicaSet, call: Call, target: Loc | Fd, ask: Callable[[Translator], Awaitable[R]]) -> R:
@@ -173,7 +173,7 @@ async def read(afr: ReplicaSet, call: Call, target: Loc | Fd, ask: Callable[[Tra
             return await afr.laggards.ask_one(first, ask, good - {first})
         return await ask(afr.children[first])
     except OSError as error:
-        if error.errno in ABOUT_THE_REQUEST:
+        if error.errno in REQUEST_ERRNOS:
             raise
         if error.errno in DAMAGED and isinstance(target, Fd) and not target.is_dir:
             afr.healer.compare_soon(target.gfid)
@@ -181,7 +181,7 @@ async def read(afr: ReplicaSet, call: Call, target: Loc | Fd, ask: Callable[[Tra
     finally:
         under_way[first] -= 1
     others = await readable_for(afr, call, target, fresh=True) - {first}
-    return await _ask_in_turn(afr, sorted(others), ask, last)
+    return await _read_with_failover(afr, sorted(others), ask, last)
 
 
 async def _read_strictly(afr: ReplicaSet, call: Call, target: Loc | Fd, ask: Callable[[Translator], Awaitable[R]]) -> R:
@@ -193,33 +193,33 @@ async def _read_strictly(afr: ReplicaSet, call: Call, target: Loc | Fd, ask: Cal
 
     async def ask_one_of(copies: Set[int]) -> R:
         chosen = afr.choice.of(copies, target.gfid)
-        return await _ask_in_turn(afr, (chosen, *sorted(copies - {chosen})), ask, fail(errno.EIO, target.gfid))
+        return await _read_with_failover(afr, (chosen, *sorted(copies - {chosen})), ask, fail(errno.EIO, target.gfid))
 
-    certain = await certain_for(afr, call, target)
+    certain = await strict_copies_for(afr, call, target)
     for _ in range(INSPECTIONS_MAX):
         reply = await ask_one_of(certain.keys())
-        if was_certain(reply, certain):
+        if matches_quorum(reply, certain):
             return reply
-        certain = await certain_for(afr, call, target)
-        if was_certain(reply, certain):
+        certain = await strict_copies_for(afr, call, target)
+        if matches_quorum(reply, certain):
             return reply
-    async with certain_under_lock(afr, call, target.gfid) as copies:
+    async with quorum_copies_locked(afr, call, target.gfid) as copies:
         return await ask_one_of(copies)
 
 
-async def _ask_in_turn(
+async def _read_with_failover(
     afr: ReplicaSet, copies: Sequence[int], ask: Callable[[Translator], Awaitable[R]], error: OSError
 ) -> R:
     """Return the reply of the first of these good copies that can serve the request.
 
-    An error in `ABOUT_THE_REQUEST` is raised immediately. If all copies fail, the last error is raised, or `error` if
+    An error in `REQUEST_ERRNOS` is raised immediately. If all copies fail, the last error is raised, or `error` if
     there are no copies.
     """
     for place, child in enumerate(copies):
         try:
             return await afr.laggards.ask_one(child, ask, copies[place + 1 :])
         except OSError as refusal:
-            if refusal.errno in ABOUT_THE_REQUEST:
+            if refusal.errno in REQUEST_ERRNOS:
                 raise
             error = refusal
     raise error

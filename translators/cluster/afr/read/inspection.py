@@ -11,12 +11,12 @@ from collections.abc import Collection, Mapping
 from typing import NoReturn
 
 from volgraph.graph import ROOT_LOC, Call, Fd, Gfid, Loc, LookedUp, Outcome, Translator, Xdata, fail, wind
-from volgraph.graph.errors import DAMAGED, CopiesDiffer
-from volgraph.graph.features import Way
-from volgraph.translators.common.cluster import OutOfReach, Remembered
+from volgraph.graph.errors import DAMAGED, ReplicasDiffer
+from volgraph.graph.features import PathHint
+from volgraph.translators.common.cluster import Remembered, UnreachableFile
 from volgraph.translators.storage.changelog import COUNT_KEY, COUNT_VALUE, XATTROP_KEY
 
-from ..changelog import NOBODY, Keys, Record
+from ..changelog import NOBODY, Changelog, Keys
 from ..membership.state import Inspection
 from ..quorum import Copy, combined_error, conflict, stand_ins
 from ..replica_set import ReplicaSet
@@ -40,7 +40,7 @@ async def may_be_newer(afr: ReplicaSet, gfid: Gfid, damaged: Collection[int], ot
     return [child for child in sorted(unblamed) if gfid in (await afr.healer.marked([XATTROP_KEY], [child]) or ())]
 
 
-async def refuse_older(
+async def reject_if_stale(
     afr: ReplicaSet, gfid: Gfid, outcomes: Mapping[int, Outcome[LookedUp]], copies: Mapping[int, Copy]
 ) -> None:
     """Raise an error if the readable `copies` may be stale.
@@ -48,7 +48,7 @@ async def refuse_older(
     The error is EUCLEAN if the newest copy is damaged, and ENOTCONN if it is unreachable.
     """
     for child, outcome in outcomes.items():
-        if isinstance(error := outcome.error, OutOfReach) and _is_newest(afr, error.remembered, copies):
+        if isinstance(error := outcome.error, UnreachableFile) and _is_newest(afr, error.remembered, copies):
             why = f"its newest version is on {afr.copies.name_of(child)} alone ({error.filename})"
             raise OSError(errno.ENOTCONN, why)
     damaged = [child for child, outcome in outcomes.items() if outcome.errno in DAMAGED]
@@ -70,7 +70,7 @@ def _is_newest(afr: ReplicaSet, away: Remembered, copies: Mapping[int, Copy]) ->
 # - It is not written. A heal would take the change for an out-of-band edit and resurrect the file.
 
 
-async def left_with_a_name(afr: ReplicaSet, target: Loc | Fd) -> frozenset[int]:
+async def missed_unlink(afr: ReplicaSet, target: Loc | Fd) -> frozenset[int]:
     """Return the replicas that still have a name for this open file, although it is unlinked on the others.
 
     They no longer count as good from now on, even if the others are then not a quorum.
@@ -104,7 +104,7 @@ INSPECTIONS_MAX = 8
 
 
 async def look(
-    afr: ReplicaSet, call: Call, loc: Loc, asked: Xdata | None = None, way: Way = ()
+    afr: ReplicaSet, call: Call, loc: Loc, asked: Xdata | None = None, way: PathHint = ()
 ) -> dict[int, Outcome[LookedUp]]:
     """Look an object up on every online child, with its changelog counters. Return the outcomes by child index.
 
@@ -127,13 +127,13 @@ async def look(
 def copies_of(keys: Keys, outcomes: dict[int, Outcome[LookedUp]]) -> dict[int, Copy]:
     """Return the copies that the children found, with their changelog counters."""
     return {
-        child: Copy(outcome.value.iatt, Record.read(keys, outcome.value.xdata))
+        child: Copy(outcome.value.iatt, Changelog.read(keys, outcome.value.xdata))
         for child, outcome in outcomes.items()
         if outcome.value is not None
     }
 
 
-async def nothing_is_marked(afr: ReplicaSet) -> bool:
+async def nothing_is_pending(afr: ReplicaSet) -> bool:
     """Return whether no online replica blames another for any object.
 
     Return False if one cannot report that, such as a volume that is distributed over several bricks.
@@ -143,15 +143,15 @@ async def nothing_is_marked(afr: ReplicaSet) -> bool:
     return all(outcome.value is not None and (outcome.value.xdata or {}).get(COUNT_KEY) == 0 for outcome in outcomes)
 
 
-async def look_for_moves(afr: ReplicaSet, call: Call, gfid: Gfid) -> dict[int, Outcome[LookedUp]]:
+async def lookup_move_counters(afr: ReplicaSet, call: Call, gfid: Gfid) -> dict[int, Outcome[LookedUp]]:
     """Look an object up by gfid, with its counters for missed moves."""
-    return await look(afr, call, Loc(gfid), afr.copies.keys.asked_moves)
+    return await look(afr, call, Loc(gfid), afr.copies.keys.move_request)
 
 
 def moved_copies(keys: Keys, outcomes: dict[int, Outcome[LookedUp]]) -> dict[int, Copy]:
     """Return the copies that the children found, with their counters for missed moves."""
     return {
-        child: Copy(outcome.value.iatt, Record.of_moves(keys, outcome.value.xdata))
+        child: Copy(outcome.value.iatt, Changelog.of_moves(keys, outcome.value.xdata))
         for child, outcome in outcomes.items()
         if outcome.value is not None
     }
@@ -182,19 +182,19 @@ async def readable_copies(afr: ReplicaSet, call: Call, gfid: Gfid, fresh: bool =
         found = state.readable
     else:
         found = (await inspect(afr, call, gfid)).readable
-    return found or none_is_good(afr, gfid)
+    return found or raise_no_good_copy(afr, gfid)
 
 
-def only_a_part(afr: ReplicaSet, gfid: Gfid, incomplete: Collection[int]) -> OSError:
+def partial_copy_error(afr: ReplicaSet, gfid: Gfid, incomplete: Collection[int]) -> OSError:
     """Return the error for a file with no complete copy online. It names the replica to bring back."""
     copies = afr.copies
     away = [name for copy, name in enumerate(copies.names) if copy not in copies.up and copy not in incomplete]
     here = " and ".join(map(copies.name_of, sorted(incomplete)))
     where = f"is on {here}" + (f"; {' or '.join(away)} has it whole: bring that back" if away else "")
-    return CopiesDiffer(f"{afr.name}: only a part of {gfid.text} {where}", f"only a part of it {where}")
+    return ReplicasDiffer(f"{afr.name}: only a part of {gfid.text} {where}", f"only a part of it {where}")
 
 
-def refuse_without_bytes(afr: ReplicaSet, gfid: Gfid, stand_ins: Collection[int]) -> None:
+def reject_if_data_offline(afr: ReplicaSet, gfid: Gfid, stand_ins: Collection[int]) -> None:
     """Raise ENOTCONN if an offline replica may have the file's data. The others hold none, or stale data."""
     copies = afr.copies
     away = [name for copy, name in enumerate(copies.names) if copy not in copies.up and copy not in stand_ins]
@@ -203,14 +203,14 @@ def refuse_without_bytes(afr: ReplicaSet, gfid: Gfid, stand_ins: Collection[int]
         raise fail(errno.ENOTCONN, f"{afr.name}: only {where} has the bytes of {gfid.text}: bring that back")
 
 
-def none_is_good(afr: ReplicaSet, gfid: Gfid) -> NoReturn:
+def raise_no_good_copy(afr: ReplicaSet, gfid: Gfid) -> NoReturn:
     """Raise the error for an object that has no good copy."""
     state = afr.copies.inodes.known(gfid)
     if state is not None and state.incomplete:
-        raise only_a_part(afr, gfid, state.incomplete)
+        raise partial_copy_error(afr, gfid, state.incomplete)
     if state is not None and state.stand_ins:
-        refuse_without_bytes(afr, gfid, state.stand_ins)
-    raise CopiesDiffer(f"{afr.name}: no copy of {gfid.text} is known to be good")
+        reject_if_data_offline(afr, gfid, state.stand_ins)
+    raise ReplicasDiffer(f"{afr.name}: no copy of {gfid.text} is known to be good")
 
 
 async def inspect(afr: ReplicaSet, call: Call, gfid: Gfid) -> Inspection:
@@ -229,7 +229,7 @@ async def inspect(afr: ReplicaSet, call: Call, gfid: Gfid) -> Inspection:
             error = combined_error(list(outcomes.values()))
             raise fail(errno.ESTALE, gfid) if error.errno == errno.ENOENT else error
         if len(copies) < len(outcomes):
-            await refuse_older(afr, gfid, outcomes, copies)
+            await reject_if_stale(afr, gfid, outcomes, copies)
         inspection = inspection_of(afr, gfid, generation, moment, copies)
         if afr.copies.inodes[gfid].learn(inspection):
             break
@@ -244,7 +244,7 @@ def inspection_of(afr: ReplicaSet, gfid: Gfid, generation: int, moment: int, cop
     for copy in copies.values():
         if any(copy.record.unverified):
             afr.copies.unverified[gfid] = copy.iatt.size
-    return Inspection(generation, moment, copies, good, afr.transactions.own_marks(gfid, moment))
+    return Inspection(generation, moment, copies, good, afr.transactions.own_dirty_counts(gfid, moment))
 
 
 def require_quorum(afr: ReplicaSet, outcomes: dict[int, Outcome[LookedUp]]) -> None:
@@ -269,7 +269,7 @@ async def readable_for(afr: ReplicaSet, call: Call, target: Loc | Fd, fresh: boo
     """
     gone: OSError | None = None
     try:
-        if not await left_with_a_name(afr, target):
+        if not await missed_unlink(afr, target):
             return await readable_copies(afr, call, target.gfid, fresh)
     except OSError as error:
         if isinstance(target, Loc) or error.errno not in ABSENT:
@@ -279,7 +279,7 @@ async def readable_for(afr: ReplicaSet, call: Call, target: Loc | Fd, fresh: boo
     if state is None:
         raise gone or fail(errno.ESTALE, target.gfid)
     if not state.readable:
-        none_is_good(afr, target.gfid)
+        raise_no_good_copy(afr, target.gfid)
     if not state.readable & afr.copies.up:
         raise fail(errno.ENOTCONN, f"{afr.name}: no good copy of {target.gfid.text} is up")
     return state.readable & afr.copies.up

@@ -15,30 +15,30 @@ import attrs
 
 from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Fd, Gfid, Iatt, Loc, LookedUp, Outcome, Xdata, fail
 from volgraph.graph._attrs import frozen
-from volgraph.graph.errors import DAMAGED, UNUSABLE, CopiesDiffer
-from volgraph.graph.features import Way, look_along
+from volgraph.graph.errors import DAMAGED, UNUSABLE, ReplicasDiffer
+from volgraph.graph.features import PathHint, lookup_with_hint
 from volgraph.graph.xdata import SETTLE_KEY
 
 from ..changelog import Kind, highest, is_dirty_key
-from ..journal import missed_nothing_at, owe_contents
+from ..journal import blame_contents, missed_nothing_at
 from ..listing import GLUSTERFS_OWN
 from ..locks.held import held
 from ..locks.internal import EntryLock, InodeLock, Lock
 from ..membership.state import QUICK_BYTES_MAX, Inspection
 from ..quorum import Copy, combined_error, conflict, contents_of, later_than_accusers, readable, with_agreed_drift
 from ..reconcile.votes import (
+    deciding_votes,
     disagree,
-    has_left_with_its_folder,
-    look_surely,
+    locked_lookup,
     record_lacking,
-    votes_that_count,
-    was_moved_by_hand,
+    was_moved_out_of_band,
+    was_moved_out_with_parent,
 )
 from ..replica_set import ReplicaSet
 from ..superblock import without_own
-from .fast_path import usual_absence, usual_answer
-from .inode_read import certain_attributes, good_copies, may_be_undone
-from .inspection import copies_of, inspect, inspection_of, look, refuse_older, refuse_without_bytes, require_quorum
+from .fast_path import fast_enoent, fast_lookup
+from .inode_read import good_copies, may_be_undone, quorum_attributes
+from .inspection import copies_of, inspect, inspection_of, look, reject_if_data_offline, reject_if_stale, require_quorum
 
 # --- abandoned changes ------------------------------------------------------------------------------------------------
 # A live client holds a lock while its dirty flag is set, so a flag without a lock was left by a dead client.
@@ -80,7 +80,7 @@ def may_differ_on_absent_server(afr: ReplicaSet, directory: Gfid) -> bool:
 # --- assigning a missing gfid -----------------------------------------------------------------------------------------
 
 
-async def give_gfid(
+async def assign_gfid(
     afr: ReplicaSet, call: Call, loc: Loc, asked: Xdata | None, voters: Collection[int], have_parent: Sequence[int]
 ) -> None:
     """Assign a gfid to an object that was created out of band.
@@ -112,7 +112,7 @@ async def give_gfid(
                 # out-of-band file. If it is resyncing, its disk may have come with old files.
                 is_old = child in afr.copies.unfilled and len(known) == 1
                 if is_old or any(copy.record.pending[child][Kind.DATA] for copy in blaming.values()):
-                    await owe_contents(afr, own, Gfid(wanted), child, blaming)
+                    await blame_contents(afr, own, Gfid(wanted), child, blaming)
             outcomes = await look(afr, call, loc, {**(asked or {}), "gfid-req": wanted})
             found = [outcome.value.iatt for outcome in outcomes.values() if outcome.value is not None]
             if not found and (unusable := [each for each in outcomes.values() if each.errno in UNUSABLE]):
@@ -137,7 +137,7 @@ async def _settle_backup(afr: ReplicaSet, loc: Loc, file: Iatt, child: int) -> N
     if file.size <= QUICK_BYTES_MAX:
         await afr.healer.settle(loc.parent, b"")
     if await _still_lacks_gfid(afr, loc, child):
-        raise CopiesDiffer(f"{afr.name}: a person has saved this file anew on one copy: run volgraph heal --verify")
+        raise ReplicasDiffer(f"{afr.name}: a person has saved this file anew on one copy: run volgraph heal --verify")
     await afr.healer.examine(file.gfid)
 
 
@@ -147,9 +147,11 @@ async def _settle_successor(afr: ReplicaSet, loc: Loc, directory: Iatt, child: i
     If the name still led to the directory, a caller would remove or overwrite the moved files. Raises EIO if this
     cannot be settled now.
     """
-    await afr.healer.settle_place(loc.parent, directory.gfid)
+    await afr.healer.settle_location(loc.parent, directory.gfid)
     if await _still_lacks_gfid(afr, loc, child):
-        raise CopiesDiffer(f"{afr.name}: a person has replaced this directory on one copy: run volgraph heal --verify")
+        raise ReplicasDiffer(
+            f"{afr.name}: a person has replaced this directory on one copy: run volgraph heal --verify"
+        )
 
 
 async def _still_lacks_gfid(afr: ReplicaSet, loc: Loc, child: int) -> bool:
@@ -174,7 +176,7 @@ async def object_at(afr: ReplicaSet, call: Call, target: T) -> T:
 
 
 async def lookup(
-    afr: ReplicaSet, call: Call, loc: Loc, settled: bool = False, may_wait: bool = True, way: Way = ()
+    afr: ReplicaSet, call: Call, loc: Loc, settled: bool = False, may_wait: bool = True, way: PathHint = ()
 ) -> LookedUp:
     """Look an object up.
 
@@ -186,7 +188,7 @@ async def lookup(
       lock if necessary.
     - If a client died while changing the name, a heal settles that change. This comes first if a server is offline,
       since that server may have the other half of the change.
-    - If they still disagree, some votes may not count (see `votes_that_count`).
+    - If they still disagree, some votes may not count (see `deciding_votes`).
     - A heal settles the name if the object was moved out of band on one replica, if too few replicas have it, or if
       they have different objects there. If only the operator can decide, it records the split-brain.
     - If one copy of a file may have been edited out of band, a heal determines which and journals that.
@@ -205,7 +207,7 @@ async def lookup(
     if not afr.copies.quorum.met(afr.copies.up):
         raise fail(errno.ENOTCONN, f"{afr.name}: too few children are up")
     if not settled and may_differ_on_absent_server(afr, loc.parent) and await is_abandoned(afr, loc.parent):
-        await afr.healer.settle_half_made((loc.parent,), waits=False)
+        await afr.healer.settle_in_doubt((loc.parent,), waits=False)
     generation, moment = afr.copies.generation, afr.copies.moment
     asked = call.xdata
     if asked and "gfid-req" in asked:
@@ -213,18 +215,18 @@ async def lookup(
     if call.pid < 0 and loc.gfid == ROOT_GFID:
         asked = {**(asked or {}), afr.copies.keys.suspect: 1}
     outcomes = await look(afr, call, loc, asked, way)
-    answer = usual_answer(afr, loc, generation, moment, outcomes, voters)
+    answer = fast_lookup(afr, loc, generation, moment, outcomes, voters)
     if answer is not None:
         return _merged(afr, answer, outcomes, voters) if asked else answer
-    if (absence := usual_absence(outcomes, voters)) is not None:
+    if (absence := fast_enoent(outcomes, voters)) is not None:
         raise absence
-    if loc.named and not settled and not way and await has_left_with_its_folder(afr, call, loc, outcomes):
-        await afr.healer.settle_way(loc.parent)
+    if loc.named and not settled and not way and await was_moved_out_with_parent(afr, call, loc, outcomes):
+        await afr.healer.settle_ancestors(loc.parent)
         generation, moment = afr.copies.generation, afr.copies.moment
         outcomes = await look(afr, call, loc, asked)
     told = await _ask_again(afr, call, loc, asked, Told(generation, moment, outcomes), voters, may_wait, bool(way))
-    if told.differ_for_sure and not settled and (await inspect(afr, call, loc.parent)).may_change:
-        await afr.healer.settle_half_made((loc.parent,))
+    if told.differ_under_lock and not settled and (await inspect(afr, call, loc.parent)).may_change:
+        await afr.healer.settle_in_doubt((loc.parent,))
         return await lookup(afr, call, loc, settled=True, way=way)
     return await _by_votes(afr, call, loc, asked, told, voters, settled, may_wait)
 
@@ -279,13 +281,13 @@ async def _by_votes(
     unsettled = difference or moved or not afr.copies.quorum.met(found)
     if loc.named and unsettled and not settled:
         if moved and iatts[0].is_dir:
-            changed = await afr.healer.settle_place(loc.parent, iatts[0].gfid)
+            changed = await afr.healer.settle_location(loc.parent, iatts[0].gfid)
         else:
             changed = await afr.healer.settle(loc.parent, loc.name)
         if changed or moved:  # another heal may have settled it first
             return await lookup(afr, call, loc, settled=True)
     if difference:
-        raise CopiesDiffer(f"{afr.name}: {difference}")
+        raise ReplicasDiffer(f"{afr.name}: {difference}")
     gfid = iatts[0].gfid
     if loc.named and loc.gfid not in (NULL_GFID, gfid):
         raise fail(errno.ESTALE, loc.name)
@@ -294,19 +296,19 @@ async def _by_votes(
         outcomes = outcomes | await _at_other_names(afr, call, gfid, asked, outcomes.keys() - same_object.keys())
         copies = copies_of(afr.copies.keys, outcomes)
         same_object = {child: copy for child, copy in copies.items() if copy.iatt.gfid == gfid}
-    await refuse_older(afr, gfid, outcomes, same_object)
+    await reject_if_stale(afr, gfid, outcomes, same_object)
     inspection = inspection_of(afr, gfid, told.generation, told.moment, same_object)
     afr.copies.inodes[gfid].learn(inspection)
-    if loc.named and not settled and _may_be_changed_by_hand(afr, gfid, inspection) and await afr.healer.examine(gfid):
+    if loc.named and not settled and _may_be_edited(afr, gfid, inspection) and await afr.healer.examine(gfid):
         return await lookup(afr, call, loc, settled=True)  # the edit is journaled now
     if afr.strict_reads and may_wait and call.pid >= 0 and may_be_undone(afr, inspection):
-        certain = await _certain_answer(afr, call, outcomes, inspection, gfid)
+        certain = await _quorum_reply(afr, call, outcomes, inspection, gfid)
         if certain is not None:
             return certain
-    return _best_answer(afr, outcomes, inspection, frozenset(found), gfid)
+    return _best_reply(afr, outcomes, inspection, frozenset(found), gfid)
 
 
-def _may_be_changed_by_hand(afr: ReplicaSet, gfid: Gfid, inspection: Inspection) -> bool:
+def _may_be_edited(afr: ReplicaSet, gfid: Gfid, inspection: Inspection) -> bool:
     """Return whether a copy may have been replaced, edited, or restored with old blame, out of band."""
     if gfid in afr.copies.saved_anew or inspection.looks_edited(afr.choice.shared):
         return True
@@ -331,7 +333,7 @@ class Told:
     generation: int
     moment: int
     outcomes: dict[int, Outcome[LookedUp]]
-    differ_for_sure: bool = False
+    differ_under_lock: bool = False
     """True if good replicas disagreed about the name even under the entry lock."""
 
 
@@ -356,13 +358,13 @@ async def _ask_again(
         raise fail(errno.ESTALE, loc.name)
     if nameless:
         have_parent = sorted(child for child, outcome in outcomes.items() if outcome.errno != errno.ESTALE)
-        await give_gfid(afr, call, loc, asked, voters, have_parent)
+        await assign_gfid(afr, call, loc, asked, voters, have_parent)
         generation, moment = afr.copies.generation, afr.copies.moment
         outcomes = await look(afr, call, loc, asked)
     differ = False
     if loc.named and disagree({child: outcomes[child] for child in voters if child in outcomes}):
         generation, moment = afr.copies.generation, afr.copies.moment
-        outcomes, locked = await look_surely(afr, call, loc, asked, voters)
+        outcomes, locked = await locked_lookup(afr, call, loc, asked, voters)
         differ = locked and disagree({child: outcomes[child] for child in voters if child in outcomes})
     require_quorum(afr, outcomes)
     return Told(generation, moment, outcomes, differ)
@@ -387,12 +389,12 @@ async def _count_votes(
     settled = settled or parent.may_change  # the change is in progress, or its dirty flag brings the healer
     silent = afr.suspects.silent(parent.copies)
     heard = {child: outcome for child, outcome in outcomes.items() if child not in silent}
-    votes = await votes_that_count(afr, call, loc, heard, parent)
-    moved = not settled and await was_moved_by_hand(afr, parent, loc, heard, votes)
+    votes = await deciding_votes(afr, call, loc, heard, parent)
+    moved = not settled and await was_moved_out_of_band(afr, parent, loc, heard, votes)
     return votes, moved, settled
 
 
-async def _certain_answer(
+async def _quorum_reply(
     afr: ReplicaSet, call: Call, outcomes: dict[int, Outcome[LookedUp]], inspection: Inspection, gfid: Gfid
 ) -> LookedUp | None:
     """Return a reply with attributes that a quorum agrees on.
@@ -401,7 +403,7 @@ async def _certain_answer(
     Raises ENOTCONN if too few children are online.
     """
     try:
-        certain = await certain_attributes(afr, call, gfid)
+        certain = await quorum_attributes(afr, call, gfid)
     except OSError as error:
         if error.errno == errno.ENOTCONN:
             raise
@@ -413,7 +415,7 @@ async def _certain_answer(
     return attrs.evolve(_answer(afr, outcomes, {child}, gfid), iatt=certain[child])
 
 
-def _best_answer(
+def _best_reply(
     afr: ReplicaSet,
     outcomes: dict[int, Outcome[LookedUp]],
     inspection: Inspection,
@@ -426,7 +428,9 @@ def _best_answer(
     here, and a copy that missed metadata changes does not have all of it.
     """
     if inspection.stand_ins and not inspection.readable:
-        refuse_without_bytes(afr, gfid, inspection.stand_ins)  # an empty or stale file would be taken for the right one
+        reject_if_data_offline(
+            afr, gfid, inspection.stand_ins
+        )  # an empty or stale file would be taken for the right one
     good = inspection.readable or readable(inspection.copies, [Kind.METADATA]) & found
     reply = _answer(afr, outcomes, good & found or good or (found - inspection.stand_ins) or found, gfid)
     if not good:  # no copy has good metadata either, so the highest counters of any copy are the safe choice
@@ -473,7 +477,7 @@ def _answer(afr: ReplicaSet, outcomes: dict[int, Outcome[LookedUp]], good: Colle
 # A whole path is resolved with one call to each replica.
 
 
-async def lookup_along(afr: ReplicaSet, call: Call, way: Way) -> LookedUp:
+async def lookup_along(afr: ReplicaSet, call: Call, way: PathHint) -> LookedUp:
     """See `Translator.lookup_along`.
 
     In a component-by-component lookup, only the good copies of each directory decide its entries. So every online
@@ -483,5 +487,5 @@ async def lookup_along(afr: ReplicaSet, call: Call, way: Way) -> LookedUp:
     known_readable, up = afr.copies.known_readable, afr.copies.up
     for place in way:
         if afr.strict_reads or known_readable(place.parent) != up:
-            return await look_along(afr, call, way)
+            return await lookup_with_hint(afr, call, way)
     return await lookup(afr, call, way[-1], way=way)

@@ -35,9 +35,9 @@ from volgraph.graph import (
 from volgraph.graph._attrs import define, field
 from volgraph.graph.replies import DIRECTORY
 
-from ..changelog import Kind, Record
-from ..journal import OnRecord, missed_by_copies, owe_names
-from ..listing import ASIDE, HIDDEN, entries_of
+from ..changelog import Changelog, Kind
+from ..journal import Journal, blame_missing_entries, merged_journal
+from ..listing import HIDDEN, PARKED_PREFIX, entries_of
 from ..quorum import Copy
 from ..replica_set import ReplicaSet
 from .fast_path import alike
@@ -126,7 +126,7 @@ class JoinedListing:
         if call.pid < 0:
             found = await inspect(self.afr, self.afr.copies.own_call(), gfid)
             if self.first in found.readable and not found.split:
-                return tuple(each for each in HIDDEN if each != ASIDE)
+                return tuple(each for each in HIDDEN if each != PARKED_PREFIX)
         return HIDDEN
 
     async def _next(self, fd: Fd, offset: int, ask: Ask) -> Entries:
@@ -169,12 +169,12 @@ class JoinedListing:
             found.append(entry)
         return Entries(found, end=True)
 
-    def has_heard(self, child: int, entries: list[Entry]) -> None:
+    def store_listing(self, child: int, entries: list[Entry]) -> None:
         """Store the complete listing of another replica, so that it need not be asked again."""
-        if self._tells_names(child):
+        if self._is_listing_trusted(child):
             self._asked.setdefault(child, ReplyFuture()).resolve(entries)
 
-    def _tells_names(self, child: int) -> bool:
+    def _is_listing_trusted(self, child: int) -> bool:
         """Return whether a replica's entries count. An unclean one may have entries that were removed long ago."""
         return child not in self.afr.suspects.children
 
@@ -182,7 +182,7 @@ class JoinedListing:
         """Request the listings of the other replicas, unless that has been done."""
         afr = self.afr
         for child in sorted(afr.copies.up - {self.first} - self._asked.keys()):
-            if self._tells_names(child):
+            if self._is_listing_trusted(child):
                 self._so_far[child] = []
                 names = entries_of(afr.children[child], afr.copies.own_call(), gfid, into=self._so_far[child])
                 self._asked[child] = afr.tasks.start(names)
@@ -212,7 +212,7 @@ class JoinedListing:
             await _warn_if_used_apart(afr, gfid)
         differ |= {found[name][0]: name for name in standing}
         if differ:
-            afr.tasks.start(owe_names(afr, gfid, differ))
+            afr.tasks.start(blame_missing_entries(afr, gfid, differ))
         return [
             Entry(name, self._last_offset + number, found[name][1].kind)
             for number, name in enumerate(sorted(standing), 1)
@@ -223,9 +223,9 @@ async def _not_removed(afr: ReplicaSet, call: Call, gfid: Gfid, found: dict[byte
     """Return the names in `found` that the volume has not removed: all, if the directory has no entry counters."""
     internal = afr.copies.own_call()
     copies = copies_of(afr.copies.keys, await look(afr, internal, Loc(gfid)))
-    if not any(copy.record.speaks_of(Kind.ENTRY) for copy in copies.values()):
+    if not any(copy.record.has_counters(Kind.ENTRY) for copy in copies.values()):
         return list(found)
-    missed: OnRecord = await missed_by_copies(afr, internal, gfid)
+    missed: Journal = await merged_journal(afr, internal, gfid)
     changing = any(copy.record.dirty[Kind.ENTRY] for copy in copies.values())
     return [
         name
@@ -240,8 +240,8 @@ async def _warn_if_used_apart(afr: ReplicaSet, gfid: Gfid) -> None:
     If each replica has moved one of two directories into the other, neither is listed anywhere until a heal has
     decided.
     """
-    if not afr.copies.told_of_moves and (await inspect(afr, afr.copies.own_call(), gfid)).split:
-        afr.copies.told_of_moves = True
+    if not afr.copies.warned_of_moves and (await inspect(afr, afr.copies.own_call(), gfid)).split:
+        afr.copies.warned_of_moves = True
         log.warning("%s: its copies were used apart: until `volgraph heal`, directories may be missing", afr.name)
 
 
@@ -285,13 +285,13 @@ async def compare_listed(
     def learn(child: int, entry: Entry, iatt: Iatt) -> None:
         gfid = unknown.get(entry.name)
         if gfid is not None and iatt.gfid == gfid:
-            found[gfid][child] = Copy(iatt, Record.read(copies.keys, entry.xdata))
+            found[gfid][child] = Copy(iatt, Changelog.read(copies.keys, entry.xdata))
 
     for outcome in await afr.laggards.gather(wind(others, Translator.readdirp, call, fd, size, offset), up):
         if outcome.value is None:
             continue
         if outcome.value.end and not offset:
-            listing.has_heard(copies.index[outcome.child], outcome.value.entries)
+            listing.store_listing(copies.index[outcome.child], outcome.value.entries)
         listed = {(other.name, other.gfid) for other in outcome.value.entries}
         unlisted = [each for each in entries if (each.name, each.gfid) not in listed and each.iatt is not None]
         await _doubt_moved(afr, outcome.child, fd.gfid, unlisted)

@@ -12,18 +12,18 @@ from collections.abc import Collection, Mapping
 
 from volgraph.graph import Gfid, Iatt, Loc, Translator
 from volgraph.graph._attrs import define, field, frozen
-from volgraph.graph.xdata import MOVED_BY_FSCK, MOVED_BY_HAND_KEY
-from volgraph.translators.common.missed_changes import LACKED, NOTHING, UNKNOWN, Stood
+from volgraph.graph.xdata import MOVED_BY_FSCK, MOVED_OUT_OF_BAND_KEY
+from volgraph.translators.common.missed_changes import LACKED, NOTHING, UNKNOWN, PreImage
 
-from ..changelog import Kind, Record
+from ..changelog import Changelog, Kind
 from ..heal.compare import compare_bytes
 from ..heal.conflict_copies import has_more_blocks
-from ..heal.context import Healing, SplitBrain
-from ..heal.entry_actions import hidden_name
-from ..journal import OnRecord, is_what_it_missed, keeps_record, missed_at, missed_by_copies, was_removed
-from ..listing import ASIDE, entries_of, list_all
+from ..heal.context import HealContext, SplitBrain
+from ..heal.entry_actions import parked_name
+from ..journal import Journal, holds_pre_image, keeps_journal, merged_journal, pre_images_at, was_removed
+from ..listing import PARKED_PREFIX, entries_of, list_all
 from ..quorum import Copy, conflict, standing, taking_part
-from ..read.inspection import ABSENT, look_for_moves, placing_copies
+from ..read.inspection import ABSENT, lookup_move_counters, placing_copies
 from ..report import Conflict
 from .inode import was_written_later
 from .policy import Undecided
@@ -52,14 +52,14 @@ class Decision:
 
 
 @define(eq=False)
-class Judge:
+class EntryJudge:
     """Decides the entries of one directory. `sources` are the replicas that are not blamed."""
 
-    healing: Healing
+    healing: HealContext
     sources: frozenset[int]
     outcome_unknown: bool
     """True if a change is in doubt, so that even the `sources` may differ."""
-    missed: OnRecord
+    missed: Journal
     by_hand: set[tuple[bytes, int]] = field(init=False, factory=set)
     """The (name, child) pairs whose object had no gfid before this heal, and so was created out of band."""
     elsewhere: set[tuple[bytes, int]] = field(init=False, factory=set)
@@ -75,10 +75,10 @@ class Judge:
       others.
     """
     silent: frozenset[int] = field(init=False)
-    """The unclean replicas whose entries in this directory prove nothing (see `Suspects.silent`)."""
+    """The unclean replicas whose entries in this directory prove nothing (see `UncleanReplicas.silent`)."""
     interrupted: frozenset[int] = field(init=False)
     """The blamed replicas that went offline during an entry operation (see `interrupted`)."""
-    _stood: dict[tuple[int, Gfid], Stood] = field(init=False)
+    _pre_images: dict[tuple[int, Gfid], PreImage] = field(init=False)
     """The journaled pre-images by child and gfid, across all names."""
 
     def __attrs_post_init__(self) -> None:
@@ -87,10 +87,10 @@ class Judge:
         lost_power = self.silent | self.healing.afr.suspects.children - self.sources
         self.named = frozenset(named - self.healing.afr.copies.unfilled - lost_power)
         self.interrupted = interrupted(self.healing.afr, self.healing.copies, self.sources)
-        self._stood = {}
+        self._pre_images = {}
         for child, stood in (part for parts in self.missed.values() for part in parts.items()):
             for each in stood.each:
-                self._stood[child, each.gfid] = self._stood.get((child, each.gfid), each).joined(each)
+                self._pre_images[child, each.gfid] = self._pre_images.get((child, each.gfid), each).joined(each)
 
     def outdated(self, name: bytes, child: int) -> bool:
         """Return whether the volume changed this name while the replica was offline.
@@ -155,7 +155,7 @@ class Judge:
 
         This is a fast path for most entries of a large heal. The later steps would decide the same.
         """
-        if len(holding) != 1 or self.outcome_unknown or name.startswith(ASIDE):
+        if len(holding) != 1 or self.outcome_unknown or name.startswith(PARKED_PREFIX):
             return False
         ((child, iatt),) = holding.items()
         is_good = child in self.sources and child not in self.interrupted
@@ -180,7 +180,7 @@ class Judge:
         if not self.healing.afr.servers or self.missed.get(name, {}).get(child) != NOTHING:
             return False
         for other in sorted(self.named.intersection(self.healing.members) - holders_of(holding[child], holding)):
-            if not self.outdated(name, other) and not await keeps_record(self.healing.child(other), self.healing.call):
+            if not self.outdated(name, other) and not await keeps_journal(self.healing.child(other), self.healing.call):
                 return True
         return False
 
@@ -200,7 +200,7 @@ class Judge:
         3. A leader decides its location (see `choose_leaders`): no on the leader, yes for a directory on the others.
         4. The replica has lost power, and may have lost the removal of the object: see `_came_back`. If it was
            `interrupted`: yes if a good replica has the object; otherwise its pre-image under any name is used below.
-        5. The journal has no pre-image for this name: see `_is_stale_without_record`. The same applies if the replica
+        5. The journal has no pre-image for this name: see `_is_stale_unjournaled`. The same applies if the replica
            is resyncing and has a different object there, since the journal may refer to a time before its disk was
            restored. But a file is stale if its own journal shows that the volume removed it.
         6. The volume has changed this name, and a good replica has the object under another: yes, and the replica will
@@ -209,7 +209,7 @@ class Judge:
            this name proves nothing, since the object may have been moved here while it was offline.
         7. Otherwise: yes, if it still matches the pre-image exactly.
         """
-        if name.startswith(ASIDE):
+        if name.startswith(PARKED_PREFIX):
             return True
         if (name, child) in self.by_hand:
             return False
@@ -226,16 +226,16 @@ class Judge:
         if child in self.interrupted:
             if await self.healing.any_has(self.sources, iatt.gfid):
                 return True
-            stood = self._stood.get((child, iatt.gfid), stood)
+            stood = self._pre_images.get((child, iatt.gfid), stood)
         if stood is None:
-            return await self._is_stale_without_record(name, child, iatt)
+            return await self._is_stale_unjournaled(name, child, iatt)
         # The object may have been moved here just as the replica went offline. The journal then has it at the old name.
         # But a file that was moved here on this replica alone, and that no other has any more, is the last version.
         is_own_move = iatt.is_file and self._changed_it_alone(name, child)
         if not is_own_move or await self.healing.any_has(set(self.healing.members) - {child}, iatt.gfid):
-            stood = self._stood.get((child, iatt.gfid), stood)
+            stood = self._pre_images.get((child, iatt.gfid), stood)
         if stood.gfid != iatt.gfid and child in self.healing.afr.copies.unfilled:
-            if await self._is_stale_without_record(name, child, iatt):
+            if await self._is_stale_unjournaled(name, child, iatt):
                 return True
             return iatt.is_file and await was_removed(self.healing.afr, child, iatt)
         holders = holders_of(iatt, holding)
@@ -254,9 +254,9 @@ class Judge:
         """
         if await self.healing.any_has(self.sources - {child}, iatt.gfid):
             return True
-        return await self._is_still(child, iatt, self._stood.get((child, iatt.gfid), UNKNOWN), frozenset((child,)))
+        return await self._is_still(child, iatt, self._pre_images.get((child, iatt.gfid), UNKNOWN), frozenset((child,)))
 
-    async def _is_stale_without_record(self, name: bytes, child: int, iatt: Iatt) -> bool:
+    async def _is_stale_unjournaled(self, name: bytes, child: int, iatt: Iatt) -> bool:
         """Implement `_is_stale` for a name that is not journaled.
 
         The cases, in order:
@@ -295,7 +295,7 @@ class Judge:
             if await self._has_at(source, name, gfid) or await self._has_at_old_name(source, gfid):
                 continue
             missed_here = self.missed.get(name, {}).get(source, LACKED) != LACKED
-            missed_there = (child, gfid) in self._stood
+            missed_there = (child, gfid) in self._pre_images
             if not missed_there and self.healing.run.searches_places:
                 missed_there = await self._missed_move_to_place_on(source, gfid, child)
             if missed_there and not missed_here:
@@ -311,7 +311,7 @@ class Judge:
 
     async def _has_at_old_name(self, child: int, gfid: Gfid) -> bool:
         """Return whether the replica has the directory at a name here from which the volume has moved it."""
-        for name, parts in self.missed.items() if (child, gfid) in self._stood else ():
+        for name, parts in self.missed.items() if (child, gfid) in self._pre_images else ():
             is_old = child in parts and any(each.gfid == gfid for each in parts[child].each)
             if is_old and await self._has_at(child, name, gfid):
                 return True
@@ -331,15 +331,15 @@ class Judge:
             if error.errno in ABSENT:
                 return False
             raise
-        missed = await missed_at(healing.afr, healing.call, place.parent, place.name)
+        missed = await pre_images_at(healing.afr, healing.call, place.parent, place.name)
         return missed.get(child, LACKED) != LACKED
 
     async def moved_at(self, child: int, gfid: Gfid) -> int:
         """Return when a directory was moved out of band on this replica, `MOVED_BY_FSCK`, or 0 if unknown."""
-        asking = self.healing.call.with_xdata({MOVED_BY_HAND_KEY: 1})
+        asking = self.healing.call.with_xdata({MOVED_OUT_OF_BAND_KEY: 1})
         outcomes = await self.healing.on_each([child], Translator.lookup, asking, Loc(gfid))
         found = outcomes[child].value
-        value = (found.xdata or {}).get(MOVED_BY_HAND_KEY) if found is not None else None
+        value = (found.xdata or {}).get(MOVED_OUT_OF_BAND_KEY) if found is not None else None
         if value == b"%d" % MOVED_BY_FSCK:
             return MOVED_BY_FSCK
         return int(value) if isinstance(value, bytes) and value.isdigit() else 0
@@ -349,17 +349,17 @@ class Judge:
         missed = {child for parts in self.missed.values() for child, stood in parts.items() if stood != LACKED}
         return ((set(self.healing.members) & self.named) - missed) | self.sources
 
-    async def _is_still(self, child: int, iatt: Iatt, stood: Stood, holders: frozenset[int]) -> bool:
+    async def _is_still(self, child: int, iatt: Iatt, stood: PreImage, holders: frozenset[int]) -> bool:
         """Return whether the object is exactly what the volume removed, including everything in a directory.
 
         `holders` are the replicas that have it at this name. They prove nothing about each other.
         """
-        still = await is_what_it_missed(self.healing.afr, child, iatt, stood)
+        still = await holds_pre_image(self.healing.afr, child, iatt, stood)
         if not still or await self._knows_better(child, iatt.gfid, holders):
             return False
         if not iatt.is_dir:
             return True
-        missed = await missed_by_copies(self.healing.afr, self.healing.call, iatt.gfid)
+        missed = await merged_journal(self.healing.afr, self.healing.call, iatt.gfid)
         for name, each in await list_all(self.healing.child(child), self.healing.call, iatt.gfid):
             if each is None:
                 return False
@@ -380,7 +380,7 @@ class Judge:
             return False
         keys = self.healing.afr.copies.keys
         reply = await self.healing.child(child).lookup(self.healing.call.with_xdata(keys.asked), Loc(gfid))
-        record = Record.read(keys, reply.xdata)
+        record = Changelog.read(keys, reply.xdata)
         return all(any(record.pending[other]) for other in others)
 
     # --- choosing the winner -----------------------------------------------------------------------------------------
@@ -399,10 +399,10 @@ class Judge:
         if gfid is None:
             return Decision(None, by)
         losers = [child for child, iatt in holding.items() if iatt.gfid != gfid]
-        beside = [child for child in losers if await self._may_not_go(name, child, holding, good[min(by)])]
+        beside = [child for child in losers if await self._must_be_saved(name, child, holding, good[min(by)])]
         return Decision(good[min(by)], by, frozenset(beside))
 
-    async def _may_not_go(self, name: bytes, child: int, holding: Mapping[int, Iatt], winner: Iatt) -> bool:
+    async def _must_be_saved(self, name: bytes, child: int, holding: Mapping[int, Iatt], winner: Iatt) -> bool:
         """Return whether an object that has lost the vote must be saved as a conflict copy.
 
         The cases, in order:
@@ -426,7 +426,7 @@ class Judge:
     async def _copies_at_any_name(self, gfid: Gfid) -> dict[int, Copy]:
         """Return the copies of an object in any directory, except those known to be misplaced in another one."""
         healing = self.healing
-        outcomes = await look_for_moves(healing.afr, healing.call, gfid)
+        outcomes = await lookup_move_counters(healing.afr, healing.call, gfid)
         for outcome in outcomes.values():
             if outcome.error is not None and outcome.errno not in ABSENT:
                 raise outcome.error
@@ -464,7 +464,7 @@ class Judge:
         by = holders_of(first, holding)
         # The policy may have sent the other directory back to where it was moved from.
         chosen = chosen or any(healing.name(child) == healing.policy.source for child in by & competitors)
-        apart = frozenset([child for child in merged if await self._has_own_past(name, child, holding, first)])
+        apart = frozenset([child for child in merged if await self._has_separate_history(name, child, holding, first)])
         return Decision(first, by, beside=other | apart, merged=merged - apart, chosen=chosen)
 
     async def _first_of(self, name: bytes, good: Mapping[int, Iatt]) -> Iatt:
@@ -486,19 +486,19 @@ class Judge:
                 return iatt
         return first
 
-    async def _has_own_past(self, name: bytes, child: int, holding: Mapping[int, Iatt], first: Iatt) -> bool:
+    async def _has_separate_history(self, name: bytes, child: int, holding: Mapping[int, Iatt], first: Iatt) -> bool:
         """Return whether a replica's directory must not be merged with the directory `first`.
 
         That is so if the volume has removed it, if a replica has either of the two at another location, or if both have
         replaced the same older directory. Merged, they would show two versions together.
         """
         healing, own = self.healing, holding[child].gfid
-        if await self._has_at(child, hidden_name(name, first.gfid), first.gfid):
+        if await self._has_at(child, parked_name(name, first.gfid), first.gfid):
             return False  # a killed heal has already begun to merge them
         without = set(healing.members) - holders_of(holding[child], holding)
         is_elsewhere = await healing.has(child, first.gfid) or await healing.any_has(without, own)
         is_successor = are_successors(self.missed.get(name, {}), child, holders_of(first, holding))
-        is_removed = (child, own) in self._stood or await self._seems_removed(name, child, holding)
+        is_removed = (child, own) in self._pre_images or await self._seems_removed(name, child, holding)
         return is_elsewhere or is_removed or is_successor
 
     def _chosen(self, name: bytes, good: Mapping[int, Iatt]) -> Iatt:

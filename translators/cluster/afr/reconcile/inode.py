@@ -2,7 +2,7 @@
 
 Such copies differ after an out-of-band edit or disk corruption. The rules are:
 
-1. There is a baseline, and only one copy has changed since: that copy is the source (see `copies_that_count`).
+1. There is a baseline, and only one copy has changed since: that copy is the source (see `sources_by_baseline`).
 2. The other copies are prefixes of one copy: it is the source, since the others were still being copied. This does not
    apply if a shorter copy is on a shared replica, whose other clients may have truncated the file.
 3. Each copy has data that another lacks: a split-brain, which the operator resolves.
@@ -20,13 +20,20 @@ from itertools import product
 
 from volgraph.graph import Acknowledged, Answers, Gfid, Iatt, NewAttributes, Translator, fail
 from volgraph.graph.xdata import BYPASS_KEY
-from volgraph.translators.common.baseline import LAST_EQUAL_KEY, REST_NS, CopyState, Equality
-from volgraph.translators.common.missed_changes import CLOCKS_DIFFER_NS, NOTHING, Missed, Stood, copy_tag, ours
+from volgraph.translators.common.baseline import BASELINE_KEY, QUIESCENT_NS, Baseline, BaselineState
+from volgraph.translators.common.missed_changes import (
+    CLOCKS_DIFFER_NS,
+    NOTHING,
+    MissedChange,
+    PreImage,
+    ours,
+    replica_tag,
+)
 
 from ..changelog import Kind, packed, taken_back
 from ..heal.compare import (
     BLOCK_BYTES,
-    CANNOT_READ,
+    READ_ERRNOS,
     Seen,
     checksums,
     compare_bytes,
@@ -40,8 +47,8 @@ from ..heal.compare import (
     unreadable_copies,
 )
 from ..heal.conflict_copies import replace_symlink
-from ..heal.context import Healing, NotNow, lacking
-from ..journal import keeps_record, missed_by_copies, owe_contents
+from ..heal.context import HealContext, HealDeferred, lacking
+from ..journal import blame_contents, keeps_journal, merged_journal
 from ..membership.state import QUICK_BYTES_MAX, SAME_TIME_NS
 from ..quorum import accusers, later_than_accusers, witnessed
 from ..report import difference
@@ -50,7 +57,7 @@ from .policy import Undecided
 # --- propagating out-of-band edits ------------------------------------------------------------------------------------
 # Propagation of out-of-band edits: changes made directly on one disk, bypassing the volume.
 #
-# Each brick stores a baseline (`LAST_EQUAL_KEY`): the state of its copy when all copies were last known to be equal. A
+# Each brick stores a baseline (`BASELINE_KEY`): the state of its copy when all copies were last known to be equal. A
 # heal writes the baseline when it has compared a file or propagated an edit. Ordinary writes do not, so after a change
 # through the volume no copy matches its baseline, and two differing copies are a split-brain again.
 #
@@ -60,46 +67,48 @@ from .policy import Undecided
 # 2. The edited copy has a later mtime. An earlier one means that it was restored.
 # 3. No replica is rolled back or incomplete. The afr does not read such replicas.
 # 4. Nothing is still writing: the copy is unchanged two seconds after the last write.
-# 5. It is not one of very many edits (see `CountedEdits`).
+# 5. It is not one of very many edits (see `EditLimit`).
 # 6. It is not merely the first blocks of the old file, which is what `cp` leaves when a failing disk cannot be read to
 #    the end.
 
 SECTOR_BYTES = 512
 
 
-async def states_of(healing: Healing) -> Mapping[int, CopyState]:
+async def states_of(healing: HealContext) -> Mapping[int, BaselineState]:
     """Return the current state and baseline of a file on each brick.
 
     The result is empty if a replica is missing or a brick does not support baselines.
     """
-    if not healing.run.bricks_remember or healing.away or healing.afr.copies.left_out:
+    if not healing.run.baselines_supported or healing.away or healing.afr.copies.left_out:
         return {}
-    answers = await healing.on_each(healing.copies, Translator.getxattr, healing.call, healing.loc, LAST_EQUAL_KEY)
+    answers = await healing.on_each(healing.copies, Translator.getxattr, healing.call, healing.loc, BASELINE_KEY)
     if any(outcome.errno in (errno.ENODATA, errno.EOPNOTSUPP) for outcome in answers.values()):
-        healing.run.bricks_remember = False
+        healing.run.baselines_supported = False
     try:
-        return {child: CopyState.unpack(outcome.reply.values.get(LAST_EQUAL_KEY)) for child, outcome in answers.items()}
+        return {
+            child: BaselineState.unpack(outcome.reply.values.get(BASELINE_KEY)) for child, outcome in answers.items()
+        }
     except OSError:
         return {}
 
 
-async def remember(healing: Healing, states: Mapping[int, CopyState], checksum: bytes) -> None:
+async def remember(healing: HealContext, states: Mapping[int, BaselineState], checksum: bytes) -> None:
     """Store a baseline with this checksum on every brick.
 
     `states` must have been read before the contents were: a brick refuses if its copy has changed since.
     """
-    rows = _rows_of_one_time(states)
+    rows = _common_baselines(states)
     if not healing.followed and rows and all(_fits(states[child]) for child in rows):
         return  # the baseline is current
     now, answers = healing.afr.seams.clock.time_ns(), Answers[Acknowledged]()
     call = healing.call.with_xdata({BYPASS_KEY: 1}) if healing.afr.is_inner else healing.call
     for child, state in sorted(states.items()):
-        values = {LAST_EQUAL_KEY: Equality(state.look, checksum, now, healing.followed).pack()}
+        values = {BASELINE_KEY: Baseline(state.look, checksum, now, healing.followed).pack()}
         answers.wind([healing.child(child)], Translator.setxattr, call, healing.loc, values)
     await answers.all()
 
 
-async def was_on_all_copies(healing: Healing, child: int) -> bool:
+async def matches_baseline(healing: HealContext, child: int) -> bool:
     """Return whether a copy holds the contents of the baseline, and so was not edited out of band.
 
     The volume has then changed the file since. Return False if the other copy still has the baseline's mtime: its disk
@@ -109,9 +118,9 @@ async def was_on_all_copies(healing: Healing, child: int) -> bool:
     This copy's own baseline may then be from a later time, and its contents the only ones left from that time.
     """
     for witness in sorted(healing.copies.keys() - {child}):
-        answers = await healing.on_each([witness], Translator.getxattr, healing.call, healing.loc, LAST_EQUAL_KEY)
+        answers = await healing.on_each([witness], Translator.getxattr, healing.call, healing.loc, BASELINE_KEY)
         with suppress(OSError):
-            last = CopyState.unpack(answers[witness].reply.values.get(LAST_EQUAL_KEY)).last
+            last = BaselineState.unpack(answers[witness].reply.values.get(BASELINE_KEY)).last
             file = {child: healing.copies[child].iatt}
             if last is not None and last.look.mtime_ns == healing.copies[witness].iatt.mtime_ns:
                 return False
@@ -120,14 +129,14 @@ async def was_on_all_copies(healing: Healing, child: int) -> bool:
     return False
 
 
-def _rows_of_one_time(states: Mapping[int, CopyState]) -> Mapping[int, Equality]:
+def _common_baselines(states: Mapping[int, BaselineState]) -> Mapping[int, Baseline]:
     """Return the baseline of each brick if all come from the same comparison, and an empty mapping otherwise."""
     rows = {child: state.last for child, state in states.items() if state.last is not None}
     same = len(rows) == len(states) and len({(row.compared_ns, row.checksum) for row in rows.values()}) == 1
     return rows if same else {}
 
 
-async def _states_to_judge_by(healing: Healing) -> Mapping[int, CopyState]:
+async def _trusted_states(healing: HealContext) -> Mapping[int, BaselineState]:
     """Return `states_of`, or nothing while a replica is resyncing or unclean.
 
     What such a replica holds may be an older state rather than an edit.
@@ -135,13 +144,13 @@ async def _states_to_judge_by(healing: Healing) -> Mapping[int, CopyState]:
     return {} if healing.afr.copies.unfilled or healing.afr.suspects.children else await states_of(healing)
 
 
-def _fits(state: CopyState) -> bool:
+def _fits(state: BaselineState) -> bool:
     """Return whether the copy is untouched since its baseline."""
     return state.last is not None and state.last.rested and state.look == state.last.look
 
 
-async def copies_that_count(
-    healing: Healing, groups: Sequence[frozenset[int]], reads: bool = True
+async def sources_by_baseline(
+    healing: HealContext, groups: Sequence[frozenset[int]], reads: bool = True
 ) -> frozenset[int] | None:
     """Use the baselines to choose the sources among differing copies of a file.
 
@@ -150,8 +159,8 @@ async def copies_that_count(
     Return None if the baselines give no answer, and an empty set if the operator must decide; `healing.because` then
     has the reason. Raises NotNow until all edits have been counted.
     """
-    states = await _states_to_judge_by(healing)
-    rows = _rows_of_one_time(states)
+    states = await _trusted_states(healing)
+    rows = _common_baselines(states)
     unwritten = {child for child, row in rows.items() if states[child].look.contents == row.look.contents}
     if reads:
         sums = await checksums(healing.afr, healing.call, {child: healing.copies[child].iatt for child in unwritten})
@@ -165,7 +174,7 @@ async def copies_that_count(
     if all(_fits(states[child]) for child in changed):
         healing.because = f"{names} returned other bytes than it was given: look at that disk"
         return intact
-    if await _is_broken_off(healing, min(changed), min(intact), reads):
+    if await _is_truncated_copy(healing, min(changed), min(intact), reads):
         healing.because = f"only its beginning is on {names}: was that disk copied with errors, or the file cut off?"
         return frozenset()
     healing.because = await _objection(healing, {child: states[child] for child in changed}, rows, groups)
@@ -175,7 +184,7 @@ async def copies_that_count(
     return changed
 
 
-async def _is_broken_off(healing: Healing, changed: int, intact: int, reads: bool) -> bool:
+async def _is_truncated_copy(healing: HealContext, changed: int, intact: int, reads: bool) -> bool:
     files = {child: healing.copies[child].iatt for child in (changed, intact)}
     if files[changed].size >= files[intact].size or files[changed].size % SECTOR_BYTES:
         return False
@@ -183,9 +192,9 @@ async def _is_broken_off(healing: Healing, changed: int, intact: int, reads: boo
 
 
 async def _objection(
-    healing: Healing,
-    changed: Mapping[int, CopyState],
-    rows: Mapping[int, Equality],
+    healing: HealContext,
+    changed: Mapping[int, BaselineState],
+    rows: Mapping[int, Baseline],
     groups: Sequence[frozenset[int]],
 ) -> str:
     """Return the reason not to propagate the `changed` copies, or "" if there is none.
@@ -200,39 +209,39 @@ async def _objection(
         return f"changed on {names} alone, with an earlier time: restored from a backup?"
     if later == 0:
         return f"changed on {names} alone, with its old time: a damaged disk, or an edit that kept it?"
-    if not await _has_rested(healing, changed):
+    if not await _wait_until_quiet(healing, changed):
         return f"still being written on {names}"
     if _are_too_many(healing, changed, f"edited on {names}"):
         return f"edited on {names}, like very many files: were they restored, or encrypted?"
     return ""
 
 
-async def _has_rested(healing: Healing, before: Mapping[int, CopyState]) -> bool:
+async def _wait_until_quiet(healing: HealContext, before: Mapping[int, BaselineState]) -> bool:
     """Wait until two seconds have passed since the last write. Return False if there was another write."""
-    left = max(REST_NS - (state.now_ns - state.look.mtime_ns) for state in before.values())
+    left = max(QUIESCENT_NS - (state.now_ns - state.look.mtime_ns) for state in before.values())
     if left <= 0:
         return True
-    await healing.afr.seams.clock.sleep(min(left, REST_NS) / 1e9)
+    await healing.afr.seams.clock.sleep(min(left, QUIESCENT_NS) / 1e9)
     after = await states_of(healing)
     return all(child in after and after[child].look == state.look for child, state in before.items())
 
 
-def _are_too_many(healing: Healing, states: Mapping[int, CopyState], how: str) -> bool:
+def _are_too_many(healing: HealContext, states: Mapping[int, BaselineState], how: str) -> bool:
     """Count this edit, and return whether there are too many. Raises NotNow until all have been counted."""
     edits = healing.run.edits
     edits.files.add(healing.gfid)
     if edits.counting:
-        raise NotNow(f"{how}: waits until all edits are counted")
+        raise HealDeferred(f"{how}: waits until all edits are counted")
     return edits.are_too_many(max(state.followed for state in states.values()))
 
 
-async def access_that_counts(healing: Healing) -> frozenset[int] | None:
+async def access_sources_by_baseline(healing: HealContext) -> frozenset[int] | None:
     """Use the baselines to choose the sources among copies that differ only in mode or owner.
 
     Return None if the operator must decide. Raises NotNow until all edits have been counted.
     """
-    states = await _states_to_judge_by(healing)
-    rows = _rows_of_one_time(states)
+    states = await _trusted_states(healing)
+    rows = _common_baselines(states)
     changed = frozenset(child for child, row in rows.items() if states[child].look.access != row.look.access)
     if len(changed) == len(rows) or len({states[child].look.access for child in changed}) != 1:
         return None
@@ -254,7 +263,7 @@ TICKS_NS = (1, 100, 1000, 10**7, 10**9, SAME_TIME_NS)
 """The granularities to which file systems and copy tools round timestamps."""
 
 
-async def examine_contents(healing: Healing, quick: bool = False) -> None:
+async def examine_contents(healing: HealContext, quick: bool = False) -> None:
     """Compare the contents of a file, and blame the copies that differ.
 
     The file must be locked, because one copy is briefly longer than the others during a write.
@@ -275,7 +284,7 @@ async def examine_contents(healing: Healing, quick: bool = False) -> None:
     longest = max(iatts, key=lambda child: iatts[child].size)
     shorter = {child for child, iatt in iatts.items() if iatt.size < iatts[longest].size}
     if quick and shorter and min(iatt.size for iatt in iatts.values()) > QUICK_BYTES_MAX:
-        right = await copies_that_count(healing, [frozenset((child,)) for child in iatts], reads=False)
+        right = await sources_by_baseline(healing, [frozenset((child,)) for child in iatts], reads=False)
         if right is None and shorter.isdisjoint(healing.afr.choice.shared):
             # The file is probably still being copied. If not, the heal will notice and keep both versions.
             await _blame(healing, iatts.keys() - shorter, shorter, NOTHING)
@@ -292,7 +301,7 @@ async def examine_contents(healing: Healing, quick: bool = False) -> None:
             return
         if compared.alike:
             return
-        right = await copies_that_count(healing, compared.groups)
+        right = await sources_by_baseline(healing, compared.groups)
         if right is None and healing.afr.choice.shared & iatts.keys() <= compared.whole:
             right = compared.whole
     if right:
@@ -302,7 +311,7 @@ async def examine_contents(healing: Healing, quick: bool = False) -> None:
     healing.afr.copies.ask_again(healing.gfid)
 
 
-async def mark_verified(healing: Healing) -> None:
+async def mark_verified(healing: HealContext) -> None:
     """Clear the `unverified` flag of a file whose replicas have all been compared, or are blamed where they differ."""
     for child, copy in sorted(healing.found.items()) if not healing.away else ():
         if any(copy.record.unverified):
@@ -312,7 +321,7 @@ async def mark_verified(healing: Healing) -> None:
             healing.afr.copies.unverified.pop(healing.gfid, None)
 
 
-async def contents_seem_alike(healing: Healing) -> bool:
+async def contents_seem_alike(healing: HealContext) -> bool:
     """Compare the contents block by block without a lock, so that clients can keep writing.
 
     A pause after each block leaves the disks to them. A block that differs is compared again under the lock, because a
@@ -321,12 +330,12 @@ async def contents_seem_alike(healing: Healing) -> bool:
     try:
         return await _pieces_seem_alike(healing)
     except OSError as error:
-        if error.errno not in CANNOT_READ:
+        if error.errno not in READ_ERRNOS:
             raise
         return False
 
 
-async def _pieces_seem_alike(healing: Healing) -> bool:
+async def _pieces_seem_alike(healing: HealContext) -> bool:
     iatts = {child: copy.iatt for child, copy in healing.copies.items()}
     if len({iatt.size for iatt in iatts.values()}) != 1:
         return False
@@ -336,7 +345,7 @@ async def _pieces_seem_alike(healing: Healing) -> bool:
     for offset in range(0, size, BLOCK_BYTES):
         await clock.sleep(PAUSE_SHARE * (clock.monotonic() - began))
         length = min(BLOCK_BYTES, size - offset)
-        healing.run.pace.went_through(length)
+        healing.run.pace.account_bytes(length)
         await healing.run.pace.rest(healing.afr)
         began = clock.monotonic()
         piece = healing.afr, healing.call, iatts, children, offset, length
@@ -352,7 +361,7 @@ async def _pieces_seem_alike(healing: Healing) -> bool:
     return True
 
 
-async def _was_read_to_the_end(healing: Healing, states: Mapping[int, CopyState], size: int) -> bool:
+async def _was_read_to_the_end(healing: HealContext, states: Mapping[int, BaselineState], size: int) -> bool:
     """Return whether no replica had grown beyond `size` when its brick reported these `states`.
 
     Below a translator such as a cipher, a brick stores another size than the replica shows. Then the present size
@@ -363,12 +372,12 @@ async def _was_read_to_the_end(healing: Healing, states: Mapping[int, CopyState]
     return all(each.value is not None and each.value.iatt.size == size for each in now.values())
 
 
-async def _blame(healing: Healing, good: Collection[int], others: Collection[int], stood: Stood) -> None:
+async def _blame(healing: HealContext, good: Collection[int], others: Collection[int], stood: PreImage) -> None:
     """Make the `good` copies blame the `others` for data, with the pre-image `stood`.
 
     With `ours` the heal overwrites the others; with `NOTHING` it compares them first.
     """
-    missed = [Missed(b"", copy_tag(healing.afr.copies.keys.pending[child]), stood) for child in others]
+    missed = [MissedChange(b"", replica_tag(healing.afr.copies.keys.pending[child]), stood) for child in others]
     for witness in sorted(good):
         await healing.add(witness, healing.loc, healing.afr.copies.keys.owed(others, [Kind.DATA]), missed)
     await healing.inspect()
@@ -376,7 +385,7 @@ async def _blame(healing: Healing, good: Collection[int], others: Collection[int
     healing.afr.copies.missed(healing.gfid, others)
 
 
-def was_changed_by_others(healing: Healing) -> bool:
+def was_changed_by_others(healing: HealContext) -> bool:
     """Return whether copies of a file differ in size or mtime while one is on a shared replica.
 
     The other clients of that replica leave no changelog counters.
@@ -385,7 +394,7 @@ def was_changed_by_others(healing: Healing) -> bool:
     return not healing.afr.choice.shared.isdisjoint(files) and not healing.stand_ins and not _seem_alike(files)
 
 
-def may_hide_an_edit(healing: Healing) -> bool:
+def may_hide_an_edit(healing: HealContext) -> bool:
     """Return whether a copy that missed only metadata changes has a later mtime than the good copies.
 
     It may have been edited out of band. The heal would reset its mtime, and nothing would reveal the edit any more.
@@ -403,13 +412,13 @@ def _seem_alike(iatts: Mapping[int, Iatt]) -> bool:
     return len({iatt.size for iatt in iatts.values()}) == 1 and max(times) - min(times) <= SAME_TIME_NS
 
 
-async def _seem_copied(healing: Healing, iatts: Mapping[int, Iatt]) -> bool:
+async def _seem_copied(healing: HealContext, iatts: Mapping[int, Iatt]) -> bool:
     """Return whether files of equal size look like the result of `cp -a`: the same mtime, and equal at both ends.
 
     The rest is not read, or the first listing of two full disks would read everything on them.
     """
     first = iatts[min(iatts)]
-    if not all(_is_one_time(first.mtime_ns, iatt.mtime_ns) for iatt in iatts.values()):
+    if not all(_is_same_timestamp(first.mtime_ns, iatt.mtime_ns) for iatt in iatts.values()):
         return False
     length = min(first.size, END_BYTES)
     for offset in sorted({0, first.size - length}) if length else ():
@@ -419,43 +428,43 @@ async def _seem_copied(healing: Healing, iatts: Mapping[int, Iatt]) -> bool:
     return True
 
 
-def _is_one_time(one: int, two: int) -> bool:
+def _is_same_timestamp(one: int, two: int) -> bool:
     """Return whether two timestamps are equal, or one is a rounded form of the other."""
     return any(abs(one - two) < tick and 0 in (one % tick, two % tick) for tick in TICKS_NS)
 
 
-async def mark_conflict(healing: Healing) -> None:
+async def mark_conflict(healing: HealContext) -> None:
     """Put a file into split-brain by making every copy blame all others.
 
     No copy is then read, written or healed until the operator decides. That holds even if a more recent replica
     returns, because what the others hold was written out of band.
     """
     for child in sorted(healing.copies):
-        await owe_contents(healing.afr, healing.call, healing.gfid, child, healing.copies, [Kind.DATA])
+        await blame_contents(healing.afr, healing.call, healing.gfid, child, healing.copies, [Kind.DATA])
     await healing.inspect()
     healing.require_all()  # a client may have removed the object meanwhile
     healing.afr.copies.missed(healing.gfid, healing.copies)
 
 
-async def seem_alike(healing: Healing, kind: Kind) -> bool:
+async def seem_alike(healing: HealContext, kind: Kind) -> bool:
     """Return whether the copies look equal without a lock. If not, they must be compared under the lock."""
     if kind is Kind.DATA:
         return await contents_seem_alike(healing)
     return kind is Kind.METADATA and _attributes_seem_alike(healing)
 
 
-def _attributes_seem_alike(healing: Healing) -> bool:
+def _attributes_seem_alike(healing: HealContext) -> bool:
     if any(copy.iatt.is_symlink for copy in healing.copies.values()):
         return False
     times = [copy.iatt.mtime_ns for child, copy in healing.copies.items() if _has_time_of_writes(healing, child)]
     return len(_groups_of_equals(healing)) < 2 and max(times, default=0) - min(times, default=0) <= SAME_TIME_NS
 
 
-def _has_time_of_writes(healing: Healing, child: int) -> bool:
+def _has_time_of_writes(healing: HealContext, child: int) -> bool:
     return healing.copies[child].iatt.is_file and child not in healing.stand_ins
 
 
-async def examine_target(healing: Healing, found: Callable[[Gfid], None]) -> None:
+async def examine_target(healing: HealContext, found: Callable[[Gfid], None]) -> None:
     """Compare the targets of a symlink, and repair those that differ.
 
     The replicas that are not resyncing win if they agree, since a resyncing disk may have come with old symlinks.
@@ -477,7 +486,7 @@ async def examine_target(healing: Healing, found: Callable[[Gfid], None]) -> Non
         healing.require_all()  # a client may have removed the object meanwhile
 
 
-async def examine_attributes(healing: Healing) -> None:
+async def examine_attributes(healing: HealContext) -> None:
     """Compare the attributes of all copies.
 
     1. Some copies only lack translator xattrs: the others are the sources.
@@ -492,25 +501,29 @@ async def examine_attributes(healing: Healing) -> None:
     groups = _groups_of_equals(healing)
     if len(groups) > 1:
         why = other_attributes(healing)
-        right = _with_all_notes(healing, groups) or await _changed_access(healing) or choose(healing, groups, why)
+        right = (
+            _with_all_translator_xattrs(healing, groups)
+            or await _changed_access(healing)
+            or choose(healing, groups, why)
+        )
         await healing.blame(Kind.METADATA, right, copies.keys() - right)
         return
     times = {child: copy.iatt.mtime_ns for child, copy in copies.items() if child not in healing.stand_ins}
     if copies[min(copies)].iatt.is_file and times and max(times.values()) - min(times.values()) > SAME_TIME_NS:
         older = NewAttributes(mtime_ns=min(times.values()))
         newer = [child for child, time in times.items() if time > min(times.values())]
-        call = healing.call.with_xdata({LAST_EQUAL_KEY: 1})
+        call = healing.call.with_xdata({BASELINE_KEY: 1})
         await healing.done_on(newer, Translator.setattr, call, healing.loc, older)
 
 
-def _with_all_notes(healing: Healing, groups: Sequence[frozenset[int]]) -> frozenset[int] | None:
+def _with_all_translator_xattrs(healing: HealContext, groups: Sequence[frozenset[int]]) -> frozenset[int] | None:
     """Return the group from which the others differ only by lacking translator xattrs, or None."""
     seen = {child: Seen(copy.iatt, healing.xattrs[child]) for child, copy in healing.copies.items()}
     firsts = [seen[min(group)] for group in groups]
     return next((group for group in groups if has_all(healing.afr.copies.keys, seen[min(group)], firsts)), None)
 
 
-async def _changed_access(healing: Healing) -> frozenset[int] | None:
+async def _changed_access(healing: HealContext) -> frozenset[int] | None:
     """Return the copies whose mode or owner was changed out of band.
 
     Return None if other attributes differ too, or if it is not known which copy was changed.
@@ -520,10 +533,10 @@ async def _changed_access(healing: Healing) -> frozenset[int] | None:
         return None
     if any(_other_difference(healing, first, child) for child in copies):
         return None
-    return await access_that_counts(healing)
+    return await access_sources_by_baseline(healing)
 
 
-def choose(healing: Healing, groups: Sequence[frozenset[int]], why: str) -> frozenset[int]:
+def choose(healing: HealContext, groups: Sequence[frozenset[int]], why: str) -> frozenset[int]:
     """Return the group of identical copies that the policy chooses.
 
     `why` describes the difference. Raises SplitBrain if there is no policy or it cannot decide.
@@ -532,7 +545,7 @@ def choose(healing: Healing, groups: Sequence[frozenset[int]], why: str) -> froz
     if healing.right:  # already chosen for another difference; a version wins as a whole
         right = next((group for group in groups if group & healing.right), None)
         if right is None:
-            raise NotNow(f"{healing.names(sorted(healing.right))} must be up first")
+            raise HealDeferred(f"{healing.names(sorted(healing.right))} must be up first")
         return right
     try:
         healing.right = healing.chosen(iatts, groups)
@@ -541,7 +554,7 @@ def choose(healing: Healing, groups: Sequence[frozenset[int]], why: str) -> froz
     return healing.right
 
 
-def latest_of_equal_directories(healing: Healing) -> frozenset[int] | None:
+def latest_of_equal_directories(healing: HealContext) -> frozenset[int] | None:
     """Return the replica of a directory that was changed last, if an operator would have nothing to choose between.
 
     That holds if the replicas differ only in their times, as after a unify above has recreated a directory, and in the
@@ -556,13 +569,13 @@ def latest_of_equal_directories(healing: Healing) -> frozenset[int] | None:
     return frozenset((max(sorted(copies), key=lambda child: copies[child].iatt.mtime_ns),))
 
 
-def other_attributes(healing: Healing) -> str:
+def other_attributes(healing: HealContext) -> str:
     """Describe how the attributes of the copies differ."""
     groups = _groups_of_equals(healing)
     return _difference(healing, min(groups[0]), min(groups[1])) if len(groups) > 1 else "the attributes differ"
 
 
-def _groups_of_equals(healing: Healing) -> Sequence[frozenset[int]]:
+def _groups_of_equals(healing: HealContext) -> Sequence[frozenset[int]]:
     """Group the copies by equal attributes. The group of the first child comes first."""
     groups: list[set[int]] = []
     for child in sorted(healing.copies):
@@ -574,14 +587,14 @@ def _groups_of_equals(healing: Healing) -> Sequence[frozenset[int]]:
     return [frozenset(group) for group in groups]
 
 
-def _difference(healing: Healing, one: int, two: int) -> str:
+def _difference(healing: HealContext, one: int, two: int) -> str:
     """Describe the first difference between the attributes of two copies. Return "" if there is none."""
     a, b = healing.copies[one].iatt, healing.copies[two].iatt
     first, second = healing.name(one), healing.name(two)
     return difference(first, a, second, b) or _other_difference(healing, one, two)
 
 
-def _other_difference(healing: Healing, one: int, two: int) -> str:
+def _other_difference(healing: HealContext, one: int, two: int) -> str:
     """Like `_difference`, but ignore owner and mode."""
     a, b = healing.copies[one].iatt, healing.copies[two].iatt
     first, second = healing.name(one), healing.name(two)
@@ -596,7 +609,7 @@ def _other_difference(healing: Healing, one: int, two: int) -> str:
 # restored with a file, which distinguishes such counters from real ones.
 
 
-async def doubt_restored_marks(healing: Healing, quick: bool = False) -> None:
+async def detect_restored_counters(healing: HealContext, quick: bool = False) -> None:
     """Put a file into split-brain if its counters appear to come from a backup.
 
     That is the case if a blamed copy was written after all its accusers, has different contents, and has no journal
@@ -606,10 +619,10 @@ async def doubt_restored_marks(healing: Healing, quick: bool = False) -> None:
     later = later_than_accusers(copies) - afr.copies.unfilled - afr.choice.shared
     if not later:
         return
-    on_record = (await missed_by_copies(afr, healing.call, healing.gfid)).get(b"", {})
+    on_record = (await merged_journal(afr, healing.call, healing.gfid)).get(b"", {})
     for child in sorted(later - on_record.keys()):
         blaming = sorted(accusers(copies, child))
-        if not all([await keeps_record(healing.child(each), healing.call) for each in blaming]):
+        if not all([await keeps_journal(healing.child(each), healing.call) for each in blaming]):
             continue
         files = {each: copies[each].iatt for each in (blaming[0], child)}
         is_long = quick and min(iatt.size for iatt in files.values()) > QUICK_BYTES_MAX
@@ -629,7 +642,7 @@ LATER_NS = 60 * 10**9
 """The volume's own change reaches every replica within this time, even a server that hangs until it times out."""
 
 
-async def was_written_later(healing: Healing, kind: Kind, child: int, file: Iatt) -> bool:
+async def was_written_later(healing: HealContext, kind: Kind, child: int, file: Iatt) -> bool:
     """Return whether a replica's file was written long after the in-doubt change of the object being healed.
 
     Each copy that saw the change was modified then or later, so the earliest of their ctimes is the best estimate.
@@ -637,15 +650,15 @@ async def was_written_later(healing: Healing, kind: Kind, child: int, file: Iatt
     written_ns = min(file.mtime_ns, file.ctime_ns)  # a client may set an mtime in the future
     for marked in (each for each, count in witnessed(healing.copies, kind).items() if count):
         later_ns = written_ns - healing.copies[marked].iatt.ctime_ns
-        if later_ns > LATER_NS and later_ns - await _most_ahead(healing, child, marked) > LATER_NS:
+        if later_ns > LATER_NS and later_ns - await _max_clock_lead(healing, child, marked) > LATER_NS:
             return True
     return False
 
 
-async def _most_ahead(healing: Healing, one: int, other: int) -> int:
+async def _max_clock_lead(healing: HealContext, one: int, other: int) -> int:
     """Return an upper bound, in ns, for how far the clock of replica `one` is ahead of that of `other`."""
     clocks = healing.afr.clocks
     if one == other:
         return 0
-    pairs = product(await clocks.ahead_of_ours(one), await clocks.ahead_of_ours(other))
+    pairs = product(await clocks.clock_offsets(one), await clocks.clock_offsets(other))
     return max((mine - its for mine, its in pairs), default=0)

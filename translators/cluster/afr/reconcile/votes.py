@@ -10,16 +10,16 @@ import errno
 from collections.abc import Collection, Mapping, Sequence
 
 from volgraph.graph import NULL_GFID, Call, Gfid, Iatt, Loc, LockType, LookedUp, Outcome, Translator, Xdata, fail, wind
-from volgraph.translators.common.missed_changes import LACKED, UNKNOWN, Stood
+from volgraph.translators.common.missed_changes import LACKED, UNKNOWN, PreImage
 
-from ..changelog import Kind, Record
-from ..journal import LACKING, is_what_it_missed, missed_at, missed_by_copies, missed_nothing_at, owe_names
+from ..changelog import Changelog, Kind
+from ..journal import LACKING, blame_missing_entries, holds_pre_image, merged_journal, missed_nothing_at, pre_images_at
 from ..listing import inside, list_directory
 from ..locks.held import held
 from ..locks.internal import EntryLock
 from ..membership.state import QUICK_BYTES_MAX, Inspection
 from ..quorum import Copy, conflict, standing, taking_part
-from ..read.inspection import ABSENT, inspect, look, look_for_moves, none_is_good, placing_copies
+from ..read.inspection import ABSENT, inspect, look, lookup_move_counters, placing_copies, raise_no_good_copy
 from ..replica_set import ReplicaSet
 from ..scan import MISSED, index_of
 
@@ -40,7 +40,7 @@ async def competing(afr: ReplicaSet, directory: Gfid, name: bytes, holding: Mapp
     """
     if afr.copies.quorum.overlaps or len({iatt.gfid for iatt in holding.values()}) < 2 or afr.below_a_unify:
         return frozenset()
-    missed, found = await missed_at(afr, afr.copies.own_call(), directory, name), set[int]()
+    missed, found = await pre_images_at(afr, afr.copies.own_call(), directory, name), set[int]()
     for child in sorted(holding.keys() - afr.copies.unfilled):
         iatt, stood = holding[child], missed.get(child, LACKED)
         others = [other for other in holding if holding[other].gfid != iatt.gfid]
@@ -50,7 +50,7 @@ async def competing(afr: ReplicaSet, directory: Gfid, name: bytes, holding: Mapp
     return frozenset(found)
 
 
-def are_successors(missed: Mapping[int, Stood], child: int, others: Collection[int]) -> bool:
+def are_successors(missed: Mapping[int, PreImage], child: int, others: Collection[int]) -> bool:
     """Return whether this replica and one of the `others` each missed the removal of the same directory from a name.
 
     `missed` holds the journal entries for that name.
@@ -59,7 +59,7 @@ def are_successors(missed: Mapping[int, Stood], child: int, others: Collection[i
     return gone.is_directory and any(missed.get(other, UNKNOWN).gfid == gone.gfid for other in others)
 
 
-async def lives_on(afr: ReplicaSet, gfid: Gfid, children: Collection[int]) -> bool:
+async def has_other_name(afr: ReplicaSet, gfid: Gfid, children: Collection[int]) -> bool:
     """Return whether one of these children has the object under another name.
 
     It was then moved there, and may since have changed on every replica.
@@ -83,7 +83,7 @@ async def _was_changed(afr: ReplicaSet, child: int, top: Iatt, others: Collectio
     todo = [top] if changed else []
     while todo:
         iatt = todo.pop()
-        if (iatt.is_dir or iatt.gfid in changed) and not await lives_on(afr, iatt.gfid, others):
+        if (iatt.is_dir or iatt.gfid in changed) and not await has_other_name(afr, iatt.gfid, others):
             if iatt.gfid in changed:
                 return True
             todo += await inside(node, call, iatt.gfid)
@@ -99,7 +99,7 @@ async def _blames_all(afr: ReplicaSet, child: int, gfid: Gfid, others: Collectio
         if error.errno in ABSENT:
             return False
         raise
-    pending = Record.read(keys, reply.xdata).pending
+    pending = Changelog.read(keys, reply.xdata).pending
     return all(pending[other][Kind.ENTRY if reply.iatt.is_dir else Kind.DATA] for other in others)
 
 
@@ -118,7 +118,7 @@ def interrupted(afr: ReplicaSet, directory: Mapping[int, Copy], good: Collection
     return taking_part(directory).difference(good) if afr.servers else frozenset()
 
 
-def seems_replaced(iatt: Iatt, stood: Stood | None) -> bool:
+def seems_replaced(iatt: Iatt, stood: PreImage | None) -> bool:
     """Return whether the others had a different object at this name when this replica first missed a change of it."""
     return stood is not None and all(each.gfid not in (NULL_GFID, iatt.gfid) for each in stood.each)
 
@@ -141,7 +141,7 @@ def disagree(votes: dict[int, Outcome[LookedUp]]) -> bool:
     return len(objects) > 1
 
 
-async def look_surely(
+async def locked_lookup(
     afr: ReplicaSet, call: Call, loc: Loc, asked: Xdata | None, voters: Collection[int]
 ) -> tuple[dict[int, Outcome[LookedUp]], bool]:
     """Repeat `look` for a name on which the `voters` disagreed, until they agree or the lock is obtained.
@@ -169,12 +169,12 @@ async def look_surely(
 # --- counting votes ---------------------------------------------------------------------------------------------------
 
 
-async def votes_that_count(
+async def deciding_votes(
     afr: ReplicaSet, call: Call, loc: Loc, outcomes: dict[int, Outcome[LookedUp]], parent: Inspection
 ) -> dict[int, Outcome[LookedUp]]:
     """Return the replies that decide which object is at a name.
 
-    The cases follow the rules that also apply to healing (see `Judge`):
+    The cases follow the rules that also apply to healing (see `EntryJudge`):
 
     - The good replicas disagree, and a change of the directory is in progress or in doubt. For each object found, a
       vote decides whether it belongs here or elsewhere.
@@ -188,7 +188,7 @@ async def votes_that_count(
     If replicas lack the name, no change is in progress, and no replica blames them for it, then one was changed out of
     band. That is journaled for the next heal.
     """
-    voters = parent.readable or none_is_good(afr, loc.parent)
+    voters = parent.readable or raise_no_good_copy(afr, loc.parent)
     for child in sorted(interrupted(afr, parent.copies, voters) & outcomes.keys()):
         if await _is_left_over(afr, loc, child, outcomes, voters):
             outcomes = {other: each for other, each in outcomes.items() if other != child}
@@ -196,10 +196,15 @@ async def votes_that_count(
     if parent.split:
         votes = await _without_outdated(afr, loc, votes) or votes
     found = {child: outcome.value.iatt for child, outcome in votes.items() if outcome.value is not None}
-    if parent.changing and found and disagree(votes) and not (parent.split and await _on_record_apart(afr, loc, found)):
+    if (
+        parent.changing
+        and found
+        and disagree(votes)
+        and not (parent.split and await _journaled_separately(afr, loc, found))
+    ):
         return await _votes_after_unknown_outcome(afr, call, loc, votes, found, parent)
     if not found or parent.split:
-        votes = await _votes_on_record(afr, loc, outcomes) or votes
+        votes = await _votes_by_journal(afr, loc, outcomes) or votes
     elif not parent.changing:
         gfids = {iatt.gfid for iatt in found.values()}
         others = [c for c, outcome in outcomes.items() if outcome.value and outcome.value.iatt.gfid not in gfids]
@@ -224,18 +229,18 @@ async def _is_left_over(
     if not outcomes[child].ok:
         return False
     iatt, call = outcomes[child].reply.iatt, afr.copies.own_call()
-    if await lives_on(afr, iatt.gfid, good):
+    if await has_other_name(afr, iatt.gfid, good):
         return True
-    missed = await missed_by_copies(afr, call, loc.parent)
+    missed = await merged_journal(afr, call, loc.parent)
     if seems_replaced(iatt, missed.get(loc.name, {}).get(child)):
         return True
     for stood in [each for parts in missed.values() if child in parts for each in parts[child].each]:
-        if stood.gfid == iatt.gfid and await is_what_it_missed(afr, child, iatt, stood):
+        if stood.gfid == iatt.gfid and await holds_pre_image(afr, child, iatt, stood):
             return True
     return False
 
 
-async def was_moved_by_hand(
+async def was_moved_out_of_band(
     afr: ReplicaSet,
     parent: Inspection,
     loc: Loc,
@@ -254,13 +259,13 @@ async def was_moved_by_hand(
     if len(iatts) != 1 or not absent:
         return False
     [(gfid, iatt)] = iatts.items()
-    if not iatt.is_dir and not await lives_on(afr, gfid, absent):
+    if not iatt.is_dir and not await has_other_name(afr, gfid, absent):
         return False
     in_same_directory = iatt.is_dir and not absent.isdisjoint(afr.copies.unfilled)
     if any(copy.record.pending[child][Kind.ENTRY] for copy in parent.copies.values() for child in absent):
         if await _was_only_missed(afr, parent, loc, gfid, absent):
             return False
-        missed = await missed_by_copies(afr, afr.copies.own_call(), loc.parent)
+        missed = await merged_journal(afr, afr.copies.own_call(), loc.parent)
         absent -= {child for parts in missed.values() for child, stood in parts.items() if stood.gfid == gfid}
         absent -= {child for child, stood in missed.get(loc.name, {}).items() if stood == UNKNOWN}
         told = {child for child, stood in missed.get(loc.name, {}).items() if stood != LACKED}
@@ -269,11 +274,11 @@ async def was_moved_by_hand(
         in_same_directory = in_same_directory or bool(absent & told)
     if not absent:
         return False
-    is_beside = (iatt.is_dir or in_same_directory) and await _stands_beside(afr, gfid, loc, absent)
-    if not is_beside and (in_same_directory or not await lives_on(afr, gfid, absent)):
+    is_beside = (iatt.is_dir or in_same_directory) and await _has_sibling_name(afr, gfid, loc, absent)
+    if not is_beside and (in_same_directory or not await has_other_name(afr, gfid, absent)):
         return False
     if iatt.size > QUICK_BYTES_MAX and iatt.is_file and iatt.nlink == 1:
-        outcomes, _ = await look_surely(afr, afr.copies.own_call(), loc, None, outcomes)
+        outcomes, _ = await locked_lookup(afr, afr.copies.own_call(), loc, None, outcomes)
         if disagree(outcomes):  # otherwise a client has moved it
             afr.copies.parted.add(gfid)
         return False
@@ -287,20 +292,20 @@ async def _was_only_missed(afr: ReplicaSet, parent: Inspection, loc: Loc, gfid: 
     it. Only the journal entries of these names are read, since thousands may have been missed and each one gets here.
     """
     call = afr.copies.own_call()
-    missed = await missed_at(afr, call, loc.parent, loc.name)
+    missed = await pre_images_at(afr, call, loc.parent, loc.name)
     if any(missed.get(child, LACKED) == LACKED or child not in parent.copies for child in absent):
         return False
     try:
         for child in sorted(absent):
-            for name in await afr.names_beside.of(gfid, child, parent.copies[child].iatt):
-                if (await missed_at(afr, call, loc.parent, name)).get(child, LACKED).gfid != gfid:
+            for name in await afr.listing_cache.of(gfid, child, parent.copies[child].iatt):
+                if (await pre_images_at(afr, call, loc.parent, name)).get(child, LACKED).gfid != gfid:
                     return False
     except OSError:
         return False
     return True
 
 
-async def _stands_beside(afr: ReplicaSet, gfid: Gfid, loc: Loc, children: Collection[int]) -> bool:
+async def _has_sibling_name(afr: ReplicaSet, gfid: Gfid, loc: Loc, children: Collection[int]) -> bool:
     """Return whether one of these children has the object under another name in the same directory.
 
     The directory is listed, because not every brick finds a renamed directory by gfid before its new name has been
@@ -328,7 +333,7 @@ def record_lacking(
         if not parent.changing and any(
             outcome.errno in LACKING and not pending[child][Kind.ENTRY] for child, outcome in outcomes.items()
         ):
-            afr.tasks.start(owe_names(afr, loc.parent, {holder: loc.name}))
+            afr.tasks.start(blame_missing_entries(afr, loc.parent, {holder: loc.name}))
 
 
 async def _votes_after_unknown_outcome(
@@ -345,10 +350,10 @@ async def _votes_after_unknown_outcome(
     split-brain.
     """
     copies = {
-        gfid: placing_copies(afr.copies.keys, await look_for_moves(afr, call, gfid))
+        gfid: placing_copies(afr.copies.keys, await lookup_move_counters(afr, call, gfid))
         for gfid in {iatt.gfid for iatt in found.values()}
     }
-    if parent.split and _made_apart(found, copies):
+    if parent.split and _created_separately(found, copies):
         return {child: votes[child] for child in found}
     gfid, by = standing(found, copies, votes.keys(), afr.copies.quorum.majority, taking_part(parent.copies))
     if gfid is None:
@@ -356,19 +361,19 @@ async def _votes_after_unknown_outcome(
     return {child: votes[child] for child in by}
 
 
-async def _on_record_apart(afr: ReplicaSet, loc: Loc, found: Mapping[int, Iatt]) -> bool:
+async def _journaled_separately(afr: ReplicaSet, loc: Loc, found: Mapping[int, Iatt]) -> bool:
     """Return whether the journal shows that each replica got its object here while the others were offline.
 
     The outcome is then known, whatever other change has left the directory dirty.
     """
     if afr.copies.quorum.overlaps or not conflict(list(found.values())):
         return False
-    missed = await missed_at(afr, afr.copies.own_call(), loc.parent, loc.name)
+    missed = await pre_images_at(afr, afr.copies.own_call(), loc.parent, loc.name)
     all_missed = all(missed.get(child, LACKED) != LACKED for child in found)
     return all_missed or bool(await competing(afr, loc.parent, loc.name, found))
 
 
-def _made_apart(found: Mapping[int, Iatt], copies: Mapping[Gfid, Mapping[int, Copy]]) -> bool:
+def _created_separately(found: Mapping[int, Iatt], copies: Mapping[Gfid, Mapping[int, Copy]]) -> bool:
     """Return whether each replica has its own object here, which the others do not have anywhere.
 
     Two partitioned clients have then created them, whatever else was going on, and the operator has to decide.
@@ -378,7 +383,7 @@ def _made_apart(found: Mapping[int, Iatt], copies: Mapping[Gfid, Mapping[int, Co
     )
 
 
-async def _votes_on_record(
+async def _votes_by_journal(
     afr: ReplicaSet, loc: Loc, outcomes: dict[int, Outcome[LookedUp]]
 ) -> dict[int, Outcome[LookedUp]]:
     """Return the votes of the replicas that have an object at the name, unless the volume has removed it."""
@@ -389,7 +394,7 @@ async def _without_outdated(
     afr: ReplicaSet, loc: Loc, outcomes: dict[int, Outcome[LookedUp]]
 ) -> dict[int, Outcome[LookedUp]]:
     """Return all replies except those of replicas that missed a change of this name and have nothing new there."""
-    missed = await missed_at(afr, afr.copies.own_call(), loc.parent, loc.name)
+    missed = await pre_images_at(afr, afr.copies.own_call(), loc.parent, loc.name)
     there = {child: outcome.value.iatt for child, outcome in outcomes.items() if outcome.value is not None}
     lacking = {child for child, stood in missed.items() if stood != LACKED} - there.keys()
     left = dict(outcomes)
@@ -399,9 +404,9 @@ async def _without_outdated(
         others = outcomes.keys() - there.keys()
         if missed[child].gfid != iatt.gfid:  # it may have been moved here while those were offline
             others -= lacking
-        is_moved = missed[child] != LACKED and await lives_on(afr, iatt.gfid, others)
+        is_moved = missed[child] != LACKED and await has_other_name(afr, iatt.gfid, others)
         may_be_old = not _was_written_alone(afr, child, outcomes)
-        if is_moved or (may_be_old and await is_what_it_missed(afr, child, iatt, missed[child])):
+        if is_moved or (may_be_old and await holds_pre_image(afr, child, iatt, missed[child])):
             del there[child], left[child]
     return {child: outcome for child, outcome in left.items() if child not in lacking} or left
 
@@ -414,7 +419,7 @@ def _was_written_alone(afr: ReplicaSet, child: int, outcomes: Mapping[int, Outco
     reply, others = outcomes[child].reply, outcomes.keys() - {child}
     if afr.copies.quorum.overlaps or not others or not reply.iatt.is_file:
         return False
-    record = Record.read(afr.copies.keys, reply.xdata)
+    record = Changelog.read(afr.copies.keys, reply.xdata)
     return all(record.pending[other][Kind.DATA] for other in others)
 
 
@@ -424,7 +429,7 @@ def _was_written_alone(afr: ReplicaSet, child: int, outcomes: Mapping[int, Outco
 # separate file.
 
 
-async def has_left_with_its_folder(
+async def was_moved_out_with_parent(
     afr: ReplicaSet, call: Call, loc: Loc, outcomes: Mapping[int, Outcome[LookedUp]]
 ) -> bool:
     """Return whether a replica has the file of this name but not its parent, although it missed no change there."""
@@ -435,4 +440,4 @@ async def has_left_with_its_folder(
     parent = await inspect(afr, call, loc.parent)
     for copy in parent.copies.values():
         without -= {child for child in without if copy.record.pending[child][Kind.ENTRY]}
-    return bool(without) and await lives_on(afr, files.pop(), without)
+    return bool(without) and await has_other_name(afr, files.pop(), without)

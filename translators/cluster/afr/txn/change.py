@@ -27,17 +27,25 @@ from volgraph.graph import (
     wind,
 )
 from volgraph.graph._attrs import define, field
-from volgraph.translators.common.missed_changes import NOTHING, STOOD_KEY, Missed, Standing, Stood, copy_tag, ours
+from volgraph.translators.common.missed_changes import (
+    NOTHING,
+    PRE_IMAGE_KEY,
+    MissedChange,
+    PreImage,
+    Standing,
+    ours,
+    replica_tag,
+)
 
 from ..changelog import Kind
-from ..quorum import contents_of, judge, shortest_fails, strangers_fail, unanimous
+from ..quorum import contents_of, fail_gfid_mismatches, fail_short_writes, judge, unanimous
 from .runner import Outcomes, Phase, Phases
 from .transaction import Transaction
 
 R = TypeVar("R")
 
 DATA, _, ENTRY = Kind
-NOT_TOLD: Mapping[str, Stood] = {}
+NO_PRE_IMAGES: Mapping[str, PreImage] = {}
 
 
 @define(eq=False)
@@ -84,7 +92,7 @@ class Change(Generic[R]):
             self._reply = self._outcomes[self.transaction.afr.choice.of(telling, about)].reply
         return self._reply
 
-    def tell_from(self, copies: frozenset[int]) -> None:
+    def reply_from(self, copies: frozenset[int]) -> None:
         """Restrict the replicas whose reply may be returned to the caller."""
         self.done_on, self._reply = self.done_on & copies, None
 
@@ -108,10 +116,10 @@ class Change(Generic[R]):
 
     def operate(self) -> Phases[None]:
         """Send the fop to all participating replicas and evaluate the replies."""
-        if not self.done_at_once():
+        if not self.try_sync():
             yield from self.judged()
 
-    def done_at_once(self) -> bool:
+    def try_sync(self) -> bool:
         """Send the fop to all participating replicas.
 
         Return True if all replicas replied immediately and identically, which leaves nothing to evaluate or record.
@@ -126,8 +134,8 @@ class Change(Generic[R]):
         answers = self._answers = wind(nodes, self.fop, transaction.owned(self.call, self.asks), *self.args)
         return answers.flawless and self._done_everywhere(answers.outcomes)
 
-    def was_wound(self, generation: int, answers: Answers[R]) -> None:
-        """Adopt the replies to a fop that the caller sent to every child itself, in place of `done_at_once`."""
+    def adopt_replies(self, generation: int, answers: Answers[R]) -> None:
+        """Adopt the replies to a fop that the caller sent to every child itself, in place of `try_sync`."""
         self.generation, self._answers = generation, answers
 
     def judged(self) -> Phases[None]:
@@ -141,11 +149,11 @@ class Change(Generic[R]):
             if self._done_everywhere([*outcomes.values()]):
                 return
         if behind := self.behind & transaction.live:
-            outcomes |= yield from self.done_behind(outcomes, sorted(behind))
-        yield from self.look_before_verdict(outcomes)
+            outcomes |= yield from self.apply_to_stale(outcomes, sorted(behind))
+        yield from self.probe_before_verdict(outcomes)
         yield from self._judge(outcomes)
 
-    def done_behind(self, outcomes: Outcomes, behind: Sequence[int]) -> Phases[Outcomes]:
+    def apply_to_stale(self, outcomes: Outcomes, behind: Sequence[int]) -> Phases[Outcomes]:
         """Apply the change to the stale replicas, provided that a good replica has applied it."""
         if not any(outcome.ok for outcome in outcomes.values()):
             return {}
@@ -153,18 +161,18 @@ class Change(Generic[R]):
         nodes = [self.transaction.afr.children[child] for child in behind]
         return (yield Phase("op", lambda: wind(nodes, self.fop, call, *self.args)))
 
-    def look_before_verdict(self, outcomes: Outcomes) -> Phases[None]:
-        """Hook for subclasses to fetch what `note_missed` needs when the replicas' outcomes differ."""
+    def probe_before_verdict(self, outcomes: Outcomes) -> Phases[None]:
+        """Hook for subclasses to fetch what `journal_missed` needs when the replicas' outcomes differ."""
         yield from ()
 
     def conclude(self) -> None:
         """Finish the change after its last phase."""
         self.over = True
 
-    def note_missed(self) -> None:
+    def journal_missed(self) -> None:
         """Hook for subclasses to journal, with `note`, the pre-images on replicas that missed this change."""
 
-    def note(self, gfid: Gfid, name: bytes, stood: Stood, told: Mapping[str, Stood] = NOT_TOLD) -> None:
+    def note(self, gfid: Gfid, name: bytes, stood: PreImage, told: Mapping[str, PreImage] = NO_PRE_IMAGES) -> None:
         """Queue a journal entry at `name` of object `gfid` for each replica that missed this change.
 
         The pre-image is `told[tag]` for replicas listed there and `stood` for the others. The entries are written
@@ -172,15 +180,15 @@ class Change(Generic[R]):
         """
         entries = self.transaction.missed.setdefault(gfid, [])
         for child in sorted(self.owed):
-            tag = copy_tag(self.transaction.afr.copies.keys.pending[child])
-            entries.append(Missed(name, tag, told.get(tag, stood)))
+            tag = replica_tag(self.transaction.afr.copies.keys.pending[child])
+            entries.append(MissedChange(name, tag, told.get(tag, stood)))
 
     def _tags_of_unknown(self) -> list[str]:
         """Return the tags of the blamed replicas whose outcome is unknown, which may have applied the change anyway."""
         known = self._outcomes if isinstance(self._outcomes, dict) else {}
         errors = {child: known[child].error for child in known.keys() & self.blame}
         unknown = [child for child, error in errors.items() if error is not None and is_outcome_unknown(error)]
-        return [copy_tag(self.transaction.afr.copies.keys.pending[child]) for child in unknown]
+        return [replica_tag(self.transaction.afr.copies.keys.pending[child]) for child in unknown]
 
     def _done_everywhere(self, outcomes: Sequence[Outcome[R]]) -> bool:
         """Return whether no replica is missing or blamed and all had the same result, and if so record the success."""
@@ -201,14 +209,14 @@ class Change(Generic[R]):
         transaction = self.transaction
         for child in outcomes.keys() & transaction.blamed:
             del outcomes[child]  # it missed another change while this one was in flight
-        shortest_fails(outcomes)
-        strangers_fail(outcomes, transaction.good, self.call.asked("gfid-req"))
+        fail_short_writes(outcomes)
+        fail_gfid_mismatches(outcomes, transaction.good, self.call.asked("gfid-req"))
         quorum, stand_ins = transaction.afr.copies.quorum, transaction.stand_ins
         verdict = judge(outcomes, transaction.good, quorum, transaction.witnesses, stand_ins)
         self.error = verdict.error
         if verdict.error is not None:
             if verdict.outcome_unknown:
-                transaction.leave_unknown()
+                transaction.set_outcome_unknown()
                 self.error = outcome_unknown(verdict.error)
             return
         succeeded = verdict.succeeded
@@ -217,7 +225,7 @@ class Change(Generic[R]):
         if self.blame:
             transaction.afr.behind.missed(self._unaware(outcomes), self.done_on)
         if self.owed:
-            self.note_missed()
+            self.journal_missed()
         transaction.happened(self.owed)
         if self.owed and self.makes_object and self.object_is_new:
             yield from self._mark_new_object()
@@ -250,8 +258,8 @@ class Change(Generic[R]):
             self.note(iatt.gfid, b"", NOTHING, {tag: ours(iatt.gfid) for tag in self._tags_of_unknown()})
         keys = self.transaction.afr.copies.keys
         owed = keys.owed(self.owed, contents_of(iatt))
-        if self.done_on <= (stand_ins := keys.said_to_stand_in(self.call.xdata)):
-            owed |= keys.hold_all(stand_ins)  # no intended data replica has the file
+        if self.done_on <= (stand_ins := keys.requested_arbiters(self.call.xdata)):
+            owed |= keys.promote_arbiters(stand_ins)  # no intended data replica has the file
         yield from self._mark(Loc(iatt.gfid), owed)
 
     def _mark_moved_object(self) -> Phases[None]:
@@ -261,7 +269,7 @@ class Change(Generic[R]):
         """
         iatt: Iatt = self.any_reply.iatt  # type: ignore[attr-defined]
         self.transaction.moved = Loc(iatt.gfid)
-        yield from self._mark(self.transaction.moved, self.transaction.afr.copies.keys.owed_move(self.owed))
+        yield from self._mark(self.transaction.moved, self.transaction.afr.copies.keys.move_blame(self.owed))
 
     def _mark(self, target: Loc, values: dict[str, bytes]) -> Phases[None]:
         """Update an object's counters on the replicas that applied the change, and drop any that fail."""
@@ -272,7 +280,7 @@ class Change(Generic[R]):
         transaction.live &= {child for child, outcome in outcomes.items() if outcome.ok}
 
 
-async def carried_out_alone(change: Change[R]) -> Change[R]:
+async def run_single_change(change: Change[R]) -> Change[R]:
     """Run a change in a transaction of its own, and raise its error if it fails."""
     transaction = change.transaction
     under_way = transaction.afr.copies.under_way
@@ -290,8 +298,8 @@ async def carried_out_alone(change: Change[R]) -> Change[R]:
 def _alone(change: Change[Any]) -> Phases[None]:
     if (yield from change.transaction.begin()):
         yield from change.operate()
-        if change.transaction.ends_unwatched:
-            change.transaction.new_steps().start(change.transaction.end())
+        if change.transaction.ends_in_background:
+            change.transaction.new_runner().start(change.transaction.end())
         else:
             yield from change.transaction.end()
 
@@ -310,15 +318,15 @@ def plain_reply(transaction: Transaction, call: Call, generation: int, replies: 
     copies = afr.copies
     if type(first) is Removed:
         told = afr.choice.of(everywhere, transaction.gfids[0]) if call.attributes else 0  # else all are identical
-        return without_stood(call, replies[told])
+        return without_pre_images(call, replies[told])
     gfid = first.iatt.gfid
     for reply in replies:
         if reply.iatt.gfid != gfid:
             return None
     if type(first) is not Made:  # a replica that missed a write would report stale attributes after a rename
         is_good = copies.known_readable(gfid) == everywhere
-        return without_stood(call, replies[afr.choice.of(everywhere, gfid)]) if is_good else None
-    if gfid != call.asked("gfid-req") or copies.keys.arbiters or copies.keys.said_to_stand_in(call.xdata):
+        return without_pre_images(call, replies[afr.choice.of(everywhere, gfid)]) if is_good else None
+    if gfid != call.asked("gfid-req") or copies.keys.arbiters or copies.keys.requested_arbiters(call.xdata):
         return None
     state = copies.inodes[gfid]
     if state.changed_at > transaction.began:
@@ -327,12 +335,12 @@ def plain_reply(transaction: Transaction, call: Call, generation: int, replies: 
     return replies[afr.choice.of(everywhere, gfid)]
 
 
-def without_stood(call: Call, reply: R) -> R:
+def without_pre_images(call: Call, reply: R) -> R:
     """Remove the pre-images from a reply if only this afr, and not the caller, asked for them."""
     xdata: Xdata | None = reply.xdata  # type: ignore[attr-defined]
     if type(xdata) is Standing and call.xdata is None:
         reply.xdata = None  # type: ignore[attr-defined]
-    elif xdata is not None and STOOD_KEY in xdata and call.asked(STOOD_KEY) is None:
-        others = {key: xdata[key] for key in xdata if key != STOOD_KEY} if len(xdata) > 1 else None
+    elif xdata is not None and PRE_IMAGE_KEY in xdata and call.asked(PRE_IMAGE_KEY) is None:
+        others = {key: xdata[key] for key in xdata if key != PRE_IMAGE_KEY} if len(xdata) > 1 else None
         reply.xdata = others  # type: ignore[attr-defined]
     return reply

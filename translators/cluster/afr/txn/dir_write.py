@@ -39,34 +39,34 @@ from volgraph.graph import (
     outcome_unknown,
 )
 from volgraph.graph._attrs import define, field
-from volgraph.graph.fanout import answers_of, replies_at_once
-from volgraph.graph.features import CONTENTS_KEY, FREE_PATH_KEY
+from volgraph.graph.fanout import answers_of, wind_fast
+from volgraph.graph.features import CHECKED_CREATE_KEY, CONTENTS_KEY
 from volgraph.translators.common.missed_changes import (
     MOVED,
     NOTHING,
-    STOOD_KEY,
+    PRE_IMAGE_KEY,
     UNKNOWN,
-    Stood,
-    copy_tag,
+    PreImage,
     empty,
     expected_by,
     expecting,
     ours,
+    replica_tag,
     unpack,
 )
 
 from ..changelog import NOBODY, Keys, Kind
 from ..locks.internal import EntryLock
-from ..membership.state import NO_GENERATION
+from ..membership.state import NO_EPOCH
 from ..read.inode_read import read
 from ..read.inspection import look, readable_for
 from ..read.lookup import lookup
 from ..reconcile.votes import disagree
 from ..replica_set import ReplicaSet
-from .change import Change, carried_out_alone, plain_reply, without_stood
+from .change import Change, plain_reply, run_single_change, without_pre_images
 from .eager_lock import Claim, OpenTransaction, OpenTransactions
 from .runner import Outcomes, Phase, Phases
-from .transaction import Transaction, may_lock_and_mark
+from .transaction import Transaction, may_use_compound
 
 # --- protection of a file's last name on a replica that missed a hard link --------------------------------------------
 # Applications, including `mv` in a mount, may move a file by linking a new name and unlinking the old one. A full
@@ -74,7 +74,7 @@ from .transaction import Transaction, may_lock_and_mark
 # space. It therefore keeps the old name and is blamed, and the heal moves the file.
 
 
-async def would_lose_it(afr: ReplicaSet, call: Call, directory: Gfid, gfid: Gfid) -> frozenset[int]:
+async def would_lose_last_name(afr: ReplicaSet, call: Call, directory: Gfid, gfid: Gfid) -> frozenset[int]:
     """Return the replicas that missed a link and would lose their last name of a file that the others keep.
 
     The result is empty if the unlink needs one of them for a quorum, or as the directory's only good copy.
@@ -98,13 +98,13 @@ M = TypeVar("M", Made, Renamed)
 P = ParamSpec("P")
 
 MAKERS = (Translator.create, Translator.mknod, Translator.mkdir, Translator.symlink)
-MAY_BE_DECLINED = frozenset((CONTENTS_KEY, FREE_PATH_KEY))
+MAY_BE_DECLINED = frozenset((CONTENTS_KEY, CHECKED_CREATE_KEY))
 """The xdata keys of file-creation shortcuts, which a replica may decline."""
 GONE = b""
 """The entry name under which bricks report the object that a change removed or replaced (`volgraph.stood`)."""
 
 
-class HalfMade(OSError):
+class InDoubt(OSError):
     """Nothing was changed, because an in-doubt operation on these names must be resolved first."""
 
 
@@ -115,7 +115,7 @@ class NameChange(Change[R]):
     touched: Sequence[Loc] = ()
     removed: Sequence[Gfid] = ()
     """The directory that the operation removes or replaces, if any."""
-    begin_newborn: Callable[[Gfid], None] | None = None
+    prelock_new_file: Callable[[Gfid], None] | None = None
     """For a `create`: called with the new file's gfid once the fop has been sent."""
     settled: bool = field(kw_only=True, default=False)
     """Whether the healer has just done what it can to resolve in-doubt operations."""
@@ -133,12 +133,12 @@ class NameChange(Change[R]):
         return behind
 
     def operate(self) -> Phases[None]:
-        if self.transaction.in_doubt and not self.settled and (yield from self._may_be_half_made()):
-            self.error = HalfMade(errno.ESTALE, os.strerror(errno.ESTALE))
+        if self.transaction.in_doubt and not self.settled and (yield from self._may_be_in_doubt()):
+            self.error = InDoubt(errno.ESTALE, os.strerror(errno.ESTALE))
         else:
             yield from super().operate()
 
-    def _may_be_half_made(self) -> Phases[bool]:
+    def _may_be_in_doubt(self) -> Phases[bool]:
         """Return whether an earlier operation on these names may have been interrupted.
 
         The names are locked, so that is the only way in which good replicas can differ on them.
@@ -151,24 +151,24 @@ class NameChange(Change[R]):
         for place in [Loc(parent=loc.parent, name=loc.name) for loc in self.touched]:
             if disagree((yield transaction.phase("look", transaction.good & transaction.live, partial(ask, place)))):
                 return True
-        return transaction.has_unblamed_away
+        return transaction.has_unblamed_offline
 
     def conclude(self) -> None:
         self.over = True
         if self.let_go is not None:
             self.let_go()
 
-    def done_at_once(self) -> bool:
-        if self.call.asked(FREE_PATH_KEY) and len(self.transaction.live) < len(self.transaction.afr.children):
+    def try_sync(self) -> bool:
+        if self.call.asked(CHECKED_CREATE_KEY) and len(self.transaction.live) < len(self.transaction.afr.children):
             # a replica lacks the directory; a lookup will find out why
-            self.error = fail(errno.EOPNOTSUPP, FREE_PATH_KEY)
+            self.error = fail(errno.EOPNOTSUPP, CHECKED_CREATE_KEY)
             return True
-        done = Change.done_at_once(self)
-        if self.begin_newborn is not None and (gfid := self.call.asked("gfid-req")) is not None:
-            self.begin_newborn(Gfid(gfid))
+        done = Change.try_sync(self)
+        if self.prelock_new_file is not None and (gfid := self.call.asked("gfid-req")) is not None:
+            self.prelock_new_file(Gfid(gfid))
         return done
 
-    def done_behind(self, outcomes: Outcomes, behind: Sequence[int]) -> Phases[Outcomes]:
+    def apply_to_stale(self, outcomes: Outcomes, behind: Sequence[int]) -> Phases[Outcomes]:
         """Repeat the good replicas' operation on the stale ones.
 
         They may remove or move only the same object as the good replicas did. A `create` is repeated only if it made a
@@ -178,23 +178,25 @@ class NameChange(Change[R]):
         if done and self.makes_object and done[0].iatt.gfid != self.call.asked("gfid-req"):
             return {}
         copies = self.transaction.afr.copies
-        if stood := _told_by_bricks(copies.keys, {child: each.reply for child, each in outcomes.items() if each.ok}):
+        if stood := _reported_pre_images(
+            copies.keys, {child: each.reply for child, each in outcomes.items() if each.ok}
+        ):
             gone = stood.get(GONE, {}).get("", NOTHING).gfid
             if gone != NULL_GFID:  # they may have it under another name
                 copies.inodes[gone].missed_removal |= frozenset(behind)
             moved = done[0].iatt.gfid if isinstance(done[0], Renamed) else None
-            self.asks = {STOOD_KEY: expecting(gone, moved)}
+            self.asks = {PRE_IMAGE_KEY: expecting(gone, moved)}
         if self.fop is Translator.create:
             loc, flags, *others = self.args
             self.args = loc, flags | os.O_EXCL, *others
-        return (yield from super().done_behind(outcomes, behind))
+        return (yield from super().apply_to_stale(outcomes, behind))
 
     def _judge(self, outcomes: Outcomes) -> Phases[None]:
         if self.makes_object and not MAY_BE_DECLINED.isdisjoint(self.call.xdata or ()):
-            yield from self._everywhere_or_nowhere(outcomes)
+            yield from self._undo_if_declined(outcomes)
         yield from super()._judge(outcomes)
 
-    def _everywhere_or_nowhere(self, outcomes: Outcomes) -> Phases[None]:
+    def _undo_if_declined(self, outcomes: Outcomes) -> Phases[None]:
         """Undo a creation on all replicas if any of them declined a shortcut.
 
         A healthy replica may be unable to create a file with its contents because the directory passes on its group, or
@@ -213,9 +215,9 @@ class NameChange(Change[R]):
 
     @property
     def reply(self) -> R:
-        return without_stood(self.call, super().reply)
+        return without_pre_images(self.call, super().reply)
 
-    def note_missed(self) -> None:
+    def journal_missed(self) -> None:
         """Journal the pre-image of each name for the replicas that missed the operation.
 
         The pre-image is what the bricks report, if they can. Otherwise it is `NOTHING` for an operation that created an
@@ -224,11 +226,11 @@ class NameChange(Change[R]):
         done: Any = self.any_reply
         if self.makes_object and not self.object_is_new:
             return  # `create` opened an existing file, so no entry changed
-        stood = self._told_by(self._done_anywhere())
+        stood = self._pre_images_from(self._done_anywhere())
         if (gone := stood.get(GONE, {}).get("")) is not None:
             self.transaction.afr.copies.inodes[gone.gfid].missed_removal |= self.blame
         for loc, which in zip(self.touched, (MOVED, GONE) if isinstance(done, Renamed) else (GONE,), strict=True):
-            told = self._with_stand_ins(which, stood.get(which, {}))
+            told = self._with_arbiters(which, stood.get(which, {}))
             otherwise = NOTHING if stood or isinstance(done, Made) else UNKNOWN
             self.note(loc.parent, loc.name, told.get("", otherwise), told)
 
@@ -237,38 +239,38 @@ class NameChange(Change[R]):
         answered = self._outcomes if isinstance(self._outcomes, dict) else ()
         return self.done_on | frozenset(answered) - self.blame
 
-    def _told_by(self, children: Iterable[int]) -> dict[bytes, dict[str, Stood]]:
+    def _pre_images_from(self, children: Iterable[int]) -> dict[bytes, dict[str, PreImage]]:
         replies = {child: self.outcome_on(child).reply for child in children}
-        return _told_by_bricks(self.transaction.afr.copies.keys, replies)
+        return _reported_pre_images(self.transaction.afr.copies.keys, replies)
 
-    def _with_stand_ins(self, which: bytes, told: Mapping[str, Stood]) -> Mapping[str, Stood]:
+    def _with_arbiters(self, which: bytes, told: Mapping[str, PreImage]) -> Mapping[str, PreImage]:
         """Adjust the pre-images of a file that has arbiters: its size must come from the data replicas."""
         copies = self.transaction.afr.copies
         stand_ins = copies.stand_ins(told[""].gfid) if "" in told else NOBODY
         if not stand_ins:
             return told
         gfid, holders = told[""].gfid, self._done_anywhere() - stand_ins
-        told = self._told_by(holders).get(which, {})
-        without_bytes = {copy_tag(copies.keys.pending[child]): empty(gfid) for child in stand_ins}
+        told = self._pre_images_from(holders).get(which, {})
+        without_bytes = {replica_tag(copies.keys.pending[child]): empty(gfid) for child in stand_ins}
         return {"": ours(gfid), **told, **without_bytes}
 
 
-def _told_by_bricks(keys: Keys, replies: Mapping[int, Any]) -> dict[bytes, dict[str, Stood]]:
+def _reported_pre_images(keys: Keys, replies: Mapping[int, Any]) -> dict[bytes, dict[str, PreImage]]:
     """Return the pre-images that the bricks reported, by name and replica tag.
 
     The tag `""` covers all replicas that had missed nothing before. A replica that missed a change to the file itself
     had stale contents, so the others' reports take precedence. GlusterFS bricks report nothing.
     """
     told = {
-        child: [*unpack(reply.xdata[STOOD_KEY])]
+        child: [*unpack(reply.xdata[PRE_IMAGE_KEY])]
         for child, reply in sorted(replies.items())
-        if reply.xdata and STOOD_KEY in reply.xdata
+        if reply.xdata and PRE_IMAGE_KEY in reply.xdata
     }
     behind = {(entry.name, entry.copy) for entries in told.values() for entry in entries}
-    found: dict[bytes, dict[str, Stood]] = {}
+    found: dict[bytes, dict[str, PreImage]] = {}
     for name in {name for name, _ in behind}:
         parts = found[name] = {}
-        for child in sorted(told, key=lambda child: (name, copy_tag(keys.pending[child])) in behind):
+        for child in sorted(told, key=lambda child: (name, replica_tag(keys.pending[child])) in behind):
             for entry in told[child]:
                 if entry.name == name:
                     parts[entry.copy] = parts.get(entry.copy, entry.stood).joined(entry.stood)
@@ -285,7 +287,7 @@ def _marked(touched: Sequence[Loc]) -> list[Gfid]:
     return [*dict.fromkeys(loc.parent for loc in reversed(touched))]
 
 
-class LookFirst(Exception):
+class LookupRequired(Exception):
     """A rename must look up its destination before it takes its locks.
 
     The destination is a directory, which must be locked too; or an object with versions that the caller may not have
@@ -319,7 +321,7 @@ class Move(NameChange[Renamed]):
             self.in_the_way = replaced.is_dir or unseen
         if self.error is None and not self.in_the_way:
             gone = NULL_GFID if replaced is None else replaced.gfid
-            self.asks = {STOOD_KEY: expected_by(self.call) or expecting(gone, self.old.gfid)}
+            self.asks = {PRE_IMAGE_KEY: expected_by(self.call) or expecting(gone, self.old.gfid)}
             yield from super().operate()
 
 
@@ -329,27 +331,29 @@ def _may_be_unseen(afr: ReplicaSet, replaced: Iatt, seen: Gfid) -> bool:
 
 
 @define(eq=False)
-class SomeNames:
+class EntryClaim:
     """The names that an operation touches."""
 
     names: Sequence[bytes | None]
     """One or two names, or None for all names in the directory."""
 
     def overlaps(self, other: Claim) -> bool:
-        assert isinstance(other, SomeNames)
+        assert isinstance(other, EntryClaim)
         return None in self.names or None in other.names or any(name in other.names for name in self.names)
 
 
-ALL_NAMES = SomeNames([None])
+ALL_NAMES = EntryClaim([None])
 
 
-class NameChanges:
+class EntryWriter:
     """Applies entry operations on all replicas of an afr."""
 
-    def __init__(self, afr: ReplicaSet, transactions: OpenTransactions, begin_newborn: Callable[[Gfid], None]) -> None:
+    def __init__(
+        self, afr: ReplicaSet, transactions: OpenTransactions, prelock_new_file: Callable[[Gfid], None]
+    ) -> None:
         self._afr = afr
         self._transactions = transactions
-        self._begin_newborn = begin_newborn
+        self._prelock_new_file = prelock_new_file
 
     async def make(self, loc: Loc, fop: Callable[..., Awaitable[Made]], call: Call, *args: Any) -> Made:
         """Create a new object at `loc`."""
@@ -360,20 +364,24 @@ class NameChanges:
         done = await self.change((new,), None, None, Translator.link, call, old, new)
         if done.blame:
             self._afr.copies.inodes[old.gfid].missed_link |= done.blame
-        return await self.about_older_object(call, done)
+        return await self.reply_for_existing(call, done)
 
     async def unlink(self, call: Call, loc: Loc, gfid: Gfid, xflags: int) -> Removed:
         """Remove an entry. `gfid` is the object at the name, if known."""
         afr = self._afr
         seen, state = expected_by(call) or expecting(loc.gfid), afr.copies.inodes.known(gfid)
-        if state is not None and state.missed_link and (losing := await would_lose_it(afr, call, loc.parent, gfid)):
-            how = call, Translator.unlink, (loc, xflags), False, {STOOD_KEY: seen}, (loc,)
-            spared: Change[Removed] = await self._change_alone(call, (loc,), None, how, losing)
+        if (
+            state is not None
+            and state.missed_link
+            and (losing := await would_lose_last_name(afr, call, loc.parent, gfid))
+        ):
+            how = call, Translator.unlink, (loc, xflags), False, {PRE_IMAGE_KEY: seen}, (loc,)
+            spared: Change[Removed] = await self._change_unshared(call, (loc,), None, how, losing)
             return spared.reply
         done = self.attempt((loc,), seen, Translator.unlink, call, (loc, xflags))
         return done if isinstance(done, Removed) else (await done).reply
 
-    async def about_older_object(self, call: Call, done: Change[M]) -> M:
+    async def reply_for_existing(self, call: Call, done: Change[M]) -> M:
         """Return the reply about an existing object, with attributes from a replica that is good for that object.
 
         A replica that is good for the directory may have missed a write to the object, and would report stale
@@ -383,7 +391,7 @@ class NameChanges:
         try:
             good = self._afr.copies.known_readable(there.gfid) or await readable_for(self._afr, call, there)
             if done.done_on & good:
-                done.tell_from(good)
+                done.reply_from(good)
                 return done.reply
             found = await read(self._afr, call.with_xdata(None), there, lambda child: child.stat(call, there))
         except OSError:
@@ -404,27 +412,27 @@ class NameChanges:
         awaitable, which the caller must await immediately.
         """
         afr, directory = self._afr, touched[0].parent
-        shared = self._transactions.joined_plainly(directory) if touched[-1].parent == directory else None
+        shared = self._transactions.try_join_idle(directory) if touched[-1].parent == directory else None
         if shared is None:
             return self.change(touched, None, seen, fop, call, *args)
-        asks, generation = None if seen is None else {STOOD_KEY: seen}, afr.copies.generation
-        replies = replies_at_once(afr.children, fop.__name__, (shared.owned(call, asks), *args))
+        asks, generation = None if seen is None else {PRE_IMAGE_KEY: seen}, afr.copies.generation
+        replies = wind_fast(afr.children, fop.__name__, (shared.owned(call, asks), *args))
         try:
             reply: R | None = plain_reply(shared, call, generation, replies) if type(replies) is list else None
         except Exception:  # a bug: keep the dirty flags so that a healer compares the replicas
-            shared.leave_unknown()
-            self._transactions.count_out(shared)
+            shared.set_outcome_unknown()
+            self._transactions.remove_user(shared)
             raise
         if reply is not None:
-            self._transactions.count_out(shared)
+            self._transactions.remove_user(shared)
             return reply
         change: Change[R] = NameChange(shared, call, fop, args, fop in MAKERS, asks, touched)
-        change.was_wound(generation, answers_of(afr.children, replies))
-        names = SomeNames((touched[0].name, touched[-1].name))
-        shared.enter_at_once(names)
+        change.adopt_replies(generation, answers_of(afr.children, replies))
+        names = EntryClaim((touched[0].name, touched[-1].name))
+        shared.try_enter(names)
         return self._finished(shared, names, change)
 
-    async def _finished(self, shared: OpenTransaction, names: SomeNames, change: Change[R]) -> Change[R]:
+    async def _finished(self, shared: OpenTransaction, names: EntryClaim, change: Change[R]) -> Change[R]:
         await self._transactions.finish(shared, names, change)
         if change.error is not None:
             raise change.error
@@ -468,19 +476,19 @@ class NameChanges:
         args: Sequence[Any],
     ) -> Change[R]:
         first, last = touched[0], touched[-1]
-        directory, names = last.parent, SomeNames((first.name, last.name))
-        asks = None if seen is None else {STOOD_KEY: seen}
+        directory, names = last.parent, EntryClaim((first.name, last.name))
+        asks = None if seen is None else {PRE_IMAGE_KEY: seen}
         removed = () if emptied is None else (emptied.gfid,)
         how: tuple[Any, ...] = call, fop, args, fop in MAKERS, asks, touched, removed
         if fop is Translator.create and self._afr.servers:
-            how += (self._begin_newborn,)
+            how += (self._prelock_new_file,)
         if first.parent == directory and self._sharing_is_on and self._transactions.may_keep(directory):
-            if seen is not None and self._transactions.goes_on_without_a_child(directory):
+            if seen is not None and self._transactions.has_dropped_replica(directory):
                 # That replica may have the file's newest data. If it missed the removal, the file would be resurrected.
                 await self._transactions.close(directory)
             if emptied is None:
                 shared = self._transactions.entered(directory, names) or await self._enter(call, Loc(directory), names)
-                settled_in = NO_GENERATION
+                settled_in = NO_EPOCH
                 while shared.needs_blamed_copy and settled_in != self._afr.copies.generation:
                     self._transactions.leave(shared, names)
                     settled_in = self._afr.copies.generation
@@ -490,16 +498,16 @@ class NameChanges:
                     self._transactions.leave(shared, names)
                     self._transactions.contended(directory, is_dir=True)
                     self._afr.healer.wake_later()
-                    return await self._change_alone(call, touched, emptied, how)
+                    return await self._change_unshared(call, touched, emptied, how)
                 change: Change[R] = NameChange(shared, *how)
-                if not self._transactions.try_at_once(shared, names, change):
+                if not self._transactions.try_complete(shared, names, change):
                     await self._transactions.finish(shared, names, change)
                 if change.error is not None:
                     raise change.error
                 return change
             if (both := await self._enter_both(call, Loc(directory), names, emptied.gfid)) is not None:
                 return await self._remove_directory(*both, names, NameChange(both[0], *how))
-        return await self._change_alone(call, touched, emptied, how)
+        return await self._change_unshared(call, touched, emptied, how)
 
     async def _know_and_settle(self, call: Call, touched: Sequence[Loc]) -> None:
         """Find the good copies of the directories, and heal the touched names where necessary."""
@@ -538,7 +546,7 @@ class NameChanges:
                 healed |= await self._afr.healer.settle(loc.parent, b"" if is_dir else loc.name, frees=True)
         return healed
 
-    async def _change_alone(
+    async def _change_unshared(
         self,
         call: Call,
         touched: Sequence[Loc],
@@ -558,16 +566,16 @@ class NameChanges:
         with self._transactions.released(() if len(locked) == 1 and emptied is None else locked):
             for gfid in locked:
                 await self._transactions.close(gfid)
-            if not may_lock_and_mark(self._afr, directories):  # otherwise the pre-op reveals the good copies
+            if not may_use_compound(self._afr, directories):  # otherwise the pre-op reveals the good copies
                 await self._know_and_settle(call, touched)
             if emptied is not None:
                 await readable_for(self._afr, call, Loc(emptied.gfid))
             transaction = Transaction(self._afr, Kind.ENTRY, locks, [*map(Loc, directories)])
             transaction.live -= without
-            with suppress(HalfMade):
-                return await carried_out_alone(NameChange(transaction, *how, settled=settled))
-        await self._afr.healer.settle_half_made(directories)
-        return await self._change_alone(call, touched, emptied, how, without, settled=True)
+            with suppress(InDoubt):
+                return await run_single_change(NameChange(transaction, *how, settled=settled))
+        await self._afr.healer.settle_in_doubt(directories)
+        return await self._change_unshared(call, touched, emptied, how, without, settled=True)
 
     async def move(
         self, call: Call, old: Loc, new: Loc, spare: Callable[[Gfid], Awaitable[None]] | None = None
@@ -581,15 +589,15 @@ class NameChanges:
         rename if the name is taken.
         """
         afr, place = self._afr, Loc(NULL_GFID, new.parent, new.name)
-        are_good = self._transactions.holds_good_copies(new.parent) or may_lock_and_mark(afr, (new.parent,))
+        are_good = self._transactions.holds_good_copies(new.parent) or may_use_compound(afr, (new.parent,))
         is_taken_for_free = new.gfid == NULL_GFID and are_good and afr.children_refuse_others
         # A strict read of a directory waits for its lock, which this rename would hold, so it would deadlock.
         at_once = afr.servers and not afr.strict_reads and not self._sharing_is_on and not is_taken_for_free
-        if at_once and may_lock_and_mark(afr, (old.parent, new.parent)):
+        if at_once and may_use_compound(afr, (old.parent, new.parent)):
             try:
                 looking = self.replaced(call, place, may_wait=False)
-                return await self._move_while_looking(call, old, new, looking, spare is not None)
-            except LookFirst:
+                return await self._move_during_lookup(call, old, new, looking, spare is not None)
+            except LookupRequired:
                 pass
         replaced = None if is_taken_for_free else await self.replaced(call, place)
         while True:
@@ -603,7 +611,7 @@ class NameChanges:
                     done = self.attempt(touched, seen, Translator.rename, call, touched)
                 else:
                     done = self.change(touched, folder, seen, Translator.rename, call, old, new)
-                return done if isinstance(done, Renamed) else await self.about_older_object(call, await done)
+                return done if isinstance(done, Renamed) else await self.reply_for_existing(call, await done)
             except OSError as error:
                 if not _is_stale(error):
                     raise
@@ -611,7 +619,7 @@ class NameChanges:
                 if gone == (NULL_GFID if replaced is None else replaced.gfid):
                     raise  # the destination is unchanged, so the caller must look up the source again
 
-    async def _move_while_looking(
+    async def _move_during_lookup(
         self, call: Call, old: Loc, new: Loc, looking: Coroutine[Any, Any, Iatt | None], spares: bool
     ) -> Renamed:
         """Lock the names and look up the destination in the same round trip."""
@@ -627,14 +635,14 @@ class NameChanges:
             looking=self._afr.tasks.start(looking),
         )
         try:
-            done = await carried_out_alone(move)
+            done = await run_single_change(move)
         except OSError as error:
             if not _is_stale(error):
                 raise
-            raise LookFirst from None
+            raise LookupRequired from None
         if move.in_the_way:
-            raise LookFirst
-        return await self.about_older_object(call, done)
+            raise LookupRequired
+        return await self.reply_for_existing(call, done)
 
     def learn(self, done: Change[Made]) -> Made:
         """Cache the good copies of a new object, and return the reply.
@@ -647,15 +655,15 @@ class NameChanges:
         if made.iatt.gfid == done.call.asked("gfid-req") and state.changed_at <= done.transaction.began:
             state.generation, state.readable = done.generation, done.done_on
             keys = afr.copies.keys
-            stand_ins = keys.arbiters | keys.said_to_stand_in(done.call.xdata)
+            stand_ins = keys.arbiters | keys.requested_arbiters(done.call.xdata)
             if stand_ins and made.iatt.is_file and not done.done_on <= stand_ins:
                 state.stand_ins, state.witnesses = stand_ins, stand_ins & done.done_on
                 state.readable -= stand_ins
         else:
-            if state.generation == NO_GENERATION and not state.readable:
+            if state.generation == NO_EPOCH and not state.readable:
                 # Used until the next inspection, which is impossible if the object loses its last name first.
                 state.readable = done.done_on
-            state.generation = NO_GENERATION
+            state.generation = NO_EPOCH
         return made
 
     async def replaced(self, call: Call, place: Loc, may_wait: bool = True) -> Iatt | None:
@@ -691,12 +699,14 @@ class NameChanges:
         asked = self._afr.eager_entry_lock
         return asked == "on" or (asked == "auto" and self._afr.has_only_our_bricks)
 
-    async def _enter(self, call: Call, directory: Loc, names: SomeNames) -> OpenTransaction:
+    async def _enter(self, call: Call, directory: Loc, names: EntryClaim) -> OpenTransaction:
         """Join the open transaction of a directory, or begin one."""
 
         def begin() -> OpenTransaction:
-            own_mark = bool(self._afr.servers) and self._afr.has_only_our_bricks
-            return OpenTransaction(self._afr, Kind.ENTRY, [EntryLock(directory, None)], [directory], own_mark=own_mark)
+            uses_own_dirty = bool(self._afr.servers) and self._afr.has_only_our_bricks
+            return OpenTransaction(
+                self._afr, Kind.ENTRY, [EntryLock(directory, None)], [directory], uses_own_dirty=uses_own_dirty
+            )
 
         transactions = self._transactions
         return transactions.entered(directory.gfid, names) or await transactions.enter(call, directory, names, begin)
@@ -704,7 +714,7 @@ class NameChanges:
     # --- directory removal -------------------------------------------------------------------------------------------
 
     async def _enter_both(
-        self, call: Call, directory: Loc, names: SomeNames, removed: Gfid
+        self, call: Call, directory: Loc, names: EntryClaim, removed: Gfid
     ) -> tuple[OpenTransaction, OpenTransaction] | None:
         """Join the open transactions of a directory and of a subdirectory that is about to be removed.
 
@@ -725,7 +735,7 @@ class NameChanges:
         return None
 
     async def _remove_directory(
-        self, outer: OpenTransaction, inner: OpenTransaction, names: SomeNames, change: NameChange[Any]
+        self, outer: OpenTransaction, inner: OpenTransaction, names: EntryClaim, change: NameChange[Any]
     ) -> Change[Any]:
         def let_go() -> None:
             if change.error is None and change.done_on == inner.live:
@@ -734,7 +744,7 @@ class NameChanges:
 
         change.let_go = let_go
         try:
-            if not self._transactions.try_at_once(outer, names, change):
+            if not self._transactions.try_complete(outer, names, change):
                 await self._transactions.finish(outer, names, change)
         except Exception:
             if not change.over:  # it failed to start or hit a bug, and nothing else would release the directory

@@ -82,7 +82,7 @@ class OpenTransaction(Transaction):
             return False
         return len(self.live) == len(self.good_in_all) == len(self.afr.copies.keys.pending)
 
-    def enter_at_once(self, claim: Claim) -> bool:
+    def try_enter(self, claim: Claim) -> bool:
         """Acquire a claim without waiting. Return False, doing nothing, if it overlaps an earlier one."""
         if (self._busy or self._waiting) and self._in_the_way(claim):
             return False
@@ -91,7 +91,7 @@ class OpenTransaction(Transaction):
 
     async def enter(self, claim: Claim) -> None:
         """Acquire a claim, waiting for earlier overlapping ones."""
-        if self.enter_at_once(claim):
+        if self.try_enter(claim):
             return
         place = (claim, ReplyFuture[None]())
         self._waiting.append(place)
@@ -100,7 +100,7 @@ class OpenTransaction(Transaction):
         except BaseException:  # cancelled, or the graph closed: let the changes queued behind this one proceed
             if place in self._waiting:
                 self._waiting.remove(place)
-                self._let_in()
+                self._start_waiters()
             else:
                 self.leave(claim)
             raise
@@ -109,12 +109,12 @@ class OpenTransaction(Transaction):
         """Release a claim, and start the changes that it was blocking."""
         self._busy.remove(claim)
         if self._waiting:
-            self._let_in()
+            self._start_waiters()
 
     def _in_the_way(self, claim: Claim) -> bool:
         return any(map(claim.overlaps, self._busy)) or any(claim.overlaps(other) for other, _ in self._waiting)
 
-    def _let_in(self) -> None:
+    def _start_waiters(self) -> None:
         """Start each waiting change that overlaps no earlier one."""
         waiting, self._waiting = self._waiting, deque()
         for claim, turn in waiting:
@@ -161,7 +161,7 @@ class OpenTransactions:
         Entries are never evicted, because the next flush or fsync of that file would then report success.
         """
         self._sweeping = False
-        self._keeps_none = False
+        self._eager_locks_disabled = False
 
     @cached_property
     def _now(self) -> Callable[[], float]:
@@ -177,13 +177,13 @@ class OpenTransactions:
         transaction = self._by_gfid.get(gfid)
         if transaction is None or transaction.closing or not transaction.opened_at:
             return None
-        if not transaction.enter_at_once(claim):
+        if not transaction.try_enter(claim):
             return None
         transaction.users += 1
         transaction.used = True
         return transaction
 
-    def joined_plainly(self, gfid: Gfid) -> OpenTransaction | None:
+    def try_join_idle(self, gfid: Gfid) -> OpenTransaction | None:
         """Join the object's transaction if it `is_plain`, else return None.
 
         The change needs a claim only if it turns out to have to wait for a child.
@@ -206,11 +206,11 @@ class OpenTransactions:
         try:
             await transaction.enter(claim)
         except BaseException:
-            self.count_out(transaction)
+            self.remove_user(transaction)
             raise
         return transaction
 
-    def try_at_once(
+    def try_complete(
         self, transaction: OpenTransaction, claim: Claim, change: Change[Any], closes: bool = False
     ) -> bool:
         """Try to complete a change that holds its claim, without waiting.
@@ -223,7 +223,7 @@ class OpenTransactions:
             self.leave(transaction, claim, closes)
             raise fail(errno.ENOTCONN, f"{self._afr.name}: too few children are left")
         try:
-            if not change.done_at_once():
+            if not change.try_sync():
                 return False
             change.conclude()
         except Exception:
@@ -235,13 +235,13 @@ class OpenTransactions:
     async def finish(
         self, transaction: OpenTransaction, claim: Claim, change: Change[Any], closes: bool = False
     ) -> None:
-        """Complete a change for which `try_at_once` returned False.
+        """Complete a change for which `try_complete` returned False.
 
         The change remains a user of the transaction until its last phase is done, even if its caller is cancelled.
         """
         if not change.over:
             try:
-                await transaction.new_steps().run(self._finish_change(transaction, claim, change, closes))
+                await transaction.new_runner().run(self._finish_change(transaction, claim, change, closes))
             except Exception:
                 self._bug_in(transaction, claim, change, closes)
                 raise
@@ -251,7 +251,7 @@ class OpenTransactions:
     def _bug_in(self, transaction: OpenTransaction, claim: Claim, change: Change[Any], closes: bool) -> None:
         """Clean up after an exception other than `OSError`. The outcome of an unfinished change is unknown."""
         if not change.over:
-            transaction.leave_unknown()
+            transaction.set_outcome_unknown()
             self.leave(transaction, claim, closes)
 
     def _finish_change(
@@ -269,7 +269,7 @@ class OpenTransactions:
     def leave(self, transaction: OpenTransaction, claim: Claim, closes: bool = False) -> None:
         """Release a change's claim and remove it as a user."""
         transaction.leave(claim)
-        self.count_out(transaction, closes)
+        self.remove_user(transaction, closes)
 
     async def _join(self, call: Call, target: Loc | Fd, begin: Callable[[], OpenTransaction]) -> OpenTransaction:
         """Join the object's transaction as a user, waiting until it accepts changes."""
@@ -292,7 +292,7 @@ class OpenTransactions:
         """Begin a new transaction with the caller as its first user."""
         self._by_gfid[transaction.gfid] = transaction
         transaction.users = 1
-        transaction.closing = transaction.single or self._keeps_none or transaction.gfid in self._kept_free
+        transaction.closing = transaction.single or self._eager_locks_disabled or transaction.gfid in self._kept_free
         try:
             await transaction.run(self._run_begin(transaction))
             if transaction.error is not None:
@@ -300,7 +300,7 @@ class OpenTransactions:
         except BaseException:
             transaction.closing = True
             if transaction.opened_at:  # it began, and then a child raised an exception other than OSError
-                self.count_out(transaction)
+                self.remove_user(transaction)
             else:
                 transaction.steps.when_over(lambda: self._over(transaction))
             raise
@@ -319,11 +319,11 @@ class OpenTransactions:
 
     def may_open(self, gfid: Gfid) -> bool:
         """Return whether the object has no transaction and a new one could stay open."""
-        return not (gfid in self._by_gfid or gfid in self._kept_free or self._keeps_none)
+        return not (gfid in self._by_gfid or gfid in self._kept_free or self._eager_locks_disabled)
 
     async def open_unlocked(self, transaction: OpenTransaction, claim: Claim) -> OpenTransaction:
         """Begin a transaction with a deferred lock, and acquire `claim` in it."""
-        transaction.enter_at_once(claim)
+        transaction.try_enter(claim)
         if not announce(transaction):
             return await self._open(transaction)
         self._by_gfid[transaction.gfids[0]] = transaction
@@ -332,27 +332,29 @@ class OpenTransactions:
         self._keep_open(transaction)
         return transaction
 
-    def open_newborn(self, transaction: OpenTransaction) -> None:
+    def open_prelocked(self, transaction: OpenTransaction) -> None:
         """Begin a transaction in the background for a file that a `create` is still making.
 
         If a child refuses because it has a different file at that name, the transaction is discarded.
         """
-        if transaction.gfid in self._by_gfid or self._keeps_none:  # a retried create, or the graph is stopping
+        if (
+            transaction.gfid in self._by_gfid or self._eager_locks_disabled
+        ):  # a retried create, or the graph is stopping
             return
         self._by_gfid[transaction.gfid] = transaction
         transaction.users = 1
-        transaction.new_steps().start(self._run_newborn(transaction))
+        transaction.new_runner().start(self._run_prelocked(transaction))
 
-    def _run_newborn(self, transaction: OpenTransaction) -> Phases[None]:
-        if not (yield from transaction.begin_in_one_message()):
+    def _run_prelocked(self, transaction: OpenTransaction) -> Phases[None]:
+        if not (yield from transaction.begin_compound()):
             self._over(transaction)
             return
         self._opened(transaction)
-        self.count_out(transaction)
+        self.remove_user(transaction)
         if not transaction.closing:
             self._keep_open(transaction)
 
-    def count_out(self, transaction: OpenTransaction, closes: bool = False) -> None:
+    def remove_user(self, transaction: OpenTransaction, closes: bool = False) -> None:
         """Remove one user. After the last, end the transaction unless it may stay open for more changes."""
         transaction.users -= 1
         if closes or transaction.outcome_unknown or not self._afr.copies.quorum.met(transaction.live):
@@ -428,12 +430,12 @@ class OpenTransactions:
         for gfid in list(self._by_gfid):
             self.close_soon(gfid)
 
-    def keep_none(self) -> None:
+    def disable_eager_locks(self) -> None:
         """End all transactions and keep none open from now on.
 
         An afr above may still make changes here while it ends its own transactions.
         """
-        self._keeps_none = True
+        self._eager_locks_disabled = True
         self.close_all_soon()
 
     def stop(self) -> None:
@@ -527,7 +529,7 @@ class OpenTransactions:
         transaction = self._by_gfid.get(gfid)
         return transaction is not None and transaction.holds_good_copies()
 
-    def goes_on_without_a_child(self, gfid: Gfid) -> bool:
+    def has_dropped_replica(self, gfid: Gfid) -> bool:
         """Return whether the object's transaction has dropped an online replica, which refused an earlier change."""
         transaction = self._by_gfid.get(gfid)
         return transaction is not None and not self._afr.copies.up <= transaction.live
@@ -558,7 +560,7 @@ class OpenTransactions:
             since = None
         return since is None
 
-    def child_turned(self, child: int) -> None:
+    def child_state_changed(self, child: int) -> None:
         """Drop a child that went down or came back from all transactions, and end them. It holds none of the locks."""
         for gfid, transaction in list(self._by_gfid.items()):
             transaction.live.discard(child)
@@ -578,7 +580,7 @@ class OpenTransactions:
         transaction = self._by_gfid.get(fd.gfid)
         return transaction if transaction is not None and transaction.marked[0] is fd else None
 
-    def own_marks(self, gfid: Gfid, moment: int) -> Mapping[int, Counters]:
+    def own_dirty_counts(self, gfid: Gfid, moment: int) -> Mapping[int, Counters]:
         """Return the dirty counters set by this client's open transaction, by child.
 
         The result is empty if the pre-op was not done by `moment`, or if the transaction is about to end.

@@ -35,22 +35,22 @@ from volgraph.graph import (
     fan_out,
 )
 from volgraph.graph._attrs import define
-from volgraph.graph.errors import CopiesDiffer
+from volgraph.graph.errors import ReplicasDiffer
 from volgraph.graph.xdata import APPEND_KEY
-from volgraph.translators.common.missed_changes import MISSED_KEY, UNKNOWN, Stood, copy_tag, empty
+from volgraph.translators.common.missed_changes import MISSED_KEY, UNKNOWN, PreImage, empty, replica_tag
 
 from ..changelog import ZEROS, Kind, is_dirty_key, unpacked
 from ..locks.internal import InodeLock
 from ..locks.open_fds import OpenFiles
 from ..locks.posix import ApplicationLocks
 from ..quorum import symmetric_error
-from ..read.inspection import left_with_a_name, readable_for
+from ..read.inspection import missed_unlink, readable_for
 from ..read.lookup import object_at
 from ..replica_set import ReplicaSet
-from .change import Change, carried_out_alone
+from .change import Change, run_single_change
 from .eager_lock import Claim, OpenTransaction, OpenTransactions
 from .runner import Outcomes, Phases
-from .transaction import Transaction, may_lock_and_mark, may_put_off_lock
+from .transaction import Transaction, may_defer_lock, may_use_compound
 
 R = TypeVar("R")
 P = ParamSpec("P")
@@ -58,7 +58,7 @@ T = TypeVar("T", Loc, Fd)
 
 # --- data writes ------------------------------------------------------------------------------------------------------
 
-ASKS_WHETHER_IT_APPENDS = {APPEND_KEY: 1}
+APPEND_QUERY = {APPEND_KEY: 1}
 """Xdata that asks the replicas whether a write went beyond the previous end of the file."""
 
 
@@ -78,7 +78,7 @@ WHOLE = Span(0, float("inf"))
 
 
 @define(eq=False)
-class ContentChange(Change[R]):
+class DataChange(Change[R]):
     """A change to a file's data.
 
     `end` is the previous size of the file if the change starts there, else None. `syncs` means that the change makes
@@ -90,13 +90,13 @@ class ContentChange(Change[R]):
     _on_full_disks: Mapping[int, Iatt] | None = None
     """The file's attributes on the replicas that had no free space for this change."""
 
-    def look_before_verdict(self, outcomes: Outcomes) -> Phases[None]:
+    def probe_before_verdict(self, outcomes: Outcomes) -> Phases[None]:
         """Stat the file on full replicas, which may have applied part of the change or only a new mtime.
 
         Otherwise that state would look like an out-of-band edit, and the file would be resurrected after its removal.
         """
         transaction = self.transaction
-        if full := _without_room(outcomes) - transaction.blamed:
+        if full := _full_replicas(outcomes) - transaction.blamed:
             ask = partial(transaction.ask_for_attributes, target=transaction.marked[0])
             told = yield transaction.phase("look", full, ask)
             self._on_full_disks = {child: each.value.iatt for child, each in told.items() if each.value is not None}
@@ -111,7 +111,7 @@ class ContentChange(Change[R]):
                 self.transaction.unstable = True
         self.over = True
 
-    def note_missed(self) -> None:
+    def journal_missed(self) -> None:
         """Journal the file's previous state for the replicas that missed the change.
 
         The pre-image is unknown if only unclean replicas applied the change, since they may have lost earlier data. A
@@ -119,14 +119,14 @@ class ContentChange(Change[R]):
         """
         before: Iatt | None = getattr(self.any_reply, "pre", None)
         only_suspects = self.done_on <= self.transaction.afr.suspects.children
-        stood = UNKNOWN if before is None or only_suspects else Stood.of(before)
+        stood = UNKNOWN if before is None or only_suspects else PreImage.of(before)
         after: Iatt | None = getattr(self.any_reply, "post", None)
         changed = stood if after is None or stood == UNKNOWN else stood.or_changed_to(after)
         told = dict.fromkeys(self._tags_of_unknown(), changed)
         for child, iatt in (self._on_full_disks or {}).items():
             # A size that this change cannot have produced indicates an out-of-band edit.
             if stood != UNKNOWN and after is not None and stood.size <= iatt.size <= after.size:
-                told[copy_tag(self.transaction.afr.copies.keys.pending[child])] = Stood.of(iatt)
+                told[replica_tag(self.transaction.afr.copies.keys.pending[child])] = PreImage.of(iatt)
         self.note(self.transaction.gfids[0], b"", stood, told)
 
     def _appended(self) -> bool:
@@ -143,14 +143,14 @@ class ContentChange(Change[R]):
         return bool(answer)
 
 
-def _without_room(outcomes: Outcomes) -> set[int]:
+def _full_replicas(outcomes: Outcomes) -> set[int]:
     """Return the replicas that lacked space for a change that another applied, including those that wrote short."""
     counts = {child: getattr(outcome.value, "count", 0) for child, outcome in outcomes.items() if outcome.ok}
     refusing = {child for child, outcome in outcomes.items() if outcome.errno in (errno.ENOSPC, errno.EDQUOT)}
     return refusing | {child for child, count in counts.items() if count < max(counts.values())} if counts else set()
 
 
-class ContentChanges:
+class DataWriter:
     """Applies changes to file data on all replicas of an afr."""
 
     def __init__(
@@ -172,7 +172,7 @@ class ContentChanges:
         target: Loc | Fd = args[0]
         transaction = self._transactions.entered(target.gfid, span) or await self._enter(call, target, span)
         change = self._new_change(transaction, call, fop, args, stable, None, closes)
-        if not self._transactions.try_at_once(transaction, span, change, closes):
+        if not self._transactions.try_complete(transaction, span, change, closes):
             await self._transactions.finish(transaction, span, change, closes)
         if closes:
             self._transactions.raise_unsaved(target.gfid)
@@ -205,18 +205,18 @@ class ContentChanges:
             raise
         flags &= ~os.O_APPEND  # otherwise a stale replica would append at its own end
         change = self._new_change(transaction, call, Translator.writev, (fd, data, end, flags), stable, end)
-        if not self._transactions.try_at_once(transaction, WHOLE, change):
+        if not self._transactions.try_complete(transaction, WHOLE, change):
             await self._transactions.finish(transaction, WHOLE, change)
         return change
 
-    def begin_newborn(self, gfid: Gfid) -> None:
+    def prelock_new_file(self, gfid: Gfid) -> None:
         """Send the lock and pre-op for the file `gfid` right behind the `create` that is making it.
 
         Its first write then costs one round trip, like later ones.
         """
         afr, there = self._afr, Loc(gfid)
-        if afr.eager_lock and afr.post_op_delay and may_lock_and_mark(afr, ()):
-            self._transactions.open_newborn(
+        if afr.eager_lock and afr.post_op_delay and may_use_compound(afr, ()):
+            self._transactions.open_prelocked(
                 OpenTransaction(afr, Kind.DATA, [InodeLock.for_data(there)], [there], newborn=True)
             )
 
@@ -227,14 +227,16 @@ class ContentChanges:
         name at any time and then cannot be found on any replica.
         """
         if target.gfid in self._afr.copies.parted:
-            raise CopiesDiffer(f"{self._afr.name}: a person has renamed this file on one copy: run volgraph heal first")
+            raise ReplicasDiffer(
+                f"{self._afr.name}: a person has renamed this file on one copy: run volgraph heal first"
+            )
         afr, transactions = self._afr, self._transactions
         if target.gfid in afr.copies.unverified:
             await afr.healer.compare(target.gfid)
         stays_open = afr.eager_lock and afr.post_op_delay and transactions.may_open(target.gfid)
-        if stays_open and isinstance(target, Fd) and may_put_off_lock(afr, target):
+        if stays_open and isinstance(target, Fd) and may_defer_lock(afr, target):
             return await transactions.open_unlocked(OpenTransaction(afr, Kind.DATA, (), [target]), span)
-        left_out = await left_with_a_name(self._afr, target)
+        left_out = await missed_unlink(self._afr, target)
 
         def begin() -> OpenTransaction:
             single = not self._afr.eager_lock or isinstance(target, Loc)
@@ -253,7 +255,7 @@ class ContentChanges:
         stable: bool,
         end: int | None = None,
         syncs: bool = False,
-    ) -> ContentChange[Any]:
+    ) -> DataChange[Any]:
         if (
             not call.attributes
             and not transaction.blamed
@@ -261,9 +263,9 @@ class ContentChanges:
         ):
             # This is the first change that a replica misses, so its pre-image must be fetched for the journal.
             call = attrs.evolve(call, attributes=True)
-        asks = None if stable or transaction.unstable else ASKS_WHETHER_IT_APPENDS
+        asks = None if stable or transaction.unstable else APPEND_QUERY
         transaction.size = None
-        return ContentChange(transaction, call, fop, args, False, asks, end, syncs)
+        return DataChange(transaction, call, fop, args, False, asks, end, syncs)
 
     async def _end_of_file(self, transaction: OpenTransaction, fd: Fd) -> int:
         """Return the file's size from a good replica, trying the next if one fails."""
@@ -292,15 +294,15 @@ class TimeChange(Change[R]):
     would look edited, and a file removed later would be resurrected from it.
     """
 
-    def note_missed(self) -> None:
+    def journal_missed(self) -> None:
         gfid, copies = self.transaction.gfids[0], self.transaction.afr.copies
         reply: Any = self.reply
         before, after = reply.pre, reply.post
         if before is None or after is None or before.is_dir:
             return
-        told = dict.fromkeys(self._tags_of_unknown(), Stood.of(before).or_changed_to(after))
-        told |= {copy_tag(copies.keys.pending[child]): empty(gfid) for child in copies.stand_ins(gfid)}
-        self.note(gfid, b"", Stood.of(before), told)
+        told = dict.fromkeys(self._tags_of_unknown(), PreImage.of(before).or_changed_to(after))
+        told |= {replica_tag(copies.keys.pending[child]): empty(gfid) for child in copies.stand_ins(gfid)}
+        self.note(gfid, b"", PreImage.of(before), told)
 
 
 async def change_attributes(
@@ -317,14 +319,14 @@ async def change_attributes(
     if isinstance(there, Fd):
         await files.caught_up(there)
     await readable_for(afr, call, there)
-    left_out = await left_with_a_name(afr, there)
+    left_out = await missed_unlink(afr, there)
     transaction = Transaction(afr, Kind.METADATA, [InodeLock.for_metadata(there)], [there])
     transaction.live -= left_out
     sets_time = isinstance(args[0], NewAttributes) and args[0].mtime_ns is not None
     if sets_time and not call.attributes:
         call = attrs.evolve(call, attributes=True)
     change: Change[R] = (TimeChange if sets_time else Change)(transaction, call, fop, (there, *args))
-    return (await carried_out_alone(change)).reply
+    return (await run_single_change(change)).reply
 
 
 def dated(afr: ReplicaSet, new: NewAttributes) -> NewAttributes:
@@ -382,7 +384,7 @@ async def _may_skip_transaction(afr: ReplicaSet, call: Call, target: Loc | Fd) -
         return False
     if not copies.last_readable(target.gfid):
         await readable_for(afr, call, target)
-    return len(copies.up) == len(copies.keys.pending) and copies.all_good_at_last(target.gfid)
+    return len(copies.up) == len(copies.keys.pending) and copies.last_all_good(target.gfid)
 
 
 async def _change_flags(afr: ReplicaSet, call: Call, target: Loc | Fd, values: Mapping[str, bytes]) -> Xattrs:
@@ -403,7 +405,7 @@ async def _change_flags(afr: ReplicaSet, call: Call, target: Loc | Fd, values: M
     transaction = Transaction(afr, Kind.METADATA, [InodeLock.for_metadata(target)], [target])
     transaction.drop(dict(enumerate(outcomes)))
     change: Change[Xattrs] = Change(transaction, call, _fop(target), (target, ADD, _reading(values)))
-    return (await carried_out_alone(change)).reply
+    return (await run_single_change(change)).reply
 
 
 async def _add_down_to_zero(child: Translator, call: Call, target: Loc | Fd, values: Mapping[str, bytes]) -> Xattrs:

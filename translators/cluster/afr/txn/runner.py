@@ -85,13 +85,13 @@ class Steps:
     async def run(self, phases: Phases[object]) -> None:
         """Run all phases. A child's exception other than `OSError` is raised after the last phase."""
         self._begin(phases)
-        if not self._through_at_once():
+        if not self._run_sync():
             await self._run()
 
     def start(self, phases: Phases[object]) -> None:
         """Run all phases in the background. A task is started only if a child does not reply immediately."""
         self._begin(phases)
-        if not self._through_at_once():
+        if not self._run_sync():
             self._start_finisher()
 
     def _begin(self, phases: Phases[object]) -> None:
@@ -99,7 +99,7 @@ class Steps:
         self.phase = next(phases, None)
         self.ended = self.phase is None
 
-    def _through_at_once(self) -> bool:
+    def _run_sync(self) -> bool:
         """Run phases for as long as the children reply immediately. Return whether all are done."""
         while self.phase is not None:
             self._answers = self.phase.send()

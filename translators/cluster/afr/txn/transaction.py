@@ -48,15 +48,24 @@ from volgraph.graph import (
     outcome_unknown,
 )
 from volgraph.graph._attrs import define, field
-from volgraph.graph.errors import CopiesDiffer
-from volgraph.graph.fanout import Chain, Chaining, answers_of, replies_at_once
+from volgraph.graph.errors import ReplicasDiffer
+from volgraph.graph.fanout import Chain, Chaining, answers_of, wind_fast
 from volgraph.graph.xdata import BYPASS_KEY
-from volgraph.translators.common.missed_changes import MISSED_KEY, Missed, Stood, copy_tag, ours, pack, page_of, unpack
+from volgraph.translators.common.missed_changes import (
+    MISSED_KEY,
+    MissedChange,
+    PreImage,
+    ours,
+    pack,
+    page_of,
+    replica_tag,
+    unpack,
+)
 
-from ..changelog import NOBODY, ZEROS, Kind, Record, packed
+from ..changelog import NOBODY, ZEROS, Changelog, Kind, packed
 from ..locks.internal import InodeLock, Lock
 from ..quorum import combined_error
-from ..read.inspection import only_a_part
+from ..read.inspection import partial_copy_error
 from ..replica_set import ReplicaSet
 from .runner import Outcomes, Phase, Phases, Steps, sent
 
@@ -71,7 +80,7 @@ from .runner import Outcomes, Phase, Phases, Steps, sent
 # objects with the same name.
 
 
-class Transacting(Protocol):
+class CompoundTransaction(Protocol):
     """The interface of `Transaction` that compound calls use."""
 
     afr: ReplicaSet
@@ -84,15 +93,15 @@ class Transacting(Protocol):
     @property
     def domain(self) -> str: ...
     @property
-    def announcement(self) -> dict[str, bytes]: ...
-    def settlement(self) -> dict[str, bytes]: ...
+    def pre_op_values(self) -> dict[str, bytes]: ...
+    def post_op_values(self) -> dict[str, bytes]: ...
     def xattrop(
         self, to: Answers[Any], children: Sequence[Translator], target: Loc | Fd, values: dict[str, bytes]
     ) -> None: ...
     def drop(self, outcomes: Outcomes) -> None: ...
 
 
-def take_chains(afr: ReplicaSet, children: Collection[int]) -> bool:
+def accept_compound(afr: ReplicaSet, children: Collection[int]) -> bool:
     """Return whether these children can be sent compound calls.
 
     They are not used with `laggard-timeout`, which needs to know which step is late.
@@ -102,15 +111,15 @@ def take_chains(afr: ReplicaSet, children: Collection[int]) -> bool:
     return all(getattr(afr.children[child], "chains", False) for child in children)
 
 
-def may_lock_and_mark(afr: ReplicaSet, gfids: Collection[Gfid]) -> bool:
+def may_use_compound(afr: ReplicaSet, gfids: Collection[Gfid]) -> bool:
     """Return whether all replicas are online, accept compound calls, and were good at the last inspection."""
     up = afr.copies.up
-    if len(up) < len(afr.copies.keys.pending) or not take_chains(afr, up):
+    if len(up) < len(afr.copies.keys.pending) or not accept_compound(afr, up):
         return False
-    return all(map(afr.copies.all_good_at_last, gfids))
+    return all(map(afr.copies.last_all_good, gfids))
 
 
-def lock_and_mark(transaction: Transacting) -> Phases[Sequence[tuple[int, Mapping[str, bytes]]]]:
+def lock_and_pre_op(transaction: CompoundTransaction) -> Phases[Sequence[tuple[int, Mapping[str, bytes]]]]:
     """Lock and pre-op in one message. Return a (child, changelog) pair for each child and marked object.
 
     An empty result means that a child refused a step and everything was undone, except on children that are now
@@ -121,7 +130,7 @@ def lock_and_mark(transaction: Transacting) -> Phases[Sequence[tuple[int, Mappin
     for lock in locks:
         lock.take(chain, (), transaction.call, transaction.domain, wait=False)
     for target in marked:
-        transaction.xattrop(chain, (), target, transaction.announcement)
+        transaction.xattrop(chain, (), target, transaction.pre_op_values)
     outcomes = yield _phase("lock and pre-op", transaction, dict.fromkeys(transaction.live, chain))
     done = {child: _successes(outcome) for child, outcome in outcomes.items()}
     transaction.granted = [
@@ -130,17 +139,17 @@ def lock_and_mark(transaction: Transacting) -> Phases[Sequence[tuple[int, Mappin
     if all(len(steps) == len(locks) + len(marked) for steps in done.values()):
         return [(child, step.values) for child, steps in done.items() for step in steps[len(locks) :]]
     marks = {child: max(0, len(steps) - len(locks)) for child, steps in done.items()}
-    yield from unmark_and_unlock(transaction, marks)
+    yield from post_op_and_unlock(transaction, marks)
     transaction.drop({child: outcome for child, outcome in outcomes.items() if _error(outcome) == errno.ENOTCONN})
     return ()
 
 
-def unmark_and_unlock(transaction: Transacting, marks: Mapping[int, int]) -> Phases[None]:
+def post_op_and_unlock(transaction: CompoundTransaction, marks: Mapping[int, int]) -> Phases[None]:
     """Post-op and unlock in one message, when no replica is to be blamed.
 
     `marks` gives, by child, how many of the marked objects carry the pre-op's dirty flag.
     """
-    values = transaction.settlement()
+    values = transaction.post_op_values()
     held = {child: [lock for lock, holder in transaction.granted if holder == child] for child in marks}
     chains: dict[int, Chain] = {}
     before = None
@@ -161,7 +170,7 @@ def unmark_and_unlock(transaction: Transacting, marks: Mapping[int, int]) -> Pha
             transaction.granted += [(lock, child) for lock in held[child][max(0, tried) :]]
 
 
-def _phase(name: str, transaction: Transacting, chains: Mapping[int, Chain]) -> Phase:
+def _phase(name: str, transaction: CompoundTransaction, chains: Mapping[int, Chain]) -> Phase:
     """Return a phase that sends each child its chain."""
 
     def send() -> Answers[Any]:
@@ -197,14 +206,14 @@ def _error(outcome: Outcome[Sequence[Outcome[Any]]]) -> int:
 # journal update. If only stale copies then remain, they are dropped too.
 
 
-class Announced(Protocol):
+class PreparedTransaction(Protocol):
     """The interface of `Transaction`, after its pre-op, that this check uses."""
 
     afr: ReplicaSet
     call: Call
     marked: Sequence[Loc | Fd]
     live: set[int]
-    missed: dict[Gfid, list[Missed]]
+    missed: dict[Gfid, list[MissedChange]]
     failures: list[Outcome[Any]]
 
     def phase(
@@ -215,14 +224,16 @@ class Announced(Protocol):
     ) -> None: ...
 
 
-def look_at_returned(transaction: Announced, behind: Collection[int], records: Mapping[int, Record]) -> Phases[None]:
+def check_stale_copies(
+    transaction: PreparedTransaction, behind: Collection[int], records: Mapping[int, Changelog]
+) -> Phases[None]:
     """Compare the stale copies `behind` with their pre-images, and drop those that were edited out of band.
 
     `records` holds the changelogs of the partial copies, which show whether a heal created a copy after its pre-image
     was journaled.
     """
     target = transaction.marked[0]
-    tags = {child: copy_tag(transaction.afr.copies.keys.pending[child]) for child in behind}
+    tags = {child: replica_tag(transaction.afr.copies.keys.pending[child]) for child in behind}
     asking = transaction.call.with_xdata({MISSED_KEY: page_of(target.gfid)})
 
     def ask(to: Answers[Any], nodes: Sequence[Translator]) -> None:
@@ -235,7 +246,7 @@ def look_at_returned(transaction: Announced, behind: Collection[int], records: M
     outcomes = yield transaction.phase("look", transaction.live, ask)
     _leave(transaction, {child: each for child, each in outcomes.items() if each.errno == errno.ENOTCONN}, behind)
     witnesses = {child for child, outcome in outcomes.items() if outcome.ok and child not in tags}
-    stood: dict[str, Stood] = {}  # by replica tag, its state when it first missed a change
+    stood: dict[str, PreImage] = {}  # by replica tag, its state when it first missed a change
     for witness in sorted(witnesses):
         for entry in unpack(outcomes[witness].reply.values.get(MISSED_KEY)):
             if not entry.name:
@@ -247,28 +258,28 @@ def look_at_returned(transaction: Announced, behind: Collection[int], records: M
     differing = [
         child
         for child, iatt in iatts.items()
-        if not (child in records and records[child].is_as_made(iatt))
+        if not (child in records and records[child].unchanged_since_heal(iatt))
         and not any(holds(child, iatt, each) for each in stood[tags[child]].each)
     ]
     if differing and len(transaction.afr.copies.keys.pending) > 2:
         now = yield transaction.phase("look", witnesses, partial(_ask_for_attributes, transaction))
-        present = [Stood.of(each.reply.iatt) for each in now.values() if each.ok]
+        present = [PreImage.of(each.reply.iatt) for each in now.values() if each.ok]
         differing = [child for child in differing if not any(each.is_still(iatts[child]) for each in present)]
     transaction.live -= {child for child in compared if child in differing or child not in iatts}
     unchanged = [tags[child] for child in iatts if child not in differing]
     if unchanged:
-        recorded = yield from _record_as_ours(transaction, witnesses, unchanged)
+        recorded = yield from _journal_as_heal_target(transaction, witnesses, unchanged)
         _leave(transaction, {child: each for child, each in recorded.items() if not each.ok}, behind)
 
 
-def _ask_for_attributes(transaction: Announced, to: Answers[Any], nodes: Sequence[Translator]) -> None:
+def _ask_for_attributes(transaction: PreparedTransaction, to: Answers[Any], nodes: Sequence[Translator]) -> None:
     if isinstance(target := transaction.marked[0], Fd):
         to.wind(nodes, Translator.fstat, transaction.call, target)
     else:
         to.wind(nodes, Translator.stat, transaction.call, target)
 
 
-def _leave(transaction: Announced, failed: Outcomes, behind: Collection[int]) -> None:
+def _leave(transaction: PreparedTransaction, failed: Outcomes, behind: Collection[int]) -> None:
     """Drop the children that failed, and also the stale copies `behind` if no other child remains."""
     transaction.failures += failed.values()
     transaction.live -= failed.keys()
@@ -276,11 +287,13 @@ def _leave(transaction: Announced, failed: Outcomes, behind: Collection[int]) ->
         transaction.live.clear()
 
 
-def _record_as_ours(transaction: Announced, witnesses: Collection[int], tags: Sequence[str]) -> Phases[Outcomes]:
+def _journal_as_heal_target(
+    transaction: PreparedTransaction, witnesses: Collection[int], tags: Sequence[str]
+) -> Phases[Outcomes]:
     """Journal that the volume itself writes these copies from now on."""
     target, afr = transaction.marked[0], transaction.afr
-    transaction.missed.setdefault(target.gfid, []).extend(Missed(b"", tag, ours(target.gfid)) for tag in tags)
-    values = {key: ZEROS for key in afr.copies.keys.pending if copy_tag(key) in tags}
+    transaction.missed.setdefault(target.gfid, []).extend(MissedChange(b"", tag, ours(target.gfid)) for tag in tags)
+    values = {key: ZEROS for key in afr.copies.keys.pending if replica_tag(key) in tags}
     return (yield transaction.phase("pre-op", witnesses, partial(transaction.xattrop, target=target, values=values)))
 
 
@@ -300,7 +313,7 @@ class Transaction:
     """The locks to hold. Empty while the lock is deferred."""
     marked: Sequence[Loc | Fd]
     """The objects that carry the changelog: the file, or the directories whose entries change."""
-    own_mark: bool = field(kw_only=True, default=False)
+    uses_own_dirty: bool = field(kw_only=True, default=False)
     """Whether the dirty flag goes under `Keys.own_dirty`, which only volgraph reads."""
 
     gfids: list[Gfid] = field(init=False)
@@ -343,16 +356,16 @@ class Transaction:
     """The outcomes of the replicas that failed a phase."""
     granted: list[tuple[Lock, int]] = field(init=False, factory=list)
     """The (lock, replica) pairs that are held."""
-    missed: dict[Gfid, list[Missed]] = field(init=False, factory=dict)
+    missed: dict[Gfid, list[MissedChange]] = field(init=False, factory=dict)
     """Queued journal entries, by the object that carries the blame. They are sent with that object's next xattrop."""
     stand_ins: frozenset[int] = field(init=False, default=NOBODY)
     """For data changes: the file's arbiters. They get no writes but count towards the quorum."""
     pre_op_sent: Answers[Any] | None = field(init=False, default=None)
     """The pre-op replies, if the lock and pre-op were sent before `begin`."""
-    _own_marks: int = field(init=False, default=1)
+    _own_dirty_max: int = field(init=False, default=1)
     """For entry operations: the most dirty counts on a directory that can belong to this client at its pre-op."""
-    _left_marked: Mapping[int, Record] = field(init=False, default={})
-    """The changelogs of the replicas whose dirty count exceeds `_own_marks`."""
+    _foreign_dirty: Mapping[int, Changelog] = field(init=False, default={})
+    """The changelogs of the replicas whose dirty count exceeds `_own_dirty_max`."""
     _asked: bool = field(init=False, default=False)
     """Whether any replica has replied to the pre-op."""
     _not_found: dict[int, Loc | Fd] = field(init=False, factory=dict)
@@ -363,7 +376,7 @@ class Transaction:
     """The replicas blamed for data that they missed before this transaction."""
     _returned: frozenset[int] = field(init=False, default=frozenset())
     """The replicas blamed for data or metadata before this transaction. Their size or mtime may be journaled."""
-    _incomplete: Mapping[int, Record] = field(init=False, default={})
+    _incomplete: Mapping[int, Changelog] = field(init=False, default={})
     """The changelogs of the replicas whose copies are flagged as partial."""
     _refusing: frozenset[int] = field(init=False, default=frozenset())
     """Reachable replicas that refused data, as a full disk does, and are not yet flagged as partial.
@@ -378,8 +391,8 @@ class Transaction:
 
     def __attrs_post_init__(self) -> None:
         self.gfids = [target.gfid for target in self.marked]
-        self._know_owner()
-        self.steps = self.new_steps()
+        self._renew_lock_owner()
+        self.steps = self.new_runner()
         self.began = self.afr.copies.moment
         self.live = set(self.afr.copies.up)
         self._unblamed = frozenset(self.live)
@@ -389,17 +402,17 @@ class Transaction:
         if len(self.locks) > 1:
             self.locks = sorted(self.locks, key=lambda lock: lock.order)
 
-    def _know_owner(self) -> None:
+    def _renew_lock_owner(self) -> None:
         """Switch to a lock owner that no other transaction has used."""
         self.call = Call(lk_owner=self.afr.copies.new_lock_owner(), attributes=False)
 
-    def new_steps(self) -> Steps:
+    def new_runner(self) -> Steps:
         """Return a new runner for phases of this transaction."""
         afr = self.afr
-        wait = afr.laggards.wait_policy(self._good_by_now) if afr.laggard_timeout else None
+        wait = afr.laggards.wait_policy(self._currently_good) if afr.laggard_timeout else None
         return Steps(afr.copies.index, afr.tasks, afr.finishing, wait)
 
-    def _good_by_now(self) -> frozenset[int]:
+    def _currently_good(self) -> frozenset[int]:
         """Return `good` without the replicas that have since missed a change of another kind."""
         good = self.good
         for gfid in self.gfids:
@@ -417,15 +430,15 @@ class Transaction:
 
         That client may be active or may have died.
         """
-        if not self._left_marked or self.good.isdisjoint(self._left_marked):
+        if not self._foreign_dirty or self.good.isdisjoint(self._foreign_dirty):
             return False
-        return len(self.good & self.live) > 1 or self.has_unblamed_away
+        return len(self.good & self.live) > 1 or self.has_unblamed_offline
 
     @property
-    def has_unblamed_away(self) -> bool:
+    def has_unblamed_offline(self) -> bool:
         """For a transaction `in_doubt`: whether an offline server would count as a good replica when it returns."""
         away = set(range(len(self.afr.children))) - self.afr.copies.up if self.afr.servers else ()
-        return any(not marks.pending[child][Kind.ENTRY] for marks in self._left_marked.values() for child in away)
+        return any(not marks.pending[child][Kind.ENTRY] for marks in self._foreign_dirty.values() for child in away)
 
     @property
     def witnesses(self) -> frozenset[int]:
@@ -454,35 +467,35 @@ class Transaction:
         """
         if self.pre_op_sent is None and not self._enough(self.live):
             raise fail(errno.ENOTCONN, f"{self.afr.name}: too few children are up")
-        if self.afr.servers and may_lock_and_mark(self.afr, self.gfids) and not self._may_go_unannounced():
-            yield from self.begin_in_one_message()
+        if self.afr.servers and may_use_compound(self.afr, self.gfids) and not self._may_skip_pre_op():
+            yield from self.begin_compound()
         if not self.announced and not (yield from self._begin_step_by_step()):
             return False
         if self._returned and (returned := (self._returned & self.live) - self.stand_ins):
-            yield from look_at_returned(self, returned, self._incomplete)
+            yield from check_stale_copies(self, returned, self._incomplete)
             silent = (returned & self._lacking_bytes & self.live).difference(self._incomplete)
             if silent and self.kind is Kind.DATA and self.good & self.live:
-                yield from self._have_say_incomplete(silent)
-        if not self._may_go_on():
+                yield from self._flag_partial(silent)
+        if not self._may_proceed():
             yield from self._post_op(self.marked)
             return False
         if self.kind is Kind.ENTRY:
             self.behind = frozenset(self.live - self.good)
         return True
 
-    def begin_in_one_message(self) -> Phases[bool]:
+    def begin_compound(self) -> Phases[bool]:
         """Lock and pre-op in one compound call.
 
         Return False if a replica refused. No lock or dirty flag then remains, and the transaction may begin again
         stepwise.
         """
-        self._count_own_marks()
-        for child, changelog in (yield from lock_and_mark(self)):
+        self._register_dirty()
+        for child, changelog in (yield from lock_and_pre_op(self)):
             self.announced = True
             self._read_blame(child, changelog)
         if not self.announced:
-            yield from self._unlock()  # whatever `lock_and_mark` could not release
-            self._know_owner()
+            yield from self._unlock()  # whatever `lock_and_pre_op` could not release
+            self._renew_lock_owner()
         return self.announced
 
     def _begin_step_by_step(self) -> Phases[bool]:
@@ -490,13 +503,13 @@ class Transaction:
             return (yield from self._pre_op())
         yield from self._lock()
         for _ in range(LATE_OBJECTS_MAX if self._not_found else 0):
-            if not self._not_found or not self._may_go_on() or not (yield from self._found_late()):
+            if not self._not_found or not self._may_proceed() or not (yield from self._found_late()):
                 break
             yield from self._lock()
-        if not self._may_go_on():
+        if not self._may_proceed():
             yield from self._unlock()
             return False
-        return self._may_go_unannounced() or (yield from self._pre_op())
+        return self._may_skip_pre_op() or (yield from self._pre_op())
 
     async def run(self, phases: Phases[object]) -> None:
         """Run phases of this transaction.
@@ -508,7 +521,7 @@ class Transaction:
             await self.steps.run(phases)
         except Exception:
             if self.steps.phase is not None or (self.granted and not self.steps.ended):
-                self.leave_unknown()
+                self.set_outcome_unknown()
                 self.steps.start(self.end())
             raise
 
@@ -589,7 +602,7 @@ class Transaction:
             outcomes = yield self.phase("look", asked & self.afr.copies.up, ask)
             late |= {child for child, outcome in outcomes.items() if outcome.ok and child not in self.live}
             self._drop_stale({child: outcome for child, outcome in outcomes.items() if child in self.live})
-        if not late or not self._may_go_on():
+        if not late or not self._may_proceed():
             return False
         yield from self._unlock()
         self.live |= late & self.afr.copies.up
@@ -602,7 +615,7 @@ class Transaction:
         else:
             to.wind(children, Translator.stat, self.call, target)
 
-    def _may_go_unannounced(self) -> bool:
+    def _may_skip_pre_op(self) -> bool:
         """Return whether `optimistic-change-log` lets this transaction skip the pre-op.
 
         That applies to entry and metadata changes while all replicas participate and are known to be good.
@@ -612,7 +625,7 @@ class Transaction:
             return False
         return all(copies.known_readable(gfid) == self.live for gfid in self.gfids)
 
-    def _may_go_on(self) -> bool:
+    def _may_proceed(self) -> bool:
         """Return False and set `error` if the caller was cancelled, or no quorum or no good replica remains."""
         if self.steps.abandoned:
             self.error = self.error or fail(errno.ECANCELED, self.afr.name)
@@ -623,7 +636,7 @@ class Transaction:
             self.error = combined_error(of_good or self.failures)
             return False
         if self._incomplete and not self.good:
-            self.error = only_a_part(self.afr, self.gfids[0], self._incomplete)
+            self.error = partial_copy_error(self.afr, self.gfids[0], self._incomplete)
             return False
         if self.stand_ins and not self.good:
             self.error = fail(errno.ENOTCONN, f"{self.afr.name}: no good copy with bytes is up")
@@ -631,7 +644,7 @@ class Transaction:
         if not self._enough(self.live):
             return False
         if not self.good:
-            self.error = CopiesDiffer(f"{self.afr.name}: no copy of {self.gfids[0].text} is known to be good")
+            self.error = ReplicasDiffer(f"{self.afr.name}: no copy of {self.gfids[0].text} is known to be good")
         return bool(self.good)
 
     # --- pre-op ------------------------------------------------------------------------------------------------------
@@ -642,8 +655,8 @@ class Transaction:
         Return False, after clearing the flags and unlocking, if the change may not proceed.
         """
         self.announced = True
-        self._count_own_marks()
-        values = self.announcement
+        self._register_dirty()
+        values = self.pre_op_values
         for number, target in enumerate(self.marked, 1):
             answers = self.pre_op_sent
             if answers is None:
@@ -653,19 +666,19 @@ class Transaction:
                 self.drop(outcomes)
             for child in self.live:
                 self._read_blame(child, outcomes[child].reply.values)
-            if not self._may_go_on():
+            if not self._may_proceed():
                 yield from self._post_op(self.marked[:number])
                 return False
         return True
 
-    def _count_own_marks(self) -> None:
+    def _register_dirty(self) -> None:
         """Register this transaction's dirty flags on directories, just before the pre-op is sent."""
         for gfid in self.gfids if self.kind is Kind.ENTRY else ():
             own = self.afr.copies.announcing.setdefault(gfid, set())
             own.add(self)
-            self._own_marks = max(self._own_marks, len(own))
+            self._own_dirty_max = max(self._own_dirty_max, len(own))
 
-    def _disown_marks(self) -> None:
+    def _unregister_dirty(self) -> None:
         """Unregister this transaction's dirty flags, which are about to be cleared or left to a healer."""
         announcing = self.afr.copies.announcing
         for gfid in self.gfids if announcing else ():
@@ -677,13 +690,13 @@ class Transaction:
     def _read_blame(self, child: int, changelog: Mapping[str, bytes]) -> None:
         """Record from a replica's pre-op reply whom it blames and whether its own copy is partial."""
         keys = self.afr.copies.keys
-        if changelog == self.announcement and not keys.arbiters:
+        if changelog == self.pre_op_values and not keys.arbiters:
             self.stand_ins, self._asked = NOBODY, True
             return  # it blames nobody, and no other change is in flight
-        record = Record.read(keys, changelog)
+        record = Changelog.read(keys, changelog)
         lacks = [*enumerate(record.pending)]
-        if self.kind is Kind.ENTRY and record.dirty[Kind.ENTRY] > self._own_marks:
-            self._left_marked = {**self._left_marked, child: record}
+        if self.kind is Kind.ENTRY and record.dirty[Kind.ENTRY] > self._own_dirty_max:
+            self._foreign_dirty = {**self._foreign_dirty, child: record}
         if self.kind is Kind.DATA and record.stand_ins:
             self._unblamed -= record.stand_ins
             self.good, self.good_in_all = self.good - record.stand_ins, self.good_in_all - record.stand_ins
@@ -707,7 +720,7 @@ class Transaction:
                     unblamed = self._unblamed or frozenset(self.live if self.kind is Kind.ENTRY else ())
                     self.good = self.afr.suspects.prefer_trusted(unblamed)
 
-    def _have_say_incomplete(self, children: frozenset[int]) -> Phases[None]:
+    def _flag_partial(self, children: frozenset[int]) -> Phases[None]:
         """Flag copies that missed data as partial before they take new writes.
 
         Otherwise a mixture of two versions would be read if no other replica were reachable.
@@ -731,7 +744,7 @@ class Transaction:
             for gfid in self.gfids:
                 self.afr.copies.missed(gfid, blame)
 
-    def leave_unknown(self) -> None:
+    def set_outcome_unknown(self) -> None:
         """Record that a change failed but may have been applied on some replicas.
 
         The dirty flags then stay, so that a healer compares the replicas.
@@ -769,14 +782,14 @@ class Transaction:
         return everywhere and not (self.outcome_unknown or self.blamed or self.unstable or self.afr.laggard_timeout)
 
     @property
-    def ends_unwatched(self) -> bool:
+    def ends_in_background(self) -> bool:
         """Whether the transaction ends plainly in one message, so that no caller has to wait for it.
 
         If this client dies first, identical replicas keep a dirty flag. GlusterFS bricks need two messages, the second
         after the reply to the first. A caller that did not wait for that and then computed for a long time would block
         all other clients with its locks.
         """
-        return self.ends_plainly and take_chains(self.afr, self.live)
+        return self.ends_plainly and accept_compound(self.afr, self.live)
 
     def _close(self) -> Phases[None]:
         self.afr.changed()
@@ -808,7 +821,7 @@ class Transaction:
             return True
         refused = frozenset(outcomes) - kept - {c for c, each in outcomes.items() if each.errno == errno.ENOTCONN}
         self.unsaved = combined_error([outcome for outcome in outcomes.values() if not outcome.ok])
-        self.leave_unknown()
+        self.set_outcome_unknown()
         if kept & self.good:
             self.happened(refused)
             yield from self.put_on_record(refused)
@@ -820,13 +833,13 @@ class Transaction:
 
     def _post_op(self, marked: Sequence[Loc | Fd]) -> Phases[None]:
         """Clear the dirty flags, blame the replicas that missed a change, and unlock."""
-        self._disown_marks()
+        self._unregister_dirty()
         owed = self.blamed - self.on_record
-        if self.announced and not owed and take_chains(self.afr, self.live):
-            yield from unmark_and_unlock(self, dict.fromkeys(self.live, len(marked)))
+        if self.announced and not owed and accept_compound(self.afr, self.live):
+            yield from post_op_and_unlock(self, dict.fromkeys(self.live, len(marked)))
         elif self.announced or owed:
             keys = self.afr.copies.keys
-            values = self.settlement(owed) if self.announced else keys.owed(owed, (self.kind,))
+            values = self.post_op_values(owed) if self.announced else keys.owed(owed, (self.kind,))
             yield from self._add_to_counters(marked, owed, values)
         if self.granted:
             yield from self._unlock()
@@ -861,19 +874,19 @@ class Transaction:
             if self.moved is not None:
                 yield from self._forget_move(self.moved, children)
         else:
-            self.leave_unknown()  # the change succeeded, but fewer than a quorum stored the blame
+            self.set_outcome_unknown()  # the change succeeded, but fewer than a quorum stored the blame
             self.error = outcome_unknown(self.error or fail(errno.EIO))
 
     def _forget_move(self, moved: Loc, children: Collection[int]) -> Phases[None]:
         """Clear the moved object's counter now that both directories record the rename. A healer does it on failure."""
-        values = self.afr.copies.keys.owed_move(self.blamed, -1)
+        values = self.afr.copies.keys.move_blame(self.blamed, -1)
         yield self.phase("post-op", children, partial(self.xattrop, target=moved, values=values))
 
     # --- unlock ------------------------------------------------------------------------------------------------------
 
     def _unlock(self) -> Phases[None]:
         """Release all locks. An unreachable child drops its locks when its connection ends."""
-        self._disown_marks()
+        self._unregister_dirty()
         granted, self.granted = self.granted, []
         answers: Answers[Any] = Answers()
         for lock in self.locks:
@@ -889,16 +902,16 @@ class Transaction:
         return self.afr.name
 
     @property
-    def announcement(self) -> dict[str, bytes]:
+    def pre_op_values(self) -> dict[str, bytes]:
         """The xattrop values of the pre-op."""
         keys = self.afr.copies.keys
-        if self.kind is Kind.ENTRY and not self.own_mark and self.afr.reaches_only_our_servers:
-            return keys.beside_own_mark
-        return keys.pre_op(self.kind, self.own_mark)
+        if self.kind is Kind.ENTRY and not self.uses_own_dirty and self.afr.reaches_only_our_servers:
+            return keys.entry_pre_op
+        return keys.pre_op(self.kind, self.uses_own_dirty)
 
-    def settlement(self, owed: Collection[int] = ()) -> dict[str, bytes]:
+    def post_op_values(self, owed: Collection[int] = ()) -> dict[str, bytes]:
         """Return the xattrop values of a post-op that blames the replicas `owed`."""
-        return self.afr.copies.keys.post_op(self.kind, owed, self.own_mark)
+        return self.afr.copies.keys.post_op(self.kind, owed, self.uses_own_dirty)
 
     def phase(
         self,
@@ -951,7 +964,7 @@ class Transaction:
 ADD = XattropKind.ADD_ARRAY
 
 
-def may_put_off_lock(afr: ReplicaSet, fd: Fd) -> bool:
+def may_defer_lock(afr: ReplicaSet, fd: Fd) -> bool:
     """Return whether every replica is an exclusive local brick that is online, good and has the file open."""
     for child in afr.children:
         if not child.locks_at_once or child not in fd.slots:
@@ -971,8 +984,8 @@ def announce(transaction: Transaction) -> bool:
     Return False if a replica refused or has other counters set. The lock is then taken, and `Transaction.begin`
     evaluates the replies.
     """
-    children, values = transaction.afr.children, transaction.announcement
-    replies = replies_at_once(children, "fxattrop", (transaction.call, transaction.marked[0], ADD, values))
+    children, values = transaction.afr.children, transaction.pre_op_values
+    replies = wind_fast(children, "fxattrop", (transaction.call, transaction.marked[0], ADD, values))
     if type(replies) is list and [reply.values for reply in replies].count(values) == len(children):
         transaction.announced = True
         return True
@@ -999,6 +1012,6 @@ def settle(transaction: Transaction) -> Answers[Any] | None:
     """
     afr = transaction.afr
     afr.changed()
-    args = transaction.call, transaction.marked[0], ADD, transaction.settlement()
-    replies = replies_at_once(afr.children, "fxattrop", args)
+    args = transaction.call, transaction.marked[0], ADD, transaction.post_op_values()
+    replies = wind_fast(afr.children, "fxattrop", args)
     return replies if isinstance(replies, Answers) else None

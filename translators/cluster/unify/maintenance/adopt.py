@@ -19,12 +19,12 @@ from volgraph.translators.common.missed_changes import CLOCKS_DIFFER_NS
 
 from .. import attrs
 from ..attrs import ABSENT
-from ..backlog import Label, folder_of_debts, free_name, is_at, label_of, mode_and_owner, read_debts
+from ..backlog import Label, backlog_directory, free_name, is_at, label_of, mode_and_owner, read_backlog
 from ..intents import locked
 from ..locate import Found, object_at
 from ..members import Members
 from ..transaction import read_settled
-from .migrate import Copy, beside_known_file, clear_staging, only_mover
+from .migrate import Copy, clear_staging, compare_with_known, sole_migration
 
 TARGET_BYTES_MAX = 4096
 
@@ -63,7 +63,7 @@ async def adopt_file(members: Members, child: Translator, loc: Loc) -> str:
             return ""  # a client has just created the file
         place, how = await _free_place(members, child, loc), ""
         if place != loc:
-            how = await beside_known_file(members, child, loc, iatt)
+            how = await compare_with_known(members, child, loc, iatt)
             await child.rename(members.own_call(), loc, place)
         await enter(members, child, place, iatt)
     if place == loc:
@@ -90,7 +90,7 @@ async def adopt_copy(members: Members, child: Translator, loc: Loc) -> str:
     The orphan is copied to a new gfid. If it were adopted as a hard link, every write to it would modify a file that
     the operator did not name.
     """
-    async with only_mover(members):
+    async with sole_migration(members):
         try:
             old = (await child.lookup(members.own_call(), loc)).iatt
             copy = await Copy.begin(members, old.gfid, child, child, new=members.unify.seams.new_gfid())
@@ -196,7 +196,7 @@ async def enter(members: Members, child: Translator, loc: Loc, iatt: Iatt) -> No
 #    because a mirror assigns a gfid to everything it finds.
 
 
-async def follow_saved_file(members: Members, child: Translator, loc: Loc, gfid: Gfid, is_asked: bool = False) -> bool:
+async def adopt_replacement(members: Members, child: Translator, loc: Loc, gfid: Gfid, is_asked: bool = False) -> bool:
     """Adopt the object that `child` has at `loc` in place of the file `gfid`. Return whether it was adopted.
 
     `is_asked` means that the operator requested the adoption of orphans. Any regular file then replaces a lost one.
@@ -206,7 +206,7 @@ async def follow_saved_file(members: Members, child: Translator, loc: Loc, gfid:
         async with locked(members, (loc,)):
             old = await object_at(members, members.own_call(), loc)
             is_lost = is_asked and old.is_lost and not members.left_out
-            if old.gfid != gfid or not (is_lost or await is_saved_anew(members, child, loc, old)):
+            if old.gfid != gfid or not (is_lost or await is_replaced_out_of_band(members, child, loc, old)):
                 return False
             new = await with_gfid(members, child, loc)
             if not new.is_file or not await _may_be_entered(members, new):
@@ -219,9 +219,9 @@ async def follow_saved_file(members: Members, child: Translator, loc: Loc, gfid:
     return await read_settled(members, follow)
 
 
-async def is_saved_anew(members: Members, child: Translator, loc: Loc, old: Found) -> bool:
+async def is_replaced_out_of_band(members: Members, child: Translator, loc: Loc, old: Found) -> bool:
     """Return whether the three conditions above hold, without changing anything."""
-    if old.replaced_on is not child or await _is_owed(members, old.gfid):
+    if old.replaced_on is not child or await _has_backlog(members, old.gfid):
         return False
     try:
         new = (await child.lookup(members.own_call(), loc)).iatt
@@ -238,9 +238,9 @@ async def _may_be_entered(members: Members, file: Iatt) -> bool:
         return True
 
 
-async def _is_owed(members: Members, gfid: Gfid) -> bool:
+async def _has_backlog(members: Members, gfid: Gfid) -> bool:
     try:
-        return bool(await read_debts(members, await folder_of_debts(members), gfid))
+        return bool(await read_backlog(members, await backlog_directory(members), gfid))
     except OSError as error:
         if error.errno not in ABSENT:
             raise

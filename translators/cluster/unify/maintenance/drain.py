@@ -1,6 +1,6 @@
 """`volgraph drain` empties a child, and `volgraph balance` evens out disk usage across the children.
 
-Both migrate file by file (see `Relocation`) while clients keep working. After an interruption, either resumes when it
+Both migrate file by file (see `Migration`) while clients keep working. After an interruption, either resumes when it
 is run again.
 """
 
@@ -25,41 +25,41 @@ from ..attrs import ABSENT, NO_ROOM, merged
 from ..backlog import (
     Debt,
     Label,
-    folder_of_debts,
-    in_free_place,
+    backlog_directory,
+    displacing_orphan,
     is_at,
-    is_of_disk,
+    is_lost_and_found,
     label_of,
     owe,
-    pay,
-    read_debts,
+    read_backlog,
+    replay_backlog,
     set_label,
 )
-from ..dir_heal import found_by_fsck, why_unreadable
+from ..dir_heal import lost_and_found_objects, why_unreadable
 from ..locate import Found, entry_at, found_at, object_or_none
-from ..members import Members, copies_kept, have_copies_in_conflict, why_maybe_old
+from ..members import Members, has_replica_conflict, replica_count, stale_reason
 from ..membership import look_at_disks, note_too_few_copies, read_draining, require_its_disk, set_draining
 from ..ondisk import STAGING, is_hidden
 from ..scheduler import Scheduler
 from ..transaction import change_names, read_settled
-from .fsck import LookingOver
+from .fsck import ConsistencyCheck
 from .migrate import (
     CHANGED,
     NEXT_TARGET,
     ROUNDS,
-    Alone,
+    CannotMigrate,
     Copy,
     File,
     Left,
+    Migration,
+    MigrationLock,
     Moved,
-    Relocation,
     Report,
-    Stays,
     alone,
     clear_staging,
     domains_above,
     have_same_bytes,
-    only_mover,
+    sole_migration,
 )
 
 # --- rescuing a read-only disk ----------------------------------------------------------------------------------------
@@ -125,7 +125,7 @@ class Rescue:
             try:
                 self.placed(await self._move(names))
                 self.moved.files += len(names)
-            except (Stays, OSError) as error:
+            except (CannotMigrate, OSError) as error:
                 self.members.require_up(self.members.namespace)
                 if str(error) != CHANGED and getattr(error, "errno", 0) not in ABSENT:
                     self._left[names[0].gfid] = Left(names[0].path, getattr(error, "strerror", None) or str(error))
@@ -143,7 +143,7 @@ class Rescue:
             if found is not None and found.is_dir:
                 with suppress(OSError):
                     await dir_heal.compare(members, loc, found.iatt)
-            elif found is not None and found.is_away and await self._is_ours(found, path):
+            elif found is not None and found.is_offline and await self._is_ours(found, path):
                 size = found.label.size if found.label else 0
                 files.setdefault(found.gfid, []).append(File(loc, path, found.gfid, size, found.iatt.nlink))
         return files
@@ -159,7 +159,7 @@ class Rescue:
         (there,) = await fan_out((self._disk,), Translator.lookup, members.own_call(), Loc(found.gfid))
         if label is None or there.value is None:
             return label is None and there.errno not in ABSENT
-        if (holder := members.child_with(label.disk)) in members.children_away and holder is not None:
+        if (holder := members.child_with(label.disk)) in members.children_offline and holder is not None:
             self._left[found.gfid] = Left(path, f"it has moved to {holder.name}, which is away: see to that disk first")
         elif label.outdates(there.value.iatt, self.child, ours):
             self._left[found.gfid] = Left(path, OLD_COPY)
@@ -170,7 +170,7 @@ class Rescue:
         members, left, told = self.members, list[Left](), {each.path for each in self._left.values()}
         owed = set[Gfid]()
         with suppress(FileNotFoundError):
-            owed = {debt.gfid for debt in (await read_debts(members, await folder_of_debts(members))).values()}
+            owed = {debt.gfid for debt in (await read_backlog(members, await backlog_directory(members))).values()}
         for _, path, iatt in await self._names_on(self._disk):
             if path in told or (iatt is not None and (iatt.is_dir or iatt.gfid in self._left)):
                 continue
@@ -195,7 +195,7 @@ class Rescue:
                     raise
             for entry in entries:
                 loc, path, iatt = Loc(parent=directory, name=entry.name), above + b"/" + entry.name, entry.iatt
-                if not (is_hidden(loc) or loc == STAGING or (iatt is None and is_of_disk(loc))):
+                if not (is_hidden(loc) or loc == STAGING or (iatt is None and is_lost_and_found(loc))):
                     names.append((loc, path, iatt))
                     todo += [(iatt.gfid, path)] if iatt is not None and iatt.is_dir else []
         return names
@@ -213,23 +213,23 @@ class Rescue:
     # --- one file ----------------------------------------------------------------------------------------------------
 
     async def _move(self, names: Sequence[File]) -> Translator:
-        """Rescue one file and return its new holder, or raise `Stays`."""
+        """Rescue one file and return its new holder, or raise `CannotMigrate`."""
         members, gfid, refusals = self.members, names[0].gfid, list[OSError]()
         for file in names:
             (named,) = await fan_out((self._disk,), Translator.lookup, members.own_call(), file.loc)
             if named.errno == errno.ENODATA:
-                raise Stays(SAVED_ANEW)
+                raise CannotMigrate(SAVED_ANEW)
         try:
             iatt = (await self._disk.lookup(members.own_call(), Loc(gfid))).iatt
         except OSError:
-            raise Stays(NOT_READ) from None
+            raise CannotMigrate(NOT_READ) from None
         label = await label_of(members, gfid)
         if label is None or label.disk != members.disk_of(self.child):  # label it, or an incomplete copy would be used
             await set_label(members, gfid, self.child, iatt)
         for child in members.children_up:
             if await is_at(members, child, gfid, Loc(gfid)):
                 if iatt.is_file and not await have_same_bytes(members, self._disk, gfid, child, gfid):
-                    raise Stays(f"{child.name} has another version of it: move one of the two to a safe place")
+                    raise CannotMigrate(f"{child.name} has another version of it: move one of the two to a safe place")
                 await self._switch(names, child)
                 return child
         for target in await self.targets(names[0]):
@@ -251,7 +251,7 @@ class Rescue:
             if iatt.is_file:
                 await have_same_bytes(self.members, self._disk, iatt.gfid, self._disk, iatt.gfid)
         except OSError:
-            raise Stays(NOT_READ) from None
+            raise CannotMigrate(NOT_READ) from None
 
     async def _copy(self, names: Sequence[File], iatt: Iatt, target: Translator) -> None:
         copy = await Copy.begin(self.members, iatt.gfid, self._disk, target, self._copied)
@@ -259,7 +259,7 @@ class Rescue:
             if iatt.is_file:
                 await copy.catch_up(iatt.size)
                 if not copy.is_whole:
-                    raise Stays(NOT_READ)
+                    raise CannotMigrate(NOT_READ)
             found = await self._found(iatt.gfid, names[0].path)
             await copy.take_attributes(iatt if found is None else merged(found.entry.iatt, iatt))
             await copy.sync()
@@ -286,11 +286,11 @@ class Rescue:
             for loc in locs:
                 found = await object_or_none(members, call, loc)
                 if found is None or found.gfid != gfid or found.entry.iatt.nlink != len(locs):
-                    raise Stays(CHANGED)
+                    raise CannotMigrate(CHANGED)
             for loc in locs:
                 await owe(members, Debt(gfid, members.disk_of(self.child), loc))
                 if not await is_at(members, target, gfid, loc):
-                    await in_free_place(members, target, loc, partial(target.link, call, Loc(gfid), loc))
+                    await displacing_orphan(members, target, loc, partial(target.link, call, Loc(gfid), loc))
             if staged is not None:
                 await target.unlink(call, staged)
             iatt = (await target.lookup(call, Loc(gfid))).iatt
@@ -323,9 +323,9 @@ async def drain(members: Members, scheduler: Scheduler, name: str, report: Repor
         try:
             return await scheduler.order(file.loc, besides=(child,))
         except OSError as error:
-            raise _nowhere_to_go(members, child, file) if error.errno == errno.ENOTCONN else error from None
+            raise _no_target_error(members, child, file) if error.errno == errno.ENOTCONN else error from None
 
-    async with only_mover(members):
+    async with sole_migration(members):
         await look_at_disks(members)
         await _begin(members, *(() if can_be_rescued(child, members) else (child,)))
         await read_draining(members)
@@ -333,7 +333,7 @@ async def drain(members: Members, scheduler: Scheduler, name: str, report: Repor
         await set_draining(members, name, True)
         moved = Moved()
         try:
-            await _empty(Moving(members, child, targets, scheduler.placed, report, moved, goes_through=True))
+            await _empty(Migrator(members, child, targets, scheduler.placed, report, moved, always_run_passes=True))
         except OSError:
             if not (was_draining or moved.files):  # otherwise new files might have no disk to go to
                 with suppress(OSError):
@@ -345,7 +345,7 @@ async def drain(members: Members, scheduler: Scheduler, name: str, report: Repor
     return moved
 
 
-async def _empty(moving: Moving) -> None:
+async def _empty(moving: Migrator) -> None:
     """Run the migration, or a `Rescue` if the disk is read-only, which a failing disk can become at any time."""
     members, child = moving.members, moving.source
     if not can_be_rescued(child, members):
@@ -368,15 +368,15 @@ async def _has_become_read_only(members: Members, child: Translator) -> bool:
     return can_be_rescued(child, members)
 
 
-def _nowhere_to_go(members: Members, child: Translator, file: File) -> OSError:
+def _no_target_error(members: Members, child: Translator, file: File) -> OSError:
     """Return an error that explains why the scheduler has no other child for a file, and the next step."""
-    if members.children_away:
-        why = f"{', '.join(map(members.why_away, members.children_away))}: bring it back first"
+    if members.children_offline:
+        why = f"{', '.join(map(members.why_away, members.children_offline))}: bring it back first"
     elif any(other is not child and other.name not in members.draining for other in members.children):
         why = "the options of the spec allow no other child for it: name one there first"
     else:
         why = "no other child takes files: add one to the spec first"
-    code = errno.ENOTCONN if members.children_away else errno.EINVAL
+    code = errno.ENOTCONN if members.children_offline else errno.EINVAL
     return OSError(code, f"{os.fsdecode(file.path)} cannot leave {child.name}, as {why}")
 
 
@@ -391,25 +391,25 @@ async def balance(
 
     def placed(child: Translator) -> None:
         scheduler.placed(child)
-        scheduler.forget_rooms()
+        scheduler.invalidate_space()
 
-    async with only_mover(members):
+    async with sole_migration(members):
         await _begin(members)
         for child in members.children_up:
-            if why := why_maybe_old(child):
+            if why := stale_reason(child):
                 moved.left.append(Left(b"/", why))
             elif child.name not in members.draining:
-                balancing = Balancing(scheduler, child, fewer_copies)
-                await Moving(members, child, balancing.targets, placed, report, moved, at_once=1).run()
+                balancing = Balancer(scheduler, child, fewer_copies)
+                await Migrator(members, child, balancing.targets, placed, report, moved, at_once=1).run()
                 moved.more_copies += len(balancing.stay)
         await clear_staging(members)
-    if not (moved.left or members.children_away):
+    if not (moved.left or members.children_offline):
         await note_too_few_copies(members, False)
     return moved
 
 
 @define
-class Balancing:
+class Balancer:
     """Chooses the migration targets for the files of one child during a balance."""
 
     scheduler: Scheduler
@@ -426,7 +426,7 @@ class Balancing:
         if self.fewer_copies:
             return order
         name = file.loc.name
-        safe = [child for child in order if copies_kept(child, name) >= copies_kept(self.source, name)]
+        safe = [child for child in order if replica_count(child, name) >= replica_count(self.source, name)]
         if is_misplaced and not safe:
             self.stay.add(file.gfid)
         return safe
@@ -461,13 +461,13 @@ def child_named(members: Members, name: str) -> Translator:
 async def _begin(members: Members, *sources: Translator) -> None:
     """Verify the members, replay the backlog and remove what earlier migrations left in the staging directories."""
     await look_at_disks(members)
-    members.require_present_state(members.namespace, *sources)
-    await pay(members)
+    members.require_current(members.namespace, *sources)
+    await replay_backlog(members)
     await clear_staging(members)
 
 
 @define
-class Moving:
+class Migrator:
     """Migrates files off one child."""
 
     members: Members
@@ -478,7 +478,7 @@ class Moving:
     """Called with the target child of each migrated file."""
     report: Report
     moved: Moved = field(factory=Moved)
-    goes_through: bool = False
+    always_run_passes: bool = False
     """Run the migration passes even if the first scan finds nothing: a client may be creating a file right now."""
     at_once: int = AT_ONCE
     """Number of concurrent migrations. `balance` uses 1, as each decision depends on the previous move."""
@@ -491,12 +491,12 @@ class Moving:
 
     async def run(self) -> None:
         if await self._measure():  # found inconsistencies: let a heal repair what it can
-            await LookingOver(self.members).run()
+            await ConsistencyCheck(self.members).run()
             self.moved.left += await self._measure()
-        if self.goes_through or self.moved.total > self.moved.files:
-            await self._go_through()
+        if self.always_run_passes or self.moved.total > self.moved.files:
+            await self._run_passes()
 
-    async def _go_through(self) -> None:
+    async def _run_passes(self) -> None:
         """Migrate files until two consecutive passes find nothing and no directory has changed since it was listed.
 
         One pass is not enough: a client may rename a file into a directory that the walk has already visited.
@@ -534,7 +534,7 @@ class Moving:
         self.report(self.moved)
         return odd
 
-    async def _move_all(self, mover: Alone) -> list[Left]:
+    async def _move_all(self, mover: MigrationLock) -> list[Left]:
         """Run one pass, and return the entries that need a heal. Stop early if the lock on the child is lost."""
         self._linked.clear()
         room, odd = anyio.Semaphore(self.at_once), list[Left]()
@@ -579,11 +579,11 @@ class Moving:
         names.append(file)
         return self._linked.pop(file.gfid) if len(names) == file.links else []
 
-    async def _move(self, mover: Alone, names: Sequence[File], room: anyio.Semaphore) -> None:
+    async def _move(self, mover: MigrationLock, names: Sequence[File], room: anyio.Semaphore) -> None:
         file = names[0]
         try:
             await self._move_to_first(mover, names)
-        except Stays as reason:
+        except CannotMigrate as reason:
             self.moved.left.append(Left(file.path, str(reason)))
         except OSError as error:
             if State.UP is not self.members.namespace.state or self.source not in self.members.children_up:
@@ -594,15 +594,15 @@ class Moving:
             room.release()
         self.report(self.moved)
 
-    async def _move_to_first(self, mover: Alone, names: Sequence[File]) -> None:
+    async def _move_to_first(self, mover: MigrationLock, names: Sequence[File]) -> None:
         """Migrate a file to the first candidate that accepts it."""
         refusal: OSError | None = None
         targets = await self.targets(names[0])
-        if targets and await have_copies_in_conflict(self.source, names[0].gfid):
-            raise Stays(f"its copies on {self.source.name} differ: heal shows how to decide")
+        if targets and await has_replica_conflict(self.source, names[0].gfid):
+            raise CannotMigrate(f"its copies on {self.source.name} differ: heal shows how to decide")
         for target in targets:
             before = self.moved.bytes
-            relocation = Relocation(mover, names[0].gfid, [file.loc for file in names], target, self._copied)
+            relocation = Migration(mover, names[0].gfid, [file.loc for file in names], target, self._copied)
             try:
                 await relocation.run()
             except OSError as error:
@@ -639,8 +639,8 @@ class Moving:
                 if loc == STAGING:
                     continue
                 known = await self._in_namespace(loc)
-                if known is None and is_of_disk(loc):
-                    for there, _ in await found_by_fsck(members, self.source):
+                if known is None and is_lost_and_found(loc):
+                    for there, _ in await lost_and_found_objects(members, self.source):
                         yield Left(path + b"/" + there.name, "fsck has put it there: heal moves it back")
                     continue
                 held = await self._on_source(entry, loc)

@@ -21,22 +21,22 @@ from volgraph.graph.errors import UNUSABLE
 from volgraph.graph.helpers import entries_of
 from volgraph.graph.replies import DIRECTORY
 from volgraph.graph.xdata import NAMELESS_KEY
-from volgraph.translators.common.cluster import Remembered, is_kept_version
+from volgraph.translators.common.cluster import Remembered, is_conflict_copy
 
 from .. import dir_heal
 from ..attrs import ABSENT, DAMAGED_THERE
-from ..backlog import Label, free_names, is_at, is_of_disk, label_of, mode_and_owner, pay, write_label
-from ..dir_heal import MisplacedDirectories, found_by_fsck, why_unreadable
+from ..backlog import Label, free_names, is_at, is_lost_and_found, label_of, mode_and_owner, replay_backlog, write_label
+from ..dir_heal import MisplacedDirectories, lost_and_found_objects, why_unreadable
 from ..intents import locked
 from ..locate import find
-from ..members import Members, why_maybe_old
+from ..members import Members, stale_reason
 from ..membership import (
+    clear_lost,
     is_empty,
     look_at_disks,
-    note_doubles,
+    note_duplicates,
     note_lost,
     note_too_few_copies,
-    nothing_is_lost,
     set_draining,
 )
 from ..ondisk import STAGING, is_hidden
@@ -46,12 +46,12 @@ from .adopt import (
     adopt_copy,
     adopt_directory,
     adopt_file,
-    follow_saved_file,
+    adopt_replacement,
     holder_of_original,
-    is_saved_anew,
+    is_replaced_out_of_band,
     present_ones_first,
 )
-from .migrate import clear_staging, difference, only_mover
+from .migrate import clear_staging, difference, sole_migration
 
 log = logging.getLogger("volgraph.unify")
 
@@ -86,7 +86,7 @@ class Finding:
 
 
 @define
-class LookingOver:
+class ConsistencyCheck:
     """One consistency check of the volume. Only objects at or under the path `below` are adopted and reported."""
 
     members: Members
@@ -127,26 +127,26 @@ class LookingOver:
             await look_at_disks(members)
             members.require_every_disk()
         if self.adopt:
-            is_new = await self._look_to_adopt()
+            is_new = await self._verify_for_adoption()
         await look_at_disks(members)
         if is_new:
             await self._report_empty()
         if self.change:
-            await pay(members)
+            await replay_backlog(members)
             with suppress(OSError):  # a migration is running
-                async with only_mover(members):
+                async with sole_migration(members):
                     await clear_staging(members)
-        if why := why_maybe_old(members.namespace):  # it would revert renames, and new files would look like orphans
+        if why := stale_reason(members.namespace):  # it would revert renames, and new files would look like orphans
             self._report("failed", self.below, note=f"the names are not compared with the disks, as {why}")
             return self.found
         if is_new and members.doubtful:
             await self._walk(self._adopt_directories)
         await self._compare_all()
         if self.change:
-            await pay(members)  # directories that were missing exist now
+            await replay_backlog(members)  # directories that were missing exist now
         await self._put_in_place()
-        await self._enter_further_names()
-        await self._leave_notes()
+        await self._adopt_extra_links()
+        await self._update_status_flags()
         for gfid, (loc, label, holder) in self._older.items() if self.change else ():
             with suppress(OSError):
                 await self._relabel(gfid, loc, label, holder)
@@ -176,16 +176,16 @@ class LookingOver:
     async def _look_into_lost_and_found(self) -> None:
         for child in self.members.children_up:
             with suppress(OSError):  # on failure its files are reported as lost
-                for loc, iatt in await found_by_fsck(self.members, child):
+                for loc, iatt in await lost_and_found_objects(self.members, child):
                     if iatt.is_dir:
                         self._misplaced.found[child, iatt.gfid] = loc
                     elif iatt.gfid in self._missing:
                         self._elsewhere.setdefault(iatt.gfid, []).append((child, loc, b"/lost+found/" + loc.name))
 
-    async def _leave_notes(self) -> None:
+    async def _update_status_flags(self) -> None:
         """Set or clear the flags that `status` reports, according to the findings."""
         members = self.members
-        all_here = not members.children_away and not any(map(why_maybe_old, members.children))
+        all_here = not members.children_offline and not any(map(stale_reason, members.children))
         is_complete = self.change and self.below == b"/" and all_here and self.spares is None
         kinds = {each.kind for each in self.found}
         if self._too_few:
@@ -198,12 +198,12 @@ class LookingOver:
                 await note_lost(members)
         if is_complete and kinds.isdisjoint(("lost", "failed")):
             with suppress(OSError):
-                await nothing_is_lost(members)
+                await clear_lost(members)
         if self.change and ("double" in kinds or (is_complete and "failed" not in kinds)):
             with suppress(OSError):
-                await note_doubles(members, "double" in kinds)
+                await note_duplicates(members, "double" in kinds)
 
-    async def _look_to_adopt(self) -> bool:
+    async def _verify_for_adoption(self) -> bool:
         """Verify the members for adoption, and return whether the namespace is empty.
 
         Raise ENOTCONN if a disk is offline, as its names would be missing.
@@ -213,7 +213,7 @@ class LookingOver:
             why = ", ".join(members.why_away(members.by_name[name]) for name in dead)
             ways = f"bring it back; only if it is lost for good: leave {dead[0]} out of the spec"
             raise fail(errno.ENOTCONN, f"{members.name}: {why} ({ways})")
-        members.require_present_state(*members.nodes)
+        members.require_current(*members.nodes)
         is_new = await is_empty(members.namespace, members.own_call())
         members.namespace_trusted = True
         try:
@@ -255,7 +255,7 @@ class LookingOver:
                     with suppress(FileNotFoundError):
                         entries = await self._entries(child, directory)
                         there[child] = {name: each for name, each in entries.items() if each.kind == DIRECTORY}
-            await self._enter_strays(directory, path, await self._names(directory), there)
+            await self._adopt_orphans(directory, path, await self._names(directory), there)
             names = await self._names(directory)
             return [(iatt.gfid, _inside(path, name)) for name, (iatt, _) in names.items() if iatt.is_dir]
         return []
@@ -272,7 +272,7 @@ class LookingOver:
                     if error.errno not in ABSENT:  # a full disk gets a directory later
                         raise
             names = await self._names(directory)
-            if await self._enter_strays(directory, path, names, there):
+            if await self._adopt_orphans(directory, path, names, there):
                 names = await self._names(directory)
                 for child in there:
                     there[child] = await self._entries(child, directory)
@@ -322,7 +322,7 @@ class LookingOver:
             try:
                 reply = await members.namespace.lookup(members.own_call({members.keys.label: 0}), loc)
             except OSError as error:
-                if error.errno == errno.ENOENT or (error.errno == errno.ENODATA and is_of_disk(loc)):
+                if error.errno == errno.ENOENT or (error.errno == errno.ENODATA and is_lost_and_found(loc)):
                     continue
                 raise
             found[entry.name] = reply.iatt, Label.of(members, reply)
@@ -334,9 +334,9 @@ class LookingOver:
         """Check that a file is on exactly one child, and repair or record what is wrong."""
         members = self.members
         labelled = None if label is None else members.child_with(label.disk)
-        if (labelled is not None and labelled in members.children_away) or iatt.gfid in self._saved_anew:
+        if (labelled is not None and labelled in members.children_offline) or iatt.gfid in self._saved_anew:
             return
-        if not holders and any(map(why_maybe_old, members.children if labelled is None else (labelled,))):
+        if not holders and any(map(stale_reason, members.children if labelled is None else (labelled,))):
             return  # the offline replica may have it
         if labelled is not None and labelled not in holders and await self._named_by_label(loc, iatt, labelled):
             holders = [labelled, *holders]
@@ -360,7 +360,7 @@ class LookingOver:
                 or (label.size, label.mtime_ns) != (held.size, held.mtime_ns)
             ):
                 await self._relabel(iatt.gfid, loc, label, holders[0])
-        elif not members.children_away:
+        elif not members.children_offline:
             self._missing.setdefault(iatt.gfid, []).append((loc, path, label))
 
     def _has_gone_back(self, loc: Loc, path: bytes, label: Label | None, holder: Translator, held: Iatt) -> bool:
@@ -433,7 +433,7 @@ class LookingOver:
 
     # --- orphans ------------------------------------------------------------------------------------------------------
 
-    async def _enter_strays(
+    async def _adopt_orphans(
         self,
         directory: Gfid,
         path: bytes,
@@ -449,7 +449,7 @@ class LookingOver:
             ):
                 continue
             loc, at = Loc(parent=directory, name=name), _inside(path, name)
-            if loc == STAGING or (known is None and is_of_disk(loc)):
+            if loc == STAGING or (known is None and is_lost_and_found(loc)):
                 continue
             if entry.iatt is None and (why := await why_unreadable(self.members, child, loc)):
                 is_foreign = known is None and why == UNUSABLE[errno.EXDEV]
@@ -457,14 +457,14 @@ class LookingOver:
                 continue
             if known is not None and entry.iatt is None and await self._is_listed_blindly(child, loc, known[0]):
                 continue
-            if known is not None and known[0].is_file and await self._is_saved_anew(child, loc, at, known[0].gfid):
+            if known is not None and known[0].is_file and await self._adopt_if_replaced(child, loc, at, known[0].gfid):
                 adopted = adopted or self.change
             elif gfid and await is_at(self.members, self.members.namespace, gfid, Loc(gfid)):
                 if entry.kind == DIRECTORY:
                     self._misplaced.found[child, gfid] = loc
                 else:
                     self._elsewhere.setdefault(gfid, []).append((child, loc, at))
-            elif self._is_wanted(at) and (self.adopt or (self.change and is_kept_version(name))):
+            elif self._is_wanted(at) and (self.adopt or (self.change and is_conflict_copy(name))):
                 adopt = adopt_directory if entry.kind == DIRECTORY else adopt_file
                 try:
                     self._report("adopted", at, (child,), await adopt(self.members, child, loc))
@@ -475,15 +475,15 @@ class LookingOver:
                 self._report("stray", at, (child,), "another object has this name" if known is not None else "")
         return adopted
 
-    async def _is_saved_anew(self, child: Translator, loc: Loc, path: bytes, gfid: Gfid) -> bool:
+    async def _adopt_if_replaced(self, child: Translator, loc: Loc, path: bytes, gfid: Gfid) -> bool:
         """Adopt the child's object at `loc` in place of the file `gfid`, if that is lost or replaced out of band."""
         members = self.members
         if self.change:
-            if is_new := await follow_saved_file(members, child, loc, gfid, self.adopt and self._is_wanted(path)):
+            if is_new := await adopt_replacement(members, child, loc, gfid, self.adopt and self._is_wanted(path)):
                 self._report("adopted", path, (child,), "in the place of the file that had this name")
             return is_new
         old = await read_settled(members, lambda: find(members, members.own_call(), loc))
-        if is_new := await is_saved_anew(members, child, loc, old):
+        if is_new := await is_replaced_out_of_band(members, child, loc, old):
             self._report("stray", path, (child,), "it was saved anew on that disk: any heal enters it")
             self._saved_anew.add(gfid)
         return is_new
@@ -508,7 +508,7 @@ class LookingOver:
                 for child, old, _ in self._elsewhere.get(gfid, ()) if self.change else ():
                     await self._move(child, gfid, old, loc, path, label)
                 if self.adopt and self._is_wanted(path) and await self._is_lost(gfid, loc):
-                    await self._name_again(gfid, loc, path, label)
+                    await self._relink(gfid, loc, path, label)
                 if await self._is_lost(gfid, loc):
                     note = "" if label is None else f"{label.size:,} bytes"
                     if self.members.left_out:
@@ -529,7 +529,7 @@ class LookingOver:
                     except OSError as error:
                         self._report("failed", path, note=str(error))
 
-    async def _name_again(self, gfid: Gfid, loc: Loc, path: bytes, label: Label | None) -> None:
+    async def _relink(self, gfid: Gfid, loc: Loc, path: bytes, label: Label | None) -> None:
         """Relink a file whose name was removed from the disk, by fsck or out of band. Its handle still has the data."""
         members = self.members
         child = None if label is None else members.child_with(label.disk)
@@ -540,7 +540,7 @@ class LookingOver:
                         await child.link(members.own_call({NAMELESS_KEY: 1}), Loc(gfid), loc)
                         self._report("adopted", path, (child,), "that disk had lost only its name")
 
-    async def _enter_further_names(self) -> None:
+    async def _adopt_extra_links(self) -> None:
         """Report or adopt the names that a known file has on a child but not in the namespace.
 
         Hard links in several directories are one example. Each such name is an orphan, unless the file has just been

@@ -38,12 +38,12 @@ from volgraph.graph import (
 )
 from volgraph.graph._attrs import define, field, frozen
 from volgraph.graph.helpers import entries_of, read_in_full, write_in_full
-from volgraph.translators.common.cluster import KEPT_FROM_ABOVE, range_checksums
+from volgraph.translators.common.cluster import UPPER_LAYER_XATTRS, range_checksums
 
 from ..attrs import ABSENT
-from ..backlog import Debt, Label, in_free_place, is_at, mode_and_owner, owe, pay, set_label
-from ..intents import Intent, Unsettled, declare
-from ..leases import surely_unlock
+from ..backlog import Debt, Label, displacing_orphan, is_at, mode_and_owner, owe, replay_backlog, set_label
+from ..intents import Intent, IntentPending, declare
+from ..leases import unlock_with_retry
 from ..locate import entry_at, find
 from ..members import Members
 from ..ondisk import STAGING
@@ -55,7 +55,7 @@ from ..transaction import change_names, finish
 PIECE_BYTES = 1 << 20
 TARGET_BYTES_MAX = 4096
 
-BRICKS_OWN = ("trusted.gfid", "trusted.glusterfs.", "trusted.pgfid.", "glusterfs.", "trusted.volgraph.")
+INTERNAL_PREFIXES = ("trusted.gfid", "trusted.glusterfs.", "trusted.pgfid.", "glusterfs.", "trusted.volgraph.")
 """Prefixes of the xattrs that are internal to a brick or a unify."""
 
 
@@ -94,7 +94,7 @@ class Copy:
         """Create an empty copy in the staging directory of `target`. The target's errors, such as ENOSPC, propagate."""
         call = members.own_call()
         iatt = (await source.lookup(call, Loc(gfid))).iatt
-        place = Loc(parent=await staging_folder(members, target), name=gfid.hex().encode())
+        place = Loc(parent=await staging_directory(members, target), name=gfid.hex().encode())
         fd = Fd(gfid, os.O_RDWR)
         copy = cls(members, gfid, source, target, place, fd, Fd(new, os.O_RDWR) if new else fd, call, copied)
         making = members.own_call({"gfid-req": copy.made.gfid})
@@ -156,7 +156,7 @@ class Copy:
         xattrs = {
             key: value
             for key, value in xattrs.items()
-            if (self.made is self.fd if key.startswith(KEPT_FROM_ABOVE) else not key.startswith(BRICKS_OWN))
+            if (self.made is self.fd if key.startswith(UPPER_LAYER_XATTRS) else not key.startswith(INTERNAL_PREFIXES))
         }
         if any(key.startswith("trusted.afr.") and any(value) for key, value in xattrs.items()):
             raise fail(errno.EBUSY, "a mirror has not healed it yet")
@@ -173,7 +173,7 @@ class Copy:
             await self.target.fsync(self.call, self.made)
 
 
-async def staging_folder(members: Members, child: Translator) -> Gfid:
+async def staging_directory(members: Members, child: Translator) -> Gfid:
     """Return the gfid of the child's staging directory, creating the directory if necessary."""
     try:
         return (await child.lookup(members.own_call(), STAGING)).iatt.gfid
@@ -188,7 +188,7 @@ async def staging_folder(members: Members, child: Translator) -> Gfid:
 
 
 async def clear_staging(members: Members) -> None:
-    """Remove the incomplete copies that killed migrations left behind. The caller must hold `only_mover`."""
+    """Remove the incomplete copies that killed migrations left behind. The caller must hold `sole_migration`."""
     call = members.own_call()
     for child in members.children_up:
         with suppress(OSError):
@@ -226,12 +226,12 @@ The wait is bounded because the mirror may itself be waiting for an entry lock t
 """
 
 
-class Stays(Exception):
+class CannotMigrate(Exception):
     """The file cannot be migrated. The message gives the reason."""
 
 
 @define(eq=False)
-class Alone:
+class MigrationLock:
     """The exclusive lock on a child's root. While it is held, clients look up a file's location before each call."""
 
     members: Members
@@ -245,17 +245,17 @@ class Alone:
 
 
 @asynccontextmanager
-async def alone(members: Members, source: Translator) -> AsyncIterator[Alone]:
+async def alone(members: Members, source: Translator) -> AsyncIterator[MigrationLock]:
     """Lock the root of `source` exclusively. Raise ETIMEDOUT if a client does not release its lease."""
     call, leases = members.own_call(), members.leases
     try:
-        yield Alone(members, source, await _locked_alone(members, source, call))
+        yield MigrationLock(members, source, await _lock_exclusively(members, source, call))
     finally:
         with anyio.CancelScope(shield=True):  # the unlock also cancels a pending request
-            await surely_unlock(members.unify, lambda: leases.lock(call, source, LockCommand.SET, LockType.UNLOCK))
+            await unlock_with_retry(members.unify, lambda: leases.lock(call, source, LockCommand.SET, LockType.UNLOCK))
 
 
-async def _locked_alone(members: Members, source: Translator, call: Call) -> int:
+async def _lock_exclusively(members: Members, source: Translator, call: Call) -> int:
     """Acquire the exclusive lock, and return the child's count in `Leases.losses` from before the request."""
     clock, leases = members.unify.seams.clock, members.leases
     deadline = clock.monotonic() + CLIENTS_SECONDS
@@ -271,7 +271,7 @@ async def _locked_alone(members: Members, source: Translator, call: Call) -> int
 
 
 @asynccontextmanager
-async def only_mover(members: Members) -> AsyncIterator[None]:
+async def sole_migration(members: Members) -> AsyncIterator[None]:
     """Hold the lock that allows one migration per volume at a time. Raise EBUSY if it is taken."""
     call, domain = members.own_call(), f"{members.name}:mover"
 
@@ -291,10 +291,10 @@ async def only_mover(members: Members) -> AsyncIterator[None]:
 
 
 @define(eq=False)
-class Relocation:
+class Migration:
     """The migration of one file to another child."""
 
-    mover: Alone
+    mover: MigrationLock
     gfid: Gfid
     names: Sequence[Loc]
     """All names of the file."""
@@ -313,7 +313,7 @@ class Relocation:
     async def run(self) -> None:
         """Migrate the file.
 
-        Raise `Stays`, an error from the target, ENOTCONN, or EAGAIN if the lock on the source was lost.
+        Raise `CannotMigrate`, an error from the target, ENOTCONN, or EAGAIN if the lock on the source was lost.
         """
         members, clock = self.members, self.members.unify.seams.clock
         await members.tasks.start(change_names(members, tuple(self.names), self._check_names))
@@ -331,16 +331,16 @@ class Relocation:
                 quick = clock.monotonic() - began <= patience
                 if await members.tasks.start(self._switch(copy, before if rests else None, quick)):
                     if len(self.names) > 1:
-                        await members.tasks.start(_paid(members))
+                        await members.tasks.start(_replay_backlog(members))
                     return
-            raise Stays("a program writes it all the time: stop the program, or try again later")
+            raise CannotMigrate("a program writes it all the time: stop the program, or try again later")
         finally:
             copy.close()
             with anyio.CancelScope(shield=True), suppress(OSError):
                 await self.target.unlink(members.own_call(), copy.staged)
 
     async def _check_names(self) -> None:
-        """Raise `Stays` if the file's names or holder have changed. The caller holds the entry locks.
+        """Raise `CannotMigrate` if the file's names or holder have changed. The caller holds the entry locks.
 
         A file without a label gets one: it is about to be on two children, and the label says which copy is
         authoritative.
@@ -351,15 +351,15 @@ class Relocation:
                 entry = await entry_at(members, members.own_call(), loc)
             except OSError as error:
                 if error.errno in ABSENT:
-                    raise Stays(CHANGED) from None
+                    raise CannotMigrate(CHANGED) from None
                 raise
             if entry.iatt.gfid != self.gfid or entry.iatt.nlink != len(self.names):
-                raise Stays(CHANGED)
+                raise CannotMigrate(CHANGED)
             if not await is_at(members, self.source, self.gfid, loc):  # it was replaced out of band
-                raise Stays(CHANGED)
+                raise CannotMigrate(CHANGED)
         label = Label.of(members, entry)
         if label is not None and label.disk != members.disk_of(self.source):
-            raise Stays("another disk has it, too: heal tells")
+            raise CannotMigrate("another disk has it, too: heal tells")
         if label is None:
             held = (await self.source.lookup(members.own_call(), Loc(self.gfid))).iatt
             await set_label(members, self.gfid, self.source, held)
@@ -379,7 +379,9 @@ class Relocation:
                         return False
                     await copy.catch_up(now.size)
                     if not copy.is_whole:
-                        raise Stays(f"{self.source.name} reads fewer than its {now.size} bytes: check that disk")
+                        raise CannotMigrate(
+                            f"{self.source.name} reads fewer than its {now.size} bytes: check that disk"
+                        )
                 await copy.take_attributes(now)
                 await self._commit(copy, now)
             return True
@@ -388,7 +390,7 @@ class Relocation:
 
     @asynccontextmanager
     async def _locked(self) -> AsyncIterator[None]:
-        """Lock the file exclusively. Raise `Stays` if an application holds a byte-range lock on it.
+        """Lock the file exclusively. Raise `CannotMigrate` if an application holds a byte-range lock on it.
 
         A mirror above changes files under its own locks. Those are taken first, as the mirror needs our lock to
         complete a change.
@@ -404,19 +406,19 @@ class Relocation:
                 with anyio.move_on_after(MIRROR_SECONDS) as limit:
                     await members.tasks.start(lock(domain, LockCommand.WAIT, LockType.WRITE))
                 if limit.cancelled_caught:
-                    raise Stays("the mirror above is changing it: try again later")
+                    raise CannotMigrate("the mirror above is changing it: try again later")
             held.append(members.leases.domain)
             await lock(members.leases.domain, LockCommand.WAIT, LockType.WRITE)
             await self._refuse_locked_file(call)
             yield
         finally:
             for domain in reversed(held):
-                await surely_unlock(members.unify, partial(lock, domain, LockCommand.SET, LockType.UNLOCK))
+                await unlock_with_retry(members.unify, partial(lock, domain, LockCommand.SET, LockType.UNLOCK))
 
     async def _refuse_locked_file(self, call: Call) -> None:
         in_the_way = (await self.source.lk(call, Fd(self.gfid), LockCommand.GET, Flock(LockType.WRITE))).flock
         if in_the_way.type != LockType.UNLOCK:
-            raise Stays("a program has locked it: end the program, or try again later")
+            raise CannotMigrate("a program has locked it: end the program, or try again later")
 
     async def _commit(self, copy: Copy, iatt: Iatt) -> None:
         """Run steps 3 to 6 of the table above."""
@@ -430,9 +432,9 @@ class Relocation:
         try:
             # A link locks only its new name, so one may have been created just before the intent.
             if (await members.namespace.lookup(members.own_call(), Loc(self.gfid))).iatt.nlink != len(self.names):
-                raise Stays(CHANGED)
+                raise CannotMigrate(CHANGED)
             for loc in self.names:
-                await in_free_place(members, self.target, loc, lambda loc=loc: self._name_copy(copy, loc))  # type: ignore[misc]
+                await displacing_orphan(members, self.target, loc, lambda loc=loc: self._name_copy(copy, loc))  # type: ignore[misc]
             await self.target.unlink(copy.call, copy.staged)
             await copy.sync()
             # If the child had dropped the lock, a client could have written after the last copy pass. This call proves
@@ -469,9 +471,9 @@ def domains_above(node: Translator) -> list[str]:
     return found
 
 
-async def _paid(members: Members) -> None:
+async def _replay_backlog(members: Members) -> None:
     with suppress(OSError):  # the backlog is also replayed at the next start
-        await pay(members)
+        await replay_backlog(members)
 
 
 # --- comparing files across children ----------------------------------------------------------------------------------
@@ -507,7 +509,7 @@ async def _xattrs_of_users(members: Members, child: Translator, loc: Loc) -> dic
     return {key: value for key, value in values.items() if key.startswith(("user.", "system."))}
 
 
-async def beside_known_file(members: Members, child: Translator, loc: Loc, stray: Iatt) -> str:
+async def compare_with_known(members: Members, child: Translator, loc: Loc, stray: Iatt) -> str:
     """Describe how an orphan compares with the volume's file of the same name. Return "" if that is unknown."""
     try:
         known = await find(members, members.own_call(), loc)
@@ -516,7 +518,7 @@ async def beside_known_file(members: Members, child: Translator, loc: Loc, stray
         is_as_long = known.iatt.size == stray.size
         if is_as_long and await have_same_bytes(members, known.holder, known.gfid, child, stray.gfid):
             return "with the same bytes"
-    except (OSError, Unsettled):
+    except (OSError, IntentPending):
         return ""
     if stray.mtime_ns == known.iatt.mtime_ns:
         return "with other bytes"

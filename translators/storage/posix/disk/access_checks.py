@@ -57,7 +57,7 @@ def check_search(brick: Brick, call: Call, parent_fd: int) -> None:
         permissions.check_search(call, open_directory(brick, parent_fd))
 
 
-def check_make(brick: Brick, call: Call, parent_fd: int, name: bytes, kind: int) -> None:
+def check_create(brick: Brick, call: Call, parent_fd: int, name: bytes, kind: int) -> None:
     """Raise EACCES or EPERM unless the caller may create the entry.
 
     An existing name needs only search permission: the fop fails later with EEXIST, which takes precedence.
@@ -67,13 +67,13 @@ def check_make(brick: Brick, call: Call, parent_fd: int, name: bytes, kind: int)
     parent = open_directory(brick, parent_fd)
     permissions.check_search(call, parent)
     if not _is_there(brick, parent_fd, name):
-        permissions.check_make(call, parent, kind)
-        permissions.check_made_xattrs(call, call.xdata or ())
+        permissions.check_create(call, parent, kind)
+        permissions.check_create_xattrs(call, call.xdata or ())
 
 
-def made_mode(brick: Brick, call: Call, parent_fd: int, mode: int) -> int:
+def creation_mode(brick: Brick, call: Call, parent_fd: int, mode: int) -> int:
     """Return the mode that a new file gets for this caller."""
-    return mode if exempt(brick, call) else permissions.made_mode(call, brick.disk.fstat(parent_fd), mode)
+    return mode if exempt(brick, call) else permissions.creation_mode(call, brick.disk.fstat(parent_fd), mode)
 
 
 def check_remove(brick: Brick, call: Call, parent_fd: int, victim: Found) -> None:
@@ -232,7 +232,7 @@ def retry_with_owner_access(fop: F) -> F:
                 raise
         except OSError as error:
             if self.node.calls_for_check(error):
-                self.node.brick.when_astray()
+                self.node.brick.on_displaced()
             raise
         with with_owner_access(brick, _objects(args)):
             return fop(self, call, *args, **kwargs)

@@ -19,17 +19,17 @@ import attrs
 from volgraph.graph import NULL_GFID, ROOT_GFID, Gfid, Iatt, fail
 from volgraph.graph._attrs import define, field
 from volgraph.graph.runtime.syscalls import Disk
-from volgraph.graph.xdata import MOVED_BY_FSCK, MOVED_BY_HAND_KEY
+from volgraph.graph.xdata import MOVED_BY_FSCK, MOVED_OUT_OF_BAND_KEY
 from volgraph.translators.storage.base import RESERVED_IN_ROOT
 from volgraph.translators.storage.changelog import INDEXES
 
-from .handles import NEW, Directories, Handles, UnsyncedHandles, handle_name, is_symlink_alone
+from .handles import NEW, Directories, Handles, UnsyncedHandles, handle_name, is_directory_handle
 from .index import DiskIndex, Marks
 from .lockfile import Owner
 from .metadata import InodeMetadata
 from .paths import NOWHERE, READ_DIRECTORY, Found, itself, link_to, types_by_mount_point, where
-from .records import LastEqualOnDisk, RecordOnDisk, StampTable
-from .space import Reserve, SpareRoom
+from .records import DiskBaselineTable, DiskChangeJournal, StampTable
+from .space import Ballast, Reserve
 
 # --- search for directories that were moved out of band ---------------------------------------------------------------
 # The handle of a moved directory dangles until its new name is looked up. If the brick reported it as gone in the
@@ -108,12 +108,12 @@ class MovedDirectories:
             if gfid != NULL_GFID:
                 self._seen.add(gfid)
                 if brick.handles.place(gfid) not in (None, (parent, way[-1])) and not brick.has(gfid):
-                    self._mend(way)
+                    self._repair(way)
             self._visit(fd, gfid, way)
         finally:
             brick.disk.close(fd)
 
-    def _mend(self, way: tuple[bytes, ...]) -> None:
+    def _repair(self, way: tuple[bytes, ...]) -> None:
         """Repair the handles along a path by looking up each component.
 
         An ancestor that was created out of band is assigned a gfid, because a handle refers to its parent by gfid.
@@ -171,10 +171,10 @@ class Brick:
     links: bool
     privileged: bool
     read_only: str = ""
-    spare_room: SpareRoom = field(init=False)
+    ballast: Ballast = field(init=False)
     marks: Marks = field(init=False)
-    missed: RecordOnDisk = field(init=False)
-    last_equal: LastEqualOnDisk = field(init=False)
+    missed: DiskChangeJournal = field(init=False)
+    last_equal: DiskBaselineTable = field(init=False)
     reserve: Reserve = field(init=False)
     stamps: StampTable = field(init=False)
     handles: Handles = field(init=False)
@@ -185,7 +185,7 @@ class Brick:
     unlinked: set[Gfid] = field(factory=set, init=False)
     """The files that are unlinked but still open."""
     unsynced_handles: UnsyncedHandles = field(factory=UnsyncedHandles, init=False)
-    when_astray: Callable[[], None] = field(default=lambda: None, init=False)
+    on_displaced: Callable[[], None] = field(default=lambda: None, init=False)
     """Called when a fop finds that the brick directory was removed or moved, or that its disk may have failed."""
     _uncleaned: dict[Gfid, Found] = field(factory=dict, init=False)
     """Unlinked objects whose cleanup failed."""
@@ -197,10 +197,10 @@ class Brick:
     """
 
     def __attrs_post_init__(self) -> None:
-        self.spare_room = SpareRoom(self.disk, self.fd, self.metadata.make_room)
-        self.marks = Marks(self.metadata, self.index, self.opens, self.spare_room)
-        self.missed = RecordOnDisk(self.disk, self.fd, self.spare_room)
-        self.last_equal = LastEqualOnDisk(self.disk, self.fd, self.has)
+        self.ballast = Ballast(self.disk, self.fd, self.metadata.make_room)
+        self.marks = Marks(self.metadata, self.index, self.opens, self.ballast)
+        self.missed = DiskChangeJournal(self.disk, self.fd, self.ballast)
+        self.last_equal = DiskBaselineTable(self.disk, self.fd, self.has)
         self.handles = Handles(self.disk, self.fd)
         self.directories = Directories(self.disk, self.root_fd)
         self.moved = MovedDirectories(self)
@@ -234,15 +234,15 @@ class Brick:
         except FileNotFoundError:
             return self._find_without_handle(gfid)
         except OSError as error:
-            raise self._of_one_object(error, gfid.text) from None
+            raise self._object_error(error, gfid.text) from None
         if st.st_nlink > 1:
             return Found(gfid, self.fd, handle, st, 1)
-        if not is_symlink_alone(st):
+        if not is_directory_handle(st):
             raise fail(errno.ESTALE, gfid.text)  # only the handle is left: the last name was removed out of band
         fd = self.directory(gfid)
         return Found(gfid, fd, itself(fd), self.disk.fstat(fd), readable=self.directories.readable(fd))
 
-    def check_place(self, gfid: Gfid) -> None:
+    def check_location(self, gfid: Gfid) -> None:
         """Evict a cached directory that was moved out of band.
 
         A descriptor follows its directory anywhere, so without this check the volume would keep reading and writing at
@@ -251,15 +251,15 @@ class Brick:
         fd = self.directories.known(gfid)
         if fd is None or gfid == ROOT_GFID:
             return
-        with suppress(OSError):  # readlink fails for paths over 4096 bytes, and `_has_left` may raise ENOENT
+        with suppress(OSError):  # readlink fails for paths over 4096 bytes, and `_must_evict` may raise ENOENT
             now = self.disk.readlink(link_to(fd))
             if now != self.directories.paths.get(gfid):
-                if self._has_left(gfid, fd, now):
+                if self._must_evict(gfid, fd, now):
                     self.directories.give_up(gfid)
                 else:
                     self.directories.paths[gfid] = now
 
-    def _has_left(self, gfid: Gfid, fd: int, now: bytes) -> bool:
+    def _must_evict(self, gfid: Gfid, fd: int, now: bytes) -> bool:
         """Return whether an open directory, whose current path is `now`, must be evicted.
 
         1. Its handle leads to that path, or it was removed: no.
@@ -295,7 +295,7 @@ class Brick:
         if gfid == NULL_GFID:
             raise fail(errno.EINVAL, "the null gfid")
         self._gfids.clear()  # so that the next lookup by name recreates the handle
-        for parent, name in self.metadata.places_of(gfid):
+        for parent, name in self.metadata.locations_of(gfid):
             if parent != gfid:
                 try:
                     found = self.find_and_repair(parent, self.directory(parent), name)
@@ -336,7 +336,7 @@ class Brick:
         try:
             fd = self.directories.enter(self.handles, gfid)
         except OSError as error:
-            raise self._of_one_object(error, gfid.text) from None
+            raise self._object_error(error, gfid.text) from None
         try:
             st = self.disk.fstat(fd)
             if st.st_dev != self.device:
@@ -364,7 +364,7 @@ class Brick:
         except OSError as error:
             if error.errno in _OF_A_MOUNT and self._is_mount_point(dir_fd, name):
                 raise fail(errno.EXDEV, os.fsdecode(name)) from None
-            raise self._of_one_object(error, os.fsdecode(name)) from None
+            raise self._object_error(error, os.fsdecode(name)) from None
         if st.st_dev != self.device:
             raise fail(errno.EXDEV, os.fsdecode(name))
         known = self.remembered(st)
@@ -389,7 +389,7 @@ class Brick:
         elif holds and (handle is None or not self._gfid_in_use(gfid, handle)):
             if handle is not None:
                 self.remove_handle(gfid, handle)
-            self._give_handle(gfid, found)
+            self._create_handle(gfid, found)
             self._handle_made(parent, gfid, found)
         elif handle is None and self._has_name_elsewhere(gfid, st):
             found.gfid = gfid
@@ -419,7 +419,7 @@ class Brick:
             return os.path.join(self.disk.readlink(link_to(dir_fd)), name) in types_by_mount_point(self.disk.mounts())
         return False
 
-    def _of_one_object(self, error: OSError, subject: str) -> OSError:
+    def _object_error(self, error: OSError, subject: str) -> OSError:
         """Translate an error from accessing one object: EIO becomes EUCLEAN.
 
         Some file systems return EIO for a single damaged object. The health check detects a failure of the whole disk.
@@ -427,9 +427,9 @@ class Brick:
         return fail(errno.EUCLEAN, subject) if error.errno == errno.EIO else error
 
     def check_root(self) -> None:
-        """Call `when_astray` if the brick directory itself was removed. Used when an object is missing."""
+        """Call `on_displaced` if the brick directory itself was removed. Used when an object is missing."""
         if not self.disk.fstat(self.root_fd).st_nlink:
-            self.when_astray()
+            self.on_displaced()
 
     def learn(self, gfid: Gfid, st: os.stat_result) -> None:
         """Cache the gfid of a file that has a handle."""
@@ -450,7 +450,7 @@ class Brick:
         del self._gfids[st.st_ino]
         return None
 
-    def find_if_there(self, parent: Gfid, dir_fd: int, name: bytes) -> Found | None:
+    def find_if_exists(self, parent: Gfid, dir_fd: int, name: bytes) -> Found | None:
         """Like `find_and_repair`, but return None if the name does not exist."""
         try:
             return self.find_and_repair(parent, dir_fd, name)
@@ -462,7 +462,7 @@ class Brick:
 
         The sidecar records only one of an object's names.
         """
-        for parent, name in self.metadata.places_of(gfid):
+        for parent, name in self.metadata.locations_of(gfid):
             with suppress(OSError):
                 other = self.disk.stat(name, dir_fd=self.directory(parent), follow_symlinks=False)
                 if (other.st_ino, other.st_dev) == (st.st_ino, st.st_dev):
@@ -471,7 +471,7 @@ class Brick:
 
     def _gfid_in_use(self, gfid: Gfid, handle: os.stat_result) -> bool:
         """Return whether another object owns the gfid. If so, the one at hand was copied together with its xattrs."""
-        return gfid in self.opens or handle.st_nlink > 1 or is_symlink_alone(handle)
+        return gfid in self.opens or handle.st_nlink > 1 or is_directory_handle(handle)
 
     def _directory_handle_repaired(self, gfid: Gfid, found: Found, parent: Gfid) -> bool:
         """Point a directory's handle at the location where it was found.
@@ -491,23 +491,23 @@ class Brick:
         if known is not None and known.st_ino != found.st.st_ino:
             return False
         self.handles.about_to_repair(gfid)
-        self.spare_room.lend(partial(self.handles.point, gfid, place))
+        self.ballast.lend(partial(self.handles.point, gfid, place))
         self.directories.stands(gfid, place, found.st)
         self._handle_made(parent, gfid, found)
         self.metadata.after_rename(attrs.evolve(found, gfid=gfid), found.where, place, place)
         if former is not None and not self.moved.follows_a_crash:
             by_fsck = found.name.removeprefix(b"#") == b"%d" % found.st.st_ino and self._is_lost_and_found(parent)
             when = MOVED_BY_FSCK if by_fsck else found.st.st_ctime_ns
-            self.metadata.set(gfid, found.where, MOVED_BY_HAND_KEY, b"%d" % when)
+            self.metadata.set(gfid, found.where, MOVED_OUT_OF_BAND_KEY, b"%d" % when)
         return True
 
     def _is_lost_and_found(self, directory: Gfid) -> bool:
         return self.handles.place(directory) == (ROOT_GFID, b"lost+found")
 
-    def _give_handle(self, gfid: Gfid, found: Found) -> None:
+    def _create_handle(self, gfid: Gfid, found: Found) -> None:
         """Create an object's handle as a hard link. Where links are refused, the sidecar provides the location."""
         try:
-            self.spare_room.lend(partial(self.handles.link, gfid, found.dir_fd, found.name))
+            self.ballast.lend(partial(self.handles.link, gfid, found.dir_fd, found.name))
         except OSError as error:
             if error.errno not in LINK_REFUSED or not self.metadata.apart:
                 raise
@@ -529,13 +529,13 @@ class Brick:
         if not self.gfid_is_free(gfid):
             return False
         place = (parent, found.name)
-        self.spare_room.lend(partial(self.metadata.record, gfid, found.where, found.st, place))
+        self.ballast.lend(partial(self.metadata.record, gfid, found.where, found.st, place))
         self.unsynced_handles.named(parent, gfid)
         if found.is_dir:
-            self.spare_room.lend(partial(self.handles.point, gfid, place))
+            self.ballast.lend(partial(self.handles.point, gfid, place))
             found.gfid = gfid
         else:
-            self._give_handle(gfid, found)
+            self._create_handle(gfid, found)
         return True
 
     def gfid_is_free(self, gfid: Gfid) -> bool:
@@ -544,7 +544,7 @@ class Brick:
             self._clean_up_left()
         if gfid in self.unlinked:
             return False
-        if self.handles.stat(gfid) is None and not self.metadata.places_of(gfid):
+        if self.handles.stat(gfid) is None and not self.metadata.locations_of(gfid):
             self._uncleaned.pop(gfid, None)
             return True
         try:
@@ -552,7 +552,7 @@ class Brick:
         except OSError as error:
             if error.errno != errno.ESTALE or gfid in self.opens:
                 raise
-            self.remove_remains(gfid)
+            self.remove_leftovers(gfid)
             return True
         return False
 
@@ -561,7 +561,7 @@ class Brick:
 
         The caller is about to create the handle, and will find out then whether one exists.
         """
-        return gfid not in self.unlinked and not self._uncleaned and not self.metadata.places_of(gfid)
+        return gfid not in self.unlinked and not self._uncleaned and not self.metadata.locations_of(gfid)
 
     # --- removed objects ---------------------------------------------------------------------------------------------
 
@@ -604,7 +604,7 @@ class Brick:
                 self.remove_handle(gfid, found.st)
             self.metadata.forget(gfid)
 
-    def remove_remains(self, gfid: Gfid) -> None:
+    def remove_leftovers(self, gfid: Gfid) -> None:
         """Remove what a crash left of an object that no longer exists."""
         self._uncleaned.pop(gfid, None)
         self.index.drop(INDEXES, gfid)
@@ -656,6 +656,6 @@ def unlinked_name(gfid: Gfid) -> bytes:
     return UNLINKED + b"/" + gfid.text.encode()
 
 
-def new_name(gfid: Gfid) -> bytes:
+def staging_name(gfid: Gfid) -> bytes:
     """Return the staging path where a directory is created before it is renamed into place."""
     return NEW + b"/" + gfid.text.encode()

@@ -20,14 +20,14 @@ from stat import S_IFDIR, S_IFLNK, S_IMODE, S_ISGID, S_ISREG, S_IWUSR
 
 from volgraph.graph import NULL_GFID, Call, Gfid, Iatt, Loc, fail
 from volgraph.graph._attrs import define, field
-from volgraph.graph.features import WholeFile
+from volgraph.graph.features import InlineFile
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.translators.storage import permissions
 from volgraph.translators.storage.base import requested_gfid, requested_xattrs
 from volgraph.translators.storage.changelog import INDEXES, XATTROP, index_of
 from volgraph.translators.storage.drift import MirrorClients
 
-from .brick import LANDFILL, Brick, new_name
+from .brick import LANDFILL, Brick, staging_name
 from .handles import handle_name
 from .paths import READ_FILE, Found, Where, attempt, is_at, is_gone, where
 
@@ -50,7 +50,7 @@ class Making:
     build: Build
     inherits_acl: bool
     """Whether the kernel derives the object's mode from the directory's default ACL."""
-    file: WholeFile | None = None
+    file: InlineFile | None = None
     """The inline contents of a file, which are written before it gets its name."""
     hidden: int = field(init=False, default=0)
     """1 if the object's handle is a hard link."""
@@ -103,19 +103,19 @@ class Making:
             self._check_gfid()
         handle = brick.handles.prepare_once(gfid)
         try:
-            self._build_apart(handle)
+            self._create_staged(handle)
         except FileNotFoundError:
             brick.handles.prepare(gfid)
-            self._build_apart(handle)
+            self._create_staged(handle)
         except FileExistsError:
             self._check_gfid()
-            self._build_apart(handle)
+            self._create_staged(handle)
         st, name = None, self.loc.name
         try:
             st = self._set_metadata(brick.fd, handle)
             brick.disk.link(handle, name, src_dir_fd=brick.fd, dst_dir_fd=self.parent_fd, follow_symlinks=False)
         except BaseException as error:
-            if not self._has_name_despite(error, st):
+            if not self._linked_despite_error(error, st):
                 self._undo(brick.fd, handle)
                 self._refuse_existing(error, st)
             raise
@@ -129,15 +129,15 @@ class Making:
         brick, loc = self.brick, self.loc
         self._check_free()
         self._check_gfid()
-        st, fresh = None, new_name(self.gfid)
-        self._build_apart(fresh)
+        st, fresh = None, staging_name(self.gfid)
+        self._create_staged(fresh)
         try:
             made = self._set_metadata(brick.fd, fresh)
             brick.handles.point(self.gfid, (loc.parent, loc.name))
             st = made
             brick.disk.rename(fresh, loc.name, src_dir_fd=brick.fd, dst_dir_fd=self.parent_fd)
         except BaseException as error:
-            if not self._has_name_despite(error, st):
+            if not self._linked_despite_error(error, st):
                 self._undo(brick.fd, fresh)
                 brick.handles.remove(self.gfid)
                 self._refuse_existing(error, st)
@@ -146,7 +146,7 @@ class Making:
             st = self._stat(self.parent_fd, loc.name)
         return Iatt(self.gfid, st)
 
-    def _has_name_despite(self, error: BaseException, st: os.stat_result | None) -> bool:
+    def _linked_despite_error(self, error: BaseException, st: os.stat_result | None) -> bool:
         """Return whether the object got its name although the disk reported an error. If so, the object is kept.
 
         `st` is the object's stat result, or None if the error came before the naming step.
@@ -160,7 +160,7 @@ class Making:
         if st is not None and isinstance(error, FileExistsError):
             raise fail(errno.EEXIST, os.fsdecode(self.loc.name)) from error
 
-    def _build_apart(self, name: bytes) -> None:
+    def _create_staged(self, name: bytes) -> None:
         """Create the bare object below `.glusterfs`. After a disk error, remove it in case it was created anyway."""
         try:
             self.descriptor = self.build(self.brick.fd, name, self.mode)
@@ -205,7 +205,7 @@ class Making:
         brick.metadata.record(self.gfid, at, st, (self.loc.parent, self.loc.name), new=True)
         if self.xattrs:
             with brick.marks.reserving(call, self.mirrors, self.gfid, at, self.xattrs):
-                brick.marks.set_first(self.gfid, at, self.xattrs)
+                brick.marks.set_initial(self.gfid, at, self.xattrs)
         self.st = st if self.file is None else self._fill(self.file)
         return self.st
 
@@ -227,7 +227,7 @@ class Making:
                 st = self._stat(dir_fd, name)
         return st
 
-    def _fill(self, file: WholeFile) -> os.stat_result:
+    def _fill(self, file: InlineFile) -> os.stat_result:
         """Write the contents, set the times, and return the resulting stat result. May raise ENOSPC."""
         disk, view, done = self.brick.disk, memoryview(file.contents), 0
         while done < len(view):
@@ -371,14 +371,14 @@ def read(brick: Brick, gfid: Gfid, most: int) -> StoredFile | None:
     return file if len(file.contents) == st.st_size else None
 
 
-def takes_copies(brick: Brick, directory: Gfid) -> bool:
+def accepts_copies(brick: Brick, directory: Gfid) -> bool:
     """Return whether files can be copied directly into a directory.
 
     They cannot without hard links, if new files inherit a group or an ACL, or if the disk is nearly full.
     """
     fd = brick.directory(directory)
     passes_on = brick.inherits_acl(fd) or brick.disk.fstat(fd).st_mode & S_ISGID
-    return brick.links and not (passes_on or brick.spare_room.short)
+    return brick.links and not (passes_on or brick.ballast.short)
 
 
 def build(brick: Brick, place: Loc, file: StoredFile, xattrs: Mapping[str, bytes]) -> os.stat_result:
@@ -394,7 +394,7 @@ def build(brick: Brick, place: Loc, file: StoredFile, xattrs: Mapping[str, bytes
         try:
             st = disk.fstat(fd)
             brick.index.add((XATTROP,), gfid)
-            brick.metadata.record_with(gfid, fd, st, (place.parent, place.name), xattrs)
+            brick.metadata.record_new(gfid, fd, st, (place.parent, place.name), xattrs)
             _fill(disk, fd, st, file)
             brick.stamps.put(gfid, disk.fstat(fd))
         finally:
@@ -416,7 +416,7 @@ def _fill(disk: Disk, fd: int, st: os.stat_result, file: StoredFile) -> None:
     disk.utime(fd, ns=(wanted.st_atime_ns, wanted.st_mtime_ns))
 
 
-def is_as_built(brick: Brick, gfid: Gfid, st: os.stat_result) -> bool:
+def still_exists(brick: Brick, gfid: Gfid, st: os.stat_result) -> bool:
     """Return whether a file from `build` still exists after other tasks have run.
 
     Those tasks treat a handle without a name as left over from a crash.
@@ -446,16 +446,16 @@ def discard(brick: Brick, gfid: Gfid) -> None:
             brick.index.drop(INDEXES, gfid)
 
 
-def is_as_read(brick: Brick, gfid: Gfid) -> bool:
-    """Return whether `clear_marks` may be used on this file. Otherwise an xattrop must clear its counters.
+def can_clear_counters(brick: Brick, gfid: Gfid) -> bool:
+    """Return whether `clear_counters` may be used on this file. Otherwise an xattrop must clear its counters.
 
     The file must be in `Marks.unchanged` and be neither open nor removed, and the disk must not be full.
     """
     is_listed = gfid in brick.index.listed[XATTROP]  # a removed file is not listed
-    return is_listed and gfid in brick.marks.unchanged and gfid not in brick.opens and not brick.spare_room.short
+    return is_listed and gfid in brick.marks.unchanged and gfid not in brick.opens and not brick.ballast.short
 
 
-def clear_marks(brick: Brick, files: Mapping[Gfid, Iterable[str]]) -> None:
+def clear_counters(brick: Brick, files: Mapping[Gfid, Iterable[str]]) -> None:
     """Zero the given counters of each file, which must have no others. After an error, any of them may remain."""
     for gfid in files:
         brick.missed.forget_contents(gfid)

@@ -32,7 +32,7 @@ from .paths import types_by_mount_point, unescaped
 
 LOOKED_AT_MAX = 1000
 """The maximum number of subdirectories examined. A brick that is down is checked every second."""
-INNER_COPY = "a copy is in its folder "
+NESTED_BRICK = "a copy is in its folder "
 """The prefix of the error message for such a directory."""
 
 
@@ -41,15 +41,15 @@ INNER_COPY = "a copy is in its folder "
 # adopt all files of the inner brick as new ones, including those in `.glusterfs`.
 
 
-def check_no_copy_inside(disk: Disk, directory: str, root_fd: int) -> None:
+def check_no_nested_brick(disk: Disk, directory: str, root_fd: int) -> None:
     """Raise ENODEV, with a remedy, if a subdirectory is a brick."""
     path = os.path.realpath(directory)
-    for folder in islice(_folders(disk, path, root_fd), LOOKED_AT_MAX):
+    for folder in islice(_subdirectories(disk, path, root_fd), LOOKED_AT_MAX):
         if _is_brick(disk, root_fd, folder):
-            raise OSError(errno.ENODEV, f"{INNER_COPY}{folder} ({_remedy(disk, path, folder)})", directory)
+            raise OSError(errno.ENODEV, f"{NESTED_BRICK}{folder} ({_remedy(disk, path, folder)})", directory)
 
 
-def _folders(disk: Disk, path: str, root_fd: int) -> Iterator[str]:
+def _subdirectories(disk: Disk, path: str, root_fd: int) -> Iterator[str]:
     """Yield the candidate subdirectories.
 
     Suffixes of `path` come first, because the disk may be mounted where its brick directory should be.
@@ -110,13 +110,13 @@ def brick_at(disk: Disk, directory: str) -> os.stat_result:
         root_fd = disk.open(directory, os.O_RDONLY | os.O_DIRECTORY)
     try:
         check_mounted(disk, directory, root_fd)
-        check_no_copy_inside(disk, directory, root_fd)
+        check_no_nested_brick(disk, directory, root_fd)
     finally:
         disk.close(root_fd)
     raise OSError(errno.ENODEV, NO_COPY, directory)
 
 
-def may_be_made(disk: Disk, directory: str) -> bool:
+def may_create(disk: Disk, directory: str) -> bool:
     """Return whether a missing directory is safe to create.
 
     It is not if its disk may merely be unmounted, that is, if the parent is also missing, is an empty directory with
@@ -178,12 +178,12 @@ def _fstab(disk: Disk) -> bytes:
 EMPTY_DISK = "is empty: mount the right one, or accept this one if it is new"
 """The hint that a new disk may be mounted where the brick was. Accepting the replica creates the brick directory."""
 
-_OF_DESKTOP = re.compile(r"((?:/run)?/media/([^/]+)/[^/]+)(?:/|$)")
+_DESKTOP_MOUNT = re.compile(r"((?:/run)?/media/([^/]+)/[^/]+)(?:/|$)")
 """Matches the mount points that a desktop environment creates and removes automatically."""
 
 
 @frozen
-class Gap:
+class MissingPath:
     """The missing part of a path."""
 
     path: str
@@ -196,7 +196,7 @@ class Gap:
     """Whether `above` is empty, ignoring the names in `NO_FILES`."""
 
     @classmethod
-    def at(cls, disk: Disk, directory: str) -> Gap | None:
+    def at(cls, disk: Disk, directory: str) -> MissingPath | None:
         """Examine a path. Return None if the directory exists or the path cannot be examined."""
         path = above = os.path.realpath(directory)
         while True:
@@ -225,19 +225,19 @@ class Gap:
         return os.path.dirname(self.path) == self.above
 
 
-def way_back_of(disk: Disk, directory: str, may_be_made: bool = False) -> str:
+def remedy_for_missing(disk: Disk, directory: str, may_create: bool = False) -> str:
     """Return the remedy for a missing directory.
 
-    `may_be_made` means that the brick may be new, and the operator may simply not have created its directory yet.
+    `may_create` means that the brick may be new, and the operator may simply not have created its directory yet.
     """
-    gap = Gap.at(disk, directory)
-    if gap is None or may_be_made:
-        return f"mount the disk at {directory}{', or mkdir it' if may_be_made else ''}"
+    gap = MissingPath.at(disk, directory)
+    if gap is None or may_create:
+        return f"mount the disk at {directory}{', or mkdir it' if may_create else ''}"
     if gap.has_empty_disk:
         return f"the disk at {gap.above} {EMPTY_DISK}"
     if point := missing_by_fstab(disk, gap.path):
         return _mount_at(point, gap.path)
-    if point := _of_desktop(gap.path):
+    if point := _desktop_mount(gap.path):
         return f"{_mount_at(point, gap.path)}; {ELSEWHERE}"
     if gap.is_empty:
         return _mount_at(gap.above, gap.path)
@@ -251,22 +251,22 @@ def _mount_at(point: str, path: str) -> str:
     return f"mount the disk {'' if folder == '.' else f'that holds the folder {folder} '}at {point}"
 
 
-def _of_desktop(path: str) -> str:
+def _desktop_mount(path: str) -> str:
     """Return the mount point of `path` if a desktop environment manages it, or ""."""
-    found = _OF_DESKTOP.match(path)
+    found = _DESKTOP_MOUNT.match(path)
     if found is not None:
         with suppress(KeyError):
             return found[1] if path.startswith("/run/") or pwd.getpwnam(found[2]) else ""
     return ""
 
 
-def make_on_empty_disk(disk: Disk, directory: str) -> None:
+def create_on_empty_disk(disk: Disk, directory: str) -> None:
     """Create the brick directory if an empty disk is mounted above it.
 
     Nothing is created in the mount point of an unmounted disk, because the files would go to the system disk. Raises
     EACCES with the command to run as root.
     """
-    gap = Gap.at(disk, directory)
+    gap = MissingPath.at(disk, directory)
     if gap is None or not gap.has_empty_disk:
         return
     here = gap.above

@@ -67,7 +67,7 @@ class Handles:
         except FileNotFoundError:
             return None
 
-    def folder_time_ns(self, gfid: Gfid) -> int:
+    def handle_dir_ctime_ns(self, gfid: Gfid) -> int:
         """Return the ctime of the directory that holds a handle, as it was before `about_to_repair`.
 
         Raises ENODATA if that directory does not exist.
@@ -86,7 +86,7 @@ class Handles:
         it.
         """
         with suppress(OSError):
-            self._before_repair[gfid[:2]] = self.folder_time_ns(gfid)
+            self._before_repair[gfid[:2]] = self.handle_dir_ctime_ns(gfid)
 
     def place(self, gfid: Gfid) -> Place | None:
         """Return the parent and name stored in a directory's handle, or None if there is no such handle."""
@@ -307,7 +307,7 @@ class Directories:
         return fd
 
 
-def is_symlink_alone(st: os.stat_result) -> bool:
+def is_directory_handle(st: os.stat_result) -> bool:
     """Return whether `st` could be a directory's handle: a symlink with a link count of 1."""
     return mode_bits.S_ISLNK(st.st_mode) and st.st_nlink == 1
 
@@ -338,12 +338,12 @@ class HandlesToSync:
             inner = {handle_name(gfid)[:5] for gfid in self.named}
             for folder in (*sorted(inner), *sorted({name[:2] for name in inner})):
                 with suppress(FileNotFoundError):  # the object has no handle: the file system lacks hard links
-                    _sync_folder(disk, glusterfs_fd, folder)
+                    _sync_directory(disk, glusterfs_fd, folder)
             disk.fsync(glusterfs_fd)
         self.synced = True
 
 
-def _sync_folder(disk: Disk, glusterfs_fd: int, folder: bytes) -> None:
+def _sync_directory(disk: Disk, glusterfs_fd: int, folder: bytes) -> None:
     fd = disk.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=glusterfs_fd)
     try:
         disk.fsync(fd)

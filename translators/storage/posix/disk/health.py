@@ -43,7 +43,7 @@ class Worker:
     clock: Clock
     patience: float = math.inf
     hangs: Callable[[], None] = lambda: None
-    era: int = field(init=False, default=0)
+    epoch: int = field(init=False, default=0)
     """A generation number that `give_up` increments. Calls queued in an earlier generation do not start."""
     closed: bool = field(init=False, default=False)
     _on_the_way: dict[ReplyFuture[Any], None] = field(init=False, factory=dict)
@@ -56,7 +56,7 @@ class Worker:
     def run(self, call: Callable[..., R], *args: object) -> ReplyFuture[R] | ReadyReply[R]:
         """Run a call, unless `give_up` is called before it starts. Raises EAGAIN if the queue is full."""
         self.check_room()
-        return self.run_anyway(self._run_in_era, self.era, call, args)
+        return self.run_anyway(self._run_in_epoch, self.epoch, call, args)
 
     def run_anyway(self, call: Callable[..., R], *args: object) -> ReplyFuture[R] | ReadyReply[R]:
         """Run a call even if `give_up` is called first. Use this for calls that release a resource."""
@@ -78,14 +78,14 @@ class Worker:
         if len(self._on_the_way) >= WAITING_MAX:
             raise fail(errno.EAGAIN, f"{WAITING_MAX} calls wait for the disk")
 
-    def check(self, era: int) -> None:
-        """Raise ENOTCONN if the calls of generation `era` have been abandoned. Called on a worker thread."""
-        if era != self.era:
+    def check(self, epoch: int) -> None:
+        """Raise ENOTCONN if the calls of generation `epoch` have been abandoned. Called on a worker thread."""
+        if epoch != self.epoch:
             raise fail(errno.ENOTCONN, "the brick went down before this call began")
 
     def give_up(self, reason: str) -> None:
         """Fail all outstanding calls with ENOTCONN. A running call continues, and its result is discarded."""
-        self.era += 1
+        self.epoch += 1
         for answer in list(self._on_the_way):
             answer.reject(fail(errno.ENOTCONN, reason))
 
@@ -117,8 +117,8 @@ class Worker:
         self.closed = True
         self.blocking.close()
 
-    def _run_in_era(self, era: int, call: Callable[..., R], args: tuple[object, ...]) -> R:
-        self.check(era)
+    def _run_in_epoch(self, epoch: int, call: Callable[..., R], args: tuple[object, ...]) -> R:
+        self.check(epoch)
         return call(*args)
 
     def _returned(self, answer: ReplyFuture[Any], result: ReplyFuture[Any]) -> None:
@@ -152,7 +152,7 @@ def text_of(error: OSError) -> str:
     return f"{error.filename}: {error.strerror}" if error.filename else str(error.strerror)
 
 
-def check_place(disk: Disk, glusterfs_fd: int, directory: str) -> None:
+def check_location(disk: Disk, glusterfs_fd: int, directory: str) -> None:
     """Raise ENOENT, ENODEV or ESTALE if the open brick is no longer the one at `directory`.
 
     Further writes would be lost when the last descriptor closes, or would go to a disk that no reader uses.
@@ -174,12 +174,12 @@ def examine(
 ) -> os.statvfs_result:
     """Write `text` to the health check file, read it back, and return the file system's statistics.
 
-    Closes `glusterfs_fd`. A full disk passes the check. Raises the errors of `check_place` if the brick is no longer at
-    its directory, ESTALE if the file holds an earlier text than `last`, EIO if different bytes are read back, or any
+    Closes `glusterfs_fd`. A full disk passes the check. Raises the errors of `check_location` if the brick is no longer
+    at its directory, ESTALE if the file holds an earlier text than `last`, EIO if different bytes are read back, or any
     error from the disk.
     """
     try:
-        check_place(disk, glusterfs_fd, directory)
+        check_location(disk, glusterfs_fd, directory)
         file = disk.open(FILE_NAME, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600, dir_fd=glusterfs_fd)
         try:
             if last is not None:
@@ -205,13 +205,13 @@ def examine(
 def look_at(disk: Disk, glusterfs_fd: int, directory: str) -> os.statvfs_result:
     """Like `examine`, for a read-only brick: nothing is written."""
     try:
-        check_place(disk, glusterfs_fd, directory)
+        check_location(disk, glusterfs_fd, directory)
         return disk.fstatvfs(glusterfs_fd)
     finally:
         disk.close(glusterfs_fd)
 
 
-def can_be_written(disk: Disk, glusterfs_fd: int, directory: str, text: bytes) -> bool:
+def probe_writable(disk: Disk, glusterfs_fd: int, directory: str, text: bytes) -> bool:
     """Run `examine` on a brick that has been read-only, and return whether it is writable now."""
     try:
         examine(disk, glusterfs_fd, directory, text)

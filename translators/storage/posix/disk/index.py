@@ -24,8 +24,8 @@ from volgraph.translators.storage.changelog import (
     ENTRY_CHANGES,
     INDEXES,
     XATTROP,
+    apply_xattrop,
     index_of,
-    join_all,
     marked,
 )
 from volgraph.translators.storage.drift import MirrorClients
@@ -33,7 +33,7 @@ from volgraph.translators.storage.drift import MirrorClients
 from .handles import handle_name
 from .metadata import InodeMetadata
 from .paths import Where
-from .space import FULL, SpareRoom
+from .space import FULL, Ballast
 
 # --- the on-disk heal index -------------------------------------------------------------------------------------------
 # In GlusterFS's format, `.glusterfs/indices/{xattrop,dirty}/` holds one link per listed gfid.
@@ -150,7 +150,7 @@ Pairs: TypeAlias = tuple[tuple[str, bytes], ...]
 
 
 @define(eq=False)
-class MarkChange:
+class CounterUpdate:
     """A planned xattr update. Instances are shared between objects and must not be modified."""
 
     before: Mapping[str, bytes]
@@ -164,14 +164,14 @@ class MarkChange:
     touches_blame: bool
 
 
-def setting(before: Mapping[str, bytes], values: Mapping[str, bytes]) -> MarkChange:
+def setting(before: Mapping[str, bytes], values: Mapping[str, bytes]) -> CounterUpdate:
     """Return the change that sets `values` on an object with the counters `before`."""
     after = {key: value for key, value in {**before, **values}.items() if index_of(key)}
-    return MarkChange(before, values, after, marked(after), XATTROP in map(index_of, values))
+    return CounterUpdate(before, values, after, marked(after), XATTROP in map(index_of, values))
 
 
 @lru_cache(maxsize=64)
-def counting(kind: XattropKind, before: Pairs, sent: Pairs) -> tuple[dict[str, bytes], MarkChange] | None:
+def counting(kind: XattropKind, before: Pairs, sent: Pairs) -> tuple[dict[str, bytes], CounterUpdate] | None:
     """Return the reply to an xattrop and the change it makes, or None if a key is not a changelog counter.
 
     Results are cached, because nearly all transactions apply the same deltas. Raises EPERM, ERANGE or EINVAL for a key
@@ -181,7 +181,7 @@ def counting(kind: XattropKind, before: Pairs, sent: Pairs) -> tuple[dict[str, b
         check_counter_name(key)
     if not all(index_of(key) for key, _ in sent):
         return None
-    answer, wanted = join_all(kind, dict(before), dict(sent))
+    answer, wanted = apply_xattrop(kind, dict(before), dict(sent))
     return answer, setting(dict(before), wanted)
 
 
@@ -209,7 +209,7 @@ class Marks:
     index: DiskIndex
     opens: Mapping[Gfid, int]
     """The open count of each open file."""
-    spare_room: SpareRoom
+    ballast: Ballast
     _known: dict[Gfid, dict[str, bytes]] = field(factory=dict, init=False)
     """The cached counters of open files with a transaction in progress."""
     unchanged: dict[Gfid, None] = field(factory=dict, init=False)
@@ -263,17 +263,17 @@ class Marks:
         """Set xattrs that are not counters. On a full disk, other afr xattrs may also use the ballast."""
         for key in values:
             if key.startswith(AFR_PREFIX):
-                return self.spare_room.lend(partial(self.metadata.set_all, gfid, at, values, flags))
+                return self.ballast.lend(partial(self.metadata.set_all, gfid, at, values, flags))
         return self.metadata.set_all(gfid, at, values, flags)
 
-    def set_first(self, gfid: Gfid, at: Where, values: Mapping[str, bytes]) -> None:
+    def set_initial(self, gfid: Gfid, at: Where, values: Mapping[str, bytes]) -> None:
         """Like `set`, for a new object, which has no counters yet."""
         for key in values:
             if index_of(key):
                 return self.count(gfid, at, setting({}, values))
         return self._set_others(gfid, at, values)
 
-    def count(self, gfid: Gfid, at: Where, change: MarkChange, flags: int = 0) -> None:
+    def count(self, gfid: Gfid, at: Where, change: CounterUpdate, flags: int = 0) -> None:
         """Like `set`, for a precomputed change."""
         try:
             self._count(gfid, at, change, flags)
@@ -281,15 +281,15 @@ class Marks:
             if error.errno not in FULL:
                 raise
             is_new = any(map(any, change.values.values()))
-            self.spare_room.lend(partial(self._count, gfid, at, change, flags), is_new)
+            self.ballast.lend(partial(self._count, gfid, at, change, flags), is_new)
 
-    def _count(self, gfid: Gfid, at: Where, change: MarkChange, flags: int) -> None:
+    def _count(self, gfid: Gfid, at: Where, change: CounterUpdate, flags: int) -> None:
         self.unchanged.pop(gfid, None)
         if indexes := change.indexes:
             self.index.add(indexes, gfid)
         try:
-            if self.spare_room.short:
-                self._set_sparingly(gfid, at, change.before, change.values, flags)
+            if self.ballast.short:
+                self._set_on_full_disk(gfid, at, change.before, change.values, flags)
             else:
                 self.metadata.set_all(gfid, at, change.values, flags)
         except BaseException:
@@ -301,7 +301,7 @@ class Marks:
             self._known.pop(gfid, None)
         self.index.keep(indexes, gfid)
 
-    def _set_sparingly(
+    def _set_on_full_disk(
         self, gfid: Gfid, at: Where, before: Mapping[str, bytes], values: Mapping[str, bytes], flags: int
     ) -> None:
         """Set xattrs on a full disk. A zeroed counter is removed, which is equivalent and frees its block."""
@@ -314,7 +314,7 @@ class Marks:
     def remove(self, gfid: Gfid, at: Where, name: str) -> None:
         """Remove an xattr. Raises ENODATA if it does not exist."""
         if name.startswith(AFR_PREFIX):
-            self.spare_room.lend(partial(self.metadata.remove, gfid, at, name))
+            self.ballast.lend(partial(self.metadata.remove, gfid, at, name))
         else:
             self.metadata.remove(gfid, at, name)
         if index_of(name) is not None:

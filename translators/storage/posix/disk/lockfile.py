@@ -85,7 +85,7 @@ class Owner:
         return cls._locked(disk, fd, directory, fcntl.LOCK_EX)
 
     @classmethod
-    def take_to_read(cls, disk: Disk, glusterfs_fd: int, directory: str) -> Owner:
+    def lock_shared(cls, disk: Disk, glusterfs_fd: int, directory: str) -> Owner:
         """Take a shared lock for reading. If a process owns the brick, raise an EBUSY error that names it."""
         try:
             fd = disk.open(FILE_NAME, os.O_RDONLY | os.O_NOFOLLOW, dir_fd=glusterfs_fd)
@@ -105,7 +105,7 @@ class Owner:
             last = _read(disk, fd)
             ended_cleanly = last.get("clean") == "1"
             unclean = bool(last) and not ended_cleanly  # a torn record counts as an unclean shutdown
-            suspect = last.get("suspect") == "1" or (unclean and _has_lost_its_cache(disk, fd, last))
+            suspect = last.get("suspect") == "1" or (unclean and _may_have_lost_cache(disk, fd, last))
             owner = cls(disk, fd, suspect, ended_cleanly, swept=not unclean and last.get("swept") != "0")
         except BaseException:
             disk.close(fd)
@@ -161,7 +161,7 @@ class Owner:
         self.disk.fsync(self.fd)
 
 
-def _has_lost_its_cache(disk: Disk, fd: int, last: Mapping[str, str]) -> bool:
+def _may_have_lost_cache(disk: Disk, fd: int, last: Mapping[str, str]) -> bool:
     """Return whether the page cache may have been lost since `last` was written, by a reboot or a remount."""
     then, now = last.get("mounting"), disk.mounting_id(fd)
     return last.get("boot") != disk.boot_id() or bool(then and now and then != now)
@@ -235,7 +235,7 @@ _WRITTEN, _REMOVED, _MOVED = 0x2, 0x400, 0x800
 
 
 @define(eq=False)
-class Ejected:
+class EjectWatch:
     """The state of one ejection. `watch` becomes readable when the ejection is over, and is -1 if there is no watch."""
 
     watch: int = -1

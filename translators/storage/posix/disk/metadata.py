@@ -16,7 +16,7 @@ from typing import ClassVar
 from volgraph.graph import ROOT_GFID, Gfid, fail
 from volgraph.graph._attrs import define, field
 from volgraph.graph.runtime.syscalls import Disk
-from volgraph.translators.storage.base import PADDING_KEY, RESERVED_IN_ROOT, is_bookkeeping
+from volgraph.translators.storage.base import PADDING_KEY, RESERVED_IN_ROOT, is_internal_xattr
 from volgraph.translators.storage.changelog import AFR_PREFIX, ID_SUFFIX, index_of
 
 from .paths import NOWHERE, Found, Place, Where, itself
@@ -73,7 +73,7 @@ class InodeMetadata:
         if new:
             self._remember_pathless(gfid)
 
-    def record_with(self, gfid: Gfid, at: Where, st: os.stat_result, place: Place, values: Mapping[str, bytes]) -> None:
+    def record_new(self, gfid: Gfid, at: Where, st: os.stat_result, place: Place, values: Mapping[str, bytes]) -> None:
         """Store the gfid and the initial xattrs of a new object."""
         self.record(gfid, at, st, place, new=True)
         self.set_all(gfid, at, values)
@@ -92,7 +92,7 @@ class InodeMetadata:
         """Return up to `most` gfids after `after` whose metadata is stored separately from the objects."""
         return []
 
-    def places_of(self, gfid: Gfid) -> list[Place]:
+    def locations_of(self, gfid: Gfid) -> list[Place]:
         """Return the possible locations of an object that has no handle."""
         return []
 
@@ -184,7 +184,7 @@ class InodeMetadata:
 
     def all(self, gfid: Gfid, at: Where) -> dict[str, bytes]:
         """Return all xattrs except the brick's own bookkeeping."""
-        shown = filterfalse(is_bookkeeping, self.keys(gfid, at))
+        shown = filterfalse(is_internal_xattr, self.keys(gfid, at))
         return {key: value for key in shown if (value := self._get(at, key)) is not None}
 
     def some(self, gfid: Gfid, at: Where, wanted: frozenset[str]) -> dict[str, bytes]:
@@ -229,7 +229,12 @@ class InodeMetadata:
         """Return whether the callers' attributes, with `new` ones, are large enough to displace the changelog."""
         size = stored_size(new) if new else 0
         for key in keys:
-            if size <= SMALL_XATTRS and not key.startswith(AFR_PREFIX) and not is_bookkeeping(key) and key not in new:
+            if (
+                size <= SMALL_XATTRS
+                and not key.startswith(AFR_PREFIX)
+                and not is_internal_xattr(key)
+                and key not in new
+            ):
                 size += stored_size({key: self._get(at, key) or b""})
         return size > SMALL_XATTRS
 
@@ -237,7 +242,7 @@ class InodeMetadata:
     def _padded(self, at: Where, size: int) -> Iterator[None]:
         """Occupy `size` bytes of the object's xattr space. No system call reports how much of it is free.
 
-        If the disk itself is full, nothing is occupied: `SpareRoom` provides for the counters then.
+        If the disk itself is full, nothing is occupied: `Ballast` provides for the counters then.
         """
         try:
             if size > 0:
@@ -337,7 +342,7 @@ def trusted_allowed(disk: Disk, at: Where, new: bool = False) -> bool:
 # accepts it.
 
 
-def forget_mirrors_if_emptied(disk: Disk, root_fd: int) -> bool:
+def reset_if_emptied(disk: Disk, root_fd: int) -> bool:
     """Remove the afr xattrs from the root of an emptied replica. Call this before `.glusterfs` is created.
 
     Return True if `.glusterfs` is missing although the directory was a replica of a mirror. The ids are removed last,

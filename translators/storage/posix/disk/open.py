@@ -24,11 +24,11 @@ from . import health, records
 from .access_checks import take_back
 from .brick import LANDFILL, LINK_REFUSED, UNLINKED, Brick
 from .create import empty_trash
-from .diagnose import check_mounted, check_no_copy_inside
-from .handles import NEW, STAGED, Handles, handle_name, is_symlink_alone
+from .diagnose import check_mounted, check_no_nested_brick
+from .handles import NEW, STAGED, Handles, handle_name, is_directory_handle
 from .index import FOLDER, DiskIndex
 from .lockfile import Owner
-from .metadata import GFID_KEY, InodeMetadata, forget_mirrors_if_emptied, trusted_allowed
+from .metadata import GFID_KEY, InodeMetadata, reset_if_emptied, trusted_allowed
 from .paths import READ_DIRECTORY, itself, kind_of, splits_hard_links, where
 from .recovery import drop_handles_without_gfid
 from .sidecar import SidecarMetadata
@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 # because the owner of the brick directory itself can be changed through the volume.
 
 
-class OwnersDisk(Disk):
+class ChowningDisk(Disk):
     """A `Disk` that chowns files and directories created below one open directory to that directory's owner."""
 
     def __init__(self, disk: Disk, fd: int, uid: int, gid: int) -> None:
@@ -71,7 +71,7 @@ class OwnersDisk(Disk):
         return self._disk.database(path)
 
 
-def for_its_owner(disk: Disk, fd: int) -> Disk:
+def disk_for_owner(disk: Disk, fd: int) -> Disk:
     """Return the `Disk` to use for the brick whose `.glusterfs` is open as `fd`.
 
     If root opens another user's brick, whatever root already owns there is also given to that user.
@@ -81,7 +81,7 @@ def for_its_owner(disk: Disk, fd: int) -> Disk:
         return disk
     owner = (st.st_uid, st.st_gid)
     _give(disk, fd, owner)
-    owners = OwnersDisk(disk, fd, *owner)
+    owners = ChowningDisk(disk, fd, *owner)
     owners.close(owners.open(health.FILE_NAME, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW, 0o600, dir_fd=fd))
     return owners
 
@@ -160,7 +160,7 @@ def open_brick(
         from .diagnose import ReadOnlyDisk  # imported lazily: rarely needed
 
         refusing = ReadOnlyDisk(disk, IN_LOWER_LAYER) if refused.strerror == IN_LOWER_LAYER else ReadOnlyDisk(disk)
-        brick = _open_to_read(refusing, directory, metadata, volume_id, new_gfid)
+        brick = _open_read_only(refusing, directory, metadata, volume_id, new_gfid)
     except PermissionError:
         raise refused from None
     brick.read_only = str(refused.strerror)
@@ -183,41 +183,41 @@ def _open(
         if _is_new(disk, root_fd):
             if volume_id is None:
                 check_mounted(disk, directory, root_fd)
-            check_no_copy_inside(disk, directory, root_fd)
-        if forget_mirrors_if_emptied(disk, root_fd):
+            check_no_nested_brick(disk, directory, root_fd)
+        if reset_if_emptied(disk, root_fd):
             log.info("brick %s was emptied: a mirror takes it for a new disk, and says so", directory)
         with suppress(FileExistsError):
             disk.mkdir(RESERVED_IN_ROOT, 0o700, dir_fd=root_fd)
         fd = _inside(disk, root_fd, undo)
         _check_symlinks(disk, directory, root_fd, fd)
         if metadata != "xattr" and not _recorded_mode(disk, root_fd, fd):
-            _give_new(disk, root_fd, fd)
-        disk = for_its_owner(disk, fd)
+            _chown_new_brick(disk, root_fd, fd)
+        disk = disk_for_owner(disk, fd)
         owner = claimed or Owner.take(disk, fd, directory)
         undo.callback(owner.abandon)
         owner.has_door = has_door
         mode = _metadata_mode(disk, directory, root_fd, fd, metadata)
-        _make_folders(disk, fd)
+        _make_layout(disk, fd)
         if splits_hard_links(disk, directory) and _has_lower_handles(disk, fd):
             raise OSError(errno.EROFS, IN_LOWER_LAYER)
         store = _store(disk, directory, mode)
         undo.callback(store.close)
         index = DiskIndex(disk, fd, new_gfid)
-        brick = _assembled(disk, root_fd, fd, owner, store, index, links=_links_work(disk, fd))
+        brick = _assemble_brick(disk, root_fd, fd, owner, store, index, links=_links_work(disk, fd))
         if mode == "xattr":
-            _mark_root(brick, directory)
+            _set_root_gfid(brick, directory)
         else:
             from .sidecar import SidecarMetadata
 
             assert isinstance(store, SidecarMetadata)
-            recognise_copy(brick, store)
+            adopt_copied_brick(brick, store)
         owner.begin()
-        _mend(brick)
+        _repair(brick)
         undo.pop_all()
         return brick
 
 
-def _open_to_read(
+def _open_read_only(
     disk: Disk, directory: str, metadata: str, volume_id: str | None, new_gfid: Callable[[], Gfid]
 ) -> Brick:
     """Open a brick read-only, without creating or repairing anything."""
@@ -227,7 +227,7 @@ def _open_to_read(
             fd = _inside(disk, root_fd, undo)
         except FileNotFoundError:
             raise _never_a_brick(directory) from None
-        owner = Owner.take_to_read(disk, fd, directory)
+        owner = Owner.lock_shared(disk, fd, directory)
         undo.callback(owner.abandon)
         mode = _recorded_mode(disk, root_fd, fd)
         if not mode:
@@ -240,12 +240,14 @@ def _open_to_read(
         except FileNotFoundError:
             raise _never_a_brick(directory) from None
         undo.callback(store.close)
-        brick = _assembled(disk, root_fd, fd, owner, store, DiskIndex(disk, fd, new_gfid, read_only=True), links=True)
+        brick = _assemble_brick(
+            disk, root_fd, fd, owner, store, DiskIndex(disk, fd, new_gfid, read_only=True), links=True
+        )
         undo.pop_all()
         return brick
 
 
-def _assembled(
+def _assemble_brick(
     disk: Disk, root_fd: int, fd: int, owner: Owner, metadata: InodeMetadata, index: DiskIndex, links: bool
 ) -> Brick:
     device, privileged = disk.fstat(root_fd).st_dev, os.geteuid() == 0
@@ -326,7 +328,7 @@ def _has_lower_handles(disk: Disk, fd: int) -> bool:
     def search(path: bytes, depth: int) -> bool:
         st = disk.stat(path, dir_fd=fd, follow_symlinks=False)
         if depth == 3:
-            return not is_symlink_alone(st)
+            return not is_directory_handle(st)
         disk.chmod(path, mode_bits.S_IMODE(st.st_mode), dir_fd=fd)  # copies it up: a lower directory is merged now
         if _merge_signs(disk, fd, path) == unmerged:
             return False
@@ -357,7 +359,7 @@ def _merge_signs(disk: Disk, fd: int, path: bytes) -> tuple[bool, bool]:
         disk.close(directory)
 
 
-def _give_new(disk: Disk, root_fd: int, fd: int) -> None:
+def _chown_new_brick(disk: Disk, root_fd: int, fd: int) -> None:
     """When root creates a brick in a user's directory, give `.glusterfs` to that user so that they can open it."""
     st = disk.fstat(root_fd)
     if os.geteuid() == 0 and disk.fstat(fd).st_uid != st.st_uid:
@@ -480,7 +482,7 @@ def _record_mode(disk: Disk, fd: int, mode: str) -> None:
 # --- contents of `.glusterfs` -----------------------------------------------------------------------------------------
 
 
-def _make_folders(disk: Disk, fd: int) -> None:
+def _make_layout(disk: Disk, fd: int) -> None:
     for name in (UNLINKED, LANDFILL, NEW):
         with suppress(FileExistsError):
             disk.mkdir(name, 0o700, dir_fd=fd)
@@ -513,7 +515,7 @@ def _links_work(disk: Disk, fd: int) -> bool:
         disk.unlink(probe, dir_fd=fd)
 
 
-def _mark_root(brick: Brick, directory: str) -> None:
+def _set_root_gfid(brick: Brick, directory: str) -> None:
     """Set the root's fixed gfid.
 
     Raises EINVAL if the directory has another gfid, which means that it is inside another brick.
@@ -536,15 +538,15 @@ def _mark_root(brick: Brick, directory: str) -> None:
         raise fail(errno.EINVAL, f"brick {directory}: this file system refuses hard links; set metadata to sidecar")
 
 
-def _mend(brick: Brick) -> None:
+def _repair(brick: Brick) -> None:
     """Recover from a crash: restore widened modes, and clean up unlinked files and interrupted creates and renames.
 
     The sweep checks the handles later.
     """
     for gfid in brick.metadata.lent():
         take_back(brick, gfid)
-    _empty(brick, UNLINKED, _end_unlinked)
-    _empty(brick, NEW, _end_unfinished)
+    _empty(brick, UNLINKED, _recover_unlinked)
+    _empty(brick, NEW, _recover_staged)
     empty_trash(brick)
 
 
@@ -557,7 +559,7 @@ def _empty(brick: Brick, folder: bytes, end: Callable[[Brick, bytes, os.stat_res
         brick.disk.close(fd)
 
 
-def _end_unlinked(brick: Brick, path: bytes, st: os.stat_result) -> None:
+def _recover_unlinked(brick: Brick, path: bytes, st: os.stat_result) -> None:
     """Remove a file that was unlinked while open. If one of its names survived the crash, restore its handle."""
     gfid = _gfid_at_end(path)
     if gfid is not None and st.st_nlink > 1 and brick.handles.stat(gfid) is None:
@@ -568,14 +570,14 @@ def _end_unlinked(brick: Brick, path: bytes, st: os.stat_result) -> None:
         brick.metadata.forget(gfid)
 
 
-def _end_unfinished(brick: Brick, path: bytes, st: os.stat_result) -> None:
+def _recover_staged(brick: Brick, path: bytes, st: os.stat_result) -> None:
     """Remove an unfinished object, or commit the staged handle of a directory whose rename has completed."""
     if mode_bits.S_ISDIR(st.st_mode):
         in_trash = LANDFILL + b"/" + path.rpartition(b"/")[2]
         brick.disk.rename(path, in_trash, src_dir_fd=brick.fd, dst_dir_fd=brick.fd)
         gfid = _gfid_at_end(path)
         if gfid is not None:
-            brick.remove_remains(gfid)
+            brick.remove_leftovers(gfid)
         return
     moved = _gfid_at_end(path.removesuffix(STAGED))
     if path.endswith(STAGED) and moved is not None and _has_moved(brick, moved, path):
@@ -615,11 +617,11 @@ SAMPLE = 16
 """The number of objects sampled to decide whether the brick is a copy."""
 
 
-def recognise_copy(brick: Brick, sidecar: SidecarMetadata) -> None:
+def adopt_copied_brick(brick: Brick, sidecar: SidecarMetadata) -> None:
     """If the brick is a copy, record each object's new inode number. Must precede any other use of the sidecar."""
     if not _is_copy(brick, sidecar):
         return
-    with sidecar.numbered_anew():
+    with sidecar.renumbering():
         waiting = deque([ROOT_GFID])
         while waiting:
             parent = waiting.popleft()
@@ -652,13 +654,13 @@ def _is_copy(brick: Brick, sidecar: SidecarMetadata) -> bool:
     copy. If there are no handles, the entries of the root are compared instead.
     """
     moved = []
-    for gfid, number in sidecar.numbers_of_files(SAMPLE):
+    for gfid, number in sidecar.file_inodes(SAMPLE):
         with _skipping_missing():
             handle = brick.handles.stat(gfid)
             if handle is not None:
                 moved.append(handle.st_ino != number)
     if not moved:
-        for name, number in sidecar.numbers_in_root(SAMPLE):
+        for name, number in sidecar.root_inodes(SAMPLE):
             with _skipping_missing():
                 st = brick.disk.stat(name, dir_fd=brick.root_fd, follow_symlinks=False)
                 moved.append(st.st_ino != number)

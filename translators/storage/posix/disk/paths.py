@@ -185,7 +185,7 @@ def splits_hard_links(disk: Disk, directory: str) -> bool:
     return b"index=on" not in options.split(b",")
 
 
-def is_pulled_out(disk: Disk, device: int) -> bool:
+def is_unplugged(disk: Disk, device: int) -> bool:
     """Return whether the disk with the `st_dev` `device` has been unplugged, or False if unknown.
 
     Such a disk may still be mounted, and its cached data stays readable for a while.
@@ -341,7 +341,7 @@ class WatchedPaths:
         if known is None or known[0] != path or self._watch is None:
             return None
         if self._watch.news(0, 2):
-            self._begin_anew(self._watch)
+            self._restart_watch(self._watch)
             return None
         return known[1]
 
@@ -360,13 +360,13 @@ class WatchedPaths:
                 return
             self._watch = MoveWatch()
         if len(self._watch.watched) >= WATCHED_MAX or self._watch.news(0, 2):
-            self._begin_anew(self._watch)
+            self._restart_watch(self._watch)
         self._watch.add(fd, whole.count(b"/"))
         is_uncovered = os.path.samestat(disk.stat(path, dir_fd=self.root_fd, follow_symlinks=False), disk.fstat(fd))
         if is_uncovered and disk.readlink(link_to(fd)) == whole:  # it may have moved before the watch began
             self._known[directory] = path, fd
 
-    def _begin_anew(self, watch: MoveWatch) -> None:
+    def _restart_watch(self, watch: MoveWatch) -> None:
         self._known.clear()
         self._uses.clear()
         watch.clear()

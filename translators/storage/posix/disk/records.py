@@ -1,6 +1,6 @@
 """The records that storage/posix keeps below `.glusterfs`: missed changes, baselines and drift stamps.
 
-The base classes `MissedRecord`, `LastEqualRecord` and `Stamps` have the rules; this module provides their storage.
+The base classes `ChangeJournal`, `BaselineTable` and `Stamps` have the rules; this module provides their storage.
 Baselines and stamps are not xattrs, because `cp -a` would copy those with the file.
 
 The journal of changes that other replicas missed has one symlink per name, below `.glusterfs/indices`:
@@ -31,16 +31,16 @@ from typing import TYPE_CHECKING, Any
 from volgraph.graph import NULL_GFID, Gfid, fail
 from volgraph.graph._attrs import define, field
 from volgraph.graph.runtime.syscalls import Disk
-from volgraph.translators.common.baseline import Equality
-from volgraph.translators.common.missed_changes import EVERY_COPY, TAG_LENGTH, UNKNOWN, Stood, is_copy_tag
-from volgraph.translators.storage.changelog import ENTRY_CHANGES, LastEqualRecord
+from volgraph.translators.common.baseline import Baseline
+from volgraph.translators.common.missed_changes import ALL_REPLICAS, TAG_LENGTH, UNKNOWN, PreImage, is_replica_tag
+from volgraph.translators.storage.changelog import ENTRY_CHANGES, BaselineTable
 from volgraph.translators.storage.drift import MirrorClients, Stamp, Stamps
-from volgraph.translators.storage.missed_changes import MissedRecord, Parts
+from volgraph.translators.storage.missed_changes import ChangeJournal, Parts
 
 from .handles import NEW, handle_name
 from .index import FOLDER
 from .paths import Where, itself
-from .space import SpareRoom
+from .space import Ballast
 
 if TYPE_CHECKING:
     import sqlite3
@@ -53,7 +53,7 @@ READ_MAX = 4096
 
 
 @define(eq=False)
-class RecordOnDisk(MissedRecord):
+class DiskChangeJournal(ChangeJournal):
     """The change journal of storage/posix. `fd` is the brick's `.glusterfs` directory.
 
     The gfids that have entries are also kept in memory, so the journal costs nothing while all replicas are online.
@@ -62,7 +62,7 @@ class RecordOnDisk(MissedRecord):
 
     disk: Disk
     fd: int
-    spare_room: SpareRoom
+    ballast: Ballast
     _directories: set[Gfid] = field(init=False)
     _files: set[Gfid] = field(init=False)
     _read: dict[bytes, Parts] = field(init=False, factory=dict)
@@ -107,14 +107,14 @@ class RecordOnDisk(MissedRecord):
         except OSError as error:
             if error.errno != errno.EINVAL:  # not a symlink: created by GlusterFS
                 raise
-            return {EVERY_COPY: UNKNOWN}
+            return {ALL_REPLICAS: UNKNOWN}
         if len(self._read) >= READ_MAX:
             self._read.clear()
         parts = self._read[entry] = _parsed(text.decode("ascii", "replace"))
         return parts
 
     def _keep(self, gfid: Gfid, name: bytes, parts: Parts) -> None:
-        self.spare_room.lend(partial(self._write, gfid, name, parts), is_new=True)
+        self.ballast.lend(partial(self._write, gfid, name, parts), is_new=True)
 
     def _write(self, gfid: Gfid, name: bytes, parts: Parts) -> None:
         text = _text(parts)
@@ -194,7 +194,7 @@ def _gfids(names: Iterable[bytes]) -> set[Gfid]:
 
 
 def _text(parts: Parts) -> bytes:
-    copies: dict[Stood, str] = {}
+    copies: dict[PreImage, str] = {}
     for copy, stood in sorted(parts.items()):
         copies[stood] = copies.get(stood, "") + copy
     return ",".join(f"{tags}:{stood.text}" for stood, tags in copies.items()).encode()
@@ -203,12 +203,12 @@ def _text(parts: Parts) -> bytes:
 @lru_cache(maxsize=1024)  # all names that one replica lacked have the same text
 def _parsed(text: str) -> Parts:
     """Parse a symlink target. A part without valid replica tags applies to every replica."""
-    found: dict[str, Stood] = {}
+    found: dict[str, PreImage] = {}
     for part in text.split(","):
         tags, _, stood = part.partition(":")
         copies = [tags[at : at + TAG_LENGTH] for at in range(0, len(tags), TAG_LENGTH)]
-        for copy in copies if copies and all(map(is_copy_tag, copies)) else (EVERY_COPY,):
-            found[copy] = Stood.from_text(stood)
+        for copy in copies if copies and all(map(is_replica_tag, copies)) else (ALL_REPLICAS,):
+            found[copy] = PreImage.from_text(stood)
     return found
 
 
@@ -231,7 +231,7 @@ log = logging.getLogger("volgraph.posix")
 
 
 @define(eq=False)
-class LastEqualOnDisk(LastEqualRecord):
+class DiskBaselineTable(BaselineTable):
     """Baselines in SQLite. `fd` is the brick's `.glusterfs` directory; `exists` tests whether a file still exists.
 
     The database is opened on first use. A database error is not a brick error: the baselines are then unknown, and a
@@ -248,15 +248,15 @@ class LastEqualOnDisk(LastEqualRecord):
     _swept: Gfid = field(init=False, default=NULL_GFID)
     """The garbage collection cursor: rows up to this gfid have been checked for deleted files."""
 
-    def _row(self, gfid: Gfid) -> Equality | None:
+    def _row(self, gfid: Gfid) -> Baseline | None:
         if self._database is None and not self._is_there():
             return None
         found = self._do("SELECT row FROM files WHERE gfid = ?", gfid)
         with suppress(OSError):  # written by a later version of volgraph
-            return Equality.unpack(found[0][0]) if found else None
+            return Baseline.unpack(found[0][0]) if found else None
         return None
 
-    def _store(self, gfid: Gfid, row: Equality, followed_ns: int) -> None:
+    def _store(self, gfid: Gfid, row: Baseline, followed_ns: int) -> None:
         if not self._unwritten:
             self._do("BEGIN")
         self._do("INSERT OR REPLACE INTO files VALUES (?, ?, ?)", gfid, row.pack(), followed_ns)
@@ -264,7 +264,7 @@ class LastEqualOnDisk(LastEqualRecord):
         if followed_ns or self._unwritten >= TOGETHER:
             self._write()
 
-    def _followed_since(self, time_ns: int) -> int:
+    def _propagated_since(self, time_ns: int) -> int:
         found = self._do("SELECT count(*) FROM files WHERE followed > ? AND followed > 0", max(time_ns, 0))
         return int(found[0][0]) if found else 0
 

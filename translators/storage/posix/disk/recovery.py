@@ -23,7 +23,7 @@ from volgraph.graph import ROOT_GFID, Gfid
 from volgraph.translators.storage.changelog import INDEXES, XATTROP
 
 from .brick import Brick
-from .handles import DEPTH_MAX, handle_name, is_symlink_alone
+from .handles import DEPTH_MAX, handle_name, is_directory_handle
 from .paths import NOWHERE, itself, where
 
 SLICE = 64
@@ -63,13 +63,13 @@ def drop_handles_without_gfid(brick: Brick) -> None:
         if st is not None and st.st_nlink > 1:
             claim = brick.metadata.claim(where(brick.fd, handle_name(gfid)), st, NOWHERE)
             if claim is None or claim[0] != gfid:
-                brick.remove_remains(gfid)
+                brick.remove_leftovers(gfid)
 
 
 def _handles(brick: Brick) -> Iterator[Gfid | None]:
     """Yield the gfid of every handle, and None after each slice."""
-    for outer in _folders(brick, b"."):
-        for inner in _folders(brick, outer):
+    for outer in _subdirectories(brick, b"."):
+        for inner in _subdirectories(brick, outer):
             with _listed(brick, outer + b"/" + inner) as names:
                 for number, name in enumerate(names):
                     if (gfid := _gfid(name)) is not None:
@@ -79,7 +79,7 @@ def _handles(brick: Brick) -> Iterator[Gfid | None]:
             yield None
 
 
-def _folders(brick: Brick, above: bytes) -> list[bytes]:
+def _subdirectories(brick: Brick, above: bytes) -> list[bytes]:
     with _listed(brick, above) as names:
         return sorted(name for name in names if len(name) == 2 and name.strip(b"0123456789abcdef") == b"")
 
@@ -111,7 +111,7 @@ def _check(brick: Brick, gfid: Gfid) -> None:
         at = where(brick.fd, handle_name(gfid))
         brick.metadata.restore(gfid, at, st)
         brick.marks.relist(gfid, at)
-    elif is_symlink_alone(st) and _directory_is_there(brick, gfid):
+    elif is_directory_handle(st) and _directory_exists(brick, gfid):
         brick.marks.relist(gfid, itself(brick.directory(gfid)))
     else:  # if the sidecar knows the object's location, a lookup recreates the handle and the index entry
         brick.index.drop(INDEXES, gfid)
@@ -120,7 +120,7 @@ def _check(brick: Brick, gfid: Gfid) -> None:
         brick.remove_handle(gfid, st)
 
 
-def _directory_is_there(brick: Brick, gfid: Gfid) -> bool:
+def _directory_exists(brick: Brick, gfid: Gfid) -> bool:
     """Return whether the handle leads to a directory.
 
     Also restores any gfids of the directory and its ancestors that the sidecar has lost.
@@ -164,4 +164,4 @@ def _check_row(brick: Brick, gfid: Gfid) -> None:
     except OSError as error:
         if error.errno != errno.ESTALE:
             raise
-        brick.remove_remains(gfid)
+        brick.remove_leftovers(gfid)

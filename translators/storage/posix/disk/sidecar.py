@@ -24,7 +24,7 @@ from typing import Any, ClassVar
 
 from volgraph.graph import ROOT_GFID, Gfid, fail
 from volgraph.graph._attrs import define, field
-from volgraph.translators.storage.base import is_bookkeeping
+from volgraph.translators.storage.base import is_internal_xattr
 from volgraph.translators.storage.changelog import index_of
 
 from .metadata import InodeMetadata
@@ -86,7 +86,7 @@ class SidecarMetadata(InodeMetadata):
                 self._database.execute("PRAGMA locking_mode = EXCLUSIVE")
                 self._database.execute("PRAGMA journal_mode = WAL")
                 self._database.execute("PRAGMA synchronous = NORMAL")
-                self._lay_out()
+                self._create_schema()
                 if self.read_only:
                     self._database.execute("PRAGMA query_only = ON")
             self._log = -1 if self.read_only else self.disk.open(f"{self.path}-wal", os.O_RDONLY)
@@ -100,7 +100,7 @@ class SidecarMetadata(InodeMetadata):
             with suppress(FileNotFoundError):
                 self.disk.close(self.disk.open(path, os.O_RDWR))
 
-    def _lay_out(self) -> None:
+    def _create_schema(self) -> None:
         """Create the tables of a new database, or migrate an earlier schema."""
         found = self._database.execute("PRAGMA user_version").fetchone()[0]
         if found == FORMAT:
@@ -144,9 +144,9 @@ class SidecarMetadata(InodeMetadata):
                 *place,
             )
 
-    def record_with(self, gfid: Gfid, at: Where, st: os.stat_result, place: Place, values: Mapping[str, bytes]) -> None:
+    def record_new(self, gfid: Gfid, at: Where, st: os.stat_result, place: Place, values: Mapping[str, bytes]) -> None:
         with self.together():
-            super().record_with(gfid, at, st, place, values)
+            super().record_new(gfid, at, st, place, values)
 
     def forget(self, gfid: Gfid) -> None:
         with self.together():
@@ -157,24 +157,24 @@ class SidecarMetadata(InodeMetadata):
         claim = self.claim(at, st, place)
         if claim is not None and claim[0] == gfid:
             return
-        if mode_bits.S_ISDIR(st.st_mode) and (claim is not None or self.places_of(gfid)):
+        if mode_bits.S_ISDIR(st.st_mode) and (claim is not None or self.locations_of(gfid)):
             return  # a directory's handle is only a symlink, which does not identify the inode
         self.record(gfid, at, st, place)
 
     # --- copied bricks -----------------------------------------------------------------------------------------------
 
-    def numbers_of_files(self, most: int) -> list[tuple[Gfid, int]]:
+    def file_inodes(self, most: int) -> list[tuple[Gfid, int]]:
         """Return the gfid and inode number of up to `most` objects that are not directories."""
         rows = self._all("SELECT gfid, ino FROM objects WHERE kind != ? LIMIT ?", mode_bits.S_IFDIR, most)
         return [(Gfid(gfid), _unsigned(ino)) for gfid, ino in rows]
 
-    def numbers_in_root(self, most: int) -> list[tuple[bytes, int]]:
+    def root_inodes(self, most: int) -> list[tuple[bytes, int]]:
         """Return the name and inode number of up to `most` entries of the root."""
         rows = self._all("SELECT name, ino FROM objects WHERE parent = ? LIMIT ?", ROOT_GFID, most)
         return [(name, _unsigned(ino)) for name, ino in rows]
 
     @contextmanager
-    def numbered_anew(self) -> Iterator[None]:
+    def renumbering(self) -> Iterator[None]:
         """Clear the object table so that the caller can record every object again, in one transaction.
 
         Within the context, `earlier_in` returns the previous locations.
@@ -191,7 +191,7 @@ class SidecarMetadata(InodeMetadata):
             self._do("DROP TABLE earlier")
 
     def earlier_in(self, parent: Gfid) -> list[tuple[bytes, int, Gfid]]:
-        """Return the name, type and gfid of each object that was recorded in a directory before `numbered_anew`."""
+        """Return the name, type and gfid of each object that was recorded in a directory before `renumbering`."""
         rows = self._all("SELECT name, kind, gfid FROM earlier WHERE parent = ?", parent)
         return [(name, kind, Gfid(gfid)) for name, kind, gfid in rows]
 
@@ -204,13 +204,13 @@ class SidecarMetadata(InodeMetadata):
             ).fetchall()
         return [Gfid(row[0]) for row in rows]
 
-    def places_of(self, gfid: Gfid) -> list[Place]:
+    def locations_of(self, gfid: Gfid) -> list[Place]:
         row = self._one("SELECT parent, name, other_parent, other_name FROM objects WHERE gfid = ?", gfid)
         places = [] if row is None else [row[:2], row[2:]]
         return [(Gfid(parent), name) for parent, name in places if name is not None]
 
     def sync_earlier_move(self, found: Found) -> None:
-        if not found.is_dir or len(set(self.places_of(found.gfid))) < 2:
+        if not found.is_dir or len(set(self.locations_of(found.gfid))) < 2:
             return
         try:
             parent = self.disk.open(b".", READ_DIRECTORY, dir_fd=found.dir_fd)
@@ -303,7 +303,7 @@ class SidecarMetadata(InodeMetadata):
         for key in super().keys(gfid, at):
             if not key.startswith("trusted.") and (value := self._get(at, key)) is not None:
                 found[key] = value
-        return {key: value for key, value in found.items() if not is_bookkeeping(key)}
+        return {key: value for key, value in found.items() if not is_internal_xattr(key)}
 
     def some(self, gfid: Gfid, at: Where, wanted: frozenset[str]) -> dict[str, bytes]:
         found = {key: value for key, value in self._kept(gfid).items() if key in wanted}

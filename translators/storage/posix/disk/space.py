@@ -1,6 +1,6 @@
 """The free space that a brick reserves for changelog counters and healing.
 
-`Reserve` rejects changes that allocate space while too little is free. `SpareRoom` is a ballast file below
+`Reserve` rejects changes that allocate space while too little is free. `Ballast` is a ballast file below
 `.glusterfs`, which holds space so that changelog counters can be written even on a full disk.
 """
 
@@ -40,7 +40,7 @@ FULL = frozenset((errno.ENOSPC, errno.EDQUOT))
 
 
 @define(eq=False)
-class SpareRoom:
+class Ballast:
     """The ballast file of one brick. `fd` is the brick's `.glusterfs` directory."""
 
     disk: Disk
@@ -146,7 +146,7 @@ class Reserve:
     root_fd: int
     wanted: Share
     privileged: bool
-    spare_room: SpareRoom
+    ballast: Ballast
     _credit: float = field(init=False, default=0)
     _next_look: float = field(init=False, default=-math.inf)
     _full: bool = field(init=False, default=False)
@@ -200,5 +200,5 @@ class Reserve:
         free = (space.f_bfree if self.privileged else space.f_bavail) * space.f_frsize
         total = space.f_blocks * space.f_frsize
         wanted = self.wanted.of(total)
-        self.spare_room.hold(wanted // 2, free, total)
+        self.ballast.hold(wanted // 2, free, total)
         return free < wanted

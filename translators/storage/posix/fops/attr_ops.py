@@ -29,7 +29,7 @@ from volgraph.graph import (
 )
 from volgraph.graph._attrs import define
 from volgraph.graph.runtime.syscalls import KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE, Disk
-from volgraph.translators.common.baseline import LAST_EQUAL_KEY
+from volgraph.translators.common.baseline import BASELINE_KEY
 from volgraph.translators.storage import permissions
 from volgraph.translators.storage.base import OFFSET_MAX, check_attributes, check_offset
 from volgraph.translators.storage.permissions import WRITE
@@ -37,8 +37,8 @@ from volgraph.translators.storage.permissions import WRITE
 from ..disk import access_checks
 from ..disk.paths import Found, Where
 from ..fds import O_SYNC, WRITING, OpenDirectory, OpenFile
-from ..lifecycle import PosixLife
-from .context import Objects, XdataAnswers
+from ..lifecycle import PosixLifecycle
+from .context import ObjectResolver, XdataReplies
 
 # --- size and allocation ----------------------------------------------------------------------------------------------
 
@@ -52,8 +52,8 @@ INLINE_MAX = 1 << 20
 class SpaceFops:
     """The fops of `Posix` that truncate, allocate, deallocate and copy ranges."""
 
-    node: PosixLife
-    objects: Objects
+    node: PosixLifecycle
+    objects: ObjectResolver
 
     def truncate(self, call: Call, loc: Loc, size: int) -> ReadyReply[Changed]:
         if not call.uid:
@@ -114,7 +114,7 @@ class SpaceFops:
             raise fail(errno.EFBIG, offset)
         with self._writable(call, fd) as slot:
             if slot.flags & O_SYNC:
-                change, args = _to_disk, (self.node.disk, change, *args)
+                change, args = _change_and_sync, (self.node.disk, change, *args)
             elif length <= INLINE_MAX:
                 return self._inline(call, slot, _changed, self.node.disk, slot, call.attributes, change, *args)
             return self._on_thread(call, slot, _changed, self.node.disk, slot, call.attributes, change, *args)
@@ -188,7 +188,7 @@ def _changed(
     return Changed(Iatt(gfid, pre, hidden), Iatt(gfid, disk.fstat(descriptor), hidden))
 
 
-def _to_disk(descriptor: int, disk: Disk, change: Callable[..., object], *args: object) -> None:
+def _change_and_sync(descriptor: int, disk: Disk, change: Callable[..., object], *args: object) -> None:
     """Apply a change to a file that was opened with O_SYNC, and sync it."""
     change(descriptor, *args)
     disk.fsync(descriptor)
@@ -232,9 +232,9 @@ def _copied(
 class AttributeFops:
     """The fops of `Posix` that read and set attributes."""
 
-    node: PosixLife
-    objects: Objects
-    xdata: XdataAnswers
+    node: PosixLifecycle
+    objects: ObjectResolver
+    xdata: XdataReplies
     space: SpaceFops
 
     def stat(self, call: Call, loc: Loc) -> ReadyReply[Attributes]:
@@ -298,7 +298,7 @@ class AttributeFops:
             self.space.truncate(call, Loc(found.gfid), new.size)
         with self._stamping(call, found.iatt, found.where, new):
             self._change(found.dir_fd, found.name, found.st, new)
-        stays_equal = call.asked(LAST_EQUAL_KEY) is not None and permissions.exempt(call)
+        stays_equal = call.asked(BASELINE_KEY) is not None and permissions.exempt(call)
         if not call.attributes and not stays_equal:
             return ReadyReply(Changed())
         st = self.node.disk.stat(found.name, dir_fd=found.dir_fd, follow_symlinks=False)
@@ -347,7 +347,7 @@ class AttributeFops:
 
     def _change(self, dir_fd: int, name: bytes, st: os.stat_result, new: NewAttributes) -> None:
         """Apply the new attributes. The owner is set before the mode, because chown clears set-user-id."""
-        with _no_news(st, new):
+        with _ignore_noop_chown(st, new):
             if new.uid is not None or new.gid is not None:
                 self.node.disk.chown(name, *_owner(st, new), dir_fd=dir_fd, follow_symlinks=False)
         if new.mode is not None and not mode_bits.S_ISLNK(st.st_mode):
@@ -358,7 +358,7 @@ class AttributeFops:
 
     def _fchange(self, descriptor: int, pre: Iatt, new: NewAttributes) -> None:
         st = self.node.disk.fstat(descriptor)
-        with _no_news(st, new):
+        with _ignore_noop_chown(st, new):
             if new.uid is not None or new.gid is not None:
                 self.node.disk.fchown(descriptor, *_owner(st, new))
         if new.mode is not None:
@@ -381,7 +381,7 @@ def _owner(st: os.stat_result, new: NewAttributes) -> tuple[int, int]:
 
 
 @contextmanager
-def _no_news(st: os.stat_result, new: NewAttributes) -> Iterator[None]:
+def _ignore_noop_chown(st: os.stat_result, new: NewAttributes) -> Iterator[None]:
     """Suppress a `PermissionError` from chown if the owner and group would not change.
 
     An unprivileged user may not chown another user's object, even to its current owner. The call is still made, because

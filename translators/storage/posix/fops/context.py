@@ -18,7 +18,7 @@ from volgraph.translators.storage.base import (
     XATTR_NAMESPACES,
     check_name,
     check_xattr_name,
-    is_bookkeeping,
+    is_internal_xattr,
     is_pattern,
     matching,
 )
@@ -29,13 +29,13 @@ from ..disk.access_checks import retry_with_owner_access
 from ..disk.brick import unlinked_name
 from ..disk.paths import READ_DIRECTORY, READ_FILE, Found, Place, Where
 from ..fds import OpenDirectory, OpenFile, Slot
-from ..lifecycle import PosixLife
+from ..lifecycle import PosixLifecycle
 
 OPEN_AGAIN = Call(pid=-1)
 """The internal call that reopens a file. Permissions were checked at the first open, and the mode may have changed."""
 
 
-class Reached:
+class XattrAccess:
     """A context that provides access to an object's xattrs, and on exit closes any `descriptor` opened for that."""
 
     __slots__ = ("_descriptor", "_disk", "_where")
@@ -52,10 +52,10 @@ class Reached:
 
 
 @define(eq=False)
-class Objects:
+class ObjectResolver:
     """Finds and opens the objects of a brick. `open_slots` holds the files and directories that callers have open."""
 
-    node: PosixLife
+    node: PosixLifecycle
     open_slots: set[Slot]
 
     def found(self, loc: Loc) -> Found:
@@ -162,7 +162,7 @@ class Objects:
 
     # --- attributes --------------------------------------------------------------------------------------------------
 
-    def reached(self, found: Found) -> Reached:
+    def reached(self, found: Found) -> XattrAccess:
         """Return the cheapest access to several xattrs of an object.
 
         That is a descriptor, because each access by path costs more than opening the file. A path is used for a file
@@ -173,10 +173,12 @@ class Objects:
             try:
                 descriptor = brick.disk.open(found.name, READ_FILE, dir_fd=found.dir_fd)
             except OSError:
-                return Reached(brick.disk, found.where)
-            return Reached(brick.disk, descriptor, descriptor)
+                return XattrAccess(brick.disk, found.where)
+            return XattrAccess(brick.disk, descriptor, descriptor)
         known = brick.directories.known(found.gfid) if kind == S_IFDIR else None
-        return Reached(brick.disk, known if known is not None and brick.directories.readable(known) else found.where)
+        return XattrAccess(
+            brick.disk, known if known is not None and brick.directories.readable(known) else found.where
+        )
 
 
 # --- replies to xdata requests ----------------------------------------------------------------------------------------
@@ -188,7 +190,7 @@ ALL = "*"
 
 
 @define
-class Question:
+class XdataRequest:
     """The keys of a call's xdata, grouped by how they are answered."""
 
     attributes: frozenset[str]
@@ -201,29 +203,29 @@ class Question:
 
 
 @lru_cache(maxsize=1024)
-def _question(keys: tuple[str, ...]) -> Question:
+def _question(keys: tuple[str, ...]) -> XdataRequest:
     named = [key for key in keys if key.startswith(XATTR_NAMESPACES)]
     patterns = tuple(filter(is_pattern, named)) + ((ALL,) if "list-xattr" in keys else ())
     plain = [key for key in named if key not in patterns]
-    attributes = frozenset(filter(_may_be_told, plain))
+    attributes = frozenset(filter(_may_reveal, plain))
     only = keys[0] if len(keys) == 1 and attributes else ""
-    return Question(attributes, patterns, tuple(key for key in keys if key not in named), only)
+    return XdataRequest(attributes, patterns, tuple(key for key in keys if key not in named), only)
 
 
-def _may_be_told(key: str) -> bool:
+def _may_reveal(key: str) -> bool:
     try:
         check_xattr_name(key)
     except OSError:
         return False
-    return not is_bookkeeping(key)
+    return not is_internal_xattr(key)
 
 
 @define(eq=False)
-class XdataAnswers:
+class XdataReplies:
     """Builds the reply xdata for an object."""
 
-    node: PosixLife
-    objects: Objects
+    node: PosixLifecycle
+    objects: ObjectResolver
 
     def about(self, call: Call, iatt: Iatt, at: Where, place: Place | None = None) -> Xdata | None:
         """Return the values of the xdata keys that a call requests, omitting unknown keys.
@@ -247,7 +249,7 @@ class XdataAnswers:
             answers[SUSPECT_KEY] = 1
         return answers or None
 
-    def _xattrs(self, call: Call, gfid: Gfid, at: Where, question: Question) -> dict[str, bytes]:
+    def _xattrs(self, call: Call, gfid: Gfid, at: Where, question: XdataRequest) -> dict[str, bytes]:
         brick, metadata = self.node.brick, self.node.brick.metadata
         found: dict[str, bytes] = {}
         if question.patterns:

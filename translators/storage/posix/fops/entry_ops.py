@@ -29,14 +29,23 @@ from volgraph.graph import (
     fail,
 )
 from volgraph.graph._attrs import define, field
-from volgraph.graph.features import CONTENTS_KEY, NO_OBJECT, Paths, Seen, WholeFile, any_mark, by_lookup, by_lookups
+from volgraph.graph.features import (
+    CONTENTS_KEY,
+    NO_OBJECT,
+    InlineFile,
+    Paths,
+    Seen,
+    any_nonzero,
+    resolve_by_lookup,
+    resolve_by_lookups,
+)
 from volgraph.graph.xdata import NAMELESS_KEY
-from volgraph.translators.common.missed_changes import STOOD_KEY, refuse_others
+from volgraph.translators.common.missed_changes import PRE_IMAGE_KEY, refuse_others
 from volgraph.translators.storage.base import (
     RESERVED_IN_ROOT,
     check_device,
     check_name,
-    is_made_by_heal,
+    is_heal_create,
     is_pattern,
     requested_file,
     requested_gfid,
@@ -50,8 +59,8 @@ from ..disk.create import Build, Making, remove_tree
 from ..disk.handles import handle_name
 from ..disk.paths import Found, Place, attempt, is_at, is_gone, link_to, where
 from ..fds import OPEN_FLAGS, OpenFile
-from ..lifecycle import PosixLife
-from .context import Objects, XdataAnswers
+from ..lifecycle import PosixLifecycle
+from .context import ObjectResolver, XdataReplies
 from .times import ClientTimes
 
 RMDIR_TREE = 1
@@ -59,12 +68,12 @@ RMDIR_TREE = 1
 
 
 @define(eq=False)
-class NameFops:
+class EntryFops:
     """The fops of `Posix` on directory entries."""
 
-    node: PosixLife
-    objects: Objects
-    xdata: XdataAnswers
+    node: PosixLifecycle
+    objects: ObjectResolver
+    xdata: XdataReplies
     times: ClientTimes
 
     @retry_with_owner_access
@@ -78,7 +87,7 @@ class NameFops:
             return ReadyReply(self._lookup_gfid(call, loc.gfid))
         if loc.parent in INDEX_OF_GFID:  # index entries are gfids of objects, but cannot be looked up
             raise fail(errno.ENOENT, os.fsdecode(loc.name))
-        brick.check_place(loc.parent)
+        brick.check_location(loc.parent)
         parent_fd = self._parent(loc)
         if call.uid:
             access_checks.check_search(brick, call, parent_fd)
@@ -86,13 +95,13 @@ class NameFops:
         if found.gfid == NULL_GFID and not self._adopted(call, found, loc.parent):
             raise fail(errno.ENODATA, os.fsdecode(loc.name))
         iatt = found.iatt
-        answers = self._answers_of(call, found, iatt, (loc.parent, loc.name))
+        answers = self._reply_xdata(call, found, iatt, (loc.parent, loc.name))
         return ReadyReply(LookedUp(iatt, self._parent_iatt(call, loc.parent, parent_fd), answers))
 
     def _lookup_gfid(self, call: Call, gfid: Gfid) -> LookedUp:
         if gfid in INDEX_OF_GFID:
             return LookedUp(self._index_iatt(gfid))
-        self.node.brick.check_place(gfid)
+        self.node.brick.check_location(gfid)
         try:
             found = self.node.brick.find(gfid)
         except OSError as error:
@@ -100,9 +109,9 @@ class NameFops:
                 raise
             raise fail(errno.ENOENT, gfid.text) from None
         iatt = found.iatt
-        return LookedUp(iatt, None, self._answers_of(call, found, iatt))
+        return LookedUp(iatt, None, self._reply_xdata(call, found, iatt))
 
-    def _answers_of(self, call: Call, found: Found, iatt: Iatt, place: Place | None = None) -> Xdata | None:
+    def _reply_xdata(self, call: Call, found: Found, iatt: Iatt, place: Place | None = None) -> Xdata | None:
         if not call.xdata or len(call.xdata) < 2:
             return self.xdata.about(call, iatt, found.where, place)
         with self.objects.reached(found) as at:
@@ -136,7 +145,7 @@ class NameFops:
 
         return ReadyReply(self._make(call, loc, kind, mode, umask, build))
 
-    def _make_file(self, call: Call, loc: Loc, mode: int, umask: int, file: WholeFile | None) -> Made:
+    def _make_file(self, call: Call, loc: Loc, mode: int, umask: int, file: InlineFile | None) -> Made:
         """Create a file, empty or with inline contents.
 
         The file is kept open during creation, because setting each attribute by path would take three times as long.
@@ -146,7 +155,7 @@ class NameFops:
             return self.node.disk.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW, mode, dir_fd=dir_fd)
 
         making = self._making(call, loc, self._parent(loc), mode_bits.S_IFREG, mode, umask, build)
-        if self.node.brick.unlinked and is_made_by_heal(call):
+        if self.node.brick.unlinked and is_heal_create(call):
             self.node.let_go_of_nameless(requested_gfid(call))
         if file is not None:
             making.file = file
@@ -183,7 +192,7 @@ class NameFops:
             access_checks.check_search(self.node.brick, call, parent_fd)
         if not flags & os.O_EXCL:
             requested_gfid(call)
-            existing = self.node.brick.find_if_there(loc.parent, parent_fd, loc.name)
+            existing = self.node.brick.find_if_exists(loc.parent, parent_fd, loc.name)
             if existing is not None:
                 return ReadyReply(self._open_existing(call, loc, existing, flags, fd))
 
@@ -222,9 +231,9 @@ class NameFops:
         inherits_acl = brick.inherits_acl(parent_fd)
         mode &= 0o7777 if inherits_acl else ~umask & 0o7777
         if call.uid:
-            access_checks.check_make(brick, call, parent_fd, loc.name, kind)
+            access_checks.check_create(brick, call, parent_fd, loc.name, kind)
             if kind != mode_bits.S_IFDIR:
-                mode = access_checks.made_mode(brick, call, parent_fd, mode)
+                mode = access_checks.creation_mode(brick, call, parent_fd, mode)
         brick.reserve.check(call)
         parent_st = self.node.disk.fstat(parent_fd)
         if not parent_st.st_nlink:
@@ -265,7 +274,7 @@ class NameFops:
         if mode_bits.S_ISDIR(found.st.st_mode):
             raise fail(errno.EISDIR, os.fsdecode(loc.name))
         self.node.brick.reserve.freed()
-        xdata = self._stood(call, found) if call.xdata else None
+        xdata = self._pre_images(call, found) if call.xdata else None
         if call.xdata and "get-link-count" in call.xdata:
             xdata = {"get-link-count": found.names_left, **(xdata or {})}
         disk, parent_fd = self.node.disk, found.dir_fd
@@ -289,13 +298,13 @@ class NameFops:
             access_checks.check_remove(self.node.brick, call, parent_fd, found)
         return found
 
-    def _stood(self, call: Call, gone: Found | None, moved: Found | None = None) -> Xdata | None:
-        """Return the pre-images that `STOOD_KEY` requests, or None if the call does not carry that key.
+    def _pre_images(self, call: Call, gone: Found | None, moved: Found | None = None) -> Xdata | None:
+        """Return the pre-images that `PRE_IMAGE_KEY` requests, or None if the call does not carry that key.
 
         `gone` is about to be removed or replaced, and `moved` is about to be renamed. Raises ESTALE if the caller
         expects different objects.
         """
-        expected = call.asked(STOOD_KEY)
+        expected = call.asked(PRE_IMAGE_KEY)
         if expected is None:
             return None
         refuse_others(expected, gone.gfid if gone else None, moved.gfid if moved else None)
@@ -332,7 +341,7 @@ class NameFops:
         parent_fd = found.dir_fd
         if not found.is_dir:
             raise fail(errno.ENOTDIR, os.fsdecode(loc.name))
-        xdata = self._stood(call, found) if call.xdata else None
+        xdata = self._pre_images(call, found) if call.xdata else None
         pre = self._parent_iatt(call, loc.parent, parent_fd)
         if xflags & RMDIR_TREE:
             if call.uid and not access_checks.exempt(brick, call):
@@ -358,12 +367,12 @@ class NameFops:
             access_checks.check_search(brick, call, old_fd)
             access_checks.check_search(brick, call, new_fd)
         source = brick.find_and_repair(old.parent, old_fd, old.name)
-        target = brick.find_if_there(new.parent, new_fd, new.name)
+        target = brick.find_if_exists(new.parent, new_fd, new.name)
         pre_old, pre_new = self._parent_iatts(call, old, old_fd, new, new_fd) if call.attributes else (None, None)
         moves = target is None or target.st.st_ino != source.st.st_ino  # otherwise both are links to one file
         if moves and call.uid:
             access_checks.check_rename(brick, call, source, (old_fd, new_fd), target)
-        xdata = self._stood(call, target, source) if call.xdata else None
+        xdata = self._pre_images(call, target, source) if call.xdata else None
         if moves:
             self._move(source, target, new_fd, old, new)
         if not call.attributes:
@@ -466,10 +475,10 @@ def _or_enotempty(loc: Loc, call: Callable[[], None], happened: Callable[[], boo
 
 
 @define(eq=False)
-class Glancing:
+class PathResolver:
     """The implementation of `Translator.glance` and `Translator.glances`."""
 
-    node: PosixLife
+    node: PosixLifecycle
     times: ClientTimes
     _brick: Brick | None = field(init=False, default=None)
     """The brick to which `_root` belongs."""
@@ -480,7 +489,7 @@ class Glancing:
         """See `Translator.glance`. Always returns None in worker mode, where system calls may hang."""
         brick = self.node.brick
         try:
-            if brick is not self._brick and not self._knows(brick):
+            if brick is not self._brick and not self._cache_root_path(brick):
                 return None
             if call.uid and not access_checks.exempt(brick, call):
                 return None  # a lookup checks the caller's permissions on each ancestor
@@ -517,9 +526,9 @@ class Glancing:
         brick, marks = self.node.brick, frozenset(call.xdata or ())
         if self.node.works_apart:
             return ReadyReply([None] * len(paths))
-        is_plain = _are_marks(marks) and (not call.uid or access_checks.exempt(brick, call))
-        if not is_plain or (brick is not self._brick and not self._knows(brick)):
-            return by_lookups(self.node.lookup, call, paths)
+        is_plain = _are_counter_keys(marks) and (not call.uid or access_checks.exempt(brick, call))
+        if not is_plain or (brick is not self._brick and not self._cache_root_path(brick)):
+            return resolve_by_lookups(self.node.lookup, call, paths)
         seen: list[Iatt | None] = []
         checked = {(ROOT_GFID, b"")}
         for parent, path in paths:
@@ -529,7 +538,9 @@ class Glancing:
                     seen.append(None)
                     continue
                 checked.add((parent, above))
-                seen.append(self._known_file(brick, path, marks) or by_lookup(self.node.lookup, call, parent, name))
+                seen.append(
+                    self._known_file(brick, path, marks) or resolve_by_lookup(self.node.lookup, call, parent, name)
+                )
             except OSError:
                 seen.append(None)
         return ReadyReply(seen)
@@ -544,7 +555,7 @@ class Glancing:
         except FileNotFoundError:
             return NO_OBJECT if b"/" in path else None  # in the root, a lookup must check whether the brick is gone
         gfid = brick.remembered(st) if st.st_dev == brick.device else None
-        if gfid is None or (marks and any_mark(brick.metadata.some(gfid, self._root + path, marks).values())):
+        if gfid is None or (marks and any_nonzero(brick.metadata.some(gfid, self._root + path, marks).values())):
             return None
         return self.times.shown(Iatt(gfid, st, 1))
 
@@ -556,23 +567,23 @@ class Glancing:
         place = brick.disk.readlink(link_to(fd))
         if place != self._root + path:
             if not place.startswith(self._root):
-                brick.when_astray()
+                brick.on_displaced()
             return False
         watched.seen_at(directory, fd, self._root, path)
         return True
 
-    def _knows(self, brick: Brick) -> bool:
+    def _cache_root_path(self, brick: Brick) -> bool:
         """Cache the root path of a newly opened brick, which may be on another disk.
 
         Return False in worker mode, or if a lookup must first determine whether the brick stores client timestamps.
         """
-        if self.node.works_apart or not self.times.known_of(brick):
+        if self.node.works_apart or not self.times.is_known(brick):
             return False
         self._brick, self._root = brick, brick.disk.readlink(link_to(brick.root_fd)).rstrip(b"/") + b"/"
         return True
 
 
 @lru_cache(maxsize=64)
-def _are_marks(keys: frozenset[str]) -> bool:
+def _are_counter_keys(keys: frozenset[str]) -> bool:
     """Return whether all keys are literal afr xattr names. Any other key needs the checks of a lookup."""
     return all(key.startswith(AFR_PREFIX) and key.isprintable() and not is_pattern(key) for key in keys)

@@ -39,16 +39,16 @@ from volgraph.graph import (
 )
 from volgraph.graph._attrs import define, field
 from volgraph.graph.runtime.syscalls import Disk
-from volgraph.graph.xdata import APPEND_KEY, GATHERED_SYNC_KEY, ITSELF_KEY, MARKS_FIRST_KEY
+from volgraph.graph.xdata import APPEND_KEY, BATCH_FSYNC_KEY, SYNC_DIR_ONLY_KEY, XATTR_BARRIER_KEY
 from volgraph.translators.storage.base import OFFSET_MAX, check_offset
 
 from ..disk import access_checks
 from ..disk.metadata import InodeMetadata
 from ..disk.paths import READ_DIRECTORY
 from ..fds import O_SYNC, OPEN_FLAGS, WRITING, OpenDirectory, OpenFile, Slot
-from ..lifecycle import PosixLife
+from ..lifecycle import PosixLifecycle
 from . import lazy_replies
-from .context import Objects, XdataAnswers
+from .context import ObjectResolver, XdataReplies
 
 # --- reusable read buffers --------------------------------------------------------------------------------------------
 
@@ -90,15 +90,15 @@ class Buffers:
 # A healer that has written hundreds of files requests their fsyncs concurrently. Separately, each would wait for a
 # commit of the file system's journal. One syncfs covers them all.
 
-ERRORS_TOLD_SINCE = (5, 8)
+SYNCFS_ERRORS_SINCE = (5, 8)
 """The first kernel version in which syncfs reports writeback errors."""
 
 
 @define(eq=False)
-class GatheredSyncs:
-    """Batches the fsyncs that carry `GATHERED_SYNC_KEY`."""
+class SyncBatcher:
+    """Batches the fsyncs that carry `BATCH_FSYNC_KEY`."""
 
-    node: PosixLife
+    node: PosixLifecycle
     possible: bool = field(init=False)
     """Whether syncfs can replace fsync on this system. If not, each file is synced separately."""
     _coming: ReplyFuture[Changed] | None = field(init=False, default=None)
@@ -108,11 +108,11 @@ class GatheredSyncs:
 
     def __attrs_post_init__(self) -> None:
         release = tuple(map(int, re.findall(r"\d+", os.uname().release)[:2]))
-        self.possible = sys.platform == "linux" and release >= ERRORS_TOLD_SINCE
+        self.possible = sys.platform == "linux" and release >= SYNCFS_ERRORS_SINCE
 
     def wanted(self, call: Call) -> bool:
         """Return whether the call asks for batching and this brick can provide it."""
-        return call.asked(GATHERED_SYNC_KEY) is not None and self.possible and not self.node.works_apart
+        return call.asked(BATCH_FSYNC_KEY) is not None and self.possible and not self.node.works_apart
 
     async def sync_names(self, gfid: Gfid) -> Acknowledged:
         """Implement fsyncdir: sync a directory's entries and the handles of their objects."""
@@ -168,17 +168,17 @@ _SEEK = {SEEK_DATA: os.SEEK_DATA, SEEK_HOLE: os.SEEK_HOLE}
 class ContentFops:
     """The fops of `Posix` that open, read, write and sync."""
 
-    node: PosixLife
-    objects: Objects
-    xdata: XdataAnswers
+    node: PosixLifecycle
+    objects: ObjectResolver
+    xdata: XdataReplies
 
     _cached_only: int = field(init=False, default=getattr(os, "RWF_NOWAIT", 0), repr=False)
     """The flag for a non-blocking read, or 0 if the file system or Python does not support it."""
     _buffers: Buffers = field(init=False, factory=Buffers, repr=False)
-    gathered: GatheredSyncs = field(init=False, repr=False)
+    gathered: SyncBatcher = field(init=False, repr=False)
 
     def __attrs_post_init__(self) -> None:
-        self.gathered = GatheredSyncs(self.node)
+        self.gathered = SyncBatcher(self.node)
 
     def open(self, call: Call, loc: Loc, flags: int, fd: Fd) -> ReadyReply[Acknowledged]:
         objects = self.objects
@@ -248,7 +248,7 @@ class ContentFops:
         if call.uid and size:
             access_checks.drop_set_id(node.brick, call, descriptor)
         node.brick.reserve.written(call, size)
-        answers = self._answers_before(call, call.xdata, slot, offset) if call.xdata else None
+        answers = self._pre_write_xdata(call, call.xdata, slot, offset) if call.xdata else None
         pre = disk.fstat(descriptor) if call.attributes else None
         stamps = node.brick.stamps
         is_stamped = size and stamps.begin_write(call, slot.gfid, descriptor)  # `writing` would cost a microsecond
@@ -266,7 +266,7 @@ class ContentFops:
             return node.on_thread(slot, _write_through, disk, written)
         return ReadyReply(written)
 
-    def _answers_before(self, call: Call, asked: Xdata, slot: OpenFile, offset: int) -> Xdata | None:
+    def _pre_write_xdata(self, call: Call, asked: Xdata, slot: OpenFile, offset: int) -> Xdata | None:
         """Return the reply xdata for a write, based on the state before it.
 
         On most writes afr asks only whether the write appends. That needs just the size, which is cheaper to get than
@@ -298,8 +298,8 @@ class ContentFops:
     # --- syncing -----------------------------------------------------------------------------------------------------
 
     def fsync(self, call: Call, fd: Fd, datasync: int = 0) -> Awaitable[Changed]:
-        if call.asked(MARKS_FIRST_KEY) is not None:
-            return self._marks_synced()
+        if call.asked(XATTR_BARRIER_KEY) is not None:
+            return self._sync_counters()
         if self.gathered.wanted(call):
             return self.gathered.sync_file(self._attributes_of(fd)) if call.attributes else self.gathered.sync()
         slot = fd.slots.get(self.node)
@@ -308,7 +308,7 @@ class ContentFops:
                 return self._synced(call, slot, datasync)
         return self._synced(call, slot, datasync)
 
-    def _marks_synced(self) -> Awaitable[Changed]:
+    def _sync_counters(self) -> Awaitable[Changed]:
         """Make earlier xattr changes durable no later than subsequent writes.
 
         File systems journal xattr changes in order, so only a sidecar needs an explicit sync.
@@ -336,7 +336,7 @@ class ContentFops:
         return self._names_synced(call, slot)
 
     def _names_synced(self, call: Call, slot: Slot) -> Awaitable[Acknowledged]:
-        sync = self._sync_with_handles if call.asked(ITSELF_KEY) is None else self.node.on_thread
+        sync = self._sync_with_handles if call.asked(SYNC_DIR_ONLY_KEY) is None else self.node.on_thread
         return sync(slot, _sync_names, self.node.disk, self.node.brick.metadata)
 
     def _sync_with_handles(self, slot: Slot, work: Callable[..., R], *args: object) -> Awaitable[R]:

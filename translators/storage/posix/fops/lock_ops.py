@@ -28,16 +28,16 @@ from volgraph.graph import (
 from volgraph.graph._attrs import define, field
 
 from ..fds import Slot
-from ..lifecycle import FopTable, PosixLife
-from .context import Objects
+from ..lifecycle import FopTable, PosixLifecycle
+from .context import ObjectResolver
 
 
 @define(eq=False)
 class LockFops:
     """The lock fops of `Posix`."""
 
-    node: PosixLife
-    objects: Objects
+    node: PosixLifecycle
+    objects: ObjectResolver
 
     def flush(self, call: Call, fd: Fd) -> ReadyReply[Acknowledged]:
         """Release the caller's fcntl locks. Only fsync writes data to the disk."""
@@ -55,7 +55,7 @@ class LockFops:
         self, gfid: Gfid, call: Call, fd: Fd, command: LockCommand, flock: Flock
     ) -> ReadyReply[Locked] | ReplyFuture[Locked]:
         slot = fd.slots.get(self.node)
-        return self.node._lk_through(call, fd, slot is not None, gfid, command, flock)
+        return self.node._lk_on_fd(call, fd, slot is not None, gfid, command, flock)
 
     def inodelk(self, call: Call, domain: str, loc: Loc, command: LockCommand, flock: Flock) -> Awaitable[Acknowledged]:
         gfid = loc.gfid if flock.type == LockType.UNLOCK else self.objects.found(loc).gfid
@@ -94,8 +94,8 @@ R = TypeVar("R")
 class WorkerFops:
     """Dispatches fops to the worker thread."""
 
-    node: PosixLife
-    objects: Objects
+    node: PosixLifecycle
+    objects: ObjectResolver
     locking: LockFops
     _thread: int = field(init=False, default=0, repr=False)
     """The ident of the worker thread, once it has run a fop."""

@@ -17,9 +17,9 @@ from volgraph.translators.storage.changelog import INDEX_OF_GFID
 from ..disk import access_checks
 from ..disk.access_checks import retry_with_owner_access
 from ..disk.paths import READ_DIRECTORY
-from ..fds import ListedNames, OpenDirectory
-from ..lifecycle import PosixLife
-from .context import Objects, XdataAnswers
+from ..fds import ListingSnapshot, OpenDirectory
+from ..lifecycle import PosixLifecycle
+from .context import ObjectResolver, XdataReplies
 
 LISTING_BYTES_MAX = 1 << 20
 """The maximum size of one reply, regardless of the size requested."""
@@ -38,9 +38,9 @@ class ListingFops:
     snapshot. Concurrent creates and removes therefore never cause another name to be repeated or skipped.
     """
 
-    node: PosixLife
-    objects: Objects
-    xdata: XdataAnswers
+    node: PosixLifecycle
+    objects: ObjectResolver
+    xdata: XdataReplies
 
     @retry_with_owner_access
     def opendir(self, call: Call, loc: Loc, fd: Fd) -> ReadyReply[Acknowledged]:
@@ -111,7 +111,7 @@ class ListingFops:
         build: Callable[[OpenDirectory, bytes, int, int], Entry | None],
     ) -> Entries:
         if slot.names is None or offset == 0:
-            slot.names = ListedNames(self._named(slot))
+            slot.names = ListingSnapshot(self._named(slot))
         room = min(size, LISTING_BYTES_MAX)
         found: list[Entry] = []
         number = max(offset, 0)

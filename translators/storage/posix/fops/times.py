@@ -38,8 +38,8 @@ from volgraph.graph.types import STAT_FIELDS, Stat, StatLike
 
 from ..disk.brick import INODES_MAX, Brick, unlinked_name
 from ..disk.paths import Where, where
-from ..lifecycle import FopTable, PosixLife
-from .context import Objects
+from ..lifecycle import FopTable, PosixLifecycle
+from .context import ObjectResolver
 
 # --- storing timestamps -----------------------------------------------------------------------------------------------
 
@@ -104,14 +104,14 @@ class Times:
 
 
 @define(eq=False)
-class KeptTimes:
+class TimestampStore:
     """The client timestamps of one brick. Recent ones are cached, which is safe because only this brick writes them."""
 
     brick: Brick
     _known: dict[Gfid, Times | None] = field(factory=dict, init=False)
 
     @classmethod
-    def of_brick(cls, brick: Brick) -> KeptTimes | None:
+    def of_brick(cls, brick: Brick) -> TimestampStore | None:
         """Return the brick's timestamps, or None if the root has none, in which case no object does."""
         times = cls(brick)
         return None if times.of(ROOT_GFID) is None else times
@@ -180,7 +180,7 @@ class KeptTimes:
         return None
 
 
-def put_times(times: KeptTimes, reply: object, before: bool) -> None:
+def put_times(times: TimestampStore, reply: object, before: bool) -> None:
     """Apply client timestamps to a reply: to its `pre` attributes if `before` is true, otherwise to all others."""
     for name in _iatt_fields(type(reply)):
         if name.startswith("pre") is before:
@@ -204,7 +204,7 @@ def _iatt_fields(cls: type) -> tuple[str, ...]:
 
 R = TypeVar("R")
 
-_NEVER_BORNE = frozenset((errno.ENODATA, errno.EOPNOTSUPP, errno.EPERM, errno.EACCES))
+_NO_TIMES_ERRNOS = frozenset((errno.ENODATA, errno.EOPNOTSUPP, errno.EPERM, errno.EACCES))
 
 READERS = frozenset(("open", "opendir", "readv"))
 
@@ -213,9 +213,9 @@ READERS = frozenset(("open", "opendir", "readv"))
 class ClientTimes:
     """Maintains client timestamps on a brick that stores them."""
 
-    node: PosixLife
-    objects: Objects
-    _times: KeptTimes | None = field(init=False, default=None, repr=False)
+    node: PosixLifecycle
+    objects: ObjectResolver
+    _times: TimestampStore | None = field(init=False, default=None, repr=False)
     _times_brick: Brick | None = field(init=False, default=None, repr=False)
     """The brick for which `_times` was determined, whether or not it stores client timestamps."""
     _keeps: bool = field(init=False, default=False, repr=False)
@@ -225,7 +225,7 @@ class ClientTimes:
         try:
             self.node.seams.blocking.disk.getxattr(self.node.directory, KEY)
         except OSError as error:
-            return error.errno not in _NEVER_BORNE  # the directory may appear later, so each fop must check
+            return error.errno not in _NO_TIMES_ERRNOS  # the directory may appear later, so each fop must check
         return True
 
     def keeping(self, fops: FopTable) -> FopTable:
@@ -233,7 +233,7 @@ class ClientTimes:
         self._keeps = True
         return {name: partial(self._run, name, fop) for name, fop in fops.items()}
 
-    def known_of(self, brick: Brick) -> bool:
+    def is_known(self, brick: Brick) -> bool:
         """Return whether it is known yet if `brick` stores client timestamps."""
         return not self._keeps or brick is self._times_brick
 
@@ -249,7 +249,7 @@ class ClientTimes:
     def _run(self, name: str, fop: Callable[..., Awaitable[R]], call: Call, *args: Any, **kwargs: Any) -> Any:
         brick = self.node.brick
         if brick is not self._times_brick:
-            self._times, self._times_brick = KeptTimes.of_brick(brick), brick
+            self._times, self._times_brick = TimestampStore.of_brick(brick), brick
         times = self._times
         if times is None:
             return fop(call, *args, **kwargs)
@@ -271,7 +271,7 @@ class ClientTimes:
             coming.reject(error)
 
     def _finish(
-        self, times: KeptTimes, name: str, call: Call, args: tuple[Any, ...], objects: list[Gfid], reply: R
+        self, times: TimestampStore, name: str, call: Call, args: tuple[Any, ...], objects: list[Gfid], reply: R
     ) -> R:
         """Update the timestamps after a fop, and put them into its reply."""
         if isinstance(reply, Made | Renamed):
@@ -292,7 +292,7 @@ class ClientTimes:
                 put_times(times, entry, before=False)
         return reply
 
-    def _stamp(self, times: KeptTimes, name: str, call: Call, args: tuple[Any, ...], objects: list[Gfid]) -> None:
+    def _stamp(self, times: TimestampStore, name: str, call: Call, args: tuple[Any, ...], objects: list[Gfid]) -> None:
         """Set the timestamps that the call's stamp flags select.
 
         Clients without support for these timestamps send no stamp, and their changes would never be visible, so their

@@ -10,7 +10,7 @@ from socket import gethostname
 from volgraph.graph import ROOT_GFID, Acknowledged, Call, Fd, Gfid, Iatt, Loc, ReadyReply, XattropKind, Xattrs, fail
 from volgraph.graph._attrs import define
 from volgraph.graph.xdata import HANDLE_TIME_KEY, PATH_KEY, SUSPECT_KEY
-from volgraph.translators.common.baseline import LAST_EQUAL_KEY
+from volgraph.translators.common.baseline import BASELINE_KEY
 from volgraph.translators.common.missed_changes import MISSED_KEY
 from volgraph.translators.storage import permissions
 from volgraph.translators.storage.base import (
@@ -18,10 +18,10 @@ from volgraph.translators.storage.base import (
     check_xattr_flags,
     check_xattr_name,
     check_xattrs,
-    is_bookkeeping,
+    is_internal_xattr,
     unknown_path,
 )
-from volgraph.translators.storage.changelog import INDEX_GFID_OF_KEY, XATTROP, index_of, join_all
+from volgraph.translators.storage.changelog import INDEX_GFID_OF_KEY, XATTROP, apply_xattrop, index_of
 from volgraph.translators.storage.missed_changes import is_meant
 from volgraph.translators.storage.permissions import ACCESS
 
@@ -29,8 +29,8 @@ from ..disk import access_checks
 from ..disk.access_checks import retry_with_owner_access
 from ..disk.index import counting, setting
 from ..disk.paths import Found, Where
-from ..lifecycle import PosixLife
-from .context import Objects, XdataAnswers
+from ..lifecycle import PosixLifecycle
+from .context import ObjectResolver, XdataReplies
 
 PATHINFO = "trusted.glusterfs.pathinfo"
 """A virtual xattr of the root that gives the brick's location. A GlusterFS healer crawls only its own host's bricks."""
@@ -42,13 +42,13 @@ ONLY_BYTES = frozenset((bytes,))
 class XattrFops:
     """The fops of `Posix` on extended attributes."""
 
-    node: PosixLife
-    objects: Objects
-    xdata: XdataAnswers
+    node: PosixLifecycle
+    objects: ObjectResolver
+    xdata: XdataReplies
 
     def getxattr(self, call: Call, loc: Loc, name: str | None) -> ReadyReply[Xattrs]:
         found = self.objects.found(loc)
-        if name == LAST_EQUAL_KEY and found.is_file and permissions.exempt(call):
+        if name == BASELINE_KEY and found.is_file and permissions.exempt(call):
             known, now = self.node.brick.last_equal, self.node.seams.clock.time_ns()
             if known.is_current(found.gfid, found.st):  # a healer does not store a current baseline again
                 self.node.brick.stamps.accept(call, found.gfid, found.st)
@@ -75,8 +75,8 @@ class XattrFops:
         if name == PATH_KEY:  # a GlusterFS healer skips objects for which this key fails
             return Xattrs({name: self.node.brick.handles.path(gfid) or unknown_path(gfid)})
         if name == HANDLE_TIME_KEY:
-            return Xattrs({name: b"%d" % self.node.brick.handles.folder_time_ns(gfid)})
-        value = None if is_bookkeeping(name) else metadata.get(gfid, at, name)
+            return Xattrs({name: b"%d" % self.node.brick.handles.handle_dir_ctime_ns(gfid)})
+        value = None if is_internal_xattr(name) else metadata.get(gfid, at, name)
         if value is None:
             raise fail(errno.ENODATA, name)
         return Xattrs({name: value})
@@ -91,9 +91,9 @@ class XattrFops:
         if SUSPECT_KEY in values:
             return ReadyReply(self._trust(call, loc, values))
         found = self.objects.found(loc)
-        if LAST_EQUAL_KEY in values and found.is_file and permissions.exempt(call):
+        if BASELINE_KEY in values and found.is_file and permissions.exempt(call):
             known, now = self.node.brick.last_equal, self.node.seams.clock.time_ns()
-            known.learn(found.gfid, found.st, values[LAST_EQUAL_KEY], now)
+            known.learn(found.gfid, found.st, values[BASELINE_KEY], now)
             self.node.brick.stamps.accept(call, found.gfid, found.st)
             return ReadyReply(Acknowledged())
         return ReadyReply(self._set(call, found.gfid, found.where, values, flags))
@@ -111,7 +111,7 @@ class XattrFops:
 
     def _set(self, call: Call, gfid: Gfid, at: Where, values: Mapping[str, bytes], flags: int) -> Acknowledged:
         """Set xattrs. As in GlusterFS, bookkeeping keys such as `trusted.gfid` are silently ignored."""
-        wanted = {key: bytes(value) for key, value in values.items() if not is_bookkeeping(key)}
+        wanted = {key: bytes(value) for key, value in values.items() if not is_internal_xattr(key)}
         check_xattrs(wanted)
         check_xattr_flags(flags)
         if call.uid:
@@ -134,11 +134,11 @@ class XattrFops:
         return ReadyReply(self._remove(call, gfid, at, name))
 
     def _remove(self, call: Call, gfid: Gfid, at: Where, name: str) -> Acknowledged:
-        if is_bookkeeping(name):
+        if is_internal_xattr(name):
             raise fail(errno.EPERM, name)
         check_xattr_name(name)
         if is_meant(call, gfid, name):
-            self.node.brick.missed.forget_asked(call)
+            self.node.brick.missed.forget_requested(call)
             return Acknowledged()
         if call.uid:
             access_checks.check_set_xattrs(self.node.brick, call, at, (name,))
@@ -198,11 +198,11 @@ class XattrFops:
         else:
             found = {key: brick.metadata.get(gfid, at, key) for key in values if index_of(key) is None}
             others = {key: value for key, value in found.items() if value is not None}
-            answer, wanted = join_all(kind, stored | others, values)
+            answer, wanted = apply_xattrop(kind, stored | others, values)
             check_xattrs(wanted)
             change = setting(stored, wanted)
         if (change.touches_blame or call.xdata) and gfid not in brick.unlinked:
-            brick.missed.before_counting(call, gfid, stored, change.values, brick.index.listed[XATTROP])
+            brick.missed.before_xattrop(call, gfid, stored, change.values, brick.index.listed[XATTROP])
         if change.values:
             brick.marks.count(gfid, at, change)
         return answer.copy()

@@ -11,7 +11,7 @@ from tests.support.cluster.served_tree import empty_tree
 from volgraph.graph import Gfid, Iatt, Stat
 from volgraph.testing import OK, REQUEST_LOST, Fated, run, simulated
 from volgraph.translators import Afr, Memory
-from volgraph.translators.cluster.afr.changelog import NONE, Record
+from volgraph.translators.cluster.afr.changelog import NONE, Changelog
 from volgraph.translators.cluster.afr.quorum import Copy, standing
 
 
@@ -74,7 +74,7 @@ def test_counting_replicas_tolerates_a_directory_that_is_removed_meanwhile(seed,
 def test_the_voters_for_an_entry_can_be_put_into_a_set():
     """The healer does that in a directory with a dirty flag and journal entries."""
     file = Iatt(Gfid(b"the file's gfid."), Stat(stat.S_IFREG | 0o644, 1))
-    copies = {file.gfid: {0: Copy(file, Record([NONE, NONE]))}}
+    copies = {file.gfid: {0: Copy(file, Changelog([NONE, NONE]))}}
     assert {standing({0: file}, copies, [0, 1], None)} == {(file.gfid, frozenset([0]))}
 
 

@@ -309,7 +309,7 @@ async def test_a_removal_that_cannot_begin_gives_the_directory_back(monkeypatch:
             raise fail(errno.ENOTCONN)
 
         with monkeypatch.context() as patch:
-            patch.setattr(transactions, "try_at_once", refused)
+            patch.setattr(transactions, "try_complete", refused)
             with pytest.raises(OSError):
                 await bench.top.rmdir(bench.call, there)
         with anyio.fail_after(5):

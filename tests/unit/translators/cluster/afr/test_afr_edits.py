@@ -16,7 +16,7 @@ from volgraph.graph.xdata import OUT_OF_BAND
 from volgraph.testing import run, simulated
 from volgraph.translators import Afr, Memory, Unify
 from volgraph.translators.cluster.afr.reconcile import inode as examining
-from volgraph.translators.common.baseline import LAST_EQUAL_KEY
+from volgraph.translators.common.baseline import BASELINE_KEY
 from volgraph.translators.storage.memory import MemoryStore
 
 ROOT = Call()
@@ -132,7 +132,7 @@ def test_a_file_that_grows_just_before_it_is_compared() -> None:
         ask = brick.getxattr
 
         async def late(call: Call, loc: Loc, name: str | None) -> Any:
-            if name == LAST_EQUAL_KEY:
+            if name == BASELINE_KEY:
                 brick.__dict__["getxattr"] = ask
                 await brick.writev(Call(client=OUT_OF_BAND), Fd(gfid), b" and new", 3)
             return await ask(call, loc, name)

@@ -14,7 +14,7 @@ from tests.support.cluster.bench import afr_of, healed, mirror
 from volgraph.graph import Gfid, State
 from volgraph.translators.cluster.afr.changelog import Kind
 from volgraph.translators.cluster.afr.heal import daemon, inode
-from volgraph.translators.cluster.afr.heal.context import Healing
+from volgraph.translators.cluster.afr.heal.context import HealContext
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
@@ -27,7 +27,7 @@ class Faulty:
     def __init__(self) -> None:
         self.gfid: Gfid | None = None
 
-    async def __call__(self, healing: Healing, found: Callable[[Gfid], None]) -> bool:
+    async def __call__(self, healing: HealContext, found: Callable[[Gfid], None]) -> bool:
         if healing.gfid == self.gfid:
             return bool({}[0])  # type: ignore[index]
         return await inode.heal_data(healing, found)
@@ -91,7 +91,7 @@ async def test_a_batch_with_a_fault_is_healed_one_by_one(
         waiting.clear()
         raise KeyError(0)
 
-    monkeypatch.setattr(daemon, "heal_many", fails)
+    monkeypatch.setattr(daemon, "heal_batch", fails)
     async with mirror() as bench:
         with bench.without(1):
             for name in "fgh":

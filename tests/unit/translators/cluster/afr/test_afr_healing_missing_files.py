@@ -67,7 +67,7 @@ async def test_one_of_two_copies_that_lack_a_file_refuses_it() -> None:
 @pytest.mark.both_loops
 async def test_a_file_that_is_removed_after_a_killed_heal_does_not_come_back(monkeypatch: pytest.MonkeyPatch) -> None:
     """The copy that the heal has made is whole, and unlike anything that is on record."""
-    monkeypatch.setattr(unbroken, "END_SECONDS", 0.0)
+    monkeypatch.setattr(unbroken, "EXIT_DELAY_SECONDS", 0.0)
     async with mirror() as bench:
         await without_last(bench)
         await kill_heal_at(bench, "fsync")

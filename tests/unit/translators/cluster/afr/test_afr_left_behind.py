@@ -11,7 +11,7 @@ from tests.support.cluster.identity_bench import disks, mirror_of_stores
 from tests.support.mirrors import disk_mirror
 from volgraph.graph import Graph
 from volgraph.translators import Afr
-from volgraph.translators.cluster.afr.membership.outdated import Unfilled
+from volgraph.translators.cluster.afr.membership.outdated import ResyncMarker
 
 pytestmark = pytest.mark.anyio
 
@@ -51,7 +51,7 @@ async def test_a_heal_ends_that_also_if_it_began_before_another_program_noted_it
     async with volgraph.open(without_healer(folder)) as volume:
         (afr,) = volume.graph.find(Afr)
         await volume.heal()
-        await afr.known.filling._mark(1, Unfilled(("a",), all_owed=True, is_behind=True))
+        await afr.known.filling._mark(1, ResyncMarker(("a",), all_blamed=True, is_behind=True))
         afr.known.filling.marks.clear()  # as if another program had written it
         await volume.heal()
     (folder / "a").rename(folder / "away")
@@ -91,7 +91,7 @@ async def test_a_heal_that_is_faster_than_the_note_leaves_none() -> None:
 
         async def note_late() -> None:
             await held.wait()
-            await afr.known.filling._mark(1, Unfilled(("b0",), all_owed=True, is_behind=True))
+            await afr.known.filling._mark(1, ResyncMarker(("b0",), all_blamed=True, is_behind=True))
 
         afr.known.filling.notes.append(afr.tasks.start(note_late()))
         async with anyio.create_task_group() as group:
@@ -106,7 +106,7 @@ async def test_a_program_that_notes_it_after_the_heal_of_another_one_takes_it_ba
     async with volgraph.open(without_healer(folder)) as volume:
         (afr,) = volume.graph.find(Afr)
         await volume.heal()
-        await afr.known.filling.note_behind(1, [0])
+        await afr.known.filling.mark_outdated(1, [0])
         assert not afr.known.filling.marks
 
 
@@ -134,7 +134,7 @@ async def test_a_disk_that_is_not_accepted_changes_nothing(folder: Path) -> None
 async def test_two_copies_that_each_miss_changes_of_the_other_work_together(folder: Path) -> None:
     async with volgraph.open(afr := without_healer(folder)):
         for child in (0, 1):
-            await afr.known.filling.note_behind(child, [1 - child])
+            await afr.known.filling.mark_outdated(child, [1 - child])
     async with volgraph.open(afr := without_healer(folder)) as volume:
         assert await volume.read_bytes("/f") == b"new"
         assert (await volume.heal()).clean

@@ -9,7 +9,7 @@ import volgraph
 from tests.support.cluster.bench import Switch
 from volgraph.graph import ReadyReply, Xattrs
 from volgraph.translators import Afr, Memory
-from volgraph.translators.common.missed_changes import EVERY_COPY, MISSED_KEY, UNKNOWN, Missed, pack, unpack
+from volgraph.translators.common.missed_changes import ALL_REPLICAS, MISSED_KEY, UNKNOWN, MissedChange, pack, unpack
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
@@ -22,7 +22,7 @@ class NamesOnly(Switch):
         answer = super().relay(fop, call, *args, **more)
         if fop.__name__ == "getxattr" and args[1] == MISSED_KEY:
             names = sorted({entry.name for entry in unpack(answer.value.values[MISSED_KEY]) if entry.name})
-            return ReadyReply(Xattrs({MISSED_KEY: pack(Missed(name, EVERY_COPY, UNKNOWN) for name in names)}))
+            return ReadyReply(Xattrs({MISSED_KEY: pack(MissedChange(name, ALL_REPLICAS, UNKNOWN) for name in names)}))
         return answer
 
 

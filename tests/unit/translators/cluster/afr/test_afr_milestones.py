@@ -15,7 +15,7 @@ from tests.support.cluster.bench import Bench, Gate, Switch, afr_of
 from tests.support.cluster.identity_bench import disks, filled, mirror_of_stores, used
 from tests.support.cluster.lock_play import in_virtual_time
 from volgraph.admin import accept
-from volgraph.daemon.schedule import look_for_stale_copies
+from volgraph.daemon.schedule import start_heal_triggers
 from volgraph.graph import (
     ROOT_GFID,
     ROOT_LOC,
@@ -178,15 +178,17 @@ async def test_an_old_copy_that_is_written_alone_does_not_catch_up() -> None:
         assert bench.images_equal()
 
 
-@pytest.mark.parametrize("milestones", [1, 2, 3, 5])
+@pytest.mark.parametrize("generation_numbers", [1, 2, 3, 5])
 @pytest.mark.parametrize("first_back", ["with both", "with the third"])
-async def test_an_old_copy_does_not_catch_up_beside_a_third_that_was_away(milestones: int, first_back: str) -> None:
+async def test_an_old_copy_does_not_catch_up_beside_a_third_that_was_away(
+    generation_numbers: int, first_back: str
+) -> None:
     stores = await used(3)
     backup = deepcopy(stores[0])
     for data in (b"yesterday", b"today"):
         await written(stores, data, off=[2])
     stores[0] = backup
-    for number in range(milestones):
+    for number in range(generation_numbers):
         async with mirror_of_stores(stores, off=[1]) as bench:
             await bench.write("other", b"%d" % number)
     if first_back == "with the third":
@@ -199,7 +201,7 @@ async def test_an_old_copy_does_not_catch_up_beside_a_third_that_was_away(milest
         assert (await afr_of(bench).heal(full=True)).clean
     async with mirror_of_stores(stores) as bench:
         assert not afr_of(bench).known.reasons
-        assert [await bench.read(path) for path in ("d/f", "other")] == [b"today", b"%d" % (milestones - 1)]
+        assert [await bench.read(path) for path in ("d/f", "other")] == [b"today", b"%d" % (generation_numbers - 1)]
         assert bench.images_equal()
 
 
@@ -224,7 +226,7 @@ async def test_the_others_are_no_older_states_beside_a_copy_that_was_accepted_ju
         await afr_of(bench).accept("b0")
         killed = deepcopy(stores)
     async with mirror_of_stores(killed) as bench:
-        assert not afr_of(bench).known.milestones.gone_back
+        assert not afr_of(bench).known.generation_numbers.rolled_back
 
 
 @pytest.mark.parametrize("way_out", ["accept", "forget", "replace"])
@@ -373,7 +375,7 @@ async def test_a_program_that_keeps_a_mirror_finds_a_disk_that_is_restored_in_pl
     old = dict(stores[1].inodes[ROOT_GFID].xattrs)
     await written(stores, b"today")
     async with mirror_of_stores(stores, self_heal_daemon=True) as bench:
-        look_for_stale_copies(bench.graph)
+        start_heal_triggers(bench.graph)
         stores[1].inodes[ROOT_GFID].xattrs.update(old)
         await anyio.sleep(10)
         assert afr_of(bench).known.reasons == {"b1": WHY}
@@ -622,7 +624,7 @@ async def test_of_two_clients_that_pass_milestones_at_once_the_higher_number_sta
         await slow.write("d/f", b"precious")
         afr = afr_of(slow)
         gate = Gate(slow.switches[0], "fsyncdir")
-        async with gate.holding(afr.known.milestones._pass):
+        async with gate.holding(afr.known.generation_numbers._advance_once):
             await written(stores, b"precious")
             assert numbers(stores[1]) == [3, 3]
             gate.open()

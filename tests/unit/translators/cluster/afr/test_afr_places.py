@@ -12,7 +12,7 @@ import pytest
 
 from tests.support.cluster.bench import Bench, Gate, afr_of, mirror
 from volgraph.graph import Gfid, Iatt, fail
-from volgraph.translators.cluster.afr.changelog import Counters, Record
+from volgraph.translators.cluster.afr.changelog import Changelog, Counters
 from volgraph.translators.cluster.afr.quorum import Copy, knowing, standing
 
 pytestmark = pytest.mark.virtual_time
@@ -32,7 +32,7 @@ def copies(children: Collection[int], blame: dict[int, Collection[int]] | None =
     blame = blame or {}
     size = max(children) + 1
     return {
-        child: Copy(iatt(MOVED), Record([ONE if other in blame.get(child, ()) else NONE for other in range(size)]))
+        child: Copy(iatt(MOVED), Changelog([ONE if other in blame.get(child, ()) else NONE for other in range(size)]))
         for child in children
     }
 
@@ -254,7 +254,7 @@ async def test_a_lookup_settles_a_moved_directory_although_a_replica_returns_mea
             await bench.rename("from/old", "to/new")
         bench.switches[2].turn(False)
         gate = Gate(bench.switches[0], "entrylk")
-        async with gate.holding(afr_of(bench).healer.settle_place, to, moved):
+        async with gate.holding(afr_of(bench).healer.settle_location, to, moved):
             bench.switches[2].turn(True)
             gate.open()
 

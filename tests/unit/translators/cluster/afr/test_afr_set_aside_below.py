@@ -5,7 +5,7 @@ import pytest
 import volgraph
 from volgraph.graph import ROOT_GFID, Call, Loc
 from volgraph.translators import Afr, Memory
-from volgraph.translators.cluster.afr.heal.entry_actions import hidden_name
+from volgraph.translators.cluster.afr.heal.entry_actions import parked_name
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
@@ -17,7 +17,7 @@ async def test_a_file_that_was_set_aside_does_not_stay_hidden(others_have_it: bo
     async with volgraph.open(Afr("top", [pair, c], self_heal_daemon=False)) as vol:
         await vol.write_bytes("/f", b"photo")
         place = Loc(parent=ROOT_GFID, name=b"f")
-        await pair.rename(Call(pid=-6), place, Loc(parent=ROOT_GFID, name=hidden_name(b"f", c.image()["/f"].gfid)))
+        await pair.rename(Call(pid=-6), place, Loc(parent=ROOT_GFID, name=parked_name(b"f", c.image()["/f"].gfid)))
         if not others_have_it:
             await c.unlink(Call(), place)
         assert await vol.listdir("/") == ["f"] * others_have_it

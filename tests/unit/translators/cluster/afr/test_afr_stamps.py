@@ -16,7 +16,7 @@ from volgraph.graph.xdata import CHANGED, CONTENT_KEY, UNCHANGED
 from volgraph.testing import run, simulated
 from volgraph.translators import Afr, Memory
 from volgraph.translators.cluster.afr.quorum import stamp_rules_out_edit
-from volgraph.translators.common.missed_changes import NOTHING, UNKNOWN, Stood, empty
+from volgraph.translators.common.missed_changes import NOTHING, UNKNOWN, PreImage, empty
 
 GFID, OTHER = Gfid(b"the file's gfid."), Gfid(b"another object..")
 FILE = Iatt(GFID, Stat(stat.S_IFREG | 0o644, 1, st_size=9))
@@ -26,10 +26,10 @@ FILE = Iatt(GFID, Stat(stat.S_IFREG | 0o644, 1, st_size=9))
     ("facts", "expected"),
     [
         ({}, True),
-        ({"journaled": Stood(OTHER, 1, 1).joined(Stood(GFID, 1, 1))}, True),
+        ({"journaled": PreImage(OTHER, 1, 1).joined(PreImage(GFID, 1, 1))}, True),
         ({"drift": CHANGED}, False),
         ({"drift": None}, False),
-        ({"journaled": Stood(OTHER, 1, 1)}, False),
+        ({"journaled": PreImage(OTHER, 1, 1)}, False),
         ({"journaled": NOTHING}, False),
         ({"journaled": UNKNOWN}, False),
         ({"journaled": empty(GFID)}, False),
@@ -38,7 +38,7 @@ FILE = Iatt(GFID, Stat(stat.S_IFREG | 0o644, 1, st_size=9))
     ],
 )
 def test_the_rule(facts, expected):
-    usual = {"drift": UNCHANGED, "file": FILE, "journaled": Stood(GFID, 1, 1), "resyncing": False}
+    usual = {"drift": UNCHANGED, "file": FILE, "journaled": PreImage(GFID, 1, 1), "resyncing": False}
     assert stamp_rules_out_edit(**{**usual, "may_be_newer": False, **facts}) is expected
 
 

@@ -12,7 +12,7 @@ from tests.support.cluster.bench import Bench, Gate, Switch, afr_of, mirror
 from tests.support.cluster.identity_bench import mirror_of_stores
 from volgraph.graph import ROOT_GFID, Graph, Loc, NewAttributes, fail, link
 from volgraph.translators import Afr, Memory
-from volgraph.translators.cluster.afr.options import WantedCopies
+from volgraph.translators.cluster.afr.options import ReplicaCounts
 from volgraph.translators.cluster.afr.quorum import Quorum
 from volgraph.translators.cluster.afr.reconcile.policy import Policy
 from volgraph.translators.storage.memory import MemoryStore
@@ -53,7 +53,7 @@ async def test_every_copy_has_the_name_and_some_have_the_bytes() -> None:
 
 
 def test_capital_letters_make_no_difference() -> None:
-    wanted = WantedCopies.parse("*.pdf:3,*:2", 4)
+    wanted = ReplicaCounts.parse("*.pdf:3,*:2", 4)
     assert [wanted.of(name) for name in (b"a.pdf", b"A.PDF", b"A.PDX")] == [3, 3, 2]
 
 

@@ -12,7 +12,7 @@ from tests.support.simulation.tiered_scenarios import add_to_flag, at, inner_mir
 from volgraph.graph import NULL_GFID, Call, Gfid
 from volgraph.testing import afr, brick, draw_faults, draw_workload, run, simulate, violations
 from volgraph.translators import Afr, Memory, Unify
-from volgraph.translators.common.missed_changes import STOOD_KEY, expecting
+from volgraph.translators.common.missed_changes import PRE_IMAGE_KEY, expecting
 
 
 def test_closing_a_file_leaves_no_lock_on_an_inner_server():
@@ -82,11 +82,11 @@ def test_a_served_volume_changes_only_the_object_that_the_caller_expects(kind, c
             await tree.vol.mkdir("/d")
             gfids = {name: (await client.lookup(Call(), at(name.encode()))).iatt.gfid for name in "fgd"}
             with pytest.raises(OSError) as refused:
-                await getattr(client, fop)(Call(xdata={STOOD_KEY: wrong(gfids)}), *map(at, names))
+                await getattr(client, fop)(Call(xdata={PRE_IMAGE_KEY: wrong(gfids)}), *map(at, names))
             assert refused.value.errno == errno.ESTALE
             assert (await tree.vol.heal()).clean
             assert sorted(await tree.vol.listdir("/")) == ["d", "f", "g"]
-            await getattr(client, fop)(Call(xdata={STOOD_KEY: right(gfids)}), *map(at, names))
+            await getattr(client, fop)(Call(xdata={PRE_IMAGE_KEY: right(gfids)}), *map(at, names))
             assert names[0].decode() not in await tree.vol.listdir("/")
 
     run(main, seed=1)

@@ -7,7 +7,7 @@ import anyio
 from tests.support.cluster.bench import Bench, clients
 from tests.support.cluster.lock_play import in_virtual_time
 from volgraph.graph import Loc
-from volgraph.translators.cluster.afr.heal.daemon import OTHERS_SECONDS
+from volgraph.translators.cluster.afr.heal.daemon import BUSY_RETRY_SECONDS
 from volgraph.translators.cluster.afr.locks.held import held
 from volgraph.translators.cluster.afr.locks.internal import InodeLock
 
@@ -43,7 +43,7 @@ async def test_it_does_not_wait_for_ever() -> None:
         with one.without(1):
             await one.write("f", b"new")
         async with anyio.create_task_group() as tasks:
-            tasks.start_soon(heals, other, "f", 2 * sum(OTHERS_SECONDS))
+            tasks.start_soon(heals, other, "f", 2 * sum(BUSY_RETRY_SECONDS))
             await anyio.sleep(1)
             report = await one.top.heal()
             tasks.cancel_scope.cancel()

@@ -56,7 +56,7 @@ async def test_a_cancelled_heal_ends_the_file_that_it_has_begun() -> None:
 @pytest.mark.both_loops
 @pytest.mark.anyio
 async def test_a_cancelled_heal_is_broken_off_if_the_file_would_take_long(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(data, "END_SECONDS", len(NEW) / SLOW_BYTES / 2)
+    monkeypatch.setattr(data, "EXIT_DELAY_SECONDS", len(NEW) / SLOW_BYTES / 2)
     async with behind() as bench:
         gate = Gate(bench.switches[1], "writev")
         async with anyio.create_task_group() as group:

@@ -14,7 +14,7 @@ from tests.support.waiting import HANG_SECONDS
 from volgraph.graph import ROOT_GFID, Call, Loc, ReplyFuture, XattropKind, fail
 from volgraph.translators import Afr, Posix
 from volgraph.translators.cluster.afr.changelog import Kind, packed
-from volgraph.translators.cluster.afr.heal.context import Healing
+from volgraph.translators.cluster.afr.heal.context import HealContext
 from volgraph.translators.cluster.afr.txn import inode_write
 
 pytestmark = [pytest.mark.anyio, pytest.mark.both_loops]
@@ -112,7 +112,7 @@ async def test_it_ends_as_with_the_lock(tmp_path, monkeypatch, step, offset):
     for number, fates in enumerate(itertools.product(each, repeat=2)):
         without = await outcome(tmp_path / f"without-{number}", step, fates, offset)
         with monkeypatch.context() as patched:
-            patched.setattr(inode_write, "may_put_off_lock", lambda *_: False)
+            patched.setattr(inode_write, "may_defer_lock", lambda *_: False)
             assert without == await outcome(tmp_path / f"with-{number}", step, fates, offset), fates
 
 
@@ -127,7 +127,7 @@ async def test_a_healer_waits_for_a_step_that_is_under_way(tmp_path, step, offse
                 await file.pwrite(b"new", offset)
 
         async def heal():
-            healing = Healing(afr, gfid, afr.copies.own_call())
+            healing = HealContext(afr, gfid, afr.copies.own_call())
             await healing.inspect()
             async with healing.holding(Kind.DATA):
                 seen.extend([(await state(brick))[1] for brick in bricks])

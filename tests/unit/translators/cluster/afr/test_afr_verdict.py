@@ -11,7 +11,7 @@ from itertools import combinations, permutations, product
 import pytest
 
 from volgraph.graph import Gfid, Iatt, Outcome, Translator, Written, fail, outcome_unknown
-from volgraph.translators.cluster.afr.changelog import Counters, Kind, Record
+from volgraph.translators.cluster.afr.changelog import Changelog, Counters, Kind
 from volgraph.translators.cluster.afr.quorum import (
     Copy,
     Quorum,
@@ -20,10 +20,10 @@ from volgraph.translators.cluster.afr.quorum import (
     combined_error,
     conflict,
     direction,
+    fail_short_writes,
     judge,
     quorum_of,
     readable,
-    shortest_fails,
     standing,
     symmetric_error,
     unanimous,
@@ -49,7 +49,7 @@ def copies(*marks: str, sizes: Sequence[int] = (), dirty: str = "") -> dict[int,
     for child, counts in enumerate(marks):
         pending: list[Counters] = [(int(count), 0, 0) for count in counts]
         unknown = (int(dirty[child]) if dirty else 0, 0, 0)
-        found[child] = Copy(iatt(sizes[child] if sizes else 0), Record(pending, unknown))
+        found[child] = Copy(iatt(sizes[child] if sizes else 0), Changelog(pending, unknown))
     return found
 
 
@@ -223,7 +223,7 @@ def test_errors_are_not_alike_if_one_has_an_unknown_outcome() -> None:
 def test_a_write_that_was_shorter_than_another_one_has_failed() -> None:
     answers = outcomes(4, 3, "EIO")
     assert not unanimous(answers.values())
-    shortest_fails(answers)
+    fail_short_writes(answers)
 
     assert [each.ok for each in answers.values()] == [True, False, False]
 
@@ -323,7 +323,9 @@ def test_of_unblamed_files_the_largest_is_best_then_the_one_that_saw_most_change
 
 def moves(*marks: str) -> dict[int, Copy]:
     """The copies of an object. Each string is one copy's marks: 1 for each child that missed the last move."""
-    return {child: Copy(iatt(), Record([(0, int(count), 0) for count in counts])) for child, counts in enumerate(marks)}
+    return {
+        child: Copy(iatt(), Changelog([(0, int(count), 0) for count in counts])) for child, counts in enumerate(marks)
+    }
 
 
 def test_if_no_copy_is_known_to_be_right_a_name_that_one_copy_has_is_kept() -> None:

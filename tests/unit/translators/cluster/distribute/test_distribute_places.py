@@ -16,13 +16,13 @@ from volgraph.translators.cluster.distribute.layout import (
     RSYNC_NAMES,
     Range,
     child_for,
+    has_migrating_mode,
     hash_of,
     hashed_part,
     hashes_of,
     is_complete,
     is_link,
     linkto_of,
-    looks_copied,
     new_layout,
 )
 
@@ -136,6 +136,6 @@ def test_a_link_file_is_known_by_its_mode_and_its_xattr() -> None:
     assert not is_link(iatt(stat.S_IFREG | 0o1000), None)
     assert not is_link(iatt(stat.S_IFREG | 0o1644), linkto)
     assert not is_link(iatt(stat.S_IFDIR | 0o1000), linkto)
-    assert looks_copied(iatt(stat.S_IFREG | 0o3644))
-    assert not looks_copied(iatt(stat.S_IFREG | 0o2644))
-    assert not looks_copied(iatt(stat.S_IFDIR | 0o3755))
+    assert has_migrating_mode(iatt(stat.S_IFREG | 0o3644))
+    assert not has_migrating_mode(iatt(stat.S_IFREG | 0o2644))
+    assert not has_migrating_mode(iatt(stat.S_IFDIR | 0o3755))

@@ -13,7 +13,7 @@ from tests.support.cluster.unify_bench import error_of
 from volgraph.cli.cp import OneCopy
 from volgraph.graph import ROOT_GFID, Loc
 from volgraph.translators import Memory
-from volgraph.translators.common.cluster import is_kept_version
+from volgraph.translators.common.cluster import is_conflict_copy
 from volgraph.translators.storage.memory import MemoryStore
 
 pytestmark = pytest.mark.anyio
@@ -37,7 +37,7 @@ async def two_pairs() -> AsyncIterator[tuple[Bench, volgraph.Volume, str]]:
 async def files(bench: Bench) -> dict[str, object]:
     """What is in the directory. A kept version is called `kept`."""
     assert not breaches([pair[0] for pair in bench.disks])
-    return {"kept" if is_kept_version(path.encode()) else path: text for path, text in (await bench.tree("d")).items()}
+    return {"kept" if is_conflict_copy(path.encode()) else path: text for path, text in (await bench.tree("d")).items()}
 
 
 @pytest.mark.parametrize("change", ["remove", "move", "replace"])

@@ -17,7 +17,7 @@ from tests.support.storage.sick import seams_with
 from tests.support.waiting import until
 from volgraph.admin import look_over
 from volgraph.translators.cluster.unify import entry_ops
-from volgraph.translators.cluster.unify.file_ops import OnePlace
+from volgraph.translators.cluster.unify.file_ops import FileOps
 from volgraph.translators.storage.posix.disk.diagnose import CHANGING_CALLS
 
 pytestmark = pytest.mark.anyio
@@ -59,7 +59,7 @@ async def test_it_does_what_the_usual_steps_do(tmp_path: Path, monkeypatch: pyte
         await warmed_up(vol)
         with monkeypatch.context() as patch:
             patch.delattr(entry_ops.NewFile, "make")
-            patch.delattr(OnePlace, "_flush")
+            patch.delattr(FileOps, "_flush")
             async with await vol.open("/new", "xb") as file:
                 await file.write(b"text")
         with pytest.raises(FileExistsError):

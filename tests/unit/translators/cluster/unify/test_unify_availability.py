@@ -261,7 +261,7 @@ class Silent(Memory):
 class Impatient(Unify):
     async def _stop_waiting(self) -> None:
         self._waits_for_members = False
-        self._tell_parents()
+        self._notify_parents()
 
 
 async def test_a_child_that_says_nothing_does_not_hold_it_back_for_ever() -> None:

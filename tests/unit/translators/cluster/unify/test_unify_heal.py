@@ -10,7 +10,7 @@ from tests.support.cluster.unify_bench import ALL, Bench, Disks, breaches, but, 
 from volgraph.cli.heal_output import found_lines, is_left
 from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Graph, Loc, NewAttributes, Translator
 from volgraph.text import SpecWords
-from volgraph.translators.cluster.unify.maintenance.fsck import Finding, LookingOver
+from volgraph.translators.cluster.unify.maintenance.fsck import ConsistencyCheck, Finding
 from volgraph.translators.cluster.unify.membership import NOT_MOUNTED
 from volgraph.translators.storage.memory import Memory, MemoryStore
 
@@ -119,9 +119,9 @@ async def test_what_changes_before_the_name_of_a_lost_file_is_removed_counts(
     await filled(disks)
     disks.children[0].take_away(disks.children[0].root, b"on0", 0)
     async with unified(disks=disks) as bench:
-        discard = LookingOver._discard
+        discard = ConsistencyCheck._discard
 
-        async def later(self: LookingOver, gfid: Gfid, loc: Loc) -> bool:
+        async def later(self: ConsistencyCheck, gfid: Gfid, loc: Loc) -> bool:
             if meanwhile == "its disk goes away":
                 bench.gates[0].turn(False)
             else:
@@ -129,7 +129,7 @@ async def test_what_changes_before_the_name_of_a_lost_file_is_removed_counts(
                 await bench.write("on0", b"new")
             return await discard(self, gfid, loc)
 
-        monkeypatch.setattr(LookingOver, "_discard", later)
+        monkeypatch.setattr(ConsistencyCheck, "_discard", later)
         assert [each.kind for each in await healed(bench, discard=True)] == told
         assert "on0" in await bench.entries()
 

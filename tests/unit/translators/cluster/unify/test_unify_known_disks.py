@@ -219,12 +219,12 @@ async def test_each_answer_is_its_childs_own_though_other_disks_are_kept_out_mea
     async with unified(disks=Disks.blank(3)) as bench:
         await bench.entries()
         members = bench.top.members
-        members.keep_out({"c0": NOT_MOUNTED})
+        members.set_quarantined({"c0": NOT_MOUNTED})
         asking = members.ask_children(Translator.lookup, members.own_call(), ROOT_LOC)
         lookup = bench.top.children[2].relay
 
         def meanwhile(*args: Any) -> Any:
-            members.keep_out(then)
+            members.set_quarantined(then)
             return lookup(*args)
 
         bench.top.children[2].relay = meanwhile

@@ -110,6 +110,6 @@ async def test_of_a_name_that_two_children_have_the_label_tells_the_holder(same:
 async def test_a_disk_that_is_kept_out_is_not_asked() -> None:
     async with unified(CHILDREN) as bench:
         await fill(bench, known=False)
-        bench.top.members.keep_out({"c0": "it is another disk"})
+        bench.top.members.set_quarantined({"c0": "it is another disk"})
         assert await sizes(bench) == {name: size if size % CHILDREN else None for name, size in SIZES.items()}
         assert "c0" not in {node for node, _ in bench.plan.seen}

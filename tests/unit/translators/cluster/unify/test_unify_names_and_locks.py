@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.cluster.unify_bench import breaches, unified
 from volgraph.graph import ROOT_LOC, EntryLockCommand, Fd, Flock, Loc, LockCommand, LockType
-from volgraph.translators.cluster.unify.leases import surely_unlock
+from volgraph.translators.cluster.unify.leases import unlock_with_retry
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time, pytest.mark.both_loops]
 
@@ -161,6 +161,8 @@ async def test_an_unlock_that_keeps_failing_is_logged_without_a_final_delay(capl
         steps.append("unlock")
         raise OSError(errno.EIO, "injected")
 
-    await surely_unlock(SimpleNamespace(name="pool", seams=SimpleNamespace(clock=SimpleNamespace(sleep=sleep))), unlock)
+    await unlock_with_retry(
+        SimpleNamespace(name="pool", seams=SimpleNamespace(clock=SimpleNamespace(sleep=sleep))), unlock
+    )
     assert steps == ["unlock", 0.0, "unlock", 1.0, "unlock"]
     assert "pool: cannot release a lock" in caplog.text

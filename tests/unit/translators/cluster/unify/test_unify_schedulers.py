@@ -115,7 +115,7 @@ async def test_a_full_group_of_switch_is_enospc_though_another_child_has_room() 
     async with unified(scheduler="switch", cases="*.jpg:c0") as bench:
         await bench.write("a.jpg", b"x")
         fill(bench, 0, 0)
-        bench.top._scheduler.forget_rooms()
+        bench.top._scheduler.invalidate_space()
         assert await error_of(bench.write("b.jpg", b"x" * 5000)) == errno.ENOSPC
         await bench.write("c.txt", b"x")
         assert (bench.holders("a.jpg"), bench.holders("c.txt")) == ([0], [1])
