@@ -10,7 +10,7 @@ In reading order:
     features, xdata             optional fast paths; xdata keys that several translators use
     registry, link, graph       type names; from a spec to nodes; the lifecycle
     class_checks, reply_checks  diagnostics for plugin authors
-    status, render, redaction   node status; diagrams; hiding secrets
+    render, redaction           diagrams; hiding secrets
     runtime, net                futures, tasks and the seams for time, randomness, disk and network
     in_full                     a released import path for two of the helpers
     _attrs                      attrs classes that are cheap to import

@@ -42,8 +42,8 @@ if TYPE_CHECKING:
         link,
         option,
     )
-    from .graph.status import NodeStatus
     from .opening import open
+    from .status import NodeStatus
     from .sync.volume import VolumeSync
     from .translators.cluster.afr.report import HealItem, HealReport
     from .volspec import Spec, SpecError, load, parse
@@ -60,7 +60,7 @@ _HOMES = {
     **dict.fromkeys(("Spec", "SpecError", "load", "parse"), ".volspec"),
     **dict.fromkeys(("HealItem", "HealReport"), ".translators.cluster.afr.report"),
     "Health": ".admin.health",
-    "NodeStatus": ".graph.status",
+    "NodeStatus": ".status",
     "Volume": ".volume",
     "VolumeSync": ".sync.volume",
 }

@@ -29,7 +29,7 @@ from volgraph.graph.runtime.futures import running_loop
 
 from .errors import CLOSED
 from .opening import Source, Types, linked, seconds, started
-from .sharing.fingerprint import Setting, settings_of, warn_of_uncompared
+from .sharing.plugins import Setting, settings_of, warn_of_uncompared
 from .sync.volume import VolumeSync
 from .vfs.file_ops import VolumeFiles
 from .vfs.portal import LoopThread

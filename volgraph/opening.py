@@ -19,7 +19,7 @@ from volgraph.volspec import Dialect, Option, Params, Spec, SpecError, Word, loa
 from volgraph.volspec import Volume as VolumeSpec
 from volgraph.volspec.reading import SCHEME as SCHEME
 
-from .admin.health import DownNode, why_down
+from .diagnosis import DownNode, why_down
 from .errors import CLOSED, StrPath, at_path
 from .sharing import owner_of
 from .vfs.bricks import bricks_of

@@ -24,13 +24,13 @@ from .vfs.entry_ops import NO_OBJECT
 from .vfs.file_ops import VolumeFiles
 
 if TYPE_CHECKING:
-    from volgraph.graph.status import NodeStatus, Probe
     from volgraph.translators.cluster.afr.heal.pending import Waiting
     from volgraph.translators.cluster.afr.report import HealReport
 
     from . import admin
     from .admin.health import Health
     from .copy import Choose, CopyCount, OnError, Progress
+    from .status import NodeStatus, Probe
 
 
 class Volume(VolumeFiles):
@@ -227,7 +227,7 @@ class Volume(VolumeFiles):
         """
         if self._told is not None and self.graph.top.state is State.UP:
             return self._told
-        from volgraph.graph.status import status_of
+        from .status import status_of
 
         return status_of(self.graph.top, self._waiting, self._probes)
 

@@ -9,12 +9,16 @@ from __future__ import annotations
 import math
 import re
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from time import localtime, strftime, time
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias, get_args
 
 from volgraph.graph._attrs import frozen
-from volgraph.graph.status import (
+from volgraph.graph.translator import ELSEWHERE, FIRST_RELEASE, IN_SPEC, MAKE_WRITABLE
+
+from ..diagnosis import DownNode, why_down
+from ..sharing import state_of
+from ..status import (
     NOT_USED_YET,
     READ_ONLY,
     UNIFY,
@@ -26,9 +30,6 @@ from volgraph.graph.status import (
     node_from_json,
     unreadable,
 )
-from volgraph.graph.translator import ELSEWHERE, FIRST_RELEASE, IN_SPEC, MAKE_WRITABLE
-
-from ..sharing import state_of
 from ..text import SpecWords, human, quoted
 
 if TYPE_CHECKING:
@@ -157,48 +158,6 @@ def commands_in(advice: str, names: Collection[str], spec: SpecWords) -> Iterato
 def _says(advice: str, command: str) -> bool:
     """Return whether the advice contains this command, and not just one for a replica with a longer name."""
     return re.search(rf"{re.escape(command)}(?=[ );]|$)", advice) is not None
-
-
-# --- why a volume is down ---------------------------------------------------------------------------------------------
-# The explanation is one line, and does not repeat a reason that many nodes share.
-
-
-@frozen
-class DownNode:
-    """A node that is not up. `reason` often starts with a location: `nas:/bricks/b: Connection refused`."""
-
-    name: str
-    reason: str
-    way_back: str = ""
-
-
-def why_down(nodes: Iterable[DownNode]) -> str:
-    """Summarise the down nodes, which are given lowest first.
-
-    A reason that repeats a lower node's is omitted. Nodes that differ only in location, and have the same remedy, are
-    listed together.
-    """
-    said, groups = list[str](), dict[tuple[str, str], list[DownNode]]()
-    for node in nodes:
-        if any(node.reason in known and node.way_back in known for known in said):
-            continue
-        said.append(f"{node.name}: {node.reason}{_in_brackets(node.way_back)}")
-        what = node.reason.partition(": ")[2] if node.way_back else ""
-        groups.setdefault((what, node.way_back) if what else (node.name, node.reason), []).append(node)
-    return "; ".join(map(_sentence, groups.values()))
-
-
-def _sentence(group: list[DownNode]) -> str:
-    """Format one node as `b: nas: Connection refused`, or several as `b (nas:/b), c (nas:/c): Connection refused`."""
-    first = group[0]
-    if len(group) == 1:
-        return f"{first.name}: {first.reason}{_in_brackets(first.way_back)}"
-    names = ", ".join(f"{node.name} ({node.reason.partition(': ')[0]})" for node in group)
-    return f"{names}: {first.reason.partition(': ')[2]}{_in_brackets(first.way_back)}"
-
-
-def _in_brackets(way_back: str) -> str:
-    return f" ({way_back})" if way_back else ""
 
 
 # --- the verdict ------------------------------------------------------------------------------------------------------

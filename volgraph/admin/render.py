@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from volgraph.graph.render import Strokes, drawn
-from volgraph.graph.status import NodeStatus
 from volgraph.volspec.errors import printable
 
+from ..status import NodeStatus
 from ..text import human
 from .health import Health, NextCommand, moment, with_served
 

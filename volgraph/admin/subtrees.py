@@ -27,12 +27,12 @@ import attrs
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Graph, ReplyFuture, State, Translator, Xattrs, fail
 from volgraph.graph._attrs import define, field, frozen
 from volgraph.graph.graph import Branch
-from volgraph.graph.status import Fields, NodeStatus, status_of
 from volgraph.graph.xdata import HEAL_KEY
 from volgraph.translators.cluster.afr.report import HealItem, HealReport, NamedPath
 from volgraph.translators.protocol.client.client import Client
 
 from ..sharing.rpc import report_as_json, report_from_json
+from ..status import Fields, NodeStatus, status_of
 
 log = logging.getLogger("volgraph")
 
@@ -246,9 +246,9 @@ async def _run_job(volume: Translator, request: Request, job: Job, remove: Calla
 
 
 async def _heal_served(top: Translator, request: Request) -> HealReport:
+    from ..diagnosis import advice
     from ..volume import Volume
     from .heal import heal
-    from .probe import advice
 
     whole = top.graph.whole if isinstance(top.graph, Branch) else top.graph
     assert isinstance(whole, Graph)

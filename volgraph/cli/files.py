@@ -14,7 +14,7 @@ from typing import Any, TypeAlias
 from volgraph.graph import ROOT_GFID
 from volgraph.volspec.errors import printable
 
-from ..admin.probe import advice
+from ..diagnosis import advice
 from ..vfs.dirs import DirEntry, stat_result
 from ..vfs.file import IO_BYTES_MAX
 from ..volume import Volume

@@ -39,7 +39,8 @@ from ..admin import (
 from ..admin.health import commands_for_servers, commands_in, is_tiered, missing_children, progress_of
 from ..admin.membership import ONLY_FORMER_DISK, TAKES_THE_PLACE, Remaining
 from ..admin.pools import has_mirrored_pools
-from ..admin.probe import advice, current_state
+from ..admin.probe import current_state
+from ..diagnosis import advice
 from ..opening import entered, not_connected, started, warn_of_missing_replicas
 from ..sharing import owner_of, state_of
 from ..text import SpecWords

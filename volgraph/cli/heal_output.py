@@ -17,19 +17,20 @@ from typing import TYPE_CHECKING, Any
 import attrs
 
 from volgraph.graph._attrs import define, field, frozen
-from volgraph.graph.status import HealProgress
 from volgraph.graph.translator import IN_SPEC
 from volgraph.volspec.errors import printable
 
 from ..admin.health import commands_in, duration, fills_new_disk, may_be_new, remedies
+from ..status import HealProgress
 from ..text import SpecWords, human
 from .common import DirectoryCounts
 from .files import when
 
 if TYPE_CHECKING:
-    from volgraph.graph.status import NodeStatus
     from volgraph.translators.cluster.afr.report import Conflict, HealItem, HealReport, NameChange, Version
     from volgraph.translators.cluster.unify.maintenance.fsck import Finding
+
+    from ..status import NodeStatus
 
 
 def lines_of(

@@ -23,10 +23,10 @@ from volgraph.graph import Buffer, Call, Gfid, Loc, NewAttributes, State
 from volgraph.graph._attrs import define
 from volgraph.graph.features import INLINE_BYTES_MAX, InlineFile
 from volgraph.graph.helpers import bytes_at_once
-from volgraph.graph.status import UNIFY
 from volgraph.graph.xdata import HOLDER_KEY
 
 from ..sharing import state_of
+from ..status import UNIFY
 from ..text import human
 from ..vfs.bricks import bricks_of
 from ..vfs.dirs import stat_result
@@ -35,7 +35,8 @@ from ..vfs.file_ops import VolumeFiles
 
 if TYPE_CHECKING:
     from volgraph.graph import Space
-    from volgraph.graph.status import NodeStatus
+
+    from ..status import NodeStatus
 
 BLOCK_BYTES = 512
 """The unit of `st_blocks`."""

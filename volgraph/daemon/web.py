@@ -28,11 +28,11 @@ import attrs
 from volgraph.graph import Buffer, Graph, ReplyFuture, State
 from volgraph.graph._attrs import define, field, frozen
 from volgraph.graph.net.base import Connection, Listener
-from volgraph.graph.status import NodeStatus, Probe, status_of
 
 from ..admin import waiting
 from ..admin.health import VERDICTS, Health, NextCommand, judged, nodes_of
 from ..admin.probe import probe
+from ..status import NodeStatus, Probe, status_of
 from ..text import SpecWords
 from .events import HealReporter, OpenConflict, event_fields, visible
 

@@ -27,8 +27,8 @@ from volgraph.volspec import Spec
 
 from ..text import spec_words
 from ..vfs.bricks import bricks_of, is_stopped, overlaps, why_unresponsive
-from .fingerprint import settings_of, warn_of_uncompared
-from .rpc import on_network_filesystem
+from .control_socket import on_network_filesystem
+from .plugins import settings_of, warn_of_uncompared
 
 log = logging.getLogger("volgraph")
 
@@ -118,7 +118,7 @@ def prepare_sharing(graph: Graph) -> None:
 
 
 def _start_listener(graph: Graph, after: float = 0) -> None:
-    from .rpc import Door
+    from .control_socket import Door
 
     graph.tasks.start_daemon(Door(graph).keep_listening(after))
 

@@ -48,9 +48,10 @@ from volgraph.translators.protocol.wire.xdr import Reader
 from ..text import spec_words
 from ..vfs.bricks import bricks_of, why_unresponsive
 from .acquire import Successor
+from .control_socket import on_network_filesystem
 from .fingerprint import Description, described, difference
 from .remote_admin import ATTACHED, OwnerProxy
-from .rpc import STALE, Progress, ask, connect_to_owner, on_network_filesystem
+from .rpc import STALE, Progress, ask, connect_to_owner
 
 log = logging.getLogger("volgraph")
 

@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING, Any
 from volgraph.graph import Graph
 
 if TYPE_CHECKING:
-    from volgraph.graph.status import NodeStatus
     from volgraph.translators.cluster.afr import HealReport
     from volgraph.translators.cluster.unify.maintenance.fsck import Finding
     from volgraph.translators.cluster.unify.maintenance.migrate import Moved
 
     from ..admin.membership import Remaining
     from ..errors import StrPath
+    from ..status import NodeStatus
     from .client import OwnerClient
     from .rpc import Progress
 
@@ -54,7 +54,7 @@ class OwnerProxy:
         self._node, self._ask = node, node.ask
 
     async def status(self) -> NodeStatus:
-        from volgraph.graph.status import node_from_json
+        from ..status import node_from_json
 
         return node_from_json(await self._ask("status", {"volume": self._node.remote_subvolume}))
 

@@ -17,7 +17,6 @@ from volgraph.graph import Event, Graph, State, Translator, children_first, fail
 from volgraph.graph.errors import errno_of
 from volgraph.graph.graph import exported_volume
 from volgraph.graph.net.base import Connection
-from volgraph.graph.status import node_as_json
 from volgraph.graph.types import Buffer
 from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.features.read_only import ReadOnly
@@ -29,8 +28,10 @@ from volgraph.translators.protocol.wire.xdr import Reader
 from volgraph.translators.storage.posix import Posix
 
 from ..admin import accept, balance, children_of_mirrors, drain, eject, forget, kept_out, look_over, undo_drain
-from ..admin.probe import advice, asked
+from ..admin.probe import asked
+from ..diagnosis import advice
 from ..opening import missing_replicas
+from ..status import node_as_json
 from ..vfs.client import what_is_down
 from ..volume import Volume
 from .fingerprint import described

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from . import _common
+from . import _options
 
 if TYPE_CHECKING:
     from volgraph.sync.volume import VolumeSync
@@ -33,9 +33,9 @@ def pytest_configure(config: pytest.Config) -> None:
     if scenes is not None and scenes < 1:
         raise pytest.UsageError(f"--volgraph-scenes={scenes} would try nothing: choose 1 or more")
     if replay or seed is not None or scenes is not None:
-        _common.replay, _common.seed, _common.scenes = replay, seed, scenes
+        _options.replay, _options.seed, _options.scenes = replay, seed, scenes
         if of_search := re.match(r"search (\d+): ", replay):
-            _common.replay, _common.of_search = replay[of_search.end() :], int(of_search[1])
+            _options.replay, _options.of_search = replay[of_search.end() :], int(of_search[1])
 
 
 @pytest.fixture
@@ -63,13 +63,13 @@ def pytest_runtest_makereport(item: Any, call: Any) -> Generator[None, Any, None
     report = (yield).get_result()
     error = call.excinfo and call.excinfo.value
     if hasattr(error, "story") and hasattr(error, "replay") and item.config.getoption("tbstyle") == "auto":
-        case = f"search {_common.begun}: {error.replay}" if _common.begun > 1 else error.replay
+        case = f"search {_options.begun}: {error.replay}" if _options.begun > 1 else error.replay
         replay = f"pytest {shlex.quote(_from_here(item))} --volgraph-replay={shlex.quote(case)}"
         report.longrepr = f"{error.story}\n\nto see it again:\n{replay}"
-    elif report.failed and _common.found is not None:  # `assert` truncates the values that it shows
-        report.sections.append(("what volgraph has found", str(_common.found)))
+    elif report.failed and _options.found is not None:  # `assert` truncates the values that it shows
+        report.sections.append(("what volgraph has found", str(_options.found)))
     if call.when == "teardown":
-        _common.begun, _common.found = 0, None
+        _options.begun, _options.found = 0, None
 
 
 def _from_here(item: pytest.Item) -> str:

@@ -14,8 +14,8 @@ from volgraph import Graph, Seams
 from volgraph.admin.health import Health, NextCommand, duration, health_of, judged, moment
 from volgraph.admin.render import lines_of
 from volgraph.graph.render import Strokes
-from volgraph.graph.status import HealProgress, NodeStatus
 from volgraph.graph.translator import ELSEWHERE, MAKE_WRITABLE
+from volgraph.status import HealProgress, NodeStatus
 from volgraph.testing import Fated
 from volgraph.testing.runtime.network import SimNetwork
 from volgraph.text import SpecWords

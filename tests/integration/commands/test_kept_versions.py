@@ -19,7 +19,7 @@ from volgraph import Volume
 from volgraph.admin import accept
 from volgraph.admin.health import judged
 from volgraph.graph import ROOT_LOC, Call, Translator, fail
-from volgraph.graph.status import NodeStatus, node_as_json, node_from_json
+from volgraph.status import NodeStatus, node_as_json, node_from_json
 from volgraph.text import SpecWords
 from volgraph.translators import Afr, Memory, Posix, Unify
 from volgraph.translators.cluster.afr.heal import conflict_copies

@@ -23,7 +23,7 @@ NOT_NEEDED = [
         "volgraph.graph.net.trio",
         "volgraph.sync.volume",
         "volgraph.admin",
-        "volgraph.graph.status",
+        "volgraph.status",
         "volgraph.admin.probe",
     ),
     *("difflib", "json", "uuid", "tempfile"),

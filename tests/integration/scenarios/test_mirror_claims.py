@@ -122,7 +122,7 @@ async def test_a_program_waits_the_whole_time_for_a_silent_server_once(
     async with volgraph.open(mirror_with_timeout(TIMEOUT), wait=HANG_SECONDS) as volume:
         one.freeze()
         await volume.write_bytes("/f", b"1")
-    monkeypatch.setattr("volgraph.translators.protocol.client.ATTACH_SECONDS_MAX", NEVER)
+    monkeypatch.setattr("volgraph.translators.protocol.client.client.ATTACH_SECONDS_MAX", NEVER)
     began = time.monotonic()
     with anyio.fail_after(HANG_SECONDS):
         async with volgraph.open(mirror_with_timeout(NEVER), wait=NEVER) as volume:

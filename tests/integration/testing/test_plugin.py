@@ -17,11 +17,11 @@ import pytest
 
 def test_nothing_is_loaded_before_a_test_asks():
     loaded = {name for name in sys.modules if name.partition(".")[0] == "volgraph"}
-    assert loaded <= {"volgraph", "volgraph.testing", "volgraph.testing.plugin", "volgraph.testing._common"}
+    assert loaded <= {"volgraph", "volgraph.testing", "volgraph.testing.plugin", "volgraph.testing._options"}
 
 
 def test_the_command_line_decides():
-    from volgraph.testing import _common as asked, survives
+    from volgraph.testing import _options as asked, survives
 
     found = []
     survives(lambda folder: (folder / "a").write_text("1"), lambda folder, _: found.append((folder / "a").read_text()))

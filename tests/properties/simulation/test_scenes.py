@@ -14,7 +14,7 @@ from tests.support.cases import soak
 from tests.support.paths import ROOT
 from tests.support.simulation.quorum import Quorum, broken
 from tests.support.whole_seconds import whole_seconds
-from volgraph.testing import Broken, SimLivelock, _common, hunt, play, scenes
+from volgraph.testing import Broken, SimLivelock, _options, hunt, play, scenes
 from volgraph.testing.simulation.scene import Done, read, text_of, wrong
 from volgraph.translators import Afr
 
@@ -233,13 +233,13 @@ def test_hypothesis_finds_a_scene_that_breaks_a_promise():
 
 
 def test_a_replay_from_the_command_line_is_played_alone(monkeypatch):
-    monkeypatch.setattr(_common, "replay", "0 one put x")
+    monkeypatch.setattr(_options, "replay", "0 one put x")
 
     assert hunt(no_quorum).scenes == 0
 
 
 def test_a_search_that_the_command_line_cuts_short_says_so(monkeypatch):
-    monkeypatch.setattr(_common, "scenes", 2)
+    monkeypatch.setattr(_options, "scenes", 2)
 
     with pytest.warns(UserWarning, match="--volgraph-scenes=2 has cut hunt"):
         assert hunt(store=Quorum, copies=3).scenes == 2
@@ -415,7 +415,7 @@ def test_a_store_that_never_acknowledges_anything_proves_nothing():
 
 
 def test_a_wrong_replay_is_shown_at_the_hunt_and_not_inside_of_it(monkeypatch):
-    monkeypatch.setattr(_common, "replay", "power 3 without 3")
+    monkeypatch.setattr(_options, "replay", "power 3 without 3")
 
     with pytest.raises(ValueError, match="begin with the seconds") as caught:
         hunt(store=Kept)

@@ -324,7 +324,7 @@ async def _tell(volume: Translator) -> Xattrs:
 
 async def _status(volume: Translator) -> bytes:
     from volgraph.admin.probe import asked  # imported late: few servers are asked
-    from volgraph.graph.status import node_as_json
+    from volgraph.status import node_as_json
 
     return json.dumps(node_as_json(attrs.evolve(await asked(volume), spec=_spec_words(volume)))).encode()
 

@@ -27,7 +27,7 @@ from typing import Any, Literal, TypeAlias
 
 import attrs
 
-from .. import _common
+from .. import _options
 from .._common import Broken
 from .calls import GoesOnForever, Refusal
 from .images import contents_of_folder, contents_of_image, differences, rebuild
@@ -156,12 +156,12 @@ def survives(
     __tracebackhide__ = True
     if disk not in LOGS:
         raise ValueError(f"disk={disk!r}: choose one of {', '.join(map(repr, LOGS))}")
-    if not _common.begin_search():
+    if not _options.begin_search():
         return Survived(0, 0, 0, 0)
-    replay = _common.replay or replay
-    seed = seed if _common.seed is None else _common.seed
-    is_cut = _common.scenes is not None and _common.scenes < most
-    most = most if _common.scenes is None else _common.scenes
+    replay = _options.replay or replay
+    seed = seed if _options.seed is None else _options.seed
+    is_cut = _options.scenes is not None and _options.scenes < most
+    most = most if _options.scenes is None else _options.scenes
     if most < 1:
         raise ValueError(f"most={most} would try nothing: choose 1 or more")
     if not timeout > 0:

@@ -24,7 +24,6 @@ from volgraph.daemon.schedule import start_heal_triggers
 from volgraph.graph import Graph, ReplyFuture, Seams, Translator
 from volgraph.sharing.client import FailoverClient, OwnerClient
 from volgraph.sharing.fingerprint import described
-from volgraph.sharing.rpc import socket_of
 from volgraph.sharing.server import ControlServer
 from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.debug.delay_gen import DelayGen
@@ -36,6 +35,7 @@ from volgraph.translators.storage.memory import Faults, Keep, Memory, MemoryStor
 from volgraph.translators.storage.memory.inode import PAGE
 from volgraph.translators.storage.posix.disk.lockfile import FOLDER
 
+from ...sharing.control_socket import socket_of
 from ..runtime.loop import call_later
 from ..runtime.network import SimClock, SimNetwork, simulated
 from ..runtime.transcript import note

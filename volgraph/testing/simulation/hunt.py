@@ -16,7 +16,7 @@ from itertools import chain, count, islice
 import anyio
 import attrs
 
-from .. import _common
+from .. import _options
 from .._common import Broken
 from ..runtime.loop import run
 from ..runtime.transcript import SimLivelock
@@ -94,7 +94,7 @@ def play(
     refuse_others(factory, disks_of(copies))
     story = perform(read(scene, copies), factory, store or Files, copies, seed, backend)
     if story.wrong:
-        _common.found = story
+        _options.found = story
     return story
 
 
@@ -222,19 +222,19 @@ def hunt(
     if scenes < 1:
         raise ValueError(f"scenes={scenes} would try nothing: choose 1 or more")
     refuse_others(factory, disks_of(copies))
-    if not _common.begin_search():
+    if not _options.begin_search():
         return Hunted()
 
     def tried(scene: Sequence[Line]) -> Story:
         return perform(scene, factory, store or Files, copies, seed=0)
 
-    if _common.replay:
-        story = tried(read(_common.replay, copies))
+    if _options.replay:
+        story = tried(read(_options.replay, copies))
         if story.wrong:
             raise _broken(story) from story.fault
     hunted = Hunted()
-    first = seed if _common.seed is None else _common.seed
-    most = 0 if _common.replay else scenes if _common.scenes is None else _common.scenes
+    first = seed if _options.seed is None else _options.seed
+    most = 0 if _options.replay else scenes if _options.scenes is None else _options.scenes
     known = islice(textbook(copies, clients, tried), most // 2)  # so that even a short search tries random scenes
     for scene in islice(chain(known, _drawn(first, copies, clients)), most):
         story = tried(scene)
@@ -242,9 +242,9 @@ def hunt(
             smallest = _Smaller(story, tried).found()
             raise _broken(smallest) from smallest.fault
         hunted.add(story)
-    if _common.scenes is not None and _common.scenes < scenes and not _common.replay:
+    if _options.scenes is not None and _options.scenes < scenes and not _options.replay:
         warnings.warn(
-            f"--volgraph-scenes={_common.scenes} has cut hunt() short: it plays {scenes} scenes", stacklevel=2
+            f"--volgraph-scenes={_options.scenes} has cut hunt() short: it plays {scenes} scenes", stacklevel=2
         )
     if hunted.scenes and not hunted.met["puts acknowledged"]:
         ((error, _),) = hunted.errors.most_common(1)

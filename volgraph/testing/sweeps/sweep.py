@@ -19,7 +19,7 @@ from typing import Protocol, TypeVar
 
 import attrs
 
-from .. import _common
+from .. import _options
 from .harness import Bench, Replicate
 from .injection import (
     LATE,
@@ -375,7 +375,7 @@ def _ended(report: SweepReport, ends: int, started: float) -> SweepReport:
     report.ends = ends
     report.seconds = time.perf_counter() - started
     if report.violations:
-        _common.found = report
+        _options.found = report
     return report
 
 

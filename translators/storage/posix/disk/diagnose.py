@@ -13,7 +13,6 @@ import re
 import shlex
 import shutil
 import sqlite3
-import tempfile
 from collections.abc import Iterator
 from contextlib import closing, suppress
 from itertools import islice
@@ -311,6 +310,8 @@ class ReadOnlyDisk(Disk):
         return self._disk.open(path, flags, *args, **more)
 
     def _database(self, path: str) -> sqlite3.Connection:
+        import tempfile  # slow to import, and rarely needed
+
         with tempfile.TemporaryDirectory() as folder:
             copy = f"{folder}/copy"
             shutil.copyfile(path, copy)

@@ -6,7 +6,7 @@ import anyio
 
 import volgraph
 from volgraph import Volume
-from volgraph.graph.status import HealProgress
+from volgraph.status import HealProgress
 from volgraph.testing import Fated, run
 from volgraph.translators import Afr, Memory
 

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import attrs
 
-from . import State, Translator, children_first
-from ._attrs import frozen
+from volgraph.graph import State, Translator, children_first
+from volgraph.graph._attrs import frozen
 
 if TYPE_CHECKING:
     from volgraph.translators.cluster.afr import Afr
@@ -125,8 +125,7 @@ class NodeStatus:
     def __str__(self) -> str:
         """Return the tree that `volgraph status` prints."""
         from volgraph.admin.render import tree_of
-
-        from .render import Strokes
+        from volgraph.graph.render import Strokes
 
         return tree_of(self, Strokes())
 

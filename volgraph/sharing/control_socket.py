@@ -1,0 +1,199 @@
+"""The control sockets on which the owner of a volume listens, one beside each brick.
+
+A process without clients pays only for the sockets: the server code is imported when the first client connects.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
+from typing import TYPE_CHECKING
+
+import anyio
+
+from volgraph.graph import Graph, State
+from volgraph.graph._attrs import define
+from volgraph.graph.net.base import Connection, Listener, Receiver
+from volgraph.graph.runtime.syscalls import Disk, folder_of, runtime_dir
+from volgraph.translators.storage.posix import Posix
+from volgraph.translators.storage.posix.disk.lockfile import FOLDER, SOCKET_NAME
+from volgraph.translators.storage.posix.disk.paths import may_hang
+
+if TYPE_CHECKING:
+    from .server import ControlServer, ControlSession
+
+
+log = logging.getLogger("volgraph")
+
+HEAL_SECONDS = 5.0
+"""How long clients wait for crash recovery after an owner was killed. Longer heals continue while they are served."""
+
+
+@contextmanager
+def socket_of(directory: str) -> Iterator[str]:
+    """Yield the path of a brick's control socket. It goes through /proc, as socket paths are limited to 107 bytes."""
+    folder = os.open(os.path.join(directory, FOLDER), os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW)
+    try:
+        yield f"/proc/self/fd/{folder}/{os.fsdecode(SOCKET_NAME)}"
+    finally:
+        os.close(folder)
+
+
+def on_network_filesystem(directory: str) -> bool:
+    """Return whether a brick is on a file system that may hang, such as NFS.
+
+    Serving the control socket must never access such a brick: the owner would hang, and its clients with it.
+    """
+    return may_hang(Disk(), directory)
+
+
+def fallback_socket_path(directory: str, uid: int) -> str:
+    """Return the socket path, in a per-user directory, for a brick that may hang or has no sockets (exFAT)."""
+    place = os.path.abspath(directory) if on_network_filesystem(directory) else os.path.realpath(directory)
+    return f"{folder_of(uid)}/{hashlib.sha256(os.fsencode(place)).hexdigest()[:32]}.sock"
+
+
+@define(eq=False)
+class ControlSocket:
+    """The control socket of one brick."""
+
+    path: str
+    listener: Listener
+    inode: int
+    guests: list[ControlSession]
+    """The sessions that connected through this socket."""
+
+    def close(self) -> None:
+        self.listener.close()
+        with suppress(OSError):
+            if _inode(self.path) == self.inode:  # otherwise another disk is mounted there now
+                os.unlink(self.path)
+
+
+class Door:
+    """The control sockets of one graph."""
+
+    def __init__(self, graph: Graph) -> None:
+        self._graph = graph
+        self._control_sockets: dict[Posix, ControlSocket] = {}
+        self._server: ControlServer | None = None
+        self._process = os.getpid()
+
+    async def keep_listening(self, after: float) -> None:
+        """Keep the control sockets open. Runs as a daemon task of the graph.
+
+        Listening starts after `after` seconds, once the top node is known to be up or down. If it is down, clients are
+        given the reason. A brick that comes online later gets its socket then.
+        """
+        if after:
+            await self._graph.seams.clock.sleep(after)
+        try:
+            while self._graph.top.state is State.UNKNOWN:
+                await self._graph.next_change()
+            with anyio.move_on_after(HEAL_SECONDS):
+                await self._finish_interrupted()
+            while True:
+                self._close_ejected()
+                await self._open_missing()
+                await self._graph.next_change()
+        finally:
+            self._close()
+
+    async def _finish_interrupted(self) -> None:
+        """Heal the changes that were in progress when the previous owner was killed.
+
+        Otherwise a client could read old data, and later new data, with no write in between.
+        """
+        bricks = [brick for brick in self._graph.find(Posix) if brick.state is State.UP]
+        if all(brick.brick.owner.ended_cleanly for brick in bricks):
+            return
+        from volgraph.translators.cluster.afr import Afr
+
+        for afr in self._graph.find(Afr):
+            if afr.self_heal_daemon:
+                with suppress(OSError):  # the healer retries while clients are served
+                    await afr.crawler.finish_interrupted()
+
+    async def _open_missing(self) -> None:
+        for brick in self._graph.find(Posix):
+            if brick in self._control_sockets or brick.state is not State.UP:
+                continue
+            try:
+                self._control_sockets[brick] = await self._open_socket(brick)
+            except OSError as error:
+                log.info("%s: other programs cannot come in through %s: %s", brick.name, brick.directory, error)
+
+    def _close_ejected(self) -> None:
+        """Close the socket of each ejected brick, provided another socket remains.
+
+        A socket prevents unmounting, as does every connection through it. The clients reconnect through another brick.
+        """
+        left = [brick for brick in self._control_sockets if not brick.holds_disk]
+        if len(left) < len(self._control_sockets):
+            for brick in left:
+                entrance = self._control_sockets.pop(brick)
+                entrance.close()
+                for guest in entrance.guests:
+                    guest.use_other_socket()
+
+    async def _open_socket(self, brick: Posix) -> ControlSocket:
+        if not brick.works_apart:
+            try:
+                return await self._beside(brick.directory)
+            except OSError as error:
+                log.info("%s: its disk takes no socket: %s", brick.name, error)
+        return await self._elsewhere(brick.directory)
+
+    async def _elsewhere(self, directory: str) -> ControlSocket:
+        runtime_dir()
+        path = fallback_socket_path(directory, os.geteuid())
+        with suppress(FileNotFoundError):
+            os.unlink(path)
+        guests: list[ControlSession] = []
+        with anyio.CancelScope(shield=True):
+            listener = await self._graph.seams.network.listen(path, 0, partial(self._on_connect, guests))
+        return ControlSocket(path, listener, _inode(path), guests)
+
+    async def _beside(self, directory: str) -> ControlSocket:
+        """Listen inside the brick. We hold its lock, so a socket left by an earlier owner can be removed."""
+        path = os.path.join(directory, FOLDER, os.fsdecode(SOCKET_NAME))
+        with suppress(FileNotFoundError):
+            os.unlink(path)
+        folder = os.stat(os.path.dirname(path))
+        guests: list[ControlSession] = []
+        with socket_of(directory) as short, anyio.CancelScope(shield=True):  # cancelling `listen` would leak a socket
+            listener = await self._graph.seams.network.listen(short, 0, partial(self._on_connect, guests))
+        if os.geteuid() == 0 and folder.st_uid:  # let the brick's user connect too
+            with suppress(OSError):
+                os.chown(path, folder.st_uid, folder.st_gid)
+        return ControlSocket(path, listener, _inode(path), guests)
+
+    def _on_connect(self, guests: list[ControlSession], connection: Connection) -> Receiver:
+        if self._server is None:
+            from .server import ControlServer
+
+            self._server = ControlServer.above(self._graph)
+        guest = self._server.accept_client(connection)
+        guests[:] = [*(each for each in guests if not each.ended), guest]
+        return guest
+
+    def _close(self) -> None:
+        """Stop accepting clients, and finish the calls in flight."""
+        if os.getpid() != self._process:  # a forked child must not close its parent's sockets
+            return
+        while self._control_sockets:
+            self._control_sockets.popitem()[1].close()
+        if self._server is not None:
+            self._server.stop_serving()
+
+
+def _inode(path: str) -> int:
+    """Return the inode number, or 0 if the path does not exist. A simulated socket has no file."""
+    try:
+        return os.lstat(path).st_ino
+    except OSError:
+        return 0
