@@ -85,6 +85,7 @@ log = logging.getLogger("volgraph.shard")
 WRITING = os.O_WRONLY | os.O_RDWR
 KEEP_SIZE = 1
 """FALLOC_FL_KEEP_SIZE, a flag of fallocate."""
+TRANSIENT = frozenset((errno.ENOTCONN, errno.ETIMEDOUT, errno.EAGAIN, errno.EMFILE, errno.ENFILE, errno.ENOMEM))
 NO_FILE = GONE | {errno.ENOTDIR, errno.ENAMETOOLONG, errno.EINVAL, errno.ENODATA}
 """Lookup errors which show that no sharded file has the name. ENODATA is for an object without a gfid."""
 
@@ -393,17 +394,17 @@ class Shard(Translator):
     async def _stat_if_sharded(self, call: Call, loc: Loc) -> Iatt | None:
         """Return the attributes of the file at `loc` if it may have more than one block, else None.
 
-        `NO_FILE` errors are left for the caller's own fop to report. EIO is only logged, because a damaged or lost file
-        must remain removable. Other errors propagate: removing the file without its attributes would orphan its blocks.
+        `NO_FILE` errors are left for the caller's own fop to report. `TRANSIENT` errors propagate, since removing the
+        file without its attributes would orphan its blocks. Others are only logged: a damaged file must stay removable.
         """
         try:
             reply = await self.child.lookup(asking(by_itself(call)), Loc(parent=loc.parent, name=loc.name))
             iatt = self._found(call, reply).iatt
         except OSError as error:
-            if error.errno == errno.EIO:
-                log.warning("%s: removing %r may leave its blocks behind: %s", self.name, os.fsdecode(loc.name), error)
-            elif error.errno not in NO_FILE:
+            if error.errno in TRANSIENT:
                 raise
+            if error.errno not in NO_FILE:
+                log.warning("%s: removing %r may leave its blocks behind: %s", self.name, os.fsdecode(loc.name), error)
             return None
         file = self._files[iatt.gfid]
         is_cut = iatt.is_file and file.block_size and (file.extent > file.block_size or file.fds or file.under_way)

@@ -652,3 +652,19 @@ async def test_a_lost_file_is_removed_with_a_warning_about_its_blocks(caplog: py
         await top.unlink(Call(), loc)
         assert await volume.listdir("/") == []
     assert "removing 'f' may leave its blocks behind" in caplog.text
+
+
+@pytest.mark.parametrize("code", [errno.E2BIG, errno.EUCLEAN])
+async def test_a_file_whose_lookup_always_fails_can_be_removed(code: int) -> None:
+    brick = Memory("brick")
+    top = shard(brick)
+
+    def failing(call: Call, loc: Loc) -> None:
+        raise OSError(code, os.strerror(code))
+
+    async with volgraph.open(top) as volume:
+        await volume.write_bytes("/f", b"x")
+        brick.__dict__["lookup"] = failing
+        await top.unlink(Call(), Loc(parent=ROOT_GFID, name=b"f"))
+        del brick.__dict__["lookup"]
+        assert await volume.listdir("/") == []
