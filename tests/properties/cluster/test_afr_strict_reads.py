@@ -14,6 +14,8 @@ import pytest
 
 from tests.support.cluster.bench import Bench, Gate, clients, locks_left, mirror
 from volgraph.graph import ROOT_GFID, Fd, Iatt, Loc, fail
+from volgraph.graph.errors import ReplicasDiffer
+from volgraph.translators.cluster.afr.read import inode_read
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
@@ -300,3 +302,24 @@ async def test_a_file_that_changes_during_every_retry_is_read_under_a_lock() -> 
 
         assert seen == await late.read("f") == b"old"
         assert not locks_left(early)
+
+
+@pytest.mark.parametrize("error", [ReplicasDiffer("no quorum"), fail(errno.ESTALE)], ids=["failed write", "unlink"])
+async def test_a_read_starts_over_if_the_file_changed_just_before_its_lock(
+    error: OSError, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    is_changing = True
+
+    def locked(*_: object) -> None:
+        nonlocal is_changing
+        is_changing = False
+        raise error
+
+    async with mirror(3, strict_reads=True) as bench:
+        await bench.write("f", b"data")
+        fd = await bench.open("f")
+        monkeypatch.setattr(inode_read, "matches_quorum", lambda *_: not is_changing)
+        monkeypatch.setattr(inode_read, "quorum_copies_locked", locked)
+
+        assert bytes((await bench.top.readv(bench.call, fd, 9, 0)).data) == b"data"
+        assert not is_changing

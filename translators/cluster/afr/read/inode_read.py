@@ -203,8 +203,14 @@ async def _read_strictly(afr: ReplicaSet, call: Call, target: Loc | Fd, ask: Cal
         certain = await strict_copies_for(afr, call, target)
         if matches_quorum(reply, certain):
             return reply
-    async with quorum_copies_locked(afr, call, target.gfid) as copies:
-        return await ask_one_of(copies)
+    try:
+        async with quorum_copies_locked(afr, call, target.gfid) as copies:
+            return await ask_one_of(copies)
+    except OSError as error:
+        if not isinstance(error, ReplicasDiffer) and error.errno not in ABSENT:
+            raise
+    # Just before the lock, a write failed or the file was unlinked. A new attempt heals it or reads the open file.
+    return await _read_strictly(afr, call, target, ask)
 
 
 async def _read_with_failover(
