@@ -47,7 +47,7 @@ from ..reconcile.inode import detect_restored_counters, examine_contents, mark_v
 from ..reconcile.policy import Policy
 from ..replica_set import ReplicaSet
 from ..report import Conflict, HealItem, HealReport, NameChange, NamedPath
-from ..scan import INDICES, MISSED, UNDER_CHANGE, index_of, path_of_directory
+from ..scan import INDICES, MISSED, UNDER_CHANGE, GfidLocator, index_of, path_of_directory
 from ..superblock import Progress, heal_ended
 from .batch import BATCH_SECONDS, BYTES_MAX, can_batch_heal, heal_batch
 from .conflict_copies import prune_conflict_copies
@@ -1145,6 +1145,7 @@ class HealDaemon:
                     await self._log_remarks(directory, remarks)
                 return settled
         except MembershipChanged:
+            run.whereabouts, run.used_alone = GfidLocator(), {}  # cached for the former membership
             return await self._settle(run, directory, name, frees)
         except (OSError, HealDeferred, SplitBrain):
             return False
