@@ -24,7 +24,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: [check, test, test-rest, oldest]
+        target: [check, test, oldest]
     steps:
       - uses: actions/checkout@v4
         with:
@@ -52,14 +52,18 @@ jobs:
           python-version: ${{ matrix.python }}
       - run: make matrix PYTHONS=python${{ matrix.python }}
 
-  # In a Debian container, as root: the tests start GlusterFS and mount file systems, and skip what they may not do.
-  interop:
-    name: make interop
+  # In a Debian container, as root: the tests set trusted.* xattrs, start GlusterFS and mount file systems.
+  as-root:
+    name: make ${{ matrix.target }} as root
     runs-on: ubuntu-24.04
     container:
       image: debian:12
       options: --privileged --init
     timeout-minutes: 90
+    strategy:
+      fail-fast: false
+      matrix:
+        target: [test, test-rest, interop]
     steps:
       - name: Install GlusterFS and the programs that the tests run
         env:
@@ -73,7 +77,7 @@ jobs:
         with:
           fetch-depth: 0
           persist-credentials: false
-      - run: make interop
+      - run: make ${{ matrix.target }}
 
   weekly:
     name: make ${{ matrix.target }}

@@ -11,7 +11,7 @@ from tests.proofs.power_loss.mutants import MUTANTS, Mutant, hunt
 from tests.proofs.power_loss.states import Report, explore, scratch_folder
 from tests.proofs.power_loss.workloads import recordings, starts, words
 from tests.support.cases import soak
-from tests.support.storage.bricks import MODES, in_both_modes
+from tests.support.storage.bricks import in_both_modes, needs_xattrs
 from tests.support.storage.ordinary_user import IN_MEMORY, in_a_process_of_its_own, users_folder
 from volgraph.testing.crash.model import ROOT, Born, Image, Log
 
@@ -88,15 +88,15 @@ def test_an_ordinary_users_brick_keeps_what_was_promised_too() -> None:
 
 # --- the mutants ------------------------------------------------------------------------------------------------------
 
-can_be_planted = [mutant for mutant in MUTANTS if mutant.mode in MODES]
+PLANTED = [pytest.param(mutant, marks=[needs_xattrs] if mutant.mode == "xattr" else []) for mutant in MUTANTS]
 
 
-@pytest.mark.parametrize("mutant", can_be_planted, ids=lambda mutant: mutant.id)
+@pytest.mark.parametrize("mutant", PLANTED, ids=lambda mutant: mutant.id)
 def test_a_brick_that_syncs_too_little_or_too_late_is_found_out(mutant: Mutant) -> None:
     assert hunt(mutant).killed
 
 
-@pytest.mark.parametrize("mutant", can_be_planted, ids=lambda mutant: mutant.id)
+@pytest.mark.parametrize("mutant", PLANTED, ids=lambda mutant: mutant.id)
 def test_the_unbroken_brick_passes_where_its_mutants_are_found_out(mutant: Mutant) -> None:
     assert not hunt(mutant, planted=False).report.violations
 

@@ -25,7 +25,8 @@ AS_ROOT = os.geteuid() == 0
 MODES = ("xattr", "sidecar") if _trusted_works() else ("sidecar",)
 """The kinds of metadata that can be tested here. An ordinary user has only the sidecar."""
 
-in_both_modes = pytest.mark.parametrize("mode", MODES)
+needs_xattrs = pytest.mark.skipif("xattr" not in MODES, reason="NOT RUN: metadata in trusted.* xattrs (needs root)")
+in_both_modes = pytest.mark.parametrize("mode", [pytest.param("xattr", marks=needs_xattrs), "sidecar"])
 
 
 _numbers = itertools.count(1)

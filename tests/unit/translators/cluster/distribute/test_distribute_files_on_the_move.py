@@ -212,7 +212,7 @@ async def test_a_file_is_opened_where_it_is_now(state: str, uid: int) -> None:
 
 
 @pytest.mark.parametrize("fop", ["open", "create"])
-@pytest.mark.parametrize("state", list(STATES)[3:])
+@pytest.mark.parametrize("state", ["4 being copied", "5 complete", "6 emptied", "7 gone"])
 async def test_an_open_empties_the_file_where_it_will_be(state: str, fop: str) -> None:
     async with distributed() as bench:
         name, gfid = await a_file(bench)
