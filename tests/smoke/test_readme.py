@@ -87,8 +87,12 @@ def test_every_page_is_in_the_readme() -> None:
     assert [page.name for page in (ROOT / "docs").glob("*.md") if f"docs/{page.name}" not in linked] == []
 
 
-def test_every_folder_that_is_named_is_there() -> None:
+SOURCE = ("graph", "translators", "volgraph", "volspec")
+
+
+def test_every_package_that_the_architecture_names_exists() -> None:
     text = (ROOT / "docs/architecture.md").read_text()
     named = re.findall(r"`([a-z/]+/)`", text)
+    packages = [f"/{path.parent.relative_to(ROOT)}/" for top in SOURCE for path in (ROOT / top).rglob("__init__.py")]
 
-    assert [name for name in named if not any((above / name).is_dir() for above in (ROOT, ROOT / "translators"))] == []
+    assert [name for name in named if not any(path.endswith(f"/{name}") for path in packages)] == []
