@@ -198,9 +198,9 @@ class SidecarMetadata(InodeMetadata):
     def gfids(self, after: Gfid, most: int) -> list[Gfid]:
         with _os_errors:
             rows = self._database.execute(
-                "SELECT gfid FROM objects WHERE gfid > ?1 UNION SELECT gfid FROM xattrs WHERE gfid > ?1"
-                " ORDER BY gfid LIMIT ?2",
-                (after, most),
+                "SELECT gfid FROM objects WHERE gfid > ? UNION SELECT gfid FROM xattrs WHERE gfid > ?"
+                " ORDER BY gfid LIMIT ?",
+                (after, after, most),
             ).fetchall()
         return [Gfid(row[0]) for row in rows]
 
