@@ -80,6 +80,8 @@ class FailingDisk(SickDisk):
             result = call(*args, **more)
             if name in OPENING:
                 os.close(result)  # type: ignore[arg-type]  # what was made stays; a descriptor that nobody got does not
+            elif name == "database":
+                result.close()  # type: ignore[attr-defined]
         raise OSError(self._code, os.strerror(self._code))
 
     def _made(self, name: str, result: R, args: tuple[Any, ...]) -> R:
