@@ -15,8 +15,6 @@ from typing import Any, Generic, TypeVar
 
 import anyio.lowlevel
 
-from volgraph.translators.common.missed_changes import MISSED_KEY
-
 from .errors import fail
 from .fops import FOPS, FopKind
 from .graph import children_first, copies_below
@@ -24,7 +22,7 @@ from .replies import Entry, Written
 from .runtime.futures import ReadyReply, ReplyFuture
 from .translator import ChangesWanted, ObjectsChanged, Translator
 from .types import NULL_GFID, ROOT_LOC, Buffer, Call, Fd, Gfid, Loc, NewAttributes
-from .xdata import CLOCKS_KEY
+from .xdata import CLOCKS_KEY, MISSED_KEY
 
 
 async def read_in_full(node: Translator, call: Call, fd: Fd, size: int, offset: int) -> Buffer:

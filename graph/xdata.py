@@ -1,7 +1,10 @@
 """Xdata keys and virtual xattrs that several translators use.
 
-The keys of the change journal are in `volgraph.translators.common.missed_changes`.
+The other keys of the change journal are in `volgraph.translators.common.missed_changes`.
 """
+
+MISSED_KEY = "volgraph.missed"
+"""Carries entries of the change journal."""
 
 SUSPECT_KEY = "volgraph.suspect"
 """In the reply to a root lookup: 1 if the brick's machine crashed while it was in use, so changes may be lost.

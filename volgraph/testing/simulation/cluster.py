@@ -23,6 +23,7 @@ import attrs
 from volgraph.daemon.schedule import start_heal_triggers
 from volgraph.graph import Graph, ReplyFuture, Seams, Translator
 from volgraph.sharing.client import FailoverClient, OwnerClient
+from volgraph.sharing.control_socket import socket_of
 from volgraph.sharing.fingerprint import described
 from volgraph.sharing.server import ControlServer
 from volgraph.translators.cluster.afr import Afr
@@ -35,7 +36,6 @@ from volgraph.translators.storage.memory import Faults, Keep, Memory, MemoryStor
 from volgraph.translators.storage.memory.inode import PAGE
 from volgraph.translators.storage.posix.disk.lockfile import FOLDER
 
-from ...sharing.control_socket import socket_of
 from ..runtime.loop import call_later
 from ..runtime.network import SimClock, SimNetwork, simulated
 from ..runtime.transcript import note
