@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from enum import Enum
-from typing import Any, ClassVar, Protocol, Self
+from typing import Any, ClassVar, Protocol, Self, TypeVar
 
 import attrs
 
@@ -22,6 +22,8 @@ from .runtime.futures import ReadyReply
 from .runtime.seams import Seams
 from .runtime.tasks import Tasks
 from .types import Call, Fd, Gfid, Iatt, Loc
+
+P = TypeVar("P")
 
 # --- capabilities -----------------------------------------------------------------------------------------------------
 # What a node can do for its parent. `link` rejects a graph in which a child lacks a capability that its parent needs.
@@ -272,6 +274,13 @@ class Translator(Fops):
     def warnings(self) -> Sequence[str]:
         """Return warnings about settings that are valid but have consequences the spec's author should know."""
         return ()
+
+    def implementation(self, protocol: type[P]) -> P | None:
+        """Return the object that implements a protocol of `volgraph.graph.admin` for this node, or None.
+
+        By default that is the node itself, if its class inherits from the protocol.
+        """
+        return self if isinstance(self, protocol) else None
 
     def claim_disk(self) -> None:
         """Lock the resources that only one process may use, without changing them. Raise EBUSY if one is taken.
