@@ -18,10 +18,11 @@ if TYPE_CHECKING:
 
 INTERRUPTED = 130
 """128 + SIGINT"""
-ABOUT = "Mirror, serve and heal directories. A spec, which is a text file, says which ones, and how they are combined."
+ABOUT = "Replicate, pool, serve and heal directories, as described by a volume spec."
 EPILOG = (
-    "SPEC is the path of a spec, or gluster://HOST[:PORT]/ID, which fetches one from a server. SPEC:/path is a path"
-    " inside its volume. `volgraph COMMAND --help` explains a command. To begin: `volgraph demo`."
+    "SPEC is the path of a spec file, or gluster://HOST[:PORT]/ID to fetch one from a server."
+    " SPEC:/path is a path inside its volume. Run `volgraph COMMAND --help` for a command's options,"
+    " or `volgraph demo` for a tour."
 )
 
 
@@ -73,7 +74,7 @@ def _parser(argv: Sequence[str]) -> argparse.ArgumentParser:
             parser.exit(1, f"{error.strerror}\n")
         import_module(f"{__package__}.cli.{COMMANDS[name].module}").register(commands)
     elif name and not name.startswith("-"):
-        parser.error(f"there is no command '{name}'{close_to(name, (*COMMANDS, *COMMAND_ALIASES))}")
+        parser.error(f"unknown command '{name}'{close_to(name, (*COMMANDS, *COMMAND_ALIASES))}")
     else:
         if name:
             parser.require_option(name)

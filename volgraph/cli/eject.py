@@ -19,12 +19,12 @@ def register(commands: Any) -> None:
     parser = add_command(
         commands,
         "eject",
-        "Programs go on with the other copies. It returns when everything is on the disk, and no file there is open."
-        " When the disk is back, the copy gets what it has missed.",
+        "Clients continue with the other replicas. The command returns when all data is flushed and no"
+        " file on the disk is open. When the disk returns, the replica is healed.",
     )
     parser.add_argument("spec", metavar="SPEC", help="a volume with a mirror or a unify")
-    parser.add_argument("copy", metavar="COPY", help="the name of the copy in the spec, as `volgraph status` shows it")
-    parser.add_argument("--undo", action="store_true", help="use the copy again: the disk stays in")
+    parser.add_argument("copy", metavar="COPY", help="the replica's name in the spec, as `volgraph status` shows it")
+    parser.add_argument("--undo", action="store_true", help="use the replica again, if its disk was not unplugged")
     add_spec_options(parser)
     parser.set_defaults(run=lambda args: run(take_out, args))
 

@@ -318,11 +318,11 @@ async def lost_files(args: argparse.Namespace, where: VolumePath) -> int:
 # --- the command ------------------------------------------------------------------------------------------------------
 
 ABOUT = (
-    "The output has a line for each object. `healed`: all copies are equal now. `pending`: a copy is away; heal again"
-    " when it is back. `conflict`: the copies have different versions, and a person has to decide; for each version"
-    " there is the command that keeps it. `failed`: an error, which the line names. `away`: a copy, or a part of the"
-    " volume, cannot be reached; the files of a part are not healed. Mirrors behind servers are healed too."
-    " The exit status is 1 if anything is left to do."
+    "Each object gets one line of output. `healed`: all replicas are now equal. `pending`: a replica"
+    " is offline; heal again when it is back. `conflict`: the replicas have different versions and"
+    " you must choose one; the command for each version is shown. `failed`: an error occurred."
+    " `away`: a replica or another part of the volume is offline, and the files of that part are not"
+    " healed. Mirrors behind servers are healed too. The exit status is 1 if anything is left to do."
 )
 
 
@@ -339,30 +339,32 @@ def register(commands: Any) -> None:
     parser.add_argument(
         "spec",
         metavar="SPEC[:/path]",
-        help="a volume; with a path, only what is at the path and below it",
+        help="the volume; with a path, only that file or directory tree",
     )
-    parser.add_argument("--info", action="store_true", help="change nothing: only list what is to be healed or decided")
+    parser.add_argument(
+        "--info", action="store_true", help="list pending heals and conflicts without changing anything"
+    )
     parser.add_argument(
         "--verify",
         "--full",
         action="store_true",
-        help="compare all files of all copies, byte by byte, not only those that are known to differ",
+        help="compare all files of all replicas byte by byte, not only those known to differ",
     )
     _add_decisions(parser)
     parser.add_argument(
         "--rate",
         type=byte_rate,
         metavar="SIZE",
-        help="copy and compare at most so much a second, such as 20MB; without it, a heal leaves half of the time to"
-        " programs that work with the volume",
+        help="copy and compare at most SIZE per second, such as 20MB; by default a heal leaves half of the"
+        " time to other clients of the volume",
     )
     parser.add_argument(
         "--list",
         action="store_true",
-        help="print a line for each object, and for each name in conflict; without it, a terminal gets 20 of a kind,"
-        " and then their number by folder",
+        help="print every object and conflicting entry; by default a terminal shows 20 of each kind, then"
+        " counts by directory",
     )
-    parser.add_argument("--format", choices=("text", "json"), default="text", help="default text")
+    parser.add_argument("--format", choices=("text", "json"), default="text", help="output format (default text)")
     add_spec_options(parser)
     parser.set_defaults(run=lambda args: run(heal, args))
 
@@ -372,52 +374,48 @@ def _add_decisions(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--resolve",
         metavar="RULE",
-        help="decide conflicts: keep the version of source=CHILD, or the newest, the largest, or that of the majority."
-        " The other versions stay beside it, as NAME.conflict-CHILD-DATE.jpg",
+        help="resolve conflicts by RULE: source=CHILD, newest, largest or majority. The other versions are"
+        " saved as conflict copies, named like NAME.conflict-CHILD-DATE.jpg",
     )
-    parser.add_argument(
-        "--versions", action="store_true", help="heal nothing: list the other versions that heals have kept so"
-    )
+    parser.add_argument("--versions", action="store_true", help="list the conflict copies instead of healing")
     parser.add_argument(
         "--lost",
         action="store_true",
-        help="heal nothing: list the files of a cluster/unify that no disk has any more",
+        help="list the files of a cluster/unify that no disk has, instead of healing",
     )
     parser.add_argument(
         "--discard",
         action="store_true",
-        help="with --resolve or --versions: remove these other versions; with --lost: remove the names of these files",
+        help="with --resolve or --versions: delete the other versions; with --lost: remove the entries of lost files",
     )
     parser.add_argument(
         "--accept",
         metavar="CHILD",
-        help="fill this copy from the others: its disk is new or restored, or its directory was empty from the start",
+        help="resync this replica from the others: its disk is new or restored, or its directory was always empty",
     )
     parser.add_argument(
         "--join",
         action="store_true",
-        help="with --accept: the disk belongs to another mirror, and its files are to be joined with those of this one",
+        help="with --accept: merge the files of a disk from another mirror into this one",
     )
-    parser.add_argument(
-        "--forget", metavar="CHILD", help="stop waiting for this copy or disk: it is dead, or has another use now"
-    )
+    parser.add_argument("--forget", metavar="CHILD", help="permanently remove this replica or disk from the volume")
     parser.add_argument(
         "--anyway",
         action="store_true",
-        help="with --forget or --accept: go on with the other copies as they are, also if they are empty, old or not"
-        " complete",
+        help="with --forget or --accept: use the other replicas as they are, even if they are empty, outdated"
+        " or incomplete",
     )
     parser.add_argument(
         "--adopt",
         action="store_true",
-        help="for a cluster/unify: enter files that only a disk has, such as those of a disk that was full before; this"
-        " also builds a lost namespace anew",
+        help="for a cluster/unify: add files that exist only on a disk to the namespace; this also rebuilds a"
+        " lost namespace",
     )
     parser.add_argument(
         "--keep",
         metavar="CHILD",
         default="",
-        help="for a file that is on several disks of a cluster/unify: keep the one of this disk, and remove the others",
+        help="for a file that is on several disks of a cluster/unify: keep the one on CHILD and remove the others",
     )
 
 

@@ -26,23 +26,23 @@ if TYPE_CHECKING:
 log = logging.getLogger("volgraph")
 
 ABOUT = (
-    "It heals a copy that is back, and what a copy has missed; it logs each copy that is lost or back, each heal and"
-    " each conflict. A volume that is down is waited for. While"
-    " another program has its disks, that one heals, and this one waits for its turn."
+    "Replicas are healed when they come back online. Each outage, heal and conflict is logged. If"
+    " the volume is down, the command waits for it. While another process owns the bricks, that"
+    " process heals, and this one waits to take over."
 )
 
 
 def register(commands: Any) -> None:
     parser = add_command(commands, "keep", ABOUT)
     parser.add_argument(
-        "spec", metavar="SPEC", help="a file, or gluster://HOST[:PORT]/ID; - reads the text of a spec from stdin"
+        "spec", metavar="SPEC", help="a spec file, gluster://HOST[:PORT]/ID, or - to read the spec from stdin"
     )
     add_daemon_options(parser)
     parser.add_argument(
         "--until-idle",
         type=_time,
         metavar="TIME",
-        help="end as soon as no client has been attached for so long; else only SIGTERM or Ctrl-C ends it",
+        help="exit when no client has been attached for TIME",
     )
     add_spec_options(parser)
     parser.set_defaults(run=lambda args: run(keep, args))
@@ -55,30 +55,29 @@ def add_daemon_options(parser: argparse.ArgumentParser) -> None:
         type=_command,
         default=[],
         metavar="COMMAND",
-        help="run this for each event, without a shell. The environment variables VOLGRAPH_EVENT (lost, back, kept-out,"
-        " down, up, healed, removed, conflict, versions, strays, failing or verified), VOLGRAPH_TEXT and others tell"
-        " what has happened",
+        help="run COMMAND for each event, without a shell. The event is described by the environment"
+        " variables VOLGRAPH_EVENT (lost, back, kept-out, down, up, healed, removed, conflict, versions,"
+        " strays, failing or verified), VOLGRAPH_TEXT and others",
     )
     parser.add_argument(
         "--verify-every",
         type=_interval,
         metavar="TIME",
-        help="compare all files of all copies, byte by byte, so long after the last time, such as 30d. This"
-        " works a fifth of the time, goes on after a restart, and lets every heal go first",
+        help="scrub at this interval, such as 30d: compare all files of all replicas byte by byte. A scrub is"
+        " active a fifth of the time, resumes after a restart, and yields to heals",
     )
     parser.add_argument(
         "--rate",
         type=byte_rate,
         default=math.inf,
         metavar="SIZE",
-        help="with --verify-every: compare at most so much a second, such as 20MB",
+        help="with --verify-every: compare at most SIZE per second, such as 20MB",
     )
     parser.add_argument(
         "--http",
         type=_http_address,
         metavar="[HOST:]PORT",
-        help="serve a page that shows how the volume is, with /health.json and /metrics (for Prometheus); without HOST"
-        " only to this machine",
+        help="serve a status page, /health.json and /metrics (for Prometheus); HOST defaults to 127.0.0.1",
     )
 
 

@@ -19,7 +19,7 @@ class OneLineParser(argparse.ArgumentParser):
     def error(self, message: str) -> NoReturn:
         from volgraph.volspec.errors import printable
 
-        self.exit(2, f"{self.prog}: {printable(message)} ({self.prog} --help tells more)\n")
+        self.exit(2, f"{self.prog}: {printable(message)} (see {self.prog} --help)\n")
 
     @property
     def options(self) -> list[str]:
@@ -31,10 +31,8 @@ class OneLineParser(argparse.ArgumentParser):
         if any(option.startswith(name) if dashes else option == name[:2] for option in self.options):
             return
         if os.path.lexists(word):
-            self.error(
-                f"there is no option {shlex.quote(word)}: if the file is meant, write {shlex.quote(f'./{word}')}"
-            )
-        self.error(f"there is no option {shlex.quote(name)}{close_to(name, self.options)}")
+            self.error(f"unknown option {shlex.quote(word)}: if you mean the file, write {shlex.quote(f'./{word}')}")
+        self.error(f"unknown option {shlex.quote(name)}{close_to(name, self.options)}")
 
 
 class CommandParser(OneLineParser):
@@ -63,7 +61,7 @@ class CommandParser(OneLineParser):
         for option, word in pairwise(self._words):
             action = self._option_string_actions.get(option)
             if action is not None and action.nargs is None and os.path.isfile(word.partition(":/")[0]):
-                return f"{option} has no {action.metavar}: write {option} {action.metavar} {shlex.quote(word)}"
+                return f"{option} needs a {action.metavar}: write {option} {action.metavar} {shlex.quote(word)}"
         return ""
 
 

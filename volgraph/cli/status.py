@@ -39,11 +39,11 @@ def register(commands: Any) -> None:
     parser = add_command(
         commands,
         "status",
-        "First comes the verdict: healthy, degraded, healing, conflicts or down; then the state of each node; then what"
-        " to type. Nothing is changed. The exit status is 1 if the volume is down.",
+        "The output has the verdict (healthy, degraded, healing, conflicts or down), the state of each"
+        " node, and suggested commands. Nothing is changed. The exit status is 1 if the volume is down.",
     )
-    parser.add_argument("spec", metavar="SPEC", help="a file, gluster://HOST[:PORT]/ID, or the directory of a mount")
-    parser.add_argument("--format", choices=("tree", "json"), default="tree", help="default tree")
+    parser.add_argument("spec", metavar="SPEC", help="a spec file, gluster://HOST[:PORT]/ID, or a mount point")
+    parser.add_argument("--format", choices=("tree", "json"), default="tree", help="output format (default tree)")
     parser.add_argument(
         "--check",
         action="store_true",
@@ -55,7 +55,7 @@ def register(commands: Any) -> None:
     parser.add_argument(
         "--watch",
         action="store_true",
-        help="go on until Ctrl-C: on a terminal the picture is drawn again, else each new verdict is a line",
+        help="run until Ctrl-C: redraw on a terminal, otherwise print each new verdict",
     )
     add_spec_options(parser)
     parser.set_defaults(run=lambda args: run(status, args))

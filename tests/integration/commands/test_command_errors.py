@@ -93,7 +93,7 @@ def test_a_slip_is_one_line_that_names_what_was_meant(folder: Path, capsys: pyte
 
     assert told("stauts", "good.vol") == (
         2,
-        "there is no command 'stauts': did you mean status? (volgraph --help tells more)\n",
+        "unknown command 'stauts': did you mean status? (see volgraph --help)\n",
     )
     assert told("ls", "good.vol/d/e") == (1, "good.vol/d/e: Not a directory (did you mean good.vol:/d/e?)\n")
     assert told("cat", "good.vol/f") == (2, "good.vol/f: this is no path in a volume: write good.vol:/f\n")
@@ -124,16 +124,16 @@ def test_a_slip_is_one_line_that_names_what_was_meant(folder: Path, capsys: pyte
 @pytest.mark.parametrize(
     ("words", "meant"),
     [
-        ("heal --acept b good.vol", "there is no option --acept: did you mean --accept?"),
-        ("heal -accept b good.vol", "there is no option -accept: did you mean --accept?"),
-        ("heal --accept good.vol", "--accept has no CHILD: write --accept CHILD good.vol"),
-        ("heal --resolv=newest --alll good.vol", "there is no option --alll"),
+        ("heal --acept b good.vol", "unknown option --acept: did you mean --accept?"),
+        ("heal -accept b good.vol", "unknown option -accept: did you mean --accept?"),
+        ("heal --accept good.vol", "--accept needs a CHILD: write --accept CHILD good.vol"),
+        ("heal --resolv=newest --alll good.vol", "unknown option --alll"),
         ("heal good.vol b c", "too many arguments: b c"),
-        ("status good.vol --chekc", "there is no option --chekc: did you mean --check?"),
+        ("status good.vol --chekc", "unknown option --chekc: did you mean --check?"),
         ("cp -- -x good.vol:/", ""),
-        ("cp -x.jpg good.vol:/", "there is no option -x.jpg: if the file is meant, write ./-x.jpg"),
-        ("ls -z good.vol", "there is no option -z"),
-        ("--versoin", "there is no option --versoin: did you mean --version?"),
+        ("cp -x.jpg good.vol:/", "unknown option -x.jpg: if you mean the file, write ./-x.jpg"),
+        ("ls -z good.vol", "unknown option -z"),
+        ("--versoin", "unknown option --versoin: did you mean --version?"),
     ],
 )
 def test_a_mistyped_option_is_named_and_no_other_word_is_blamed(
@@ -145,13 +145,13 @@ def test_a_mistyped_option_is_named_and_no_other_word_is_blamed(
     command = "" if words.startswith("--") else f" {words.split()[0]}"
 
     assert status == (2 if meant else 0)
-    assert error == (f"volgraph{command}: {meant} (volgraph{command} --help tells more)\n" if meant else "")
+    assert error == (f"volgraph{command}: {meant} (see volgraph{command} --help)\n" if meant else "")
 
 
 @pytest.mark.parametrize("command", COMMANDS)
 def test_each_command_names_an_option_that_was_mistyped(command: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main([command, "--hlep", "x"]) == 2
-    assert capsys.readouterr().err.startswith(f"volgraph {command}: there is no option --hlep: did you mean --help? (")
+    assert capsys.readouterr().err.startswith(f"volgraph {command}: unknown option --hlep: did you mean --help? (")
 
 
 @contextmanager

@@ -300,7 +300,7 @@ def test_a_wrong_command_line_has_status_2(run: Runner, arguments: tuple[str, ..
 
     assert (status, out) == (2, "")
     assert error.startswith("volgraph")
-    assert error.endswith(" --help tells more)\n")
+    assert error.endswith(" --help)\n")
     assert error.count("\n") == 1
 
 
