@@ -4,4 +4,5 @@ futures    the awaitables that fops return
 tasks      the background tasks of a graph
 seams      the clock, randomness, the thread pool and the network, replaceable in simulations
 syscalls   the system calls of bricks
+mounts     queries of the mount table
 """

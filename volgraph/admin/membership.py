@@ -361,8 +361,8 @@ async def _require_complete_replica(afr: Afr, leaving: Translator) -> None:
 
 def _mounted_at(brick: Posix) -> str:
     """Return the disk's mount point from the mount table, without accessing a disk that may hang."""
+    from volgraph.graph.runtime.mounts import types_by_mount_point
     from volgraph.graph.runtime.syscalls import Disk
-    from volgraph.translators.storage.posix.disk.paths import types_by_mount_point
 
     points = types_by_mount_point(Disk().mounts())
     path = os.path.abspath(brick.directory) if brick.works_apart else os.path.realpath(brick.directory)

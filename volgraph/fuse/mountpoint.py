@@ -18,7 +18,7 @@ from contextlib import suppress
 
 from volgraph.graph import Graph
 from volgraph.graph._attrs import frozen
-from volgraph.translators.storage.posix.disk.paths import unescaped
+from volgraph.graph.runtime.mounts import unescaped
 
 from ..vfs.bricks import bricks_of
 

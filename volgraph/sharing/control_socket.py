@@ -18,10 +18,10 @@ import anyio
 from volgraph.graph import Graph, State
 from volgraph.graph._attrs import define
 from volgraph.graph.net.base import Connection, Listener, Receiver
+from volgraph.graph.runtime.mounts import may_hang
 from volgraph.graph.runtime.syscalls import Disk, folder_of, runtime_dir
 from volgraph.translators.storage.posix import Posix
 from volgraph.translators.storage.posix.disk.lockfile import FOLDER, SOCKET_NAME
-from volgraph.translators.storage.posix.disk.paths import may_hang
 
 if TYPE_CHECKING:
     from .server import ControlServer, ControlSession

@@ -33,6 +33,7 @@ from volgraph.graph import (
     option,
 )
 from volgraph.graph.options import Share, boolean, duration, one_of, path, uuid
+from volgraph.graph.runtime.mounts import is_unplugged, may_hang, mount_point_of
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.graph.translator import MAKE_WRITABLE
 
@@ -53,7 +54,6 @@ from .disk.health import (
 )
 from .disk.lockfile import EJECTED, EjectWatch, Owner, lock_new, unlock_new
 from .disk.open import IN_LOWER_LAYER, LEAVE_LOWER_LAYER, open_brick
-from .disk.paths import is_unplugged, may_hang, mount_point_of
 from .disk.records import StampTable
 from .disk.recovery import sweep
 from .disk.space import Reserve, percent_or_size

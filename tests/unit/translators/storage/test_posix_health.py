@@ -19,12 +19,12 @@ from tests.support.storage.bricks import Hand, fails, in_both_modes, running
 from tests.support.storage.sick import SECONDS, TIMEOUT, outcomes, seams_with, timing_out, told
 from tests.support.waiting import until
 from volgraph.graph import ROOT_GFID, Call, Flock, Graph, Loc, LockCommand, LockType, State, XattropKind
+from volgraph.graph.runtime.mounts import DISKS
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.translators import Afr, Posix
 from volgraph.translators.storage.posix.disk.diagnose import NO_COPY
 from volgraph.translators.storage.posix.disk.health import LOOK_SECONDS
 from volgraph.translators.storage.posix.disk.lockfile import EJECTED
-from volgraph.translators.storage.posix.disk.paths import DISKS
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time(autojump=False)]
 

@@ -5,7 +5,7 @@ open            opening or initializing a brick directory
 lockfile        exclusive ownership of a brick; ejected disks
 diagnose        unmounted, misplaced and read-only disks
 recovery        the sweep after an unclean shutdown
-paths           object locations, the mount table and a cache of directory paths
+paths           object locations and a cache of directory paths
 handles         the mapping from gfid to object
 metadata        gfids and xattrs, stored on the objects
 sidecar         gfids and `trusted.*` xattrs, stored in a database

@@ -18,6 +18,7 @@ import attrs
 
 from volgraph.graph import NULL_GFID, ROOT_GFID, Gfid, Iatt, fail
 from volgraph.graph._attrs import define, field
+from volgraph.graph.runtime.mounts import types_by_mount_point
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.graph.xdata import MOVED_BY_FSCK, MOVED_OUT_OF_BAND_KEY
 from volgraph.translators.storage.base import RESERVED_IN_ROOT
@@ -27,7 +28,7 @@ from .handles import NEW, Directories, Handles, UnsyncedHandles, handle_name, is
 from .index import DiskIndex, Marks
 from .lockfile import Owner
 from .metadata import InodeMetadata
-from .paths import NOWHERE, READ_DIRECTORY, Found, itself, link_to, types_by_mount_point, where
+from .paths import NOWHERE, READ_DIRECTORY, Found, itself, link_to, where
 from .records import DiskBaselineTable, DiskChangeJournal, StampTable
 from .space import Ballast, Reserve
 

@@ -22,12 +22,12 @@ from volgraph.graph import ROOT_GFID
 from volgraph.graph._attrs import frozen
 from volgraph.graph.helpers import NO_FILES
 from volgraph.graph.net.base import name_of_user
+from volgraph.graph.runtime.mounts import types_by_mount_point, unescaped
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.graph.translator import ELSEWHERE, IN_SPEC
 from volgraph.translators.storage.base import RESERVED_IN_ROOT
 
 from .handles import handle_name
-from .paths import types_by_mount_point, unescaped
 
 LOOKED_AT_MAX = 1000
 """The maximum number of subdirectories examined. A brick that is down is checked every second."""

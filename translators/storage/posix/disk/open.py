@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 from volgraph.graph import ROOT_GFID, Gfid, fail
 from volgraph.graph.net.base import name_of_user
+from volgraph.graph.runtime.mounts import kind_of, splits_hard_links
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.translators.storage.base import RESERVED_IN_ROOT, VOLUME_ID_KEY
 
@@ -29,7 +30,7 @@ from .handles import NEW, STAGED, Handles, handle_name, is_directory_handle
 from .index import FOLDER, DiskIndex
 from .lockfile import Owner
 from .metadata import GFID_KEY, InodeMetadata, reset_if_emptied, trusted_allowed
-from .paths import READ_DIRECTORY, itself, kind_of, splits_hard_links, where
+from .paths import READ_DIRECTORY, itself, where
 from .recovery import drop_handles_without_gfid
 from .sidecar import SidecarMetadata
 
