@@ -28,10 +28,10 @@ from volgraph.translators.cluster.afr.membership import monitor
 from volgraph.translators.cluster.afr.membership.generations import Generations
 from volgraph.translators.cluster.afr.membership.monitor import MembershipMonitor
 from volgraph.translators.cluster.afr.membership.outdated import LastUse
-from volgraph.translators.cluster.afr.membership.state import Copies
 from volgraph.translators.cluster.afr.read.readdir import JoinedListing
 from volgraph.translators.cluster.afr.reconcile.entry import EntryJudge
 from volgraph.translators.cluster.afr.reconcile.policy import Policy
+from volgraph.translators.cluster.afr.replicas import Copies
 from volgraph.translators.cluster.afr.txn import transaction
 from volgraph.translators.cluster.afr.txn.dir_write import NameChange
 from volgraph.translators.storage.memory import Memory, MemoryStore

@@ -21,7 +21,7 @@ from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.cluster.afr.assembly import Assembly
 from volgraph.translators.cluster.afr.locks.internal import EntryLock
 from volgraph.translators.cluster.afr.locks.posix import ApplicationLocks
-from volgraph.translators.cluster.afr.membership.state import Copies
+from volgraph.translators.cluster.afr.replicas import Copies
 from volgraph.translators.cluster.afr.txn.dir_write import EntryClaim
 from volgraph.translators.cluster.afr.txn.eager_lock import OpenTransaction, OpenTransactions
 from volgraph.translators.cluster.afr.txn.transaction import Transaction

@@ -17,7 +17,7 @@ from volgraph.translators.cluster.afr import afr as afr_module
 from volgraph.translators.cluster.afr.heal import daemon, resync
 from volgraph.translators.cluster.afr.heal.context import HealContext
 from volgraph.translators.cluster.afr.membership.reconfigure import blame_everything
-from volgraph.translators.cluster.afr.membership.state import UncleanReplicas
+from volgraph.translators.cluster.afr.replicas import UncleanReplicas
 from volgraph.translators.cluster.unify import Unify, under_afr
 from volgraph.translators.common.missed_changes import PreImage
 from volgraph.translators.storage.memory import Memory

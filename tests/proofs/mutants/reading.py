@@ -14,12 +14,12 @@ from tests.proofs.mutants.stage import Person, stage
 from volgraph.graph import ROOT_GFID, Acknowledged, Call, Entries, Fd, Gfid, Loc, Outcome, Renamed, Translator, fail
 from volgraph.testing.sweeps.injection import failing
 from volgraph.translators.cluster.afr import Afr, quorum
+from volgraph.translators.cluster.afr import replicas as suspects
 from volgraph.translators.cluster.afr.changelog import Kind, packed
 from volgraph.translators.cluster.afr.locks.open_fds import OpenFiles
-from volgraph.translators.cluster.afr.membership import state as suspects
-from volgraph.translators.cluster.afr.membership.state import Copies, Inspection
 from volgraph.translators.cluster.afr.read import inode_read, inspection, lookup
 from volgraph.translators.cluster.afr.replica_set import ReplicaSet
+from volgraph.translators.cluster.afr.replicas import Copies, Inspection
 
 
 async def blamed_by_each_other(one: Person, gfid: Gfid, kind: Kind) -> None:

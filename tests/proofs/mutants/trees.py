@@ -19,8 +19,8 @@ from volgraph.translators.cluster.afr import afr, journal, quorum
 from volgraph.translators.cluster.afr.assembly import Assembly
 from volgraph.translators.cluster.afr.heal import data, resync
 from volgraph.translators.cluster.afr.membership import reconfigure
-from volgraph.translators.cluster.afr.membership.state import UncleanReplicas
 from volgraph.translators.cluster.afr.read import lookup
+from volgraph.translators.cluster.afr.replicas import UncleanReplicas
 from volgraph.translators.cluster.afr.scan import JoinedIndices
 from volgraph.translators.cluster.afr.txn import dir_write, inode_write, transaction
 

@@ -52,21 +52,20 @@ from volgraph.translators.common.missed_changes import MISSED_KEY, expected_by, 
 from volgraph.translators.storage.changelog import INDEX_GFID_OF_KEY
 
 from .assembly import Assembly
-from .changelog import NOBODY
+from .changelog import NOBODY, hide_own, refuse_hidden, refuse_own, without_own
 from .heal.resync import trusted_from_above
 from .journal import upper_journal_page
 from .listing import GLUSTERFS_OWN
 from .locks.internal import EntryLock, InodeLock
 from .locks.open_fds import NOT_FOR_CHILDREN, Missing, OpenFd
-from .membership.state import QUICK_BYTES_MAX
 from .quorum import with_agreed_drift
 from .read.fast_path import glance, glances, is_plain, takes_glances
 from .read.inode_read import read
 from .read.inspection import nothing_is_pending, readable_copies
 from .read.lookup import lookup, lookup_along, lookup_settled, object_at
 from .read.readdir import Ask, Compare, JoinedListing, compare_listed
+from .replicas import QUICK_BYTES_MAX
 from .scan import INDEX_AT, INDICES
-from .superblock import hide_own, refuse_hidden, refuse_own, without_own
 from .txn.inode_write import WHOLE, Span, change_attributes, change_counters, dated
 
 R = TypeVar("R")
@@ -501,29 +500,29 @@ class Afr(Assembly):
     async def setxattr(self, call: Call, loc: Loc, values: Mapping[str, bytes], flags: int = 0) -> Acknowledged:
         if SUSPECT_KEY in values:
             return await trusted_from_above(self, call, values)
-        refuse_own(self, values, errno.EPERM)
+        refuse_own(self.copies.keys, values, errno.EPERM)
         return await change_attributes(self, self.files, Translator.setxattr, call, loc, values, flags)
 
     async def fsetxattr(self, call: Call, fd: Fd, values: Mapping[str, bytes], flags: int = 0) -> Acknowledged:
-        refuse_own(self, values, errno.EPERM)
+        refuse_own(self.copies.keys, values, errno.EPERM)
         return await change_attributes(self, self.files, Translator.fsetxattr, call, fd, values, flags)
 
     async def removexattr(self, call: Call, loc: Loc, name: str) -> Acknowledged:
         if name == MISSED_KEY:
             return self.copies.quorum_reply(await self.laggards.fan_out(Translator.removexattr, call, loc, name))
-        refuse_own(self, (name,), errno.EPERM)
+        refuse_own(self.copies.keys, (name,), errno.EPERM)
         return await change_attributes(self, self.files, Translator.removexattr, call, loc, name)
 
     async def fremovexattr(self, call: Call, fd: Fd, name: str) -> Acknowledged:
-        refuse_own(self, (name,), errno.EPERM)
+        refuse_own(self.copies.keys, (name,), errno.EPERM)
         return await change_attributes(self, self.files, Translator.fremovexattr, call, fd, name)
 
     async def xattrop(self, call: Call, loc: Loc, kind: XattropKind, values: Mapping[str, bytes]) -> Xattrs:
-        refuse_own(self, values, errno.EINVAL)
+        refuse_own(self.copies.keys, values, errno.EINVAL)
         return await change_counters(self, self.files, call, loc, kind, values)
 
     async def fxattrop(self, call: Call, fd: Fd, kind: XattropKind, values: Mapping[str, bytes]) -> Xattrs:
-        refuse_own(self, values, errno.EINVAL)
+        refuse_own(self.copies.keys, values, errno.EINVAL)
         return await change_counters(self, self.files, call, fd, kind, values)
 
     # --- locks -------------------------------------------------------------------------------------------------

@@ -45,9 +45,9 @@ from .membership.outdated import (
     watch,
 )
 from .membership.reconfigure import accept, older_than, require_removable, take_out
-from .membership.state import Clocks, Copies, OfflineLog, OutdatedReplicas, UncleanReplicas
 from .reconcile.policy import Policy
 from .replica_set import ReadChoice, ReplicaSet
+from .replicas import Clocks, Copies, OfflineLog, OutdatedReplicas, UncleanReplicas
 from .report import HealItem, HealReport
 from .scan import JoinedIndices
 from .txn.dir_write import EntryWriter

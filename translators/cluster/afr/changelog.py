@@ -28,6 +28,7 @@ a heal. `Changelog.read` subtracts the offset, which leaves ordinary blame.
 
 from __future__ import annotations
 
+import errno
 import struct
 from collections.abc import Collection, Container, Iterable, Mapping, Sequence
 from enum import Enum, IntEnum
@@ -35,9 +36,10 @@ from operator import sub
 
 import attrs
 
-from volgraph.graph import Iatt, Xdata
+from volgraph.graph import Iatt, Xattrs, Xdata, fail
 from volgraph.graph._attrs import define, frozen
 from volgraph.graph.xdata import SETTLE_KEY
+from volgraph.translators.common.baseline import BASELINE_KEY
 from volgraph.translators.storage.changelog import AFR_PREFIX, DIRTY, GENERATION_SUFFIX, ID_SUFFIX, index_of
 from volgraph.translators.storage.changelog import ARBITER_MARKER as ARBITER_MARKER
 
@@ -200,6 +202,8 @@ class Keys:
     """The pending counters that blame each replica, in replica order."""
     dirty: str
     """The dirty flag: changes in flight whose outcome is not yet known."""
+    afr: str = ""
+    """The afr's name."""
     own_dirty: str = ""
     """The dirty flag of an eagerly locked directory. Only volgraph reads it."""
     identity: str = ""
@@ -260,6 +264,7 @@ class Keys:
         return cls(
             pending=pending,
             dirty=Field.SPARE_DIRTY.key(afr) if dirty in pending else dirty,
+            afr=afr,
             own_dirty=Field.NAMES_DIRTY.key(afr),
             identity=Field.IDENTITY.key(afr),
             generation_numbers=generation_keys(afr, len(pending)),
@@ -442,3 +447,40 @@ class Changelog:
 
     def blames(self, child: int, kinds: Sequence[Kind]) -> bool:
         return any(self.pending[child][kind] for kind in kinds)
+
+
+# --- reserved xattrs --------------------------------------------------------------------------------------------------
+# Callers can neither read nor change a reserved xattr, on the root or on any other object.
+
+
+def without_own(keys: Keys, xdata: Xdata | None) -> Xdata | None:
+    """Return a reply's xdata without the reserved keys."""
+    if xdata is None or keys.own.isdisjoint(xdata):
+        return xdata
+    return {name: value for name, value in xdata.items() if name not in keys.own}
+
+
+def hide_own(keys: Keys, reply: Xattrs) -> Xattrs:
+    """Return a getxattr reply without the reserved keys."""
+    if any(map(keys.owned, reply.values)):
+        values = {name: value for name, value in reply.values.items() if not keys.owned(name)}
+        return attrs.evolve(reply, values=values)
+    return reply
+
+
+def refuse_hidden(keys: Keys, name: str | None) -> None:
+    """Raise ENODATA for a key that callers may not read: a reserved key, or one local to a single brick."""
+    if name is not None and (keys.owned(name) or name.startswith("glusterfs.xattrop_") or name == BASELINE_KEY):
+        raise fail(errno.ENODATA, name)
+
+
+def refuse_own(keys: Keys, names: Collection[str], code: int) -> None:
+    """Raise an error with errno `code` if any of `names` is a reserved key."""
+    for name in names:
+        if keys.owned(name):
+            error = fail(code, name)
+            error.add_note(
+                f"{keys.afr} keeps its own changelog under this key. An afr above it needs other keys: set its options "
+                "afr-pending-xattr and afr-dirty-xattr"
+            )
+            raise error

@@ -12,7 +12,7 @@ from volgraph.graph.errors import DAMAGED, UNUSABLE
 from volgraph.graph.helpers import entries_of as entries_of
 from volgraph.graph.runtime.seams import Clock
 
-from .membership.state import Copies
+from .replicas import Copies
 
 PARKED_PREFIX = b".volgraph-healing-"
 """Name prefix of a parked object: one that was in the way of a heal and has not reached its new location."""

@@ -22,8 +22,8 @@ from volgraph.translators.storage.drift import MirrorClients
 from .changelog import Counters
 from .listing import ListingCache
 from .membership.fencing import Fencing
-from .membership.state import Clocks, Copies, OutdatedReplicas, UncleanReplicas
 from .options import AfrSettings
+from .replicas import Clocks, Copies, OutdatedReplicas, UncleanReplicas
 from .report import HealReport
 
 # --- read replica selection -------------------------------------------------------------------------------------------

@@ -1,15 +1,12 @@
-"""The records that afr stores in xattrs of each brick root, and the protection of its reserved xattrs.
+"""The records that afr stores in xattrs of each brick root.
 
 The records are the tombstones, the UUIDs of replaced disks, the solo runs, the member list, the heal history and the
 scrub cursor. A missing or malformed value decodes as empty. `Keys` names the xattrs. The replica UUIDs, generation
 numbers and resync marker, which are also on the root, belong to `membership`.
-
-Callers can neither read nor change a reserved xattr, on the root or on any other object.
 """
 
 from __future__ import annotations
 
-import errno
 import struct
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -17,49 +14,11 @@ from typing import TypeVar
 
 import attrs
 
-from volgraph.graph import ROOT_LOC, Call, Gfid, Translator, Xattrs, Xdata, fail
+from volgraph.graph import ROOT_LOC, Call, Gfid, Translator
 from volgraph.graph._attrs import define, field, frozen
-from volgraph.translators.common.baseline import BASELINE_KEY
 
-from .changelog import Keys
 from .membership.identity import ID_BYTES, NO_ID, REPLACED, Identities, Identity
 from .replica_set import ReplicaSet
-
-# --- reserved xattrs --------------------------------------------------------------------------------------------------
-
-
-def without_own(keys: Keys, xdata: Xdata | None) -> Xdata | None:
-    """Return a reply's xdata without the reserved keys."""
-    if xdata is None or keys.own.isdisjoint(xdata):
-        return xdata
-    return {name: value for name, value in xdata.items() if name not in keys.own}
-
-
-def hide_own(keys: Keys, reply: Xattrs) -> Xattrs:
-    """Return a getxattr reply without the reserved keys."""
-    if any(map(keys.owned, reply.values)):
-        values = {name: value for name, value in reply.values.items() if not keys.owned(name)}
-        return attrs.evolve(reply, values=values)
-    return reply
-
-
-def refuse_hidden(keys: Keys, name: str | None) -> None:
-    """Raise ENODATA for a key that callers may not read: a reserved key, or one local to a single brick."""
-    if name is not None and (keys.owned(name) or name.startswith("glusterfs.xattrop_") or name == BASELINE_KEY):
-        raise fail(errno.ENODATA, name)
-
-
-def refuse_own(afr: ReplicaSet, names: Collection[str], code: int) -> None:
-    """Raise an error with errno `code` if any of `names` is a reserved key."""
-    for name in names:
-        if afr.copies.keys.owned(name):
-            error = fail(code, name)
-            error.add_note(
-                f"{afr.name} keeps its own changelog under this key. An afr above it needs other keys: set its options "
-                "afr-pending-xattr and afr-dirty-xattr"
-            )
-            raise error
-
 
 # --- tombstones of removed and replaced replicas ----------------------------------------------------------------------
 # A tombstone maps a replica UUID to the last generation seen from it. If such a disk returns, its files are normally

@@ -41,11 +41,11 @@ from volgraph.graph.errors import DAMAGED, ReplicasDiffer
 
 from ..changelog import ZEROS, Kind
 from ..listing import PARKED_PREFIX, inside
-from ..membership.state import QUICK_BYTES_MAX
 from ..read.lookup import lookup
 from ..reconcile.inode import detect_restored_counters, examine_contents, mark_verified
 from ..reconcile.policy import Policy
 from ..replica_set import ReplicaSet
+from ..replicas import QUICK_BYTES_MAX
 from ..report import Conflict, HealItem, HealReport, NameChange, NamedPath
 from ..scan import INDICES, MISSED, UNDER_CHANGE, GfidLocator, index_of, path_of_directory
 from ..superblock import Progress, heal_ended

@@ -9,10 +9,10 @@ from contextlib import suppress
 from volgraph.graph import Gfid, copies_below
 
 from ..changelog import Kind, packed
-from ..membership.state import QUICK_BYTES_MAX
 from ..quorum import contents_of
 from ..reconcile.inode import contents_seem_alike, mark_verified, may_hide_an_edit, seem_alike, was_changed_by_others
 from ..replica_set import ReplicaSet
+from ..replicas import QUICK_BYTES_MAX
 from ..scan import Walk
 from .context import Damaged, HealContext, HealDeferred, Result, Run, lacking
 from .data import heal_data, heal_metadata

@@ -40,10 +40,10 @@ from volgraph.graph.xdata import SUSPECT_KEY
 
 from ..changelog import Changelog, Kind, about, packed
 from ..listing import list_directory
-from ..membership.state import UNRECONCILED
 from ..quorum import Copy, conflict, contents_of, direction
 from ..read.inspection import ABSENT, copies_of, look
 from ..replica_set import ReplicaSet
+from ..replicas import UNRECONCILED
 from .compare import compare_bytes, device, keep_keys_from_above, own_xattrs, targets, without_dirty_flags
 from .context import HealContext
 

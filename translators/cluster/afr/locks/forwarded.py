@@ -22,9 +22,9 @@ from volgraph.graph import (
 from volgraph.graph._attrs import define, field
 from volgraph.translators.storage.locks import WITHDRAW_KEY
 
-from ..membership.state import Copies
 from ..quorum import combined_error
 from ..replica_set import ReplicaSet
+from ..replicas import Copies
 from .held import give, given
 from .internal import EntryLock, FcntlLock, InodeLock, Lock
 

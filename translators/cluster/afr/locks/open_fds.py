@@ -37,12 +37,12 @@ from volgraph.graph import (
 from volgraph.graph._attrs import define
 from volgraph.graph.errors import ReplicasDiffer
 
-from ..membership.state import Copies
 from ..quorum import combined_error
 from ..read.inode_read import good_copies, quorum_copies
 from ..read.inspection import readable_copies
 from ..read.readdir import JoinedListing
 from ..replica_set import ReplicaSet
+from ..replicas import Copies
 
 R = TypeVar("R")
 P = ParamSpec("P")

@@ -2,7 +2,6 @@
 
 Modules:
 
-    state          online replicas, cached object state, unclean and outdated replicas, clock skew
     identity       replica UUIDs and the admission decision, as pure functions
     monitor        probes each child's root and applies that decision
     generations    generation numbers, which detect rolled-back replicas

@@ -44,8 +44,8 @@ from volgraph.graph.runtime.seams import Clock
 
 from ..locks.internal import Lock
 from ..quorum import Quorum
+from ..replicas import Copies
 from ..txn.runner import Phase, Wait
-from .state import Copies
 
 R = TypeVar("R")
 P = ParamSpec("P")

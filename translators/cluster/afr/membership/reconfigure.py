@@ -35,6 +35,7 @@ from ..locks.internal import InodeLock
 from ..quorum import Copy, contents_of, naming_full_replica
 from ..read.inspection import ABSENT
 from ..replica_set import ReplicaSet
+from ..replicas import Copies
 from ..report import difference
 from ..superblock import encode_members, encode_predecessors, unpacked
 from ..superblock import encode_members as packed_keys
@@ -53,7 +54,6 @@ from .identity import (
 )
 from .monitor import MembershipMonitor
 from .outdated import OlderDisk, last_use
-from .state import Copies
 
 # --- operator hints for empty and differing replicas ------------------------------------------------------------------
 # afr does not heal these conditions automatically:

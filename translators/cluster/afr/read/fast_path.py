@@ -15,11 +15,10 @@ from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Iatt, Loc, LookedUp, Outc
 from volgraph.graph.features import Paths, Seen
 from volgraph.graph.translator import NO_OBJECT
 
-from ..changelog import ZEROS, Keys
+from ..changelog import ZEROS, Keys, without_own
 from ..listing import GLUSTERFS_OWN
-from ..membership.state import SAME_TIME_NS, Copies
 from ..replica_set import ReplicaSet
-from ..superblock import without_own
+from ..replicas import SAME_TIME_NS, Copies
 
 
 def glance(afr: ReplicaSet, call: Call, loc: Loc, path: bytes) -> Iatt | None:

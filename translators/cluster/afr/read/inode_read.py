@@ -17,9 +17,9 @@ from volgraph.graph.errors import DAMAGED, ReplicasDiffer
 from ..changelog import Kind
 from ..locks.held import held
 from ..locks.internal import EntryLock, InodeLock, Lock
-from ..membership.state import Inspection
 from ..quorum import Quorum, certain
 from ..replica_set import ReplicaSet
+from ..replicas import Inspection
 from .inspection import ABSENT, INSPECTIONS_MAX, inspect, readable_copies, readable_for
 
 # --- strict reads -----------------------------------------------------------------------------------------------------

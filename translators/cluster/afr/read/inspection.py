@@ -17,9 +17,9 @@ from volgraph.translators.common.cluster import Remembered, UnreachableFile
 from volgraph.translators.storage.changelog import COUNT_KEY, COUNT_VALUE, XATTROP_KEY
 
 from ..changelog import NOBODY, Changelog, Keys
-from ..membership.state import Inspection
 from ..quorum import Copy, combined_error, conflict, stand_ins
 from ..replica_set import ReplicaSet
+from ..replicas import Inspection
 
 # --- damaged copies ---------------------------------------------------------------------------------------------------
 # Protection against stale reads when the newest copy is damaged, or is on an offline disk of a unify.

@@ -19,12 +19,11 @@ from volgraph.graph.errors import DAMAGED, UNUSABLE, ReplicasDiffer
 from volgraph.graph.features import PathHint, lookup_with_hint
 from volgraph.graph.xdata import SETTLE_KEY
 
-from ..changelog import Kind, highest, is_dirty_key
+from ..changelog import Kind, highest, is_dirty_key, without_own
 from ..journal import blame_contents, missed_nothing_at
 from ..listing import GLUSTERFS_OWN
 from ..locks.held import held
 from ..locks.internal import EntryLock, InodeLock, Lock
-from ..membership.state import QUICK_BYTES_MAX, Inspection
 from ..quorum import Copy, combined_error, conflict, contents_of, later_than_accusers, readable, with_agreed_drift
 from ..reconcile.votes import (
     deciding_votes,
@@ -35,7 +34,7 @@ from ..reconcile.votes import (
     was_moved_out_with_parent,
 )
 from ..replica_set import ReplicaSet
-from ..superblock import without_own
+from ..replicas import QUICK_BYTES_MAX, Inspection
 from .fast_path import fast_enoent, fast_lookup
 from .inode_read import good_copies, may_be_undone, quorum_attributes
 from .inspection import copies_of, inspect, inspection_of, look, reject_if_data_offline, reject_if_stale, require_quorum

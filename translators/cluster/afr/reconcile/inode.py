@@ -49,8 +49,8 @@ from ..heal.compare import (
 from ..heal.conflict_copies import replace_symlink
 from ..heal.context import HealContext, HealDeferred, lacking
 from ..journal import blame_contents, keeps_journal, merged_journal
-from ..membership.state import QUICK_BYTES_MAX, SAME_TIME_NS
 from ..quorum import accusers, later_than_accusers, witnessed
+from ..replicas import QUICK_BYTES_MAX, SAME_TIME_NS
 from ..report import difference
 from .policy import Undecided
 

@@ -17,10 +17,10 @@ from ..journal import LACKING, blame_missing_entries, holds_pre_image, merged_jo
 from ..listing import inside, list_directory
 from ..locks.held import held
 from ..locks.internal import EntryLock
-from ..membership.state import QUICK_BYTES_MAX, Inspection
 from ..quorum import Copy, conflict, standing, taking_part
 from ..read.inspection import ABSENT, inspect, look, lookup_move_counters, placing_copies, raise_no_good_copy
 from ..replica_set import ReplicaSet
+from ..replicas import QUICK_BYTES_MAX, Inspection
 from ..scan import MISSED, index_of
 
 # --- competing versions -----------------------------------------------------------------------------------------------

@@ -57,12 +57,12 @@ from volgraph.translators.common.missed_changes import (
 
 from ..changelog import NOBODY, Keys, Kind
 from ..locks.internal import EntryLock
-from ..membership.state import NO_EPOCH
 from ..read.inode_read import read
 from ..read.inspection import look, readable_for
 from ..read.lookup import lookup
 from ..reconcile.votes import disagree
 from ..replica_set import ReplicaSet
+from ..replicas import NO_EPOCH
 from .change import Change, plain_reply, run_single_change, without_pre_images
 from .eager_lock import Claim, OpenTransaction, OpenTransactions
 from .runner import Outcomes, Phase, Phases

@@ -27,9 +27,9 @@ from volgraph.graph.xdata import SUSPECT_KEY
 from volgraph.translators.common.cluster import synced
 from volgraph.translators.common.missed_changes import PreImage
 
-from ..changelog import NOBODY, NONE, Counters, Keys, Kind, added, one_miss
-from ..quorum import Copy, Quorum, combined_error, contents_of, readable, stand_ins, unblamed
-from ..report import HealReport
+from .changelog import NOBODY, NONE, Counters, Keys, Kind, added, one_miss
+from .quorum import Copy, Quorum, combined_error, contents_of, readable, stand_ins, unblamed
+from .report import HealReport
 
 R = TypeVar("R")
 
