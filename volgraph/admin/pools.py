@@ -19,9 +19,9 @@ from ..vfs.resolver import as_bytes, components
 from .report import mirrors_up
 
 if TYPE_CHECKING:
+    from volgraph.graph.admin import Finding
     from volgraph.translators.cluster.afr import Afr, HealItem
     from volgraph.translators.cluster.unify import Unify
-    from volgraph.translators.cluster.unify.maintenance.fsck import Finding
 
 # --- recovery of a pool that is one replica of a mirror ---------------------------------------------------------------
 # When the pool loses a disk, another replica may still have the files. But their entries stay in the pool's namespace
@@ -143,13 +143,13 @@ async def look_over(
 # --- migration between children ---------------------------------------------------------------------------------------
 
 if TYPE_CHECKING:
+    from volgraph.graph.admin import MigrationReport
     from volgraph.translators import Unify
-    from volgraph.translators.cluster.unify.maintenance.migrate import Moved
 
-    Progress = Callable[[Moved], object]
+    Progress = Callable[[MigrationReport], object]
 
 
-async def drain(graph: Graph, name: str, progress: Progress = lambda moved: None) -> Moved:
+async def drain(graph: Graph, name: str, progress: Progress = lambda moved: None) -> MigrationReport:
     """Move all files off a child, and stop placing new files on it.
 
     Raise EINVAL if no unify has this child, and EBUSY if a migration is already running.
@@ -167,16 +167,16 @@ async def undo_drain(graph: Graph, name: str) -> None:
         await _with_child(graph, name).undo_drain(name)
 
 
-async def balance(graph: Graph, progress: Progress = lambda moved: None, fewer_copies: bool = False) -> Moved:
+async def balance(graph: Graph, progress: Progress = lambda moved: None, fewer_copies: bool = False) -> MigrationReport:
     """Move files from fuller to emptier children in every unify. Raise EINVAL if there is no unify.
 
     With `fewer_copies`, files may also move to children that keep fewer replicas.
     """
-    from volgraph.translators.cluster.unify.maintenance.migrate import Moved
+    from volgraph.graph.admin import MigrationReport
 
     if (owner := owner_of(graph)) is not None:
         return await owner.balance(progress, fewer_copies)
-    moved = Moved()
+    moved = MigrationReport()
     for unify in _unifies(graph):
         if unify.state is State.UP:
             moved = await unify.balance(progress, moved, fewer_copies)

@@ -77,8 +77,8 @@ from .heal_output import (
 )
 
 if TYPE_CHECKING:
+    from volgraph.graph.admin import Finding
     from volgraph.translators.cluster.afr import HealItem, HealReport
-    from volgraph.translators.cluster.unify.maintenance.fsck import Finding
 
 # --- --forget: permanently remove a mirror's replica or a unify's disk ------------------------------------------------
 

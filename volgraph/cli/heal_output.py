@@ -27,8 +27,8 @@ from .common import DirectoryCounts
 from .files import when
 
 if TYPE_CHECKING:
+    from volgraph.graph.admin import Finding
     from volgraph.translators.cluster.afr.report import Conflict, HealItem, HealReport, NameChange, Version
-    from volgraph.translators.cluster.unify.maintenance.fsck import Finding
 
     from ..status import NodeStatus
 

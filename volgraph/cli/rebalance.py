@@ -32,7 +32,7 @@ from .common import (
 from .heal_output import Speed
 
 if TYPE_CHECKING:
-    from volgraph.translators.cluster.unify.maintenance.migrate import Moved
+    from volgraph.graph.admin import MigrationReport
 
 ABOUT = (
     "Programs can go on reading and writing the files meanwhile. If the command is stopped, type it again: it goes on"
@@ -112,7 +112,7 @@ async def _opened(args: argparse.Namespace) -> AsyncIterator[Graph]:
         yield graph
 
 
-def _print(moved: Moved) -> None:
+def _print(moved: MigrationReport) -> None:
     print(f"moved {moved.files:,} file{'' if moved.files == 1 else 's'}, {human(moved.bytes)}")
     for why, group in groupby(sorted(moved.left, key=lambda each: each.why), key=lambda each: each.why):
         files = list(group)
@@ -133,7 +133,7 @@ def _with_resume_hint(command: str) -> Iterator[None]:
 
 
 @contextmanager
-def _progress(title: str, has_end: bool) -> Iterator[Callable[[Moved], None]]:
+def _progress(title: str, has_end: bool) -> Iterator[Callable[[MigrationReport], None]]:
     """Show progress, speed and time left on the terminal.
 
     A balance has no known total (`has_end` is false), because that depends on the sizes of the files it encounters.
@@ -141,7 +141,7 @@ def _progress(title: str, has_end: bool) -> Iterator[Callable[[Moved], None]]:
     with at_work(title) as say:
         speed = Speed(time.monotonic)
 
-        def step(moved: Moved) -> None:
+        def step(moved: MigrationReport) -> None:
             rate, rest = speed.of(moved.bytes), max(moved.total_bytes - moved.bytes, 0)
             if not has_end:
                 say(f"{moved.files:,} files, {human(moved.bytes)}, {human(int(rate))}/s")

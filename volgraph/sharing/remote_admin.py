@@ -10,9 +10,8 @@ from typing import TYPE_CHECKING, Any
 from volgraph.graph import Graph
 
 if TYPE_CHECKING:
+    from volgraph.graph.admin import Finding, MigrationReport
     from volgraph.translators.cluster.afr import HealReport
-    from volgraph.translators.cluster.unify.maintenance.fsck import Finding
-    from volgraph.translators.cluster.unify.maintenance.migrate import Moved
 
     from ..admin.membership import Remaining
     from ..errors import StrPath
@@ -98,23 +97,25 @@ class OwnerProxy:
         return [str(point) for point in await self._ask("eject", {"name": name, "undo": undo})]
 
     async def look_over(self, path: StrPath, adopt: bool, keep: str, change: bool, discard: bool) -> list[Finding]:
-        from volgraph.translators.cluster.unify.maintenance.fsck import Finding
+        from volgraph.graph.admin import Finding
 
         how: dict[str, Any] = {"path": os.fsdecode(path), "adopt": adopt, "keep": keep, "change": change}
         how |= {"discard": True} if discard else {}  # older owners reject this key
         told = await self._ask("look_over", how)
         return [Finding(kind, os.fsencode(at), tuple(names), note) for kind, at, names, note in told]
 
-    async def drain(self, name: str, progress: Callable[[Moved], object]) -> Moved:
+    async def drain(self, name: str, progress: Callable[[MigrationReport], object]) -> MigrationReport:
         return await self._moved("drain", {"name": name}, progress)
 
     async def undo_drain(self, name: str) -> None:
         await self._ask("undo_drain", {"name": name})
 
-    async def balance(self, progress: Callable[[Moved], object], fewer_copies: bool) -> Moved:
+    async def balance(self, progress: Callable[[MigrationReport], object], fewer_copies: bool) -> MigrationReport:
         return await self._moved("balance", {"fewer_copies": fewer_copies}, progress)
 
-    async def _moved(self, question: str, how: Mapping[str, Any], progress: Callable[[Moved], object]) -> Moved:
+    async def _moved(
+        self, question: str, how: Mapping[str, Any], progress: Callable[[MigrationReport], object]
+    ) -> MigrationReport:
         from .rpc import moved_from_json
 
         return moved_from_json(await self._ask(question, how, lambda told: progress(moved_from_json(told))))

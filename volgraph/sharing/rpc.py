@@ -17,9 +17,9 @@ import anyio
 import attrs
 
 from volgraph.graph import Gfid, ProtocolError, Seams, fail
+from volgraph.graph.admin import MigrationReport, Unmoved
 from volgraph.graph.net.base import Peer
 from volgraph.translators.cluster.afr.report import Conflict, HealItem, HealReport, NameChange, NamedPath, Version
-from volgraph.translators.cluster.unify.maintenance.migrate import Left, Moved
 from volgraph.translators.protocol.client.connection import Calls
 from volgraph.translators.protocol.client.handshake import reason_of
 from volgraph.translators.protocol.wire.xdr import Reader
@@ -217,19 +217,19 @@ def _item_from_json(told: Any) -> HealItem:
     )
 
 
-def moved_as_json(moved: Moved, with_left: bool = True, with_copies: bool = False) -> Any:
+def moved_as_json(moved: MigrationReport, with_left: bool = True, with_copies: bool = False) -> Any:
     left = [[os.fsdecode(each.path), each.why] for each in moved.left] if with_left else []
     numbers = [moved.files, moved.bytes, moved.total, moved.total_bytes]
     return [*numbers, *([moved.more_copies] if with_copies else []), left]
 
 
-def moved_from_json(told: Any) -> Moved:
+def moved_from_json(told: Any) -> MigrationReport:
     """Decode a migration report. Raise EPROTO if it is malformed."""
     return read(_moved, told)
 
 
-def _moved(told: Any) -> Moved:
+def _moved(told: Any) -> MigrationReport:
     *numbers, left = told
     files, size, total, total_size, *copies = map(int, numbers)
-    stay = [Left(os.fsencode(path), str(why)) for path, why in left]
-    return Moved(files, size, total, total_size, stay, sum(copies[:1]))
+    stay = [Unmoved(os.fsencode(path), str(why)) for path, why in left]
+    return MigrationReport(files, size, total, total_size, stay, sum(copies[:1]))

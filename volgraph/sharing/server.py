@@ -38,7 +38,7 @@ from .fingerprint import described
 from .rpc import ASK, PART, PART_BYTES, PROGRAM, PROGRESS, STALE, Progress, moved_as_json, report_as_json
 
 if TYPE_CHECKING:
-    from volgraph.translators.cluster.unify.maintenance.migrate import Moved
+    from volgraph.graph.admin import MigrationReport
 
 # --- control request handlers -----------------------------------------------------------------------------------------
 # `OwnerProxy` sends these requests. Each handler returns a JSON value.
@@ -99,11 +99,11 @@ async def _balance(volume: Volume, arguments: Mapping[str, Any], progress: Progr
     return moved_as_json(moved, with_copies=knows_copies)
 
 
-def _rate_limited(volume: Volume, progress: Progress) -> Callable[[Moved], None]:
+def _rate_limited(volume: Volume, progress: Progress) -> Callable[[MigrationReport], None]:
     """Return a callback that forwards progress at most every `PROGRESS_SECONDS`, not for every chunk copied."""
     next_at = 0.0
 
-    def step(moved: Moved) -> None:
+    def step(moved: MigrationReport) -> None:
         nonlocal next_at
         now = volume.graph.seams.clock.monotonic()
         if now >= next_at:

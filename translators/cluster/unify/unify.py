@@ -47,6 +47,7 @@ from volgraph.graph import (
     option,
 )
 from volgraph.graph import options as kinds
+from volgraph.graph.admin import Finding, MigrationProgress, MigrationReport
 from volgraph.graph.xdata import HOLDER_KEY, SUSPECT_KEY
 from volgraph.translators.common.cluster import pattern_warning, reply_of_all, total_space
 from volgraph.translators.storage.missed_changes import is_meant
@@ -61,8 +62,7 @@ from .intents import IntentPending
 from .locate import Found, Opened, asks_for_truth, closed, find, glance, iatt_for, opened, place_of
 from .maintenance.adopt import adopt_replacement
 from .maintenance.drain import balance, can_be_rescued, drain, undo_drain
-from .maintenance.fsck import ConsistencyCheck, Finding, Spares
-from .maintenance.migrate import Moved, Report
+from .maintenance.fsck import ConsistencyCheck, Spares
 from .members import Members, has_too_few
 from .membership import accept, forget, known_names, look_at_disks, next_step, note_too_few_copies
 from .ondisk import listed, refuse_reserved
@@ -339,7 +339,7 @@ class Unify(FileOps):
         await forget(self.members, name)
         await self._look_at_disks()
 
-    async def drain(self, name: str, report: Report = lambda moved: None) -> Moved:
+    async def drain(self, name: str, report: MigrationProgress = lambda moved: None) -> MigrationReport:
         """Migrate all files of a child to the other children."""
         return await drain(self.members, self._scheduler, name, report)
 
@@ -347,13 +347,16 @@ class Unify(FileOps):
         await undo_drain(self.members, name)
 
     async def balance(
-        self, report: Report = lambda moved: None, moved: Moved | None = None, fewer_copies: bool = False
-    ) -> Moved:
+        self,
+        report: MigrationProgress = lambda moved: None,
+        moved: MigrationReport | None = None,
+        fewer_copies: bool = False,
+    ) -> MigrationReport:
         """Migrate files from full children to emptier ones.
 
         `moved` is earlier progress to add to. With `fewer_copies`, children that keep fewer replicas are also targets.
         """
-        return await balance(self.members, self._scheduler, report, moved or Moved(), fewer_copies)
+        return await balance(self.members, self._scheduler, report, moved or MigrationReport(), fewer_copies)
 
     def _has_too_few(self, holder: Translator, name: bytes) -> bool:
         """Return whether a new file with this name would get more replicas, regardless of which children are up."""

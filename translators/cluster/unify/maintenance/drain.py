@@ -17,6 +17,7 @@ import anyio
 
 from volgraph.graph import ROOT_GFID, Entry, Fd, Gfid, Iatt, Loc, LookedUp, State, Translator, fail, fan_out
 from volgraph.graph._attrs import define, field
+from volgraph.graph.admin import MigrationProgress, MigrationReport, Unmoved
 from volgraph.graph.helpers import entries_of
 from volgraph.translators.storage.posix import Posix
 
@@ -50,11 +51,8 @@ from .migrate import (
     CannotMigrate,
     Copy,
     File,
-    Left,
     Migration,
     MigrationLock,
-    Moved,
-    Report,
     alone,
     clear_staging,
     domains_above,
@@ -96,11 +94,11 @@ class Rescue:
     targets: Callable[[File], Awaitable[Sequence[Translator]]]
     """Returns the candidate children for a file, best first."""
     placed: Callable[[Translator], object]
-    report: Report
-    moved: Moved = field(factory=Moved)
+    report: MigrationProgress
+    moved: MigrationReport = field(factory=MigrationReport)
     _disk: Translator = field(init=False)
     """A read-only node on the child's directory."""
-    _left: dict[Gfid, Left] = field(factory=dict)
+    _left: dict[Gfid, Unmoved] = field(factory=dict)
 
     async def run(self) -> None:
         """Run the rescue. Raise EINVAL if the child has the wrong disk, or a rolled-back one."""
@@ -128,7 +126,7 @@ class Rescue:
             except (CannotMigrate, OSError) as error:
                 self.members.require_up(self.members.namespace)
                 if str(error) != CHANGED and getattr(error, "errno", 0) not in ABSENT:
-                    self._left[names[0].gfid] = Left(names[0].path, getattr(error, "strerror", None) or str(error))
+                    self._left[names[0].gfid] = Unmoved(names[0].path, getattr(error, "strerror", None) or str(error))
             self.report(self.moved)
         return bool(files)
 
@@ -160,14 +158,16 @@ class Rescue:
         if label is None or there.value is None:
             return label is None and there.errno not in ABSENT
         if (holder := members.child_with(label.disk)) in members.children_offline and holder is not None:
-            self._left[found.gfid] = Left(path, f"it has moved to {holder.name}, which is away: see to that disk first")
+            self._left[found.gfid] = Unmoved(
+                path, f"it has moved to {holder.name}, which is away: see to that disk first"
+            )
         elif label.outdates(there.value.iatt, self.child, ours):
-            self._left[found.gfid] = Left(path, OLD_COPY)
+            self._left[found.gfid] = Unmoved(path, OLD_COPY)
         return found.gfid not in self._left
 
-    async def _still_there(self) -> list[Left]:
+    async def _still_there(self) -> list[Unmoved]:
         """Return the other files that would be lost with the disk."""
-        members, left, told = self.members, list[Left](), {each.path for each in self._left.values()}
+        members, left, told = self.members, list[Unmoved](), {each.path for each in self._left.values()}
         owed = set[Gfid]()
         with suppress(FileNotFoundError):
             owed = {debt.gfid for debt in (await read_backlog(members, await backlog_directory(members))).values()}
@@ -175,9 +175,9 @@ class Rescue:
             if path in told or (iatt is not None and (iatt.is_dir or iatt.gfid in self._left)):
                 continue
             if iatt is None or iatt.gfid not in owed:
-                left.append(Left(path, NOT_USED))
+                left.append(Unmoved(path, NOT_USED))
             elif (found := await self._found(iatt.gfid, path)) is not None and found.holder is None:
-                left.append(Left(path, CHANGED))
+                left.append(Unmoved(path, CHANGED))
         return left
 
     async def _names_on(self, node: Translator) -> list[tuple[Loc, bytes, Iatt | None]]:
@@ -190,7 +190,7 @@ class Rescue:
                 await entries_of(node, self.members.own_call(), directory, attributes=True, into=entries)
             except OSError as error:
                 if node is self._disk:
-                    self._left[directory] = Left(above or b"/", NOT_READ)
+                    self._left[directory] = Unmoved(above or b"/", NOT_READ)
                 elif error.errno not in ABSENT:
                     raise
             for entry in entries:
@@ -207,7 +207,7 @@ class Rescue:
         except OSError as error:
             self.members.require_up(self.members.namespace)
             if error.errno not in ABSENT:
-                self._left[gfid] = Left(path, str(error.filename or error.strerror))
+                self._left[gfid] = Unmoved(path, str(error.filename or error.strerror))
             return None
 
     # --- one file ----------------------------------------------------------------------------------------------------
@@ -312,7 +312,7 @@ EVEN = 0.05
 """`balance` stops when no child's usage exceeds the overall usage by more than this fraction of its size."""
 
 
-async def drain(members: Members, scheduler: Scheduler, name: str, report: Report) -> Moved:
+async def drain(members: Members, scheduler: Scheduler, name: str, report: MigrationProgress) -> MigrationReport:
     """Migrate all files of a child to the other children.
 
     The child gets no new files from now on, unless the drain fails before it has moved a file.
@@ -331,7 +331,7 @@ async def drain(members: Members, scheduler: Scheduler, name: str, report: Repor
         await read_draining(members)
         was_draining = name in members.draining
         await set_draining(members, name, True)
-        moved = Moved()
+        moved = MigrationReport()
         try:
             await _empty(Migrator(members, child, targets, scheduler.placed, report, moved, always_run_passes=True))
         except OSError:
@@ -381,8 +381,12 @@ def _no_target_error(members: Members, child: Translator, file: File) -> OSError
 
 
 async def balance(
-    members: Members, scheduler: Scheduler, report: Report, moved: Moved, fewer_copies: bool = False
-) -> Moved:
+    members: Members,
+    scheduler: Scheduler,
+    report: MigrationProgress,
+    moved: MigrationReport,
+    fewer_copies: bool = False,
+) -> MigrationReport:
     """Migrate files from children with above-average usage to emptier ones.
 
     Files that the policy would not place on their current child, as with `switch`, also move to where it would place
@@ -397,7 +401,7 @@ async def balance(
         await _begin(members)
         for child in members.children_up:
             if why := stale_reason(child):
-                moved.left.append(Left(b"/", why))
+                moved.left.append(Unmoved(b"/", why))
             elif child.name not in members.draining:
                 balancing = Balancer(scheduler, child, fewer_copies)
                 await Migrator(members, child, balancing.targets, placed, report, moved, at_once=1).run()
@@ -476,8 +480,8 @@ class Migrator:
     """Returns the candidate children for a file, best first. With no candidates the file stays."""
     placed: Callable[[Translator], object]
     """Called with the target child of each migrated file."""
-    report: Report
-    moved: Moved = field(factory=Moved)
+    report: MigrationProgress
+    moved: MigrationReport = field(factory=MigrationReport)
     always_run_passes: bool = False
     """Run the migration passes even if the first scan finds nothing: a client may be creating a file right now."""
     at_once: int = AT_ONCE
@@ -519,14 +523,14 @@ class Migrator:
         if is_lost:
             raise fail(errno.ENOTCONN, f"{self.source.name} comes and goes: type the command again when it stays")
         if not self.moved.left[before:]:
-            self.moved.left.append(Left(b"/", "programs keep changing names: type the command again"))
+            self.moved.left.append(Unmoved(b"/", "programs keep changing names: type the command again"))
 
-    async def _measure(self) -> list[Left]:
+    async def _measure(self) -> list[Unmoved]:
         """Count the files and bytes to migrate. Return the entries that need a heal first."""
-        odd, self.moved.total, self.moved.total_bytes = list[Left](), self.moved.files, self.moved.bytes
+        odd, self.moved.total, self.moved.total_bytes = list[Unmoved](), self.moved.files, self.moved.bytes
         async with aclosing(self._files()) as files:
             async for file in files:
-                if isinstance(file, Left):
+                if isinstance(file, Unmoved):
                     odd.append(file)
                 elif await self.targets(file):
                     self.moved.total += 1
@@ -534,16 +538,16 @@ class Migrator:
         self.report(self.moved)
         return odd
 
-    async def _move_all(self, mover: MigrationLock) -> list[Left]:
+    async def _move_all(self, mover: MigrationLock) -> list[Unmoved]:
         """Run one pass, and return the entries that need a heal. Stop early if the lock on the child is lost."""
         self._linked.clear()
-        room, odd = anyio.Semaphore(self.at_once), list[Left]()
+        room, odd = anyio.Semaphore(self.at_once), list[Unmoved]()
         async with anyio.create_task_group() as group, aclosing(self._files()) as files:
             try:
                 async for file in files:
                     if self._ended or not mover.holds:
                         break
-                    if isinstance(file, Left):
+                    if isinstance(file, Unmoved):
                         odd.append(file)
                     elif names := self._all_names(file):
                         await room.acquire()  # acquire a slot before the target is chosen
@@ -553,7 +557,7 @@ class Migrator:
         if self._ended is not None:
             raise self._ended
         for names in self._linked.values():
-            self.moved.left.append(Left(names[0].path, CHANGED))
+            self.moved.left.append(Unmoved(names[0].path, CHANGED))
         return odd
 
     async def _is_as_listed(self) -> bool:
@@ -584,12 +588,12 @@ class Migrator:
         try:
             await self._move_to_first(mover, names)
         except CannotMigrate as reason:
-            self.moved.left.append(Left(file.path, str(reason)))
+            self.moved.left.append(Unmoved(file.path, str(reason)))
         except OSError as error:
             if State.UP is not self.members.namespace.state or self.source not in self.members.children_up:
                 self._ended = self._ended or error
             elif mover.holds:  # otherwise the next pass retries it
-                self.moved.left.append(Left(file.path, error.strerror or str(error)))
+                self.moved.left.append(Unmoved(file.path, error.strerror or str(error)))
         finally:
             room.release()
         self.report(self.moved)
@@ -621,8 +625,8 @@ class Migrator:
         self.moved.bytes += count
         self.report(self.moved)
 
-    async def _files(self) -> AsyncGenerator[File | Left, None]:
-        """Yield the child's files, and a `Left` for each entry that disagrees with the namespace."""
+    async def _files(self) -> AsyncGenerator[File | Unmoved, None]:
+        """Yield the child's files, and a `Unmoved` for each entry that disagrees with the namespace."""
         members, call, todo = self.members, self.members.own_call(), [(ROOT_GFID, b"/")]
         self._listed.clear()
         while todo:
@@ -641,24 +645,24 @@ class Migrator:
                 known = await self._in_namespace(loc)
                 if known is None and is_lost_and_found(loc):
                     for there, _ in await lost_and_found_objects(members, self.source):
-                        yield Left(path + b"/" + there.name, "fsck has put it there: heal moves it back")
+                        yield Unmoved(path + b"/" + there.name, "fsck has put it there: heal moves it back")
                     continue
                 held = await self._on_source(entry, loc)
                 if known is None or held is None or known.iatt.gfid != held.gfid:
                     if held is None and (why := await why_unreadable(members, self.source, loc)):
-                        yield Left(path, why)
+                        yield Unmoved(path, why)
                     elif held is None or not await is_at(members, members.namespace, held.gfid, Loc(held.gfid)):
-                        yield Left(path, "only this disk has it: heal --adopt enters it")
+                        yield Unmoved(path, "only this disk has it: heal --adopt enters it")
                     elif held.is_dir:  # a full disk has not applied the rename yet
                         todo.append((held.gfid, path))
                     else:
-                        yield Left(path, "the volume has it under another name: heal tells")
+                        yield Unmoved(path, "the volume has it under another name: heal tells")
                 elif known.iatt.is_dir:
                     with suppress(OSError):
                         await dir_heal.compare(members, loc, known.iatt)
                     todo.append((known.iatt.gfid, path))
                 elif (label := Label.of(members, known)) and label.disk != members.disk_of(self.source):
-                    yield Left(path, "another disk has it, too: heal tells")
+                    yield Unmoved(path, "another disk has it, too: heal tells")
                 else:
                     yield File(loc, path, known.iatt.gfid, held.size, known.iatt.nlink)
 

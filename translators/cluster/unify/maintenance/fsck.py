@@ -16,7 +16,8 @@ from contextlib import suppress
 from time import localtime, strftime
 
 from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Entry, Gfid, Iatt, Loc, State, Translator, fail
-from volgraph.graph._attrs import define, field, frozen
+from volgraph.graph._attrs import define, field
+from volgraph.graph.admin import Finding
 from volgraph.graph.errors import UNUSABLE
 from volgraph.graph.helpers import entries_of
 from volgraph.graph.replies import DIRECTORY
@@ -63,26 +64,6 @@ Spares = Callable[[Gfid, Loc], Awaitable[Mapping[str, Iatt]]]
 """Returns the replicas that a mirror above has of a lost file, keyed by the xattrs that would blame them."""
 
 NOT_MOVED = "that disk still has it under its old name: if it is full, remove a file of it"
-
-
-@frozen
-class Finding:
-    """One result of the check. `kind` is one of:
-
-    - `stray`, `double`, `lost`: an orphan, a duplicate or a lost file, left for the operator to resolve.
-    - `adopted`: an orphan that was added to the namespace.
-    - `few`: files have fewer replicas than their pattern requires; `note` has their number.
-    - `discarded`: a lost file whose name was removed.
-    - `empty`: children that had no files when the namespace was built.
-    - `older`: a file that was rolled back, for example on a restored disk.
-    - `skipped`: a mount point inside a child.
-    - `failed`: something that could not be checked or repaired; `note` has the reason.
-    """
-
-    kind: str
-    path: bytes
-    children: tuple[str, ...] = ()
-    note: str = ""
 
 
 @define

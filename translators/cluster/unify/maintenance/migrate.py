@@ -36,7 +36,7 @@ from volgraph.graph import (
     Translator,
     fail,
 )
-from volgraph.graph._attrs import define, field, frozen
+from volgraph.graph._attrs import define, frozen
 from volgraph.graph.helpers import entries_of, read_in_full, write_in_full
 from volgraph.translators.common.cluster import UPPER_LAYER_XATTRS, range_checksums
 
@@ -535,27 +535,6 @@ ROUNDS = 8
 
 
 @frozen
-class Left:
-    """A file that was not migrated, and the reason."""
-
-    path: bytes
-    why: str
-
-
-@define
-class Moved:
-    """The progress of a drain or balance. `total` and `total_bytes` are the work found so far."""
-
-    files: int = 0
-    bytes: int = 0
-    total: int = 0
-    total_bytes: int = 0
-    left: list[Left] = field(factory=list)
-    more_copies: int = 0
-    """Number of files that stay because the children where they belong would keep fewer replicas."""
-
-
-@frozen
 class File:
     """One name of a file on a child. `path` is for messages."""
 
@@ -564,6 +543,3 @@ class File:
     gfid: Gfid
     size: int
     links: int
-
-
-Report = Callable[[Moved], object]

@@ -9,8 +9,9 @@ import pytest
 from tests.support.cluster.unify_bench import ALL, Bench, Disks, breaches, but, filled, unified
 from volgraph.cli.heal_output import found_lines, is_left
 from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Graph, Loc, NewAttributes, Translator
+from volgraph.graph.admin import Finding
 from volgraph.text import SpecWords
-from volgraph.translators.cluster.unify.maintenance.fsck import ConsistencyCheck, Finding
+from volgraph.translators.cluster.unify.maintenance.fsck import ConsistencyCheck
 from volgraph.translators.cluster.unify.membership import NOT_MOUNTED
 from volgraph.translators.storage.memory import Memory, MemoryStore
 

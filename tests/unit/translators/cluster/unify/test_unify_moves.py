@@ -12,7 +12,8 @@ import pytest
 
 from tests.support.cluster.unify_bench import Bench, Disks, Plan, breaches, clients, error_of, unified
 from volgraph.graph import Fd, Flock, Loc, LockCommand, LockType, NewAttributes
-from volgraph.translators.cluster.unify.maintenance.migrate import Copy, Left
+from volgraph.graph.admin import Unmoved
+from volgraph.translators.cluster.unify.maintenance.migrate import Copy
 from volgraph.translators.features.shard.sizes import SIZE_KEY
 from volgraph.translators.storage.memory import Memory, MemoryStore
 from volgraph.translators.storage.memory.inode import PAGE
@@ -238,7 +239,7 @@ async def test_an_old_copy_that_a_person_has_put_on_the_drained_disk_never_count
         await bench.gates[1].create(call, await bench.loc("f"), os.O_RDWR, 0o644, 0, fd)
         await bench.gates[1].writev(call, Fd(gfid), b"wrong", 0)
         moved = await bench.top.drain("c1")
-        assert moved.left == [Left(b"/f", "another disk has it, too: heal tells")]
+        assert moved.left == [Unmoved(b"/f", "another disk has it, too: heal tells")]
         assert await bench.read("f") == b"right"
 
 
@@ -247,7 +248,9 @@ async def test_a_file_that_only_the_drained_disk_has_is_told() -> None:
         await bench.mkdir("d")
         call = bench.call.with_xdata({"gfid-req": bench.graph.seams.new_gfid()})
         await bench.gates[0].mknod(call, await bench.loc("stray"), stat.S_IFREG | 0o644, 0, 0)
-        assert (await bench.top.drain("c0")).left == [Left(b"/stray", "only this disk has it: heal --adopt enters it")]
+        assert (await bench.top.drain("c0")).left == [
+            Unmoved(b"/stray", "only this disk has it: heal --adopt enters it")
+        ]
 
 
 # --- balance ---------------------------------------------------------------------------------------------------------
