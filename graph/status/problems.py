@@ -7,10 +7,13 @@ from __future__ import annotations
 
 from enum import StrEnum
 
-from ._attrs import frozen
+from .._attrs import frozen
 
 SPEC = "{spec}"
-"""The placeholder for the volume's spec in a `Remedy`. It is replaced with the name by which the user opened it."""
+"""The placeholder for the volume's spec in a message, a purpose or a command, also before a path: `f"{SPEC}:/a"`.
+
+It is replaced with the name by which the user opened the volume.
+"""
 
 
 class Impact(StrEnum):
@@ -21,7 +24,7 @@ class Impact(StrEnum):
     DEGRADED = "degraded"
     """The node works, with less redundancy or fewer abilities than it should have."""
     QUARANTINED = "quarantined"
-    """The node is up, but its parent does not use it."""
+    """The parent does not use the node, even if it is up."""
     OFFLINE = "offline"
     """The node is down, and this is the reason."""
 
@@ -42,8 +45,16 @@ class Code(StrEnum):
     """The brick's machine went down while the brick was in use."""
     UNREACHABLE = "unreachable"
     """A server does not accept connections or does not reply."""
+    MISCONFIGURED = "misconfigured"
+    """Waiting does not help: the spec has to be corrected, and the process restarted."""
     FORGOTTEN = "forgotten"
     """The operator has removed the member, and the spec still names it."""
+    LEFT_OUT = "left-out"
+    """A cluster has a member that the spec does not name."""
+    MAY_BE_NEWER = "may-be-newer"
+    """An inactive replica may have changes that the active ones cannot know about."""
+    NEW = "new"
+    """This process has initialized a cluster on blank bricks, which may be the mount points of unmounted disks."""
     UNKNOWN = "unknown"
     """The node gave a reason as text only, as older peers and plugins without `diagnose` do."""
 
@@ -53,11 +64,13 @@ class Remedy:
     """One thing that the operator can do about a problem."""
 
     purpose: str
-    """What to do, or what the command does and when to run it: `only if b is lost for good`."""
+    """With a command, the words before `, run:`, such as `if b is lost for good`. Without one, what to do."""
     argv: tuple[str, ...] = ()
     """The command, unquoted, or nothing if there is none: `("volgraph", "heal", "--accept", "b", SPEC)`."""
     host: str = ""
     """The host to run it on, if not the one that reports the problem."""
+    urgent: bool = False
+    """True if it should precede the remedies of all other problems, as rescuing the files of a failing disk does."""
 
 
 @frozen

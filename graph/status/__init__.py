@@ -1,0 +1,12 @@
+"""The state of a volume, as data.
+
+problems    `Problem` and `Remedy`: what a node reports about itself
+text        the one place where problems and remedies become text; errors that carry remedies
+diagnosis   collecting the problems of running nodes
+compat      plugins and peers that report their state as text only
+"""
+
+from .problems import SPEC, Code, Impact, Problem, Remedy
+from .text import SpecWords, hint, one_line, refusal, remedies_of
+
+__all__ = ["SPEC", "Code", "Impact", "Problem", "Remedy", "SpecWords", "hint", "one_line", "refusal", "remedies_of"]

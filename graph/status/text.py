@@ -1,0 +1,153 @@
+"""Problems and remedies as text: the fact, then one hint per line.
+
+Everything that shows a problem to a person goes through this module: `status`, warnings, log records and errors. No
+code reads the result. The input may come from a peer, so commands are quoted and control characters are escaped.
+"""
+
+from __future__ import annotations
+
+import os
+import shlex
+import string
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import groupby
+
+from volgraph.volspec.errors import printable
+
+from .._attrs import frozen
+from ..redaction import redacted
+from .problems import SPEC, Problem, Remedy
+
+
+def human(size: int) -> str:
+    """Format a number of bytes, such as `7.5 GiB`."""
+    number, unit = float(size), "B"
+    for unit in ("B", "KiB", "MiB", "GiB", "TiB", "PiB"):
+        if number < 1024 or unit == "PiB":
+            break
+        number /= 1024
+    return f"{number:.0f} {unit}" if unit == "B" or number >= 99.95 else f"{number:.1f} {unit}"
+
+
+# --- suggested command lines ------------------------------------------------------------------------------------------
+
+_PLAIN = frozenset(string.ascii_letters + string.digits + "%+,-./:@_")
+_ESCAPES = {7: r"\a", 8: r"\b", 9: r"\t", 10: r"\n", 11: r"\v", 12: r"\f", 13: r"\r"}
+
+
+@frozen
+class SpecWords:
+    """A spec as the user named it, with the options that control how it is read."""
+
+    name: str
+    options: Sequence[str] = ()
+
+    def command(self, command: str, *words: str, path: str = "", after: str = "") -> str:
+        """Return a command line such as `volgraph heal --accept b photos.vol`.
+
+        With `path`, the spec becomes `photos.vol:/path`. `after` is an argument that follows the spec. Secret
+        parameters are redacted.
+        """
+        return self.line(["volgraph", command, *words, f"{SPEC}:{path}" if path else SPEC, *filter(None, [after])])
+
+    def line(self, argv: Sequence[str]) -> str:
+        """Return the command of a remedy, quoted for a shell."""
+        words = self.expand(argv)
+        return " ".join(quoted(word) if "'" in word or not word.isprintable() else shlex.quote(word) for word in words)
+
+    def expand(self, argv: Sequence[str]) -> tuple[str, ...]:
+        """Replace the placeholder in a command with the spec, and insert the options after the subcommand."""
+        if not names_spec(argv):
+            return tuple(argv)
+        words = [self.name + word.removeprefix(SPEC) if _is_spec(word) else word for word in argv]
+        return (*words[:2], *redacted(self.options), *words[2:])
+
+    def fill(self, text: str) -> str:
+        """Replace the placeholder in a message or a purpose."""
+        return text.replace(SPEC, "the spec" if self.name == UNNAMED.name else self.name)
+
+
+UNNAMED = SpecWords("SPEC")
+"""Stands for a spec that is not a file, or whose name is unknown."""
+
+
+def names_spec(argv: Sequence[str]) -> bool:
+    return any(map(_is_spec, argv))
+
+
+def _is_spec(word: str) -> bool:
+    return word == SPEC or word.startswith(f"{SPEC}:")
+
+
+def quoted(name: str) -> str:
+    """Quote a name for a shell if needed, using `$'\\n'` escapes for unprintable characters."""
+    if name and all(char in _PLAIN or (char >= "\x80" and char.isprintable()) for char in name):
+        return name
+    if "'" in name and name.isprintable() and not set(name) & set('"$\\`!'):
+        return f'"{name}"'
+    pieces = []
+    for visible, run in groupby(name, str.isprintable):
+        text = "".join(run)
+        if visible:
+            pieces.append("'" + text.replace("'", "'\\''") + "'")
+        else:
+            escaped = "".join(_ESCAPES.get(byte, f"\\{byte:03o}") for byte in os.fsencode(text))
+            pieces.append(f"$'{escaped}'")
+    return ("" if pieces and pieces[0][0] == "'" else "''") + "".join(pieces)
+
+
+# --- problems and remedies --------------------------------------------------------------------------------------------
+
+
+def advice(remedy: Remedy, spec: SpecWords = UNNAMED) -> str:
+    """Word a remedy: `if it is new, run: volgraph heal --accept b mirror.vol`."""
+    parts = [spec.fill(remedy.purpose)]
+    if remedy.argv:
+        parts.append(f"run{f' on {remedy.host}' if remedy.host else ''}: {spec.line(remedy.argv)}")
+    return printable(", ".join(filter(None, parts)))
+
+
+def hint(remedy: Remedy, spec: SpecWords = UNNAMED) -> str:
+    """Return the line for one remedy."""
+    return f"hint: {advice(remedy, spec)}"
+
+
+def hints(remedies: Iterable[Remedy], spec: SpecWords = UNNAMED) -> list[str]:
+    """Return one line for each distinct remedy."""
+    return list(dict.fromkeys(hint(remedy, spec) for remedy in remedies))
+
+
+def lines(problem: Problem, spec: SpecWords = UNNAMED) -> Iterator[str]:
+    """Yield the fact, then one hint per line."""
+    yield printable(spec.fill(problem.message))
+    yield from hints(problem.remedies, spec)
+
+
+def one_line(fact: str, remedies: Iterable[Remedy], spec: SpecWords = UNNAMED) -> str:
+    """Return a fact with its hints on one line, for a log record or a text field."""
+    return "; ".join(filter(None, [spec.fill(fact), *hints(remedies, spec)]))
+
+
+# --- errors that carry remedies ---------------------------------------------------------------------------------------
+
+
+def refusal(code: int, message: str, *remedies: Remedy, spec: SpecWords = UNNAMED) -> OSError:
+    """Return the OSError for an errno, with `message` in place of the errno's text, and with remedies.
+
+    A traceback shows the remedies as notes. The command line words them again, with the spec as the user named it.
+    """
+    error = OSError(code, spec.fill(message))
+    error.remedies, error.hints = remedies, hints(remedies, spec)  # type: ignore[attr-defined]
+    for line in hints(remedies, spec):
+        error.add_note(line)
+    return error
+
+
+def remedies_of(error: BaseException) -> tuple[Remedy, ...]:
+    """Return the remedies that `refusal` attached to an error."""
+    return getattr(error, "remedies", ())
+
+
+def other_notes(error: BaseException) -> list[str]:
+    """Return the notes of an error that do not stand for its remedies."""
+    return [note for note in getattr(error, "__notes__", ()) if note not in getattr(error, "hints", ())]
