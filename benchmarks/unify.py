@@ -44,7 +44,7 @@ async def unify(scale: Scale) -> Table:
             least, peer = await by_turns(fewer.fewer(3), [steps_of_create(brick, names), fops.create(brick)])
             rows.append(Row("the fops of a create alone", least, BRICK, peer))
             for name, make, less, bound in (
-                ("create + close", fops.create, 3, 2.5),
+                ("create + close", fops.create, 3, 3.5),
                 (f"a listing of {LISTED} names with attributes", listing, 30, 2.5),
                 ("4 KiB write to an open file", fops.write, 1, 1.05),
                 ("4 KiB read of an open file", fops.read, 1, 1.05),

@@ -22,12 +22,9 @@ import stat
 from collections.abc import Awaitable, Sequence
 from contextlib import suppress
 from functools import partial
-from stat import S_IFREG
-from typing import Any
 
 from volgraph.graph import (
     NULL_GFID,
-    Acknowledged,
     Call,
     Fd,
     Gfid,
@@ -54,7 +51,6 @@ from .backlog import (
     label_filled,
     label_of_new_file,
     put_directory,
-    set_label,
     write_label,
 )
 from .dir_heal import explained, heal_missing
@@ -64,7 +60,6 @@ from .locate import (
     Found,
     backlog_file,
     entry_at,
-    flushed,
     follow_open_files,
     holders_at,
     lost,
@@ -583,72 +578,3 @@ def _reply(moved: Renamed, source: Found, held: Sequence[Removed | Renamed]) -> 
         return moved
     moved.iatt = merged(moved.iatt, source.held.iatt)
     return with_pre_images(moved, *held)
-
-
-# --- synchronous create and flush -------------------------------------------------------------------------------------
-# A fast path that is used when all members are local bricks that never suspend.
-#
-# The steps are those of `NewFile.make` and `FileOps.flush`. Nothing else can run between them, so they need no task
-# and no lock.
-#
-# If a step of a create fails, it is rolled back and the create is retried through `NewFile.make`, which has all the
-# error handling.
-
-
-def create_sync(
-    members: Members, scheduler: Scheduler, call: Call, loc: Loc, flags: int, mode: int, umask: int, fd: Fd
-) -> Made | None:
-    """Create a file without suspending. Return None, leaving nothing behind, if the slow path must be used."""
-    leases, journal = members.leases, members.journal
-    if not (members.knows_its_disks and leases.has_all) or members.own_locks.is_taken((loc.parent, loc.name)):
-        return None
-    children = scheduler.known_order(loc)
-    if not children or not (disk := members.disks.get(children[0].name)):
-        return None
-    child, gfid, intent = children[0], wanted_gfid(call), create_intent(loc)
-    if not journal.write_sync(gfid, intent):
-        return None
-    entering = call.with_xdata({"gfid-req": gfid, members.keys.label: label_of_new_file(disk)})
-    entry: Any = None  # `entry` and `made` are `ReadyReply` objects
-    try:
-        entry = members.namespace.mknod(entering, loc, S_IFREG | mode & 0o7777, 0, umask)
-        made: Any = child.create(call, loc, flags | os.O_CREAT | os.O_EXCL, mode, umask, fd)
-    except OSError as error:
-        if error.errno in ENTRY_NOT_CREATED if entry is None else _undone(members, child, gfid, loc):
-            return None
-        journal.keep(gfid, intent)  # the next call that accesses the name completes or rolls back the create
-        raise
-    scheduler.placed(child)
-    fd.gfid = gfid
-    lease = members.remember_place(gfid, child, leases.number)
-    opened_under(members, fd, flags | os.O_CREAT, lease or Lease(child, held=False))
-    entry, made = entry.value, made.value
-    return Made(merged(entry.iatt, made.iatt), entry.preparent, entry.postparent, made.xdata)
-
-
-def flush_sync(members: Members, call: Call, fd: Fd, holder: Translator) -> Awaitable[Acknowledged]:
-    """Flush `fd` and update the label. The fd must be open on `holder`, under its lease."""
-    reply = holder.flush(call, fd)
-    if fd.gfid in members.written:
-        flushed(members, fd.gfid)
-        try:
-            found: Any = holder.fstat(members.brief, fd)  # a `ReadyReply`
-            iatt = found.value.iatt
-            members.count_filled(holder, iatt.st.st_size)
-            if members.disk_of(holder):
-                set_label(members, fd.gfid, holder, iatt)
-        except OSError:  # the next flush or `volgraph heal` writes the label
-            pass
-    return reply
-
-
-def _undone(members: Members, child: Translator, gfid: Gfid, loc: Loc) -> bool:
-    """Remove the namespace entry if `child` certainly lacks the file. Return True if it was removed."""
-    try:
-        child.lookup(members.brief, Loc(gfid))
-    except OSError as error:
-        with suppress(OSError):
-            if error.errno in ABSENT:
-                members.namespace.unlink(members.brief, loc)
-                return True
-    return False

@@ -46,7 +46,6 @@ from volgraph.graph import (
 from . import attrs as access_lists
 from .attrs import ABSENT, SET_ID, merged, merged_or_none
 from .backlog import NO_NAME, label_written, write_label
-from .entry_ops import flush_sync
 from .leases import Lease
 from .locate import (
     Found,
@@ -218,12 +217,6 @@ class FileOps(Translator):
         )
 
     def flush(self, call: Call, fd: Fd) -> Awaitable[Acknowledged]:
-        state: Opened | None = fd.slots.get(self)
-        if state is not None and state.lease.held and self.members.is_synchronous:
-            return flush_sync(self.members, call, fd, state.lease.place)
-        return self._flush(call, fd)
-
-    async def _flush(self, call: Call, fd: Fd) -> Acknowledged:
         async def flush_and_label(place: Translator, _: Loc) -> Acknowledged:
             reply = await place.flush(call, fd)
             flushed(self.members, fd.gfid)
@@ -231,8 +224,8 @@ class FileOps(Translator):
             return reply
 
         if fd.gfid in self.members.written:
-            return await self._at_fd(call, fd, flush_and_label)
-        return await self._at_fd(call, fd, lambda place, _: place.flush(call, fd))
+            return self._at_fd(call, fd, flush_and_label)
+        return self._at_fd(call, fd, lambda place, _: place.flush(call, fd))
 
     def fsync(self, call: Call, fd: Fd, datasync: int = 0) -> Awaitable[Changed]:
         """Sync a file, and update its label if it was written.

@@ -249,11 +249,6 @@ class Members:
         return reached_only_through(self.unify) and not any(node.remote for node in children_first(self.unify))
 
     @cached_property
-    def is_synchronous(self) -> bool:
-        """Whether access is exclusive and every member is a local brick whose fops never suspend."""
-        return self.is_alone and all(type(node) is Posix and not node.works_apart for node in self.nodes)
-
-    @cached_property
     def own_disks(self) -> Collection[Translator]:
         """The children that consist of a single disk. Empty unless access is exclusive."""
         single = {child for child in self.children if all(len(node.below) < 2 for node in children_first(child))}

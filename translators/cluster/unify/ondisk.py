@@ -12,7 +12,6 @@ import os
 from collections.abc import Iterator
 from contextlib import suppress
 from struct import Struct
-from typing import Any
 
 from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Entries, Fd, Gfid, Loc, Translator, fail
 from volgraph.graph.helpers import write_in_full
@@ -114,8 +113,6 @@ async def _is_left_out(namespace: Translator, name: bytes) -> bool:
 
 RECORD_BYTES = 1024
 """Size of a record slot. It is enough for an intent, which has at most two names."""
-ERASE_SECONDS = 0.5
-"""Maximum time for which the record of a completed operation remains."""
 _HEAD = Struct(">16sH")
 """Record header: the gfid, and the length of the intent that follows."""
 _EMPTY = _HEAD.pack(NULL_GFID, 0)
@@ -134,9 +131,6 @@ class Journal:
         """The slot number of each gfid's record."""
         self._free: list[int] = []
         self._numbers = itertools.count()
-        self._shared = -1
-        """The slot that `write_sync` uses, or -1."""
-        self._is_shared_used = self._will_erase = False
 
     @property
     def is_open(self) -> bool:
@@ -145,10 +139,7 @@ class Journal:
 
     async def add(self, gfid: Gfid, intent: bytes) -> bool:
         """Journal an intent. Return False if that fails: the caller must then write the intent to the object."""
-        self._erase_shared()
-        if self._is_shared_used:  # it may be for this object, and recovery would pick either of two records
-            return False
-        place = self._free_place()
+        place = self._free.pop() if self._free else next(self._numbers)
         self._places[gfid], self.under_way[gfid] = place, intent
         try:
             file = self._file or await self._made()
@@ -157,17 +148,11 @@ class Journal:
                 await self.remove(gfid)  # combined with an older record, a partial write could parse as another intent
                 return False
         except OSError as error:
-            self._learn_from(error)
+            if error.errno == errno.EBADF and self._file is not None:  # the namespace went down since the open
+                self._file = Fd(self._file.gfid, os.O_RDWR)
             self.drop(gfid)
             return False
         return True
-
-    def _free_place(self) -> int:
-        return self._free.pop() if self._free else next(self._numbers)
-
-    def _learn_from(self, error: OSError) -> None:
-        if error.errno == errno.EBADF and self._file is not None:  # the namespace went down after the file was opened
-            self._file = Fd(self._file.gfid, os.O_RDWR)
 
     async def _made(self) -> Fd:
         file, call = Fd(flags=os.O_RDWR), self._call.with_xdata({"gfid-req": self._unify.seams.new_gfid()})
@@ -191,48 +176,6 @@ class Journal:
         """Free the record of an object that no longer exists. There is no need to erase it."""
         if self.under_way.pop(gfid, None) is not None:
             self._free.append(self._places.pop(gfid))
-
-    # --- synchronous operations (see `create_sync`) ----------------------------------------------------------------
-
-    def write_sync(self, gfid: Gfid, intent: bytes) -> bool:
-        """Journal the intent of a synchronous operation. Return False if it was not written.
-
-        Such operations never overlap, so they share one slot. The record is erased after a delay, as the next operation
-        usually overwrites it first. Until then it is as harmless as a record left by a power failure: the next process
-        finds nothing left to do.
-        """
-        if self._file is None:
-            return False
-        if not self._will_erase:
-            self._will_erase = True
-            self._unify.tasks.start_daemon(self._erase_soon())
-        if self._shared < 0:
-            self._shared = self._free_place()
-        self._is_shared_used = True
-        return self._write_shared(_HEAD.pack(gfid, len(intent)) + intent)
-
-    def keep(self, gfid: Gfid, intent: bytes) -> None:
-        """Assign the shared slot to a synchronous operation that failed midway, so that its record is preserved."""
-        self._places[gfid], self.under_way[gfid] = self._shared, intent
-        self._shared, self._is_shared_used = -1, False
-
-    def _write_shared(self, record: bytes) -> bool:
-        assert self._file is not None
-        try:
-            written: Any = self._namespace.writev(self._call, self._file, record, self._shared * RECORD_BYTES)
-        except OSError as error:
-            self._learn_from(error)
-            return False
-        return bool(written.value.count == len(record))
-
-    def _erase_shared(self) -> None:
-        if self._is_shared_used:
-            self._is_shared_used = not self._write_shared(_EMPTY)
-
-    async def _erase_soon(self) -> None:
-        await self._unify.seams.clock.sleep(ERASE_SECONDS)
-        self._will_erase = False
-        self._erase_shared()
 
     # --- startup and shutdown -----------------------------------------------------------------------------------------
 
@@ -258,7 +201,6 @@ class Journal:
         """Close the journal at shutdown. Keep the file if an operation is incomplete, so that it is recovered."""
         if self._file is None:
             return
-        self._erase_shared()
         self._namespace.release(self._file)
         if not self.under_way:
             with suppress(OSError):

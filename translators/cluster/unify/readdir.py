@@ -30,7 +30,6 @@ from volgraph.graph import (
 )
 from volgraph.graph._attrs import define
 from volgraph.graph.helpers import LISTING_BYTES
-from volgraph.translators.storage.posix import Posix
 
 from .attrs import merged, only_holder
 from .backlog import START_BYTES, start_of_label
@@ -109,7 +108,6 @@ def _from_own_disks(
     Each file is queried by name, as it may have been replaced out of band. Such a disk usually replies synchronously.
     """
     left, known_lease, own_disks = list[Wanted](), members.known_lease, members.own_disks
-    bricks = {child: child.plain_brick if isinstance(child, Posix) and not call.xdata else None for child in own_disks}
     for entry in entries:
         iatt = entry.iatt
         if iatt is None or iatt.st.st_mode & _KIND == S_IFDIR:
@@ -119,9 +117,6 @@ def _from_own_disks(
             holder = lease.place
         if holder is None or holder not in own_disks:
             left.append(Wanted(entry, holder))
-            continue
-        if (brick := bricks[holder]) and (file := brick.file_at(directory, entry.name, iatt.gfid)):
-            _give(entry, file, None)
             continue
         try:
             answer = holder.stat(call, Loc(NULL_GFID, directory, entry.name))

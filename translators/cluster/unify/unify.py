@@ -36,7 +36,6 @@ from volgraph.graph import (
     Made,
     NewAttributes,
     ParentUp,
-    ReadyReply,
     Removed,
     Renamed,
     Space,
@@ -55,7 +54,7 @@ from volgraph.translators.storage.missed_changes import is_meant
 from . import dir_heal, entry_ops, file_ops, readdir, under_afr
 from .attrs import merged_xdata
 from .backlog import is_at, replay_backlog
-from .entry_ops import Create, Mknod, Symlink, create_sync
+from .entry_ops import Create, Mknod, Symlink
 from .file_ops import FileOps
 from .generation import advance_generation, advance_periodically
 from .intents import IntentPending
@@ -470,10 +469,6 @@ class Unify(FileOps):
 
     def create(self, call: Call, loc: Loc, flags: int, mode: int, umask: int, fd: Fd) -> Awaitable[Made]:
         refuse_reserved(call, loc)
-        if (members := self.members).is_synchronous:
-            members.change.resolve(None)
-            if (made := create_sync(members, self._scheduler, call, loc, flags, mode, umask, fd)) is not None:
-                return ReadyReply(made)
         new = Create(self.members, self._scheduler, call, loc, flags, mode, umask, fd)
         return self._change(change_names(self.members, (loc,), new.make))
 

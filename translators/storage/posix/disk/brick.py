@@ -16,7 +16,7 @@ from functools import partial
 
 import attrs
 
-from volgraph.graph import NULL_GFID, ROOT_GFID, Gfid, Iatt, fail
+from volgraph.graph import NULL_GFID, ROOT_GFID, Gfid, fail
 from volgraph.graph._attrs import define, field
 from volgraph.graph.runtime.mounts import types_by_mount_point
 from volgraph.graph.runtime.syscalls import Disk
@@ -395,24 +395,6 @@ class Brick:
         elif handle is None and self._has_name_elsewhere(gfid, st):
             found.gfid = gfid
         return found
-
-    def file_at(self, parent: Gfid, name: bytes, gfid: Gfid) -> Iatt | None:
-        """Return the attributes of the file at a name if its handle proves that it has `gfid`.
-
-        This avoids reading the stored gfid. None means that a full lookup is needed.
-        """
-        try:
-            st = self.disk.stat(name, dir_fd=self.directory(parent), follow_symlinks=False)
-            if st.st_dev != self.device:
-                return None
-            if self.remembered(st) != gfid:
-                handle = self.handles.stat(gfid)
-                if handle is None or handle.st_ino != st.st_ino:
-                    return None
-                self.learn(gfid, st)
-        except OSError:
-            return None
-        return Iatt(gfid, st, 1)
 
     def _is_mount_point(self, dir_fd: int, name: bytes) -> bool:
         """Consult the mount table, for an entry that cannot be examined itself."""

@@ -1,7 +1,6 @@
-"""A create and a flush over disks that answer at once take steps of their own."""
+"""A create and a flush on local disks, with the intent journal, under crashes and failing system calls."""
 
 import errno
-import os
 import subprocess
 from collections.abc import Callable
 from itertools import count
@@ -14,10 +13,7 @@ import volgraph
 from tests.proofs.power_loss.failing_disk import FailingDisk, SickDisk
 from tests.support.cluster.unify_bench import pool
 from tests.support.storage.sick import seams_with
-from tests.support.waiting import until
 from volgraph.admin import look_over
-from volgraph.translators.cluster.unify import entry_ops
-from volgraph.translators.cluster.unify.file_ops import FileOps
 from volgraph.translators.storage.posix.disk.diagnose import CHANGING_CALLS
 
 pytestmark = pytest.mark.anyio
@@ -54,14 +50,11 @@ class Watched(SickDisk):
         return call(*args, **more)
 
 
-async def test_it_does_what_the_usual_steps_do(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_new_file_is_labelled_with_its_size_when_it_is_closed(tmp_path: Path) -> None:
     async with volgraph.open(pool(tmp_path)) as vol:
         await warmed_up(vol)
-        with monkeypatch.context() as patch:
-            patch.delattr(entry_ops.NewFile, "make")
-            patch.delattr(FileOps, "_flush")
-            async with await vol.open("/new", "xb") as file:
-                await file.write(b"text")
+        async with await vol.open("/new", "xb") as file:
+            await file.write(b"text")
         with pytest.raises(FileExistsError):
             await touch(vol, "/new")
         assert (await vol.stat("/new")).st_mode == (await vol.stat("/first")).st_mode
@@ -145,12 +138,9 @@ async def test_any_system_call_fails(tmp_path: Path, code: int, done: bool) -> N
     assert number > 7
 
 
-async def test_the_record_of_the_last_file_goes_soon(tmp_path: Path) -> None:
+async def test_the_journal_record_is_erased_when_the_create_returns(tmp_path: Path) -> None:
     """Else the file would count as never made if the program is killed and then its disk is lost."""
     async with volgraph.open(pool(tmp_path)) as vol:
         await warmed_up(vol)
         await touch(vol, "/new")
-        journal = os.open(tmp_path / "n/.volgraph-journal", os.O_RDONLY)
-        assert any(os.pread(journal, 18, 0))
-        await until(lambda: not any(os.pread(journal, 18, 0)))
-        os.close(journal)
+        assert (tmp_path / "n/.volgraph-journal").read_bytes()[:18] == bytes(18)
