@@ -8,7 +8,7 @@ In reading order:
     fanout                      one fop on several children; compound requests
     helpers                     complete reads, writes and listings; inode contexts; invalidation; clock skew
     features, xdata             optional fast paths; xdata keys that several translators use
-    status, admin               problems as data; the protocols of the control plane
+    admin, status, healing      the protocols of the control plane; problems and heal reports as data
     registry, link, graph       type names; from a spec to nodes; the lifecycle
     class_checks, reply_checks  diagnostics for plugin authors
     render, redaction           diagrams; hiding secrets

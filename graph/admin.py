@@ -3,18 +3,29 @@
 A translator implements a protocol by inheriting from it, or by returning a separate object from
 `Translator.implementation`. Callers ask for a protocol with `find` or `find_all`, and never test for a class or a type
 name.
+
+| protocol | what it gives a node | required methods |
+|---|---|---|
+| `Healable` | pending heals in `status`; repair by `heal` and `keep` | `pending`, `heal` |
+| `Membership` | `eject`; optionally `heal --accept` and `heal --forget` | `prepare_eject` |
+| `Diagnosable` | its own problems and remedies in `status` | `diagnose` |
+
+Every node appears in `status` as up or down, and a cluster with a child that is down as degraded. So a new mirror needs
+three methods: those of `Healable` and `Membership`. `examples/plugin_mirror.py` is a complete one. The other protocols
+serve pools, bricks and volumes that several processes share.
 """
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Sequence
-from typing import TypeVar
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from typing import ClassVar, TypeAlias, TypeVar
 
 from ._attrs import define, field, frozen
+from .healing import Backlog, HealHistory, HealProgress, HealReport, HealRequest
 from .status import Problem
-from .translator import Translator
-from .types import Gfid
+from .translator import State, Translator
+from .types import Gfid, Loc
 
 P = TypeVar("P")
 
@@ -41,6 +52,195 @@ class Diagnosable(ABC):
     async def investigate(self) -> Sequence[Problem]:
         """Return further problems, which take I/O to find. This changes nothing, and may be cancelled."""
         return ()
+
+
+# --- healing ----------------------------------------------------------------------------------------------------------
+
+
+class Healable(ABC):
+    """A cluster that `heal` and `keep` can repair, and whose backlog `status` shows.
+
+    Only `pending` and `heal` are required. They are called while the node is up, on lower nodes first. `heal` reports a
+    cluster without this protocol as one that it cannot heal.
+    """
+
+    is_mirror: ClassVar[bool] = True
+    """Whether the children are replicas of each other, and not parts of one whole."""
+
+    @abstractmethod
+    async def pending(self) -> HealReport:
+        """Report the objects that need a heal, as `pending` or `split_brain`. This changes nothing."""
+
+    @abstractmethod
+    async def heal(self, request: HealRequest) -> HealReport:
+        """Heal what can be healed now, and report what is left. It is called again while it heals anything."""
+
+    # Optional: more detail for `status`, `heal --info` and `cp --copy`.
+
+    async def backlog(self) -> Backlog:
+        """Count what `pending` reports. Override this if counting or estimating is cheaper than listing."""
+        return Backlog.of(await self.pending())
+
+    def progress(self) -> HealProgress | None:
+        """Return the progress of the running heal, if there is one."""
+        return None
+
+    async def history(self) -> HealHistory:
+        """Return the times of earlier heals. This is also called while the node is down."""
+        return HealHistory()
+
+    async def conflict_copies(self) -> int:
+        """Count the losing versions that heals have saved and that still exist."""
+        return 0
+
+    async def explain(self, report: HealReport, compare: Collection[Gfid] = ()) -> HealReport:
+        """Return the result of `pending` with what is costly to find, such as the versions of each conflict.
+
+        The objects in `compare` are checked for conflicts even if nothing is pending for them.
+        """
+        return report
+
+    def partial_file_key(self) -> str:
+        """Return the xattr that is nonzero on a replica's partial copy of a file, or "". This needs no start."""
+        return ""
+
+    # Optional: for a cluster above mirrors, the steps before and after their heal.
+
+    async def prepare(self, verify: bool) -> bool:
+        """Get ready for a heal of the whole volume. Return True if the mirrors must then compare everything."""
+        return False
+
+    async def resolved(self, mirror: Translator, entry: Loc) -> None:
+        """Follow the operator's decision on a conflicting entry of a mirror, before anything looks the entry up."""
+        return
+
+    async def finish(self, report: HealReport, verified: tuple[bytes, Gfid] | None) -> None:
+        """Complete a heal, adding to its report. `verified` is the path and gfid of the tree that was compared."""
+        return
+
+    async def annotate(self, report: HealReport) -> None:
+        """Add to the conflicts of a report what the mirrors that found them cannot know. This changes nothing."""
+        return
+
+
+HealListener: TypeAlias = Callable[[Gfid | None, bool, HealReport], object]
+"""Receives a finished heal: its object (None for the whole volume), whether it compared contents, and the report."""
+
+
+class SelfHealing(Healable):
+    """A mirror with a background healer of its own. `keep` polls any other `Healable`, and heals it when needed."""
+
+    auto_heal: bool = True
+    """Whether the background healer runs. A command that must change nothing clears this before the graph starts."""
+
+    @abstractmethod
+    def subscribe(self, listener: HealListener) -> Callable[[], None]:
+        """Report every heal to a listener, whoever has started it. Return the function that unsubscribes."""
+
+    async def watch(self) -> None:
+        """Look for work that other clients have left, until cancelled. Only a daemon such as `keep` runs this."""
+        return
+
+    async def idle(self) -> None:
+        """Wait until no background heal is running."""
+        return
+
+
+# --- membership -------------------------------------------------------------------------------------------------------
+
+
+class Refused(OSError):
+    """A node refuses an operator's command. `problem` gives the reason and the remedies, also to another process."""
+
+    def __init__(self, code: int, problem: Problem) -> None:
+        super().__init__(code, problem.message)
+        self.problem = problem
+
+    def __reduce__(self) -> tuple[type[OSError], tuple[object, ...]]:
+        return Refused, (self.errno, self.problem)
+
+
+@frozen
+class MemberInfo:
+    """What a cluster knows about one of its members: a replica of a mirror, or a disk of a pool."""
+
+    name: str
+    active: bool
+    """Whether the cluster uses it now. One that is up and not active is quarantined, or still being checked."""
+    configured: bool = True
+    """False if the cluster remembers the member and the spec omits it."""
+    offline_since: float | None = None
+    """When it was last seen to become inactive, in seconds since the epoch."""
+    may_be_newer: bool = False
+    """It is missing, and may have been written on its own without the active members knowing."""
+    disk_id: bytes = b""
+    """The identifier that the cluster has stored on its disk, if any."""
+
+
+@frozen
+class Remaining:
+    """What the other members lack if one is removed. They lack nothing if both fields are empty."""
+
+    empty: tuple[str, ...] = ()
+    """The remaining members, if all are empty and were not emptied through the volume."""
+    incomplete: Mapping[str, list[bytes]] = field(factory=dict)
+    """By member name, the paths that may be incomplete there and on every other remaining member."""
+
+    @property
+    def is_whole(self) -> bool:
+        return not self.empty and not self.incomplete
+
+
+class Membership(ABC):
+    """A cluster whose members the operator can `eject`, `heal --accept` and `heal --forget`.
+
+    Only `prepare_eject` is required: the defaults suit a cluster that uses every child that is up, and remembers none.
+    """
+
+    @abstractmethod
+    async def prepare_eject(self, name: str) -> None:
+        """Finish the work in flight on a child whose disk is about to be released.
+
+        Raise `Refused`, with EBUSY, if the cluster cannot do without the child.
+        """
+
+    def members(self) -> Sequence[MemberInfo]:
+        """Describe the members, without I/O. A child that is left out counts as active while it is up."""
+        return ()
+
+    def is_new(self) -> bool:
+        """Return whether the cluster found only blank disks when it started, and has initialised them."""
+        return False
+
+    async def check_accept(self, name: str) -> None:
+        """Raise `Refused` if accepting a child may lose data. `--anyway` skips this."""
+        return
+
+    async def accept_member(self, name: str, join: bool) -> HealReport:
+        """Activate a quarantined child, for the next heal to fill. Return what had to be healed first.
+
+        With `join`, the files of a disk from another cluster are merged into this one.
+        """
+        return HealReport()
+
+    async def known_members(self) -> Collection[str]:
+        """Return the names that `forget_member` takes."""
+        return ()
+
+    async def remaining_without(self, name: str) -> Remaining:
+        """Return what would be lost by forgetting a member."""
+        return Remaining()
+
+    async def forget_member(self, name: str) -> None:
+        """Permanently remove one of the `known_members`. Raise EBUSY if it is in use."""
+        raise NotImplementedError
+
+
+def members_of(node: Translator) -> dict[str, MemberInfo]:
+    """Return the members of any cluster by name, starting with its children."""
+    membership = node.implementation(Membership)
+    children = {child.name: MemberInfo(child.name, child.state is State.UP) for child in node.children}
+    return children | {member.name: member for member in (membership.members() if membership else ())}
 
 
 # --- consistency checks -----------------------------------------------------------------------------------------------
@@ -137,3 +337,30 @@ class Rebalancing(ABC):
 
         With `fewer_copies`, files may also move to children that keep fewer replicas.
         """
+
+
+# --- several processes on one volume ----------------------------------------------------------------------------------
+
+
+class Handover(ABC):
+    """A mirror with state that must pass from the process that owns its bricks to the next owner."""
+
+    @abstractmethod
+    def stale_replicas(self) -> Mapping[str, Sequence[str]]:
+        """Map each replica that has missed changes of this process to the replicas that have them."""
+
+    @abstractmethod
+    def inherit_stale_replicas(self, stale: Mapping[str, Collection[str]]) -> None:
+        """Adopt the previous owner's `stale_replicas`, which its clients have passed on."""
+
+    @abstractmethod
+    async def recover(self) -> None:
+        """Complete the changes that were in flight when the previous owner was killed. Clients wait for this."""
+
+
+class EagerLocking(ABC):
+    """A node that keeps locks on servers between operations, and releases them when another client asks."""
+
+    @abstractmethod
+    def release_locks(self) -> None:
+        """Start releasing the idle locks, because the event loop is about to block and could not reply."""

@@ -42,10 +42,10 @@ if TYPE_CHECKING:
         link,
         option,
     )
+    from .graph.healing import HealItem, HealReport
     from .opening import open
     from .status import NodeStatus
     from .sync.volume import VolumeSync
-    from .translators.cluster.afr.report import HealItem, HealReport
     from .volspec import Spec, SpecError, load, parse
     from .volume import Volume
 
@@ -58,7 +58,7 @@ _HOMES = {
     **dict.fromkeys(("connect", "connect_sync", "open_sync"), ".connecting"),
     "open": ".opening",
     **dict.fromkeys(("Spec", "SpecError", "load", "parse"), ".volspec"),
-    **dict.fromkeys(("HealItem", "HealReport"), ".translators.cluster.afr.report"),
+    **dict.fromkeys(("HealItem", "HealReport"), ".graph.healing"),
     "Health": ".admin.health",
     "NodeStatus": ".status",
     "Volume": ".volume",
