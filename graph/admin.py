@@ -17,8 +17,11 @@ serve pools, bricks and volumes that several processes share.
 
 from __future__ import annotations
 
+import errno
+import os
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager
 from typing import ClassVar, TypeAlias, TypeVar
 
 from ._attrs import define, field, frozen
@@ -364,3 +367,81 @@ class EagerLocking(ABC):
     @abstractmethod
     def release_locks(self) -> None:
         """Start releasing the idle locks, because the event loop is about to block and could not reply."""
+
+
+# --- local disks ------------------------------------------------------------------------------------------------------
+
+STATE_DIRECTORY = ".glusterfs"
+"""The subdirectory in which a brick keeps its own files. The control socket is created there if it exists."""
+
+
+class LocalDisk(ABC):
+    """A brick whose files are in a directory of this machine, on a disk that can fail, be removed or be replaced.
+
+    One process at a time owns the disk: `Translator.claim_disk` raises `DiskBusy` in the others, which then use the
+    volume through the owner's control socket. The defaults suit a backend that does not monitor its disk.
+    """
+
+    directory: str
+
+    @property
+    def may_hang(self) -> bool:
+        """Whether a system call on the directory may block indefinitely, so that callers must not access it."""
+        return False
+
+    @property
+    @abstractmethod
+    def holds_disk(self) -> bool:
+        """Whether the node has files open on the disk. One that is down may, as it expects to come up again."""
+
+    @property
+    def was_interrupted(self) -> bool:
+        """Whether the node is up and the previous owner did not shut down cleanly, so changes may be half done."""
+        return False
+
+    def check_location(self) -> None:
+        """Go down now if the directory was removed, replaced or unmounted. This never blocks."""
+        return
+
+    async def check_now(self) -> None:
+        """Check the disk, and go down or come up accordingly. Return when the check has finished or takes too long."""
+        return
+
+    def calls_for_check(self, error: OSError) -> bool:
+        """Return whether a fop's error may mean that the whole disk has failed, which `check_now` would show."""
+        return False
+
+    @abstractmethod
+    async def eject(self) -> None:
+        """Sync the disk, close all files on it and go down, until it has been removed and is back."""
+
+    @abstractmethod
+    async def undo_eject(self) -> None:
+        """Use an ejected disk again. Return when the node is up or the wait times out."""
+
+    async def accept_new_disk(self) -> None:
+        """If the node is down, use the directory even if it is blank. Return when it is up or the wait times out."""
+        return
+
+    @property
+    def is_read_only(self) -> bool:
+        """Whether the node is down only because its disk cannot be written, so that `open_read_only` works."""
+        return False
+
+    def open_read_only(self) -> AbstractAsyncContextManager[Translator]:
+        """Open a separate node that reads the disk, to rescue its files. This node stays down meanwhile."""
+        raise OSError(errno.EOPNOTSUPP, os.strerror(errno.EOPNOTSUPP), self.directory)
+
+
+class DiskBusy(OSError):
+    """EBUSY because a process owns the disk. `filename` names the brick and that process."""
+
+    pid: int = 0
+    """The owner's pid on `host`, or 0 if it has not recorded one yet."""
+    host: str = ""
+    ours: bool = False
+    """Whether the owner is this process."""
+    shares: bool = False
+    """Whether the owner accepts other processes on its control socket, once its volume is up."""
+    predates_sharing: bool = False
+    """Whether the owner runs a release that has no control socket."""

@@ -24,6 +24,7 @@ import anyio
 
 from volgraph.graph import Graph, ReplyFuture, Translator
 from volgraph.graph._attrs import define, field
+from volgraph.graph.admin import LocalDisk, find_all
 from volgraph.graph.render import options_set
 from volgraph.graph.runtime.futures import running_loop
 
@@ -192,9 +193,7 @@ def stop_threads() -> None:
 
 def disks_of(graph: Graph) -> Use | None:
     """Return a graph's fingerprint, or None if it has no local bricks."""
-    from volgraph.translators.storage.posix import Posix
-
-    if not graph.find(Posix):
+    if not find_all(graph.nodes, LocalDisk):
         return None
     return [
         (type(node), node.name, options_set(node), settings_of(node), [child.name for child in node.children])

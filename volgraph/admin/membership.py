@@ -13,13 +13,13 @@ from typing import TYPE_CHECKING
 
 from volgraph.graph import Graph, State, Translator, children_first, fail
 from volgraph.graph._attrs import field, frozen
+from volgraph.graph.admin import LocalDisk, find_all
 
 from ..sharing import owner_of, state_of
 from .pools import drop_old_blame
 from .report import changed_since, entry_conflicts, with_paths
 
 if TYPE_CHECKING:
-    from volgraph.translators import Posix
     from volgraph.translators.cluster.afr import Afr, HealReport
     from volgraph.translators.cluster.afr.membership.reconfigure import Foreign
     from volgraph.translators.cluster.afr.reconcile.policy import Policy
@@ -123,7 +123,6 @@ async def accept(graph: Graph, name: str, join: bool = False, anyway: bool = Tru
     Unless `anyway` is set, raise ENODATA if the other replicas are known to lack changes that only the former disk has,
     or if this machine's only disk is new and would replace a replica with another name.
     """
-    from volgraph.translators import Posix
     from volgraph.translators.cluster.afr import Afr, HealReport
     from volgraph.translators.cluster.afr.membership.reconfigure import ForeignDisk
     from volgraph.translators.cluster.unify import Unify
@@ -142,9 +141,8 @@ async def accept(graph: Graph, name: str, join: bool = False, anyway: bool = Tru
         await _require_no_older_replicas(graph, afr, name)
         _require_own_place(afr, name)
     for copy in [child for cluster in (*above, *unifies) for child in cluster.children if child.name == name]:
-        for leaf in children_first(copy):
-            if isinstance(leaf, Posix):
-                await leaf.take_new_disk()
+        for disk in find_all(children_first(copy), LocalDisk).values():
+            await disk.accept_new_disk()
     await drop_old_blame(graph, name)
     for unify in unifies:
         await unify.accept(name)
@@ -303,7 +301,6 @@ async def eject(graph: Graph, name: str, undo: bool = False) -> list[str]:
     Raise EINVAL if no cluster has this child or its disk is behind a server, and EBUSY if no complete replica, or too
     few replicas, would remain.
     """
-    from volgraph.translators import Posix
     from volgraph.translators.cluster.afr import Afr
 
     if (owner := owner_of(graph)) is not None:
@@ -315,12 +312,12 @@ async def eject(graph: Graph, name: str, undo: bool = False) -> list[str]:
         raise unknown("child", name, {*of_mirrors, *of_unifies}, cluster)
     copy = graph.node(name)
     leaves = [leaf for leaf in children_first(copy) if not leaf.below]
-    bricks = [leaf for leaf in leaves if isinstance(leaf, Posix)]
+    bricks = find_all(leaves, LocalDisk).values()
     if len(bricks) < len(leaves):
         raise fail(errno.EINVAL, f"{name} has no disk on this machine: to take it out, end the server there")
     if undo:
         for brick in bricks:
-            await brick.take_back()
+            await brick.undo_eject()
         return []
     for afr in above:
         await _require_complete_replica(afr, copy)
@@ -359,13 +356,13 @@ async def _require_complete_replica(afr: Afr, leaving: Translator) -> None:
         raise fail(errno.EBUSY, f"only {leaving.name} has everything: first let volgraph heal complete {names}")
 
 
-def _mounted_at(brick: Posix) -> str:
+def _mounted_at(brick: LocalDisk) -> str:
     """Return the disk's mount point from the mount table, without accessing a disk that may hang."""
     from volgraph.graph.runtime.mounts import types_by_mount_point
     from volgraph.graph.runtime.syscalls import Disk
 
     points = types_by_mount_point(Disk().mounts())
-    path = os.path.abspath(brick.directory) if brick.works_apart else os.path.realpath(brick.directory)
+    path = os.path.abspath(brick.directory) if brick.may_hang else os.path.realpath(brick.directory)
     while path != "/" and os.fsencode(path) not in points:
         path = os.path.dirname(path)
     return path

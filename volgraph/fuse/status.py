@@ -20,7 +20,7 @@ from concurrent.futures import Future
 import anyio
 
 from volgraph.graph import Graph, fail
-from volgraph.translators.storage.posix import Posix
+from volgraph.graph.admin import LocalDisk, find_all
 
 from ..admin.health import Health, health_of
 from ..text import SpecWords
@@ -96,8 +96,8 @@ async def told(graph: Graph, spec: SpecWords, size: int) -> bytes:
     """
     if size < BYTES_MAX:
         raise fail(errno.ERANGE)
-    for brick in graph.find(Posix):
-        brick.look_at_place()  # so that a disk that was just removed is not reported as healthy
+    for disk in find_all(graph.nodes, LocalDisk).values():
+        disk.check_location()  # so that a disk that was just removed is not reported as healthy
     return zlib.compress(json.dumps((await health_of(graph, spec.name, spec.options)).as_json()).encode())
 
 

@@ -21,8 +21,8 @@ import anyio
 
 from volgraph.graph import Graph
 from volgraph.graph._attrs import frozen
+from volgraph.graph.admin import STATE_DIRECTORY, DiskBusy
 from volgraph.graph.graph import exported_volume
-from volgraph.translators.storage.posix.disk.lockfile import FOLDER, Taken
 from volgraph.volspec import Spec
 
 from ..text import spec_words
@@ -47,7 +47,7 @@ async def enter_or_attach(stack: AsyncExitStack, graph: Graph, wait: float, brie
     used = await taken(graph, wait)
     try:
         await stack.enter_async_context(used)
-    except Taken as busy:  # a new brick, or one that may hang, is locked only when it is opened
+    except DiskBusy as busy:  # a new brick, or one that may hang, is locked only when it is opened
         used = await _attach_with_retry(graph, busy, wait)
         await stack.enter_async_context(used)
     if used is graph:
@@ -57,7 +57,7 @@ async def enter_or_attach(stack: AsyncExitStack, graph: Graph, wait: float, brie
     return used
 
 
-async def _attach_with_retry(graph: Graph, busy: Taken, wait: float) -> Graph:
+async def _attach_with_retry(graph: Graph, busy: DiskBusy, wait: float) -> Graph:
     """Return a graph attached to the owner. Retry for `wait` seconds, as the owner may not be listening yet."""
     clock = graph.seams.clock
     until = clock.monotonic() + wait
@@ -65,7 +65,7 @@ async def _attach_with_retry(graph: Graph, busy: Taken, wait: float) -> Graph:
         attached = await attach(graph, busy, until - clock.monotonic())
         if attached is not None:
             return attached
-        if busy.record.get("door") != "1" or clock.monotonic() >= until:
+        if not busy.shares or clock.monotonic() >= until:
             raise busy
         await clock.sleep(PAUSE_SECONDS_MAX)
 
@@ -85,7 +85,7 @@ async def owned(graph: Graph, wait: float) -> AsyncIterator[None]:
         try:
             graph.claim()
             break
-        except Taken as busy:
+        except DiskBusy as busy:
             refuse_own(graph, busy)
             if clock.monotonic() >= until or is_stopped(_pid(busy)):
                 raise ownership_error(busy) from None
@@ -98,16 +98,15 @@ async def owned(graph: Graph, wait: float) -> AsyncIterator[None]:
         yield
 
 
-def ownership_error(busy: Taken) -> OSError:
+def ownership_error(busy: DiskBusy) -> OSError:
     """Return the EBUSY error for a process that must own the bricks itself."""
     pid = _pid(busy)
     return _refusal(busy, why_unresponsive(pid) if is_stopped(pid) else "let that program end first")
 
 
-def _pid(busy: Taken) -> int:
+def _pid(busy: DiskBusy) -> int:
     """Return the owner's pid, or 0 if it is unknown or on another machine."""
-    pid, here = busy.record.get("pid", ""), busy.record.get("host", "") == os.uname().nodename
-    return int(pid) if here and pid.isascii() and pid.isdecimal() else 0
+    return busy.pid if busy.host == os.uname().nodename else 0
 
 
 def prepare_sharing(graph: Graph) -> None:
@@ -135,7 +134,7 @@ async def taken(graph: Graph, wait: float) -> Graph:
         try:
             graph.claim()
             return graph
-        except Taken as busy:
+        except DiskBusy as busy:
             left = until - clock.monotonic()
             attached = await attach(graph, busy, left)
             if attached is not None:
@@ -146,12 +145,12 @@ async def taken(graph: Graph, wait: float) -> Graph:
         pause = min(2 * pause, PAUSE_SECONDS_MAX)
 
 
-async def attach(graph: Graph, busy: Taken, seconds: float) -> Graph | None:
+async def attach(graph: Graph, busy: DiskBusy, seconds: float) -> Graph | None:
     """Return a graph attached to the owner, or None if it is not listening yet. Raise EBUSY if it is unusable."""
     refuse_own(graph, busy)
-    if "door" not in busy.record and busy.record.get("clean") == "0":  # else the new owner has yet to write its record
+    if busy.predates_sharing:
         raise _refusal(busy, "it runs an earlier version of volgraph, which shares its disks by `volgraph serve` only")
-    if busy.record.get("door") != "1":
+    if not busy.shares:
         return None
     from .client import FailoverClient
     from .fingerprint import described, difference
@@ -171,19 +170,19 @@ async def attach(graph: Graph, busy: Taken, seconds: float) -> Graph | None:
     if what := difference(described(exported_volume(graph.top)), there):
         raise _refusal(busy, f"its spec is another one: {what}. Open it with the same spec, or let that program end")
     warn_of_uncompared(graph.nodes)
-    return FailoverClient.instead_of(graph, busy.record.get("pid", "0"))
+    return FailoverClient.instead_of(graph, str(busy.pid))
 
 
-def _refusal(busy: Taken, why: str) -> OSError:
+def _refusal(busy: DiskBusy, why: str) -> OSError:
     return OSError(errno.EBUSY, f"{busy.filename}; {why}")
 
 
-def refuse_own(graph: Graph, busy: Taken) -> None:
+def refuse_own(graph: Graph, busy: DiskBusy) -> None:
     """Raise an error if this process itself holds the lock, since waiting would never end.
 
     The error is EINVAL if two bricks of the graph overlap, which is a mistake in the spec, and EBUSY otherwise.
     """
-    if busy.record and not busy.ours:
+    if busy.pid and not busy.ours:
         return
     bricks = bricks_of(graph)
     for brick, how, other in overlaps(bricks):
@@ -257,7 +256,7 @@ class Successor:
         return False
 
     def has_available_brick(self) -> bool:
-        return any(os.path.isdir(os.path.join(directory, FOLDER)) for directory in self.directories)
+        return any(os.path.isdir(os.path.join(directory, STATE_DIRECTORY)) for directory in self.directories)
 
     def reserve_role(self) -> bool:
         """Reserve the successor's role for this process until it exits. Return False if that is not possible."""
@@ -274,7 +273,7 @@ class Successor:
     def _open_lock(self) -> tuple[str, int]:
         """Open the lock file on the first available brick. Return its directory and descriptor, or -1 for none."""
         for directory in self.directories:
-            folder = os.path.join(directory, FOLDER)
+            folder = os.path.join(directory, STATE_DIRECTORY)
             with suppress(OSError):
                 return folder, os.open(os.path.join(folder, LOCK_NAME), os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
         return "", -1
@@ -310,7 +309,7 @@ ASK_SECONDS = 3.0
 """The interval between requests that a running successor exit."""
 
 
-async def turn(graph: Graph, wait: float, waits_for: Callable[[Taken], object]) -> None:
+async def turn(graph: Graph, wait: float, waits_for: Callable[[DiskBusy], object]) -> None:
     """Wait until the bricks are free, and lock them for `graph`. The caller then enters the graph.
 
     `waits_for` is called for each other owner that has the same volume. Raise EBUSY, with the reason, if the owner will
@@ -324,9 +323,9 @@ async def turn(graph: Graph, wait: float, waits_for: Callable[[Taken], object]) 
         try:
             graph.claim()
             return
-        except Taken as busy:
+        except DiskBusy as busy:
             refuse_own(graph, busy)
-            now, pid = clock.monotonic(), busy.record.get("pid", "")
+            now, pid = clock.monotonic(), str(busy.pid or "")
             if pid != told and await attach(graph, busy, until - now) is not None:
                 waits_for(busy)
                 told = pid

@@ -17,11 +17,10 @@ import anyio
 
 from volgraph.graph import Graph, State
 from volgraph.graph._attrs import define
+from volgraph.graph.admin import STATE_DIRECTORY, LocalDisk, find_all
 from volgraph.graph.net.base import Connection, Listener, Receiver
 from volgraph.graph.runtime.mounts import may_hang
 from volgraph.graph.runtime.syscalls import Disk, folder_of, runtime_dir
-from volgraph.translators.storage.posix import Posix
-from volgraph.translators.storage.posix.disk.lockfile import FOLDER, SOCKET_NAME
 
 if TYPE_CHECKING:
     from .server import ControlServer, ControlSession
@@ -29,6 +28,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("volgraph")
 
+SOCKET_NAME = "volgraph.sock"
 HEAL_SECONDS = 5.0
 """How long clients wait for crash recovery after an owner was killed. Longer heals continue while they are served."""
 
@@ -36,9 +36,9 @@ HEAL_SECONDS = 5.0
 @contextmanager
 def socket_of(directory: str) -> Iterator[str]:
     """Yield the path of a brick's control socket. It goes through /proc, as socket paths are limited to 107 bytes."""
-    folder = os.open(os.path.join(directory, FOLDER), os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW)
+    folder = os.open(os.path.join(directory, STATE_DIRECTORY), os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW)
     try:
-        yield f"/proc/self/fd/{folder}/{os.fsdecode(SOCKET_NAME)}"
+        yield f"/proc/self/fd/{folder}/{SOCKET_NAME}"
     finally:
         os.close(folder)
 
@@ -79,7 +79,7 @@ class Door:
 
     def __init__(self, graph: Graph) -> None:
         self._graph = graph
-        self._control_sockets: dict[Posix, ControlSocket] = {}
+        self._control_sockets: dict[LocalDisk, ControlSocket] = {}
         self._server: ControlServer | None = None
         self._process = os.getpid()
 
@@ -108,8 +108,7 @@ class Door:
 
         Otherwise a client could read old data, and later new data, with no write in between.
         """
-        bricks = [brick for brick in self._graph.find(Posix) if brick.state is State.UP]
-        if all(brick.brick.owner.ended_cleanly for brick in bricks):
+        if not any(disk.was_interrupted for disk in find_all(self._graph.nodes, LocalDisk).values()):
             return
         from volgraph.translators.cluster.afr import Afr
 
@@ -119,13 +118,13 @@ class Door:
                     await afr.crawler.finish_interrupted()
 
     async def _open_missing(self) -> None:
-        for brick in self._graph.find(Posix):
-            if brick in self._control_sockets or brick.state is not State.UP:
+        for node, brick in find_all(self._graph.nodes, LocalDisk).items():
+            if brick in self._control_sockets or node.state is not State.UP:
                 continue
             try:
                 self._control_sockets[brick] = await self._open_socket(brick)
             except OSError as error:
-                log.info("%s: other programs cannot come in through %s: %s", brick.name, brick.directory, error)
+                log.info("%s: other programs cannot come in through %s: %s", node.name, brick.directory, error)
 
     def _close_ejected(self) -> None:
         """Close the socket of each ejected brick, provided another socket remains.
@@ -140,12 +139,12 @@ class Door:
                 for guest in entrance.guests:
                     guest.use_other_socket()
 
-    async def _open_socket(self, brick: Posix) -> ControlSocket:
-        if not brick.works_apart:
+    async def _open_socket(self, brick: LocalDisk) -> ControlSocket:
+        if not brick.may_hang:
             try:
                 return await self._beside(brick.directory)
             except OSError as error:
-                log.info("%s: its disk takes no socket: %s", brick.name, error)
+                log.info("%s: its disk takes no socket: %s", brick.directory, error)
         return await self._elsewhere(brick.directory)
 
     async def _elsewhere(self, directory: str) -> ControlSocket:
@@ -160,7 +159,7 @@ class Door:
 
     async def _beside(self, directory: str) -> ControlSocket:
         """Listen inside the brick. We hold its lock, so a socket left by an earlier owner can be removed."""
-        path = os.path.join(directory, FOLDER, os.fsdecode(SOCKET_NAME))
+        path = os.path.join(directory, STATE_DIRECTORY, SOCKET_NAME)
         with suppress(FileNotFoundError):
             os.unlink(path)
         folder = os.stat(os.path.dirname(path))

@@ -17,13 +17,12 @@ import anyio
 import attrs
 
 from volgraph.graph import Gfid, ProtocolError, Seams, fail
-from volgraph.graph.admin import MigrationReport, Unmoved
+from volgraph.graph.admin import STATE_DIRECTORY, MigrationReport, Unmoved
 from volgraph.graph.net.base import Peer
 from volgraph.translators.cluster.afr.report import Conflict, HealItem, HealReport, NameChange, NamedPath, Version
 from volgraph.translators.protocol.client.connection import Calls
 from volgraph.translators.protocol.client.handshake import reason_of
 from volgraph.translators.protocol.wire.xdr import Reader
-from volgraph.translators.storage.posix.disk.lockfile import FOLDER
 
 from .control_socket import (
     fallback_socket_path,
@@ -85,7 +84,7 @@ def _socket_paths(directory: str) -> Iterator[AbstractContextManager[str]]:
 
 def _user_of(directory: str) -> int:
     try:
-        return os.stat(os.path.join(directory, FOLDER)).st_uid
+        return os.stat(os.path.join(directory, STATE_DIRECTORY)).st_uid
     except OSError:
         return 0
 

@@ -14,6 +14,7 @@ import anyio
 import attrs
 
 from volgraph.graph import Event, Graph, State, Translator, children_first, fail
+from volgraph.graph.admin import LocalDisk, find_all
 from volgraph.graph.errors import errno_of
 from volgraph.graph.graph import exported_volume
 from volgraph.graph.net.base import Connection
@@ -25,7 +26,6 @@ from volgraph.translators.protocol.server.session import Session
 from volgraph.translators.protocol.wire import codecs
 from volgraph.translators.protocol.wire.rpc import CallHeader
 from volgraph.translators.protocol.wire.xdr import Reader
-from volgraph.translators.storage.posix import Posix
 
 from ..admin import accept, balance, children_of_mirrors, drain, eject, forget, kept_out, look_over, undo_drain
 from ..admin.probe import asked
@@ -302,9 +302,8 @@ class ControlServer(Server):
         Otherwise the owner would report the old directory as healthy, write to it and fill it until its next health
         check.
         """
-        for node in children_first(self.child):
-            if isinstance(node, Posix):
-                node.look_at_place()
+        for disk in find_all(children_first(self.child), LocalDisk).values():
+            disk.check_location()
 
     def accept_client(self, connection: Connection) -> ControlSession:
         session = self._accept(connection)

@@ -10,6 +10,7 @@ from collections.abc import Iterator, Mapping
 from typing import TypeAlias
 
 from volgraph.graph import Graph
+from volgraph.graph.admin import LocalDisk, find_all
 
 from ..sharing import owner_of
 
@@ -19,11 +20,9 @@ Overlap: TypeAlias = tuple[str, str, str]
 
 def bricks_of(graph: Graph) -> dict[str, str]:
     """Return the directory of each local brick by name, even if another process owns them."""
-    from volgraph.translators.storage.posix import Posix
-
     if (owner := owner_of(graph)) is not None:
         return owner.bricks
-    return {node.name: node.directory for node in graph.find(Posix)}
+    return {node.name: disk.directory for node, disk in find_all(graph.nodes, LocalDisk).items()}
 
 
 def overlaps(directories: Mapping[str, str]) -> Iterator[Overlap]:

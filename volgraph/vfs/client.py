@@ -19,6 +19,7 @@ import anyio.lowlevel
 
 from volgraph.graph import Call, Fd, Graph, ReadyReply, ReplyFuture, State, Translator, Xdata, started
 from volgraph.graph._attrs import define, field
+from volgraph.graph.admin import LocalDisk, find_all
 from volgraph.graph.errors import ReplicasDiffer, with_errno
 from volgraph.graph.runtime.futures import running_loop
 from volgraph.graph.runtime.seams import monotonic_here
@@ -164,13 +165,11 @@ class Caller:
 
     async def check_for_disks(self) -> None:
         """Check for disks that have come back, and start using them."""
-        from volgraph.translators.storage.posix import Posix
-
-        bricks = self.graph.find(Posix)
-        if bricks:
-            async with anyio.create_task_group() as looking:
-                for brick in bricks:
-                    looking.start_soon(brick.look_again)
+        down = find_all((node for node in self.graph.nodes if node.state is not State.UP), LocalDisk)
+        if down:
+            async with anyio.create_task_group() as checks:
+                for disk in down.values():
+                    checks.start_soon(disk.check_now)
 
     def end(self, why: str) -> None:
         """Make every later fop fail with ENOTCONN and this message."""

@@ -77,7 +77,7 @@ async def test_disks_that_are_back_are_used_by_the_next_call(tmp_path: Path, mon
 async def lose(*disks: Posix) -> None:
     for disk in disks:
         Path(disk.directory).rename(f"{disk.directory}-away")
-        disk.look_at_place()
+        disk.check_location()
 
 
 def bring_back(*disks: Posix) -> None:

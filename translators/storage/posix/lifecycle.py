@@ -32,6 +32,7 @@ from volgraph.graph import (
     fail,
     option,
 )
+from volgraph.graph.admin import LocalDisk
 from volgraph.graph.options import Share, boolean, duration, one_of, path, uuid
 from volgraph.graph.runtime.mounts import is_unplugged, may_hang, mount_point_of
 from volgraph.graph.runtime.syscalls import Disk
@@ -46,10 +47,10 @@ from .disk.health import (
     LastCheck,
     Watch,
     Worker,
-    check_location,
     examine,
     look_at,
     probe_writable,
+    require_in_place,
     text_of,
 )
 from .disk.lockfile import EJECTED, EjectWatch, Owner, lock_new, unlock_new
@@ -180,7 +181,7 @@ Below a cluster translator, such a brick starts as a child that is down, and the
 """
 
 NEW_DISK_SECONDS = 15.0
-"""The time that `take_new_disk` and `take_back` wait for the brick to come up."""
+"""The time that `accept_new_disk` and `undo_eject` wait for the brick to come up."""
 
 
 class BrickDown:
@@ -197,7 +198,7 @@ class BrickDown:
 
 
 @attrs.define(eq=False, repr=False)
-class PosixLifecycle(PosixSettings):
+class PosixLifecycle(PosixSettings, LocalDisk):
     """A node that opens, monitors and closes a brick. `Posix` adds the fops.
 
     The components of `Posix` use `brick`, `disk` and `locks`, and run blocking calls through `on_thread`.
@@ -227,7 +228,7 @@ class PosixLifecycle(PosixSettings):
     _ejected: EjectWatch | None = attrs.field(init=False, default=None, repr=False)
     """The ejection in progress, if any."""
     _is_lent: bool = attrs.field(init=False, default=False, repr=False)
-    """Whether another node has the directory open for reading (`opened_to_read`)."""
+    """Whether another node has the directory open for reading (`open_read_only`)."""
     _unplugged: bool = attrs.field(init=False, default=False, repr=False)
     """Whether the disk was unplugged while the brick was in use, so that unsynced data may be lost."""
     _has_failed: bool = attrs.field(init=False, default=False, repr=False)
@@ -297,8 +298,15 @@ class PosixLifecycle(PosixSettings):
 
     @property
     def holds_disk(self) -> bool:
-        """Whether files on the disk are open. A brick that is down may keep them open, as it may come up again."""
         return self._opened is not None
+
+    @property
+    def may_hang(self) -> bool:
+        return self._on_worker
+
+    @property
+    def was_interrupted(self) -> bool:
+        return self._opened is not None and not self._absent and not self._opened.owner.ended_cleanly
 
     # --- where fops run ----------------------------------------------------------------------------------------------
 
@@ -577,7 +585,7 @@ class PosixLifecycle(PosixSettings):
         await self._run_anyway(self._give_back, False)
         await self._run(self._open_again)
 
-    def look_at_place(self) -> None:
+    def check_location(self) -> None:
         """Go down now, rather than at the next health check, if the open brick is no longer at its path.
 
         Does nothing in worker mode.
@@ -585,15 +593,10 @@ class PosixLifecycle(PosixSettings):
         if self._absent or self._opened is None or self._on_worker:
             return
         try:
-            check_location(self._real_disk, self._opened.fd, self.directory)
+            require_in_place(self._real_disk, self._opened.fd, self.directory)
         except OSError as error:
             _add_brick_path(error, self.directory)
             self.go_down(text_of(error))
-
-    async def look_again(self) -> None:
-        """If the brick is down, check it immediately. Used when a call finds no replica online."""
-        if self._absent:
-            await self._watch.look_again()
 
     def calls_for_check(self, error: OSError) -> bool:
         """Return whether `error` may mean that the disk has failed or that Linux has remounted it read-only.
@@ -631,12 +634,12 @@ class PosixLifecycle(PosixSettings):
     # --- rescuing files from a read-only disk ------------------------------------------------------------------------
 
     @property
-    def can_only_be_read(self) -> bool:
+    def is_read_only(self) -> bool:
         """Whether the brick is down because its disk is read-only."""
         return self._absent.endswith(os.strerror(errno.EROFS))
 
     @asynccontextmanager
-    async def opened_to_read(self) -> AsyncIterator[Translator]:
+    async def open_read_only(self) -> AsyncIterator[Translator]:
         """Yield a second, standalone node for the directory, which is up even though the disk is read-only.
 
         This node stays down meanwhile, even if the disk becomes writable. Otherwise clients could modify what the
@@ -655,12 +658,14 @@ class PosixLifecycle(PosixSettings):
         finally:
             self._is_lent = False
 
+    can_only_be_read, opened_to_read = is_read_only, open_read_only
+
     # --- ejecting the disk -------------------------------------------------------------------------------------------
 
     async def eject(self) -> None:
         """Sync the disk and release it.
 
-        The brick comes up again once the disk has been removed and has returned, or on `take_back`. Raises `OSError`,
+        The brick comes up again once the disk has been removed and has returned, or on `undo_eject`. Raises `OSError`,
         and leaves the brick as it is, if the initial sync fails.
         """
         if self._ejected is not None:
@@ -686,7 +691,7 @@ class PosixLifecycle(PosixSettings):
             await self._run_anyway(ejected.watch_owner, self.directory)
             self.graph.node_changed()
 
-    async def take_back(self) -> None:
+    async def undo_eject(self) -> None:
         """Cancel an ejection and resume using the disk. Return when the brick is up or the wait times out."""
         self._forget_ejection()
         await self._come_back()
@@ -709,7 +714,7 @@ class PosixLifecycle(PosixSettings):
         else:
             call(*args)
 
-    async def take_new_disk(self) -> None:
+    async def accept_new_disk(self) -> None:
         """Open the directory as a new disk that the operator has accepted for resync, even if it is not a brick yet.
 
         Return when the brick is up or the wait times out.

@@ -22,6 +22,7 @@ import attrs
 
 from volgraph.daemon.schedule import start_heal_triggers
 from volgraph.graph import Graph, ReplyFuture, Seams, Translator
+from volgraph.graph.admin import STATE_DIRECTORY
 from volgraph.sharing.client import FailoverClient, OwnerClient
 from volgraph.sharing.control_socket import socket_of
 from volgraph.sharing.fingerprint import described
@@ -34,7 +35,6 @@ from volgraph.translators.storage.changelog import INDEXES
 from volgraph.translators.storage.memory import Fault as Failing
 from volgraph.translators.storage.memory import Faults, Keep, Memory, MemoryStore
 from volgraph.translators.storage.memory.inode import PAGE
-from volgraph.translators.storage.posix.disk.lockfile import FOLDER
 
 from ..runtime.loop import call_later
 from ..runtime.network import SimClock, SimNetwork, simulated
@@ -361,7 +361,7 @@ class OneMachine(Cluster):
         self._owners = count()
         self._owner: Owner | None = None
         self._folder = tempfile.TemporaryDirectory(prefix="volgraph-")
-        os.mkdir(os.path.join(self._folder.name, FOLDER))
+        os.mkdir(os.path.join(self._folder.name, STATE_DIRECTORY))
 
     async def start(self) -> None:
         await self.restart("")

@@ -159,7 +159,7 @@ async def test_calls_do_not_wait_for_a_disk_that_hangs_when_they_look_at_it_agai
             await told(hand.brick, State.DOWN)
             with anyio.fail_after(TIMEOUT):  # which would expire if each call waited
                 for _ in range(int(2 * TIMEOUT / LOOK_SECONDS)):
-                    await hand.brick.look_again()
+                    await hand.brick.check_now()
 
 
 @pytest.mark.both_loops
@@ -360,7 +360,7 @@ async def test_an_ejected_disk_is_let_go_until_it_was_out(tmp_path: Path, io_mod
         assert await hand.names() == [b"f"]
 
         await hand.brick.eject()
-        await hand.brick.take_back()
+        await hand.brick.undo_eject()
         assert await hand.names() == [b"f"]
 
 
@@ -368,7 +368,7 @@ async def test_an_ejected_disk_is_let_go_until_it_was_out(tmp_path: Path, io_mod
 async def test_a_disk_that_is_ejected_and_taken_back_during_a_check_comes_up(tmp_path: Path) -> None:
     async with running(tmp_path) as hand, anyio.create_task_group() as group:
         await hand.brick.eject()
-        group.start_soon(hand.brick.take_back)
+        group.start_soon(hand.brick.undo_eject)
         await anyio.lowlevel.checkpoint()
         hand.brick.check_passed()  # by the check that began before
         await told(hand.brick, State.UP)

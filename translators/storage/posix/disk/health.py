@@ -152,7 +152,7 @@ def text_of(error: OSError) -> str:
     return f"{error.filename}: {error.strerror}" if error.filename else str(error.strerror)
 
 
-def check_location(disk: Disk, glusterfs_fd: int, directory: str) -> None:
+def require_in_place(disk: Disk, glusterfs_fd: int, directory: str) -> None:
     """Raise ENOENT, ENODEV or ESTALE if the open brick is no longer the one at `directory`.
 
     Further writes would be lost when the last descriptor closes, or would go to a disk that no reader uses.
@@ -174,12 +174,12 @@ def examine(
 ) -> os.statvfs_result:
     """Write `text` to the health check file, read it back, and return the file system's statistics.
 
-    Closes `glusterfs_fd`. A full disk passes the check. Raises the errors of `check_location` if the brick is no longer
-    at its directory, ESTALE if the file holds an earlier text than `last`, EIO if different bytes are read back, or any
-    error from the disk.
+    Closes `glusterfs_fd`. A full disk passes the check. Raises the errors of `require_in_place` if the brick is no
+    longer at its directory, ESTALE if the file holds an earlier text than `last`, EIO if different bytes are read back,
+    or any error from the disk.
     """
     try:
-        check_location(disk, glusterfs_fd, directory)
+        require_in_place(disk, glusterfs_fd, directory)
         file = disk.open(FILE_NAME, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600, dir_fd=glusterfs_fd)
         try:
             if last is not None:
@@ -205,7 +205,7 @@ def examine(
 def look_at(disk: Disk, glusterfs_fd: int, directory: str) -> os.statvfs_result:
     """Like `examine`, for a read-only brick: nothing is written."""
     try:
-        check_location(disk, glusterfs_fd, directory)
+        require_in_place(disk, glusterfs_fd, directory)
         return disk.fstatvfs(glusterfs_fd)
     finally:
         disk.close(glusterfs_fd)

@@ -15,37 +15,32 @@ from collections.abc import Mapping
 from contextlib import suppress
 
 from volgraph.graph._attrs import define
+from volgraph.graph.admin import STATE_DIRECTORY, DiskBusy
 from volgraph.graph.redaction import redacted
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.translators.storage.base import RESERVED_IN_ROOT
 
-FOLDER = os.fsdecode(RESERVED_IN_ROOT)
 FILE_NAME = b"volgraph.owner"
-SOCKET_NAME = b"volgraph.sock"
-"""The owner's control socket, in the same directory as the owner file."""
 STARTED_FOR_CLIENTS = " keep --until-idle "
 """Identifies the command line of a process that was started automatically to take over the disks."""
 _RECORD_MAX = 4096
 _COMMAND_MAX = 200
 
 
-class Taken(OSError):
-    """EBUSY because a process owns the brick. `record` is its owner file; `ours` is true if it is this process."""
-
-    record: Mapping[str, str]
-    ours: bool
-
-    @classmethod
-    def by(cls, record: Mapping[str, str], directory: str, ours: bool) -> Taken:
-        host = record.get("host", "")
-        elsewhere = f" on {host}" if host and host != os.uname().nodename else ""
-        command = record.get("command", "?")
-        if STARTED_FOR_CLIENTS in command:  # the user never typed this command
-            command = "volgraph keep, started for the programs that use the mirror"
-        who = f"pid {record.get('pid', '?')}{elsewhere} ({command})"
-        taken = cls(errno.EBUSY, os.strerror(errno.EBUSY), f"brick {directory} is in use by {who}")
-        taken.record, taken.ours = record, ours
-        return taken
+def _busy(record: Mapping[str, str], directory: str, ours: bool) -> DiskBusy:
+    """Return the error for a brick whose owner file holds `record`."""
+    host, pid = record.get("host", ""), record.get("pid", "?")
+    elsewhere = f" on {host}" if host and host != os.uname().nodename else ""
+    command = record.get("command", "?")
+    if STARTED_FOR_CLIENTS in command:  # the user never typed this command
+        command = "volgraph keep, started for the programs that use the mirror"
+    who = f"pid {pid}{elsewhere} ({command})"
+    busy = DiskBusy(errno.EBUSY, os.strerror(errno.EBUSY), f"brick {directory} is in use by {who}")
+    busy.pid, busy.host, busy.ours = int(pid) if pid.isascii() and pid.isdecimal() else 0, host, ours
+    busy.shares = record.get("door") == "1"
+    # A clean record is the previous owner's: the new one has yet to write its own.
+    busy.predates_sharing = "door" not in record and record.get("clean") == "0"
+    return busy
 
 
 @define(eq=False)
@@ -73,7 +68,7 @@ class Owner:
     def claim(cls, disk: Disk, directory: str) -> Owner | None:
         """Lock a brick before it is opened. Return None if it has never had an owner. Raises EBUSY like `take`."""
         try:
-            fd = disk.open(os.path.join(directory, FOLDER, os.fsdecode(FILE_NAME)), os.O_RDWR | os.O_NOFOLLOW)
+            fd = disk.open(os.path.join(directory, STATE_DIRECTORY, os.fsdecode(FILE_NAME)), os.O_RDWR | os.O_NOFOLLOW)
         except FileNotFoundError:
             return None
         return cls._locked(disk, fd, directory, fcntl.LOCK_EX)
@@ -101,7 +96,7 @@ class Owner:
             try:
                 disk.flock(fd, lock | fcntl.LOCK_NB)
             except BlockingIOError as error:
-                raise Taken.by(_read(disk, fd), directory, _has(disk, fd)) from error
+                raise _busy(_read(disk, fd), directory, _has(disk, fd)) from error
             last = _read(disk, fd)
             ended_cleanly = last.get("clean") == "1"
             unclean = bool(last) and not ended_cleanly  # a torn record counts as an unclean shutdown
@@ -183,7 +178,7 @@ def lock_new(disk: Disk, directory: str) -> int:
         disk.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError as error:
         disk.close(fd)
-        raise Taken.by({}, directory, ours=False) from error
+        raise _busy({}, directory, ours=False) from error
     except BaseException:
         disk.close(fd)
         raise
