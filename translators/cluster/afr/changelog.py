@@ -5,6 +5,9 @@ holds three counters, for data, metadata and entries. The dirty key has the same
 started but whose outcome is not yet known. All counters are big-endian and are modified only by xattrop, so updates
 from several clients add up.
 
+Updates. Every change of the counters is an `Update`: one xattrop that also carries the matching entries of the change
+journal (see `journal`). `Keys.blame` builds the update that adds blame, and `clear` the one that takes counters back.
+
 Eager entry locks. While a directory on volgraph servers is eagerly locked, its dirty flag is stored under
 `trusted.afr.<afr>.volgraph-names.dirty`, which GlusterFS's healer does not know. If a brick went down with the standard
 flag set, that healer would merge the replicas and resurrect removed entries.
@@ -33,13 +36,15 @@ import struct
 from collections.abc import Collection, Container, Iterable, Mapping, Sequence
 from enum import Enum, IntEnum
 from operator import sub
+from typing import Any
 
 import attrs
 
-from volgraph.graph import Iatt, Xattrs, Xdata, fail
+from volgraph.graph import Answers, Call, Fd, Gfid, Iatt, Loc, Translator, XattropKind, Xattrs, Xdata, fail
 from volgraph.graph._attrs import define, frozen
 from volgraph.graph.xdata import SETTLE_KEY
 from volgraph.translators.common.baseline import BASELINE_KEY
+from volgraph.translators.common.missed_changes import MISSED_KEY, MissedChange, PreImage, ours, pack, replica_tag
 from volgraph.translators.storage.changelog import AFR_PREFIX, DIRTY, GENERATION_SUFFIX, ID_SUFFIX, index_of
 from volgraph.translators.storage.changelog import ARBITER_MARKER as ARBITER_MARKER
 
@@ -192,6 +197,52 @@ def parse_key(key: str, siblings: Container[str] = ()) -> tuple[str, Field] | No
 
 def generation_keys(name: str, children: int) -> tuple[str, ...]:
     return tuple(Field.GENERATION.key(f"{name}.{place}") for place in range(children))
+
+
+Journal = dict[bytes, dict[int, PreImage]]
+"""Pre-images by name and replica. The name `CONTENTS` stands for the contents of a file."""
+CONTENTS = b""
+NO_PRE_IMAGES: Mapping[bytes, PreImage] = {}
+
+
+@frozen
+class Update:
+    """One xattrop on the changelog of an object. It is false if it has no counters to send.
+
+    A brick stores the journal entries before it changes the counters, so blame never exists without its entries.
+    """
+
+    values: Mapping[str, bytes] = {}
+    """The amounts to add, by xattr key."""
+    entries: Sequence[MissedChange] = ()
+
+    def __bool__(self) -> bool:
+        return bool(self.values)
+
+    def __or__(self, other: Update) -> Update:
+        """Merge two updates into one xattrop. As with dicts, `other` wins where both have a key."""
+        return Update({**self.values, **other.values}, (*self.entries, *other.entries))
+
+    def send(self, to: Answers[Any], nodes: Sequence[Translator], call: Call, target: Loc | Fd) -> None:
+        """Send the update to several replicas without waiting for them."""
+        fop: Any = Translator.fxattrop if isinstance(target, Fd) else Translator.xattrop
+        to.wind(nodes, fop, self._with_entries(call), target, XattropKind.ADD_ARRAY, self.values)
+
+    async def store(self, node: Translator, call: Call, loc: Loc) -> Mapping[str, bytes]:
+        """Apply the update on one replica, and return the new values of its keys."""
+        return (await node.xattrop(self._with_entries(call), loc, XattropKind.ADD_ARRAY, self.values)).values
+
+    def _with_entries(self, call: Call) -> Call:
+        return call.with_xdata({MISSED_KEY: pack(self.entries)}) if self.entries else call
+
+
+def clear(observed: Mapping[str, Counters]) -> Update:
+    """Return the update that subtracts previously read counters, given by xattr key.
+
+    Whatever was added since they were read stays. Once a copy no longer blames a replica, its brick deletes the journal
+    entries for that replica.
+    """
+    return Update({key: taken_back(counters) for key, counters in observed.items() if any(counters)})
 
 
 @frozen
@@ -351,6 +402,34 @@ class Keys:
         for kind in kinds:
             owed = added(owed, one_miss(kind))
         return {self.pending[child]: COUNTERS.pack(*owed) for child in failed}
+
+    def blame(
+        self, sinks: Collection[int], kinds: Sequence[Kind], held: Mapping[bytes, PreImage] = NO_PRE_IMAGES
+    ) -> Update:
+        """Return the update that blames the `sinks` for one missed change of each kind.
+
+        `held` is what the sinks hold instead, by entry name or `CONTENTS`, and goes into the journal. With no `kinds`,
+        the update only adds to the journal.
+        """
+        journal = {name: dict.fromkeys(sinks, pre_image) for name, pre_image in held.items()}
+        return Update(self.owed(sinks, kinds)) | self.journal_entries(journal, sinks)
+
+    def heal_targets(self, gfid: Gfid, sinks: Collection[int]) -> Update:
+        """Return the update that journals the `sinks` as heal targets: the volume itself writes their copies of a file.
+
+        It must precede those writes. Otherwise what a killed heal leaves behind would look like an out-of-band edit.
+        """
+        return self.blame(sinks, (), {CONTENTS: ours(gfid)})
+
+    def journal_entries(self, journal: Journal, replicas: Collection[int]) -> Update:
+        """Return the part of a journal that concerns these replicas, to be merged into the update that blames them."""
+        entries = [
+            MissedChange(name, replica_tag(self.pending[child]), pre_image)
+            for name, held in journal.items()
+            for child, pre_image in held.items()
+            if child in replicas
+        ]
+        return Update(entries=entries)
 
     def standing_in(self, children: Collection[int]) -> dict[str, bytes]:
         """Return the xattrs that record these replicas as arbiters of a file."""

@@ -51,22 +51,27 @@ async def inside(child: Translator, call: Call, gfid: Gfid) -> list[Iatt]:
 async def list_all(
     child: Translator, call: Call, gfid: Gfid, needs_all: bool = False
 ) -> list[tuple[bytes, Iatt | None]]:
-    """Return the names and attributes of all entries of a directory.
+    """Like `list_entries`, but return only the name and attributes of each entry."""
+    return [(entry.name, entry.iatt) for entry in await list_entries(child, call, gfid, needs_all)]
+
+
+async def list_entries(child: Translator, call: Call, gfid: Gfid, needs_all: bool = False) -> list[Entry]:
+    """Return all entries of a directory, with their attributes and the xdata that `call` requests.
 
     The attributes are None for an object that has no gfid yet. Unless the caller `needs_all`, they are also None for
     one that is removed out of band meanwhile, and for a damaged or unusable one.
     """
-    found = list[tuple[bytes, Iatt | None]]()
-    for entry in await entries_of(child, call, gfid, attributes=True):
-        iatt = entry.iatt
-        if iatt is None:
+    entries = await entries_of(child, call, gfid, attributes=True)
+    tolerated = (errno.ENODATA,) if needs_all else (errno.ENODATA, errno.ENOENT, *DAMAGED, *UNUSABLE)
+    for entry in entries:
+        if entry.iatt is None:
             try:
-                iatt = await attributes_of(child, call, Loc(parent=gfid, name=entry.name))
+                found = await child.lookup(call, Loc(parent=gfid, name=entry.name))
+                entry.iatt, entry.xdata = found.iatt, found.xdata
             except OSError as error:
-                if needs_all or error.errno not in (*DAMAGED, *UNUSABLE, errno.ENOENT):
+                if error.errno not in tolerated:
                     raise
-        found.append((entry.name, iatt))
-    return found
+    return entries
 
 
 async def attributes_of(child: Translator, call: Call, loc: Loc) -> Iatt | None:

@@ -1,23 +1,147 @@
-"""Finding objects on a child: its heal indices, and gfid-to-path search."""
+"""Finding objects on a child: by a probe, in its heal indices, or by a walk of its tree."""
 
 from __future__ import annotations
 
 import errno
 import math
 from collections import deque
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 
 import anyio.lowlevel
 
-from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Entries, Entry, Fd, Gfid, Loc, State, Translator, fail
+from volgraph.graph import (
+    ROOT_GFID,
+    ROOT_LOC,
+    Call,
+    Entries,
+    Entry,
+    Fd,
+    Gfid,
+    Iatt,
+    Loc,
+    LookedUp,
+    State,
+    Translator,
+    fail,
+)
 from volgraph.graph._attrs import define, field
 from volgraph.graph.xdata import PATH_KEY
 from volgraph.translators.storage.changelog import DIRTY_KEY, INDEX_GFID_OF_KEY, XATTROP_KEY
 
-from .listing import entries_of, list_directory
+from .changelog import Changelog
+from .listing import entries_of, list_directory, list_entries
+from .quorum import Copy, naming_full_replica
 from .read.inspection import ABSENT
 from .replica_set import ReplicaSet
+
+# --- single objects ---------------------------------------------------------------------------------------------------
+
+
+async def find_on(node: Translator, call: Call, loc: Loc) -> LookedUp | None:
+    """Look an object up on one child. Return None if the child does not have it, and raise any other error."""
+    try:
+        return await node.lookup(call, loc)
+    except OSError as error:
+        if error.errno in ABSENT:
+            return None
+        raise
+
+
+async def probe(afr: ReplicaSet, child: int, loc: Loc) -> Copy | None:
+    """Like `find_on`, but return the child's copy with its changelog."""
+    keys = afr.copies.keys
+    found = await find_on(afr.children[child], afr.copies.own_call().with_xdata(keys.asked), loc)
+    return None if found is None else Copy(found.iatt, Changelog.read(keys, found.xdata))
+
+
+# --- tree walk --------------------------------------------------------------------------------------------------------
+
+Skips = Callable[[Translator, OSError], bool]
+"""Decides whether a walk continues although a child has failed to list a directory."""
+
+
+@define(eq=False)
+class Directory:
+    """One directory of a walk."""
+
+    gfid: Gfid
+    listings: dict[Translator, list[Entry]]
+    """The entries on each child. They are empty if it lacks the directory. A child that was skipped has no item."""
+    entries: list[Entry]
+    """The entries on all children. As with `os.walk`, remove one to keep the walk from descending into it."""
+
+    @property
+    def objects(self) -> list[Iatt]:
+        """The attributes of the `entries` that have any."""
+        return [entry.iatt for entry in self.entries if entry.iatt is not None]
+
+
+@define(eq=False)
+class TreeWalk:
+    """The iterator that `walk` returns. It holds no resources, so a caller may abandon it or resume it later."""
+
+    _children: Sequence[Translator]
+    _call: Call
+    _skips: Skips | None
+    _waiting: deque[Gfid]
+    _seen: set[Gfid]
+    _last: Directory | None = None
+
+    def __aiter__(self) -> TreeWalk:
+        return self
+
+    async def __anext__(self) -> Directory:
+        for iatt in self._last.objects if self._last is not None else ():
+            if iatt.is_dir and iatt.gfid not in self._seen:
+                self._seen.add(iatt.gfid)
+                self._waiting.append(iatt.gfid)
+        self._last = None
+        if not self._waiting:
+            raise StopAsyncIteration
+        await anyio.lowlevel.checkpoint()
+        self._last = await self._list(self._waiting[0])
+        self._waiting.popleft()  # only now, so that a walk that is resumed after an error misses nothing
+        return self._last
+
+    async def _list(self, gfid: Gfid) -> Directory:
+        listings = dict[Translator, list[Entry]]()
+        for child in self._children:
+            try:
+                with naming_full_replica(child.name):  # a listing creates handles for objects added out of band
+                    listings[child] = await list_entries(child, self._call, gfid)
+            except OSError as error:
+                if error.errno in (*ABSENT, errno.ENOTDIR):
+                    listings[child] = []
+                elif self._skips is None or not self._skips(child, error):
+                    raise
+        return Directory(gfid, listings, [entry for entries in listings.values() for entry in entries])
+
+
+def walk(children: Sequence[Translator], call: Call, top: Gfid = ROOT_GFID, skips: Skips | None = None) -> TreeWalk:
+    """Walk the union of the children's trees from `top`, breadth first, and yield each `Directory`.
+
+    - A directory that a child lacks, or that is removed meanwhile, is empty on that child.
+    - An entry that is damaged, unusable or has no gfid yet is listed without attributes, and is not descended into.
+    - Any other error ends the walk, unless `skips` accepts it. That includes a damaged directory.
+    - Each directory is visited once, even if the children nest two directories in opposite ways.
+    - Other tasks run before each directory, since local bricks may never suspend.
+
+    The entries carry the xdata that `call` requests.
+    """
+    return TreeWalk(children, call, skips, deque([top]), {top})
+
+
+async def walk_objects(children: Sequence[Translator], call: Call) -> AsyncIterator[Iatt]:
+    """Yield each object below the root once, a directory before its contents. Other tasks run before each."""
+    seen = {ROOT_GFID}
+    async for directory in walk(children, call):
+        for iatt in directory.objects:
+            if iatt.gfid not in seen:
+                seen.add(iatt.gfid)
+                await anyio.lowlevel.checkpoint()
+                yield iatt
+
 
 # --- heal indices -----------------------------------------------------------------------------------------------------
 # A mirror in the same graph reads the indices of the bricks below an afr directly. One that reaches the afr through a

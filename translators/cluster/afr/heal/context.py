@@ -43,7 +43,21 @@ from volgraph.graph.xdata import BATCH_FSYNC_KEY
 from volgraph.translators.common.cluster import NEVER_SYNCED
 from volgraph.translators.common.missed_changes import MISSED_KEY, MissedChange, PreImage, ours, pack, replica_tag
 
-from ..changelog import NONE, ZEROS, Changelog, Kind, about, added, one_change, one_miss, packed, settling, taken_back
+from ..changelog import (
+    NONE,
+    ZEROS,
+    Changelog,
+    Keys,
+    Kind,
+    Update,
+    about,
+    added,
+    one_change,
+    one_miss,
+    packed,
+    settling,
+    taken_back,
+)
 from ..journal import LONG, Journal, delete_entry_index, forget, journal_entries_for, merged_journal
 from ..locks.held import held
 from ..locks.internal import EntryLock, InodeLock, Lock
@@ -300,6 +314,10 @@ class HealContext:
         return Loc(self.gfid)
 
     @property
+    def keys(self) -> Keys:
+        return self.afr.copies.keys
+
+    @property
     def resolving(self) -> bool:
         """Whether the operator's decision applies to what is being healed.
 
@@ -410,6 +428,11 @@ class HealContext:
         self.know(outcomes)
         if self.some_copies:
             self.members = sorted(self.found)
+
+    async def refresh(self) -> None:
+        """Inspect the copies again, and check that all members still have the object. A client may have removed it."""
+        await self.inspect()
+        self.require_all()
 
     def _exclude_damaged(self, outcomes: dict[int, Outcome[LookedUp]]) -> None:
         """Treat damaged copies as offline, provided that every change was seen by a majority and a majority remains."""
@@ -738,6 +761,12 @@ class HealContext:
         with naming_full_replica(self.name(number)):
             await self.child(number).xattrop(call, loc, XattropKind.ADD_ARRAY, values)
 
+    async def store(self, update: Update, on: Iterable[int], gfid: Gfid | None = None) -> None:
+        """Apply a changelog update to this object, or to `gfid`, on one child after another, unless it is empty."""
+        for child in sorted(on) if update else ():
+            with naming_full_replica(self.name(child)):
+                await update.store(self.child(child), self.call, Loc(gfid or self.gfid))
+
     async def journal_heal_targets(self, gfid: Gfid, witnesses: Iterable[int], sinks: Collection[int]) -> None:
         """Journal the `sinks` as heal targets.
 
@@ -777,6 +806,20 @@ class HealContext:
         return stamped(self.call, iatt.ctime_ns, 0)
 
     # --- locks -------------------------------------------------------------------------------------------------------
+
+    @asynccontextmanager
+    async def locked(self, kind: Kind, waits: bool = False, settle: bool = False) -> AsyncIterator[None]:
+        """Lock the object as `holding` does, inspect it under the lock, and check that all members have it.
+
+        An object that has not been inspected yet is inspected first, to find the members. With `settle`, inner afrs
+        first heal any in-doubt change of this kind.
+        """
+        if not self.members:
+            await self.inspect()
+        async with self.holding(kind, waits):
+            await (self.inspect(kind) if settle else self.inspect())
+            self.require_all()
+            yield
 
     @asynccontextmanager
     async def holding(self, kind: Kind, waits: bool = False) -> AsyncIterator[None]:
