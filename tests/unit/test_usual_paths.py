@@ -1,4 +1,4 @@
-"""A plain path on local disks takes a shorter way than others. Both ways give the same answers."""
+"""A plain path on local disks is resolved in one call, others by lookups. Both give the same results."""
 
 import errno
 from collections.abc import AsyncIterator
@@ -27,7 +27,7 @@ async def vol(tmp_path: Path) -> AsyncIterator[volgraph.Volume]:
 
 @pytest.mark.parametrize("path", ["/d/f", "d/f", Path("/d/f"), b"/d/f", "./d/f", "//d/f", "/d/../d/./f", "/d/link"])
 async def test_each_way_to_write_a_path_leads_to_the_file(vol: volgraph.Volume, path: str) -> None:
-    for _ in range(3):  # the first call after a pause lets other tasks run, and takes the long way
+    for _ in range(3):  # the first call fills the caches
         assert (await vol.stat(path)).st_size == 4
         assert await vol.read_bytes(path) == b"text"
 

@@ -37,9 +37,7 @@ class VolumeAttributes:
 
     @retry_stale
     async def _find(self, path: StrPath, follow: bool) -> Iatt:
-        if self._caller.yield_due():
-            await self._caller.yield_now()
-        return (self._paths.at_once(path, follow) or await self._paths.find(path, follow=follow)).found
+        return (await self._paths.find(path, follow=follow)).found
 
     @retry_stale
     async def stat(self, path: StrPath, follow_symlinks: bool = True) -> os.stat_result:
@@ -47,10 +45,7 @@ class VolumeAttributes:
 
         Raise ENOENT, ENOTDIR or ELOOP if the path cannot be resolved.
         """
-        if self._caller.yield_due():
-            await self._caller.yield_now()
-        place = self._paths.at_once(path, follow_symlinks) or await self._paths.find(path, follow=follow_symlinks)
-        return stat_result(place.found)
+        return stat_result((await self._paths.find(path, follow=follow_symlinks)).found)
 
     async def lstat(self, path: StrPath) -> os.stat_result:
         """Like `stat`, but do not follow a final symlink."""

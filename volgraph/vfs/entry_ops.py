@@ -247,10 +247,7 @@ class VolumeEntries(VolumeAttributes):
         either path is the root or ends in `.` or `..`.
         """
         caller, paths = self._caller, self._paths
-        if caller.yield_due():
-            await caller.yield_now()
-        if (source := paths.at_once(old)) is None or (target := paths.at_once(new)) is None:
-            source, target = await paths.to_move(old, new)
+        source, target = await paths.to_move(old, new)
         if target.iatt is not None and target.iatt.gfid == source.found.gfid:
             if (await paths.place(old)).found.gfid != source.found.gfid:  # ENOENT if another client just moved it
                 raise fail(errno.ESTALE)
@@ -269,13 +266,9 @@ class VolumeEntries(VolumeAttributes):
     async def unlink(self, path: StrPath) -> None:
         """Remove a file or any other non-directory. Raise ENOENT if it is absent, and EISDIR for a directory."""
         caller = self._caller
-        if caller.yield_due():
-            await caller.yield_now()
-        place = self._paths.at_once(path)
-        if place is None:
-            if await self._paths.nameless(path):
-                raise fail(errno.EISDIR)
-            place = await self._paths.to_remove(path)
+        if await self._paths.nameless(path):
+            raise fail(errno.EISDIR)
+        place = await self._paths.to_remove(path)
         if place.found.is_dir:
             raise fail(errno.EISDIR)
         await caller.graph.top.unlink(caller.call, place.loc)

@@ -109,16 +109,12 @@ class VolumeFiles(Unpicklable, VolumeEntries):
     async def _open(self, path: StrPath, mode: Mode, permissions: int, follow: bool = True) -> File:
         """Open or create a file. If `follow` is false, a symlink raises ELOOP."""
         follow = follow and not mode.exclusive
-        if self._caller.yield_due():
-            await self._caller.yield_now()
-        place = self._paths.at_once(path, follow)
-        if place is None:
-            if mode.create and (free := self._paths.likely_free(path)):
-                with _unless_declined():
-                    return await self._create(path, mode, permissions, *free)
-            if mode.exclusive and await self._paths.nameless(path):
-                raise fail(errno.EEXIST)
-            place = await self._paths.place(path, follow=follow, file=mode.create)
+        if mode.create and (free := self._paths.likely_free(path)):
+            with _unless_declined():
+                return await self._create(path, mode, permissions, *free)
+        if mode.exclusive and await self._paths.nameless(path):
+            raise fail(errno.EEXIST)
+        place = await self._paths.place(path, follow=follow, file=mode.create)
         if place.iatt is None and mode.create:
             try:
                 return await self._create(path, mode, permissions, place.loc)
@@ -155,15 +151,13 @@ class VolumeFiles(Unpicklable, VolumeEntries):
         caller = self._caller
         if len(file.contents) > INLINE_BYTES_MAX or not caller.top.whole_files:
             return False
-        if caller.yield_due():
-            await caller.yield_now()
-        place, mode = self._paths.at_once(path, follow), mode_bits.S_IFREG | mode
-        if place is None:
-            if free := self._paths.likely_free(path):
-                with _unless_declined():
-                    await caller.top.mknod(caller.making({**file.xdata, **xattrs, **free[1]}), free[0], mode, 0, 0)
-                    return True
-            place = await self._paths.place(path, follow=follow, file=True)
+        mode |= mode_bits.S_IFREG
+        if free := self._paths.likely_free(path):
+            loc, check = free
+            with _unless_declined():
+                await caller.wind(caller.top.mknod, caller.making({**file.xdata, **xattrs, **check}), loc, mode, 0, 0)
+                return True
+        place = await self._paths.place(path, follow=follow, file=True)
         if place.iatt is not None:
             return False
         try:
@@ -178,9 +172,7 @@ class VolumeFiles(Unpicklable, VolumeEntries):
     async def _read(self, path: StrPath) -> bytes:
         """Read a whole file. A small one is read from one replica without being opened."""
         caller = self._caller
-        if caller.yield_due():
-            await caller.yield_now()
-        place = self._paths.at_once(path, True) or await self._paths.place(path, follow=True)
+        place = await self._paths.place(path, follow=True)
         small = place.iatt if place.iatt and place.iatt.is_file and place.iatt.size <= INLINE_BYTES_MAX else None
         if small is not None and caller.top.whole_files and not wants_directory(as_bytes(path)):
             reply = await caller.top.readv(caller.call, Fd(small.gfid), small.size + 1, 0)

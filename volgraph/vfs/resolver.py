@@ -180,20 +180,6 @@ class Paths:
     def __attrs_post_init__(self) -> None:
         self._glances = ResolveBatcher(self.caller)
 
-    def at_once(self, path: StrPath, follow: bool = False) -> Place | None:
-        """The fast path: resolve a plain path synchronously on local bricks.
-
-        Return None if that is not possible, and the caller falls back to `find` or `place`. This never yields, so the
-        caller checks `Caller.yield_due` first.
-        """
-        text = os.fspath(path)
-        if self.caller.waits_for_others or not isinstance(text, str) or text[-1:] in "/" or text[0] == ".":
-            return None
-        if "//" in text or "/." in text or "\0" in text:
-            return None
-        place = self._glance(text.removeprefix("/").encode(ENCODING, ERRORS))
-        return None if follow and place is not None and place.iatt is not None and place.iatt.is_symlink else place
-
     async def find(self, path: StrPath, *, follow: bool = True) -> Place:
         """Resolve a path to an existing object. Raise ENOENT, ENOTDIR or ELOOP."""
         raw = as_bytes(path)
@@ -217,7 +203,7 @@ class Paths:
             await self.caller.yield_now()
         place = await self._asked(raw, follow) if self.caller.waits_for_others else self._told(raw, follow)
         place = place or await self._walk(raw, follow, file)
-        if file:
+        if file and self.caller.waits_for_others:
             self._filling = place.parent if place.iatt is None else None
         return place
 
