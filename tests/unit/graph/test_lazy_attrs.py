@@ -15,7 +15,7 @@ import pytest
 
 import volgraph
 from volgraph.graph import Call, Entry, Fd, Iatt, Loc, NewAttributes, Stat, Written, _attrs
-from volgraph.graph._attrs import FIRST_OBJECTS, define, field, frozen
+from volgraph.graph._attrs import define, field, frozen
 
 
 class Greeting:
@@ -138,8 +138,6 @@ def test_attrs_writes_no_method_before_it_is_needed(fresh, monkeypatch):
 
     assert fresh.__slots__ == ("x", "y", "__weakref__")
     assert made == []
-    assert [fresh(x).x for x in range(FIRST_OBJECTS)] == list(range(FIRST_OBJECTS))
-    assert made == []
     fresh(1), fresh(2)
     assert len(made) == 1
     assert fresh(1) == fresh(1)
@@ -210,7 +208,7 @@ def test_fields_that_ask_for_more_are_left_to_attrs():
 
 
 def test_attrs_accepts_every_class_of_volgraph():
-    """Else a mistake in a class would show only at its thirty-first object."""
+    """Else a mistake in a class would show only when its first object is created."""
     names = [each.name for each in pkgutil.walk_packages(volgraph.__path__, "volgraph.")]
     names += [
         each.name
