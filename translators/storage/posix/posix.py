@@ -33,6 +33,7 @@ from volgraph.graph import (
     Sought,
     Space,
     Target,
+    Translator,
     Written,
     XattropKind,
     Xattrs,
@@ -139,14 +140,9 @@ class Posix(PosixLifecycle):
         return self.objects.open_again(slot)
 
     def detours(self) -> FopTable:
-        """Bind each fop directly to its component's method, which saves a call through this class.
-
-        On some bricks the fops are also wrapped to maintain client timestamps or to run on the worker thread.
-        """
-        parts = (self.names, self.contents, self.sizes, self.attributes, self.xattrs, self.listing, self.locking)
-        of_parts = {name: getattr(part, name) for part in parts for name in FOPS if hasattr(part, name)}
-        overridden = [name for name in FOPS if getattr(type(self), name) is not getattr(Posix, name)]  # by a subclass
-        fops: FopTable = of_parts | {name: getattr(self, name) for name in overridden}
+        """On some bricks, wrap the fops to maintain client timestamps or to run on the worker thread."""
+        implemented = [name for name in FOPS if getattr(type(self), name) is not getattr(Translator, name)]
+        fops: FopTable = {name: getattr(self, name) for name in implemented}
         on_worker = self.choose_thread()
         if self.ctime and (on_worker or self.times.may_exist()):  # do not probe a disk that may hang
             fops = self.times.keeping(fops)
