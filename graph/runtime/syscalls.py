@@ -63,36 +63,6 @@ def copy_file_range(
     return copied
 
 
-def inotify_init() -> int:
-    """inotify_init1(2). The descriptor is non-blocking."""
-    return _checked("inotify_init1", os.O_NONBLOCK | os.O_CLOEXEC)
-
-
-def inotify_add_watch(fd: int, path: bytes, mask: int) -> int:
-    """inotify_add_watch(2)."""
-    return _checked("inotify_add_watch", fd, path, mask)
-
-
-def inotify_rm_watch(fd: int, watch: int) -> None:
-    """inotify_rm_watch(2). A watch that ended with its object is not an error."""
-    _function("inotify_rm_watch")(fd, watch)
-
-
-def _checked(name: str, *args: int | bytes) -> int:
-    try:
-        import ctypes
-    except ImportError:  # a Python that was built without libffi
-        raise _error(errno.ENOSYS) from None
-
-    call = _function(name)
-    if call is None:
-        raise _error(errno.ENOSYS)
-    result: int = call(*args)
-    if result < 0:
-        raise _error(ctypes.get_errno())
-    return result
-
-
 @cache
 def _library() -> ctypes.CDLL:
     import ctypes

@@ -20,7 +20,7 @@ from volgraph.graph._attrs import define, field
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.translators.storage.base import check_name
 
-from .paths import READ_DIRECTORY, Place, WatchedPaths
+from .paths import READ_DIRECTORY, Place
 
 NEW = b"volgraph.new"
 """The staging directory for objects under construction. The next start removes anything left by a crash."""
@@ -198,10 +198,6 @@ class Directories:
     paths: dict[Gfid, bytes] = field(factory=dict, init=False)
     """The kernel's path for each open directory when its handle was last verified."""
     _given_up: deque[int] = field(factory=deque, init=False)
-    watched: WatchedPaths = field(init=False)
-
-    def __attrs_post_init__(self) -> None:
-        self.watched = WatchedPaths(self.disk, self.root_fd)
 
     def readable(self, fd: int) -> bool:
         """Return whether xattrs can be read through the descriptor, which is several times faster than by path."""
@@ -225,7 +221,6 @@ class Directories:
         self.moves(gfid)
         fd = self._open.pop(gfid, None)
         if fd is not None:
-            self.watched.forget(gfid)
             self.disk.close(fd)
 
     def give_up(self, gfid: Gfid) -> None:
@@ -234,7 +229,6 @@ class Directories:
         The descriptor is closed later, because the current fop may still hold it.
         """
         self.moves(gfid)
-        self.watched.forget(gfid)
         self._given_up.append(self._open.pop(gfid))
         if len(self._given_up) > GIVEN_UP_MAX:
             self.disk.close(self._given_up.popleft())
@@ -261,7 +255,6 @@ class Directories:
             self._standing.pop(place, None)
 
     def close(self) -> None:
-        self.watched.close()
         while self._open:
             self.disk.close(self._open.popitem()[1])
         while self._given_up:

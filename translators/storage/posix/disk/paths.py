@@ -1,23 +1,15 @@
-"""Object locations, and a cache of directory paths.
-
-A location is a name below an open directory. Names are never joined into longer paths. The cached path of a directory
-is valid until the kernel reports a rename or a change to the mount table.
-"""
+"""Object locations. A location is a name below an open directory: names are never joined into longer paths."""
 
 from __future__ import annotations
 
 import os
-import select
 import stat as mode_bits
 from collections.abc import Callable
-from contextlib import ExitStack, suppress
 from functools import lru_cache
 from typing import TypeAlias
 
 from volgraph.graph import ROOT_GFID, Gfid, Iatt
-from volgraph.graph._attrs import define, field
-from volgraph.graph.runtime import syscalls
-from volgraph.graph.runtime.mounts import may_hang
+from volgraph.graph._attrs import define
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.translators.storage.base import RESERVED_IN_ROOT
 
@@ -138,119 +130,3 @@ def is_gone(disk: Disk, dir_fd: int, name: bytes) -> bool:
     except OSError:
         return False
     return False
-
-
-# --- notification of directory renames and mount changes --------------------------------------------------------------
-# An inotify(7) event is queued before the rename returns, and the same holds for the mount table. A caller that polls
-# and finds no event therefore knows that nothing has moved up to this moment, without a background task or a delay.
-
-IN_MOVE_SELF = 0x800
-
-
-class MoveWatch:
-    """A watch on directory renames and mounts. Creating one raises EMFILE if this user has too many."""
-
-    def __init__(self) -> None:
-        with ExitStack() as opened:
-            self._events = syscalls.inotify_init()
-            opened.callback(os.close, self._events)
-            mounts = os.open("/proc/self/mountinfo", os.O_RDONLY)
-            opened.callback(os.close, mounts)
-            # Unlike poll(2), epoll queries no file while nothing is pending.
-            both = opened.enter_context(select.epoll())
-            both.register(self._events, select.EPOLLIN)
-            both.register(mounts, select.EPOLLPRI)
-            self.close = opened.pop_all().close
-        self.news = both.poll
-        """`news(0, 2)` is empty if nothing has happened. After any other result, call `clear`."""
-        self.watched: set[int] = set()
-
-    def add(self, fd: int, levels: int) -> None:
-        """Watch an open directory and its ancestors, `levels` directories in total.
-
-        The deepest is watched first, because a watched directory cannot change its parent unnoticed. Raises EACCES, or
-        ENOSPC if this user has too many watches.
-        """
-        for level in range(levels):
-            path = b"/proc/self/fd/%d" % fd + b"/.." * level
-            self.watched.add(syscalls.inotify_add_watch(self._events, path, IN_MOVE_SELF))
-
-    def clear(self) -> None:
-        """Remove all watches and discard pending events."""
-        while self.watched:
-            syscalls.inotify_rm_watch(self._events, self.watched.pop())
-        with suppress(BlockingIOError):
-            while os.read(self._events, 1 << 16):
-                pass
-
-
-# --- cached paths of frequently used directories ----------------------------------------------------------------------
-# Asking the kernel for a directory's path takes four times as long as polling for events. Without a watch, as when the
-# user's inotify limits are exhausted, the results are the same but slower.
-
-USES_MIN = 200
-"""The number of uses before a directory is watched. Closing a watch takes milliseconds, which short commands avoid."""
-WATCHED_MAX = 256
-"""The number of watches at which all are reset. The user's other processes share the same inotify limit."""
-
-
-@define(eq=False)
-class WatchedPaths:
-    """The watched paths of one brick's open directories, relative to its root."""
-
-    disk: Disk
-    root_fd: int
-    _known: dict[Gfid, tuple[bytes, int]] = field(init=False, factory=dict)
-    """The path and the descriptor of each watched directory."""
-    _uses: dict[Gfid, int] = field(init=False, factory=dict)
-    _watch: MoveWatch | None = field(init=False, default=None)
-
-    def fd_at(self, directory: Gfid, path: bytes) -> int | None:
-        """Return a directory's descriptor if it is known to be at `path` now, or None.
-
-        The directory may have been removed, because the kernel does not report that while it is open.
-        """
-        known = self._known.get(directory)
-        if known is None or known[0] != path or self._watch is None:
-            return None
-        if self._watch.news(0, 2):
-            self._restart_watch(self._watch)
-            return None
-        return known[1]
-
-    def seen_at(self, directory: Gfid, fd: int, root: bytes, path: bytes) -> None:
-        """Count a use of a directory that the kernel has reported at `root + path`, and watch it after `USES_MIN`."""
-        uses = self._uses[directory] = self._uses.get(directory, 0) + 1
-        if uses == USES_MIN:
-            with suppress(OSError):
-                self._add(directory, fd, root, path)
-
-    def _add(self, directory: Gfid, fd: int, root: bytes, path: bytes) -> None:
-
-        disk, whole = self.disk, root + path
-        if self._watch is None:
-            if may_hang(disk, os.fsdecode(root)):  # inotify does not report renames by other machines
-                return
-            self._watch = MoveWatch()
-        if len(self._watch.watched) >= WATCHED_MAX or self._watch.news(0, 2):
-            self._restart_watch(self._watch)
-        self._watch.add(fd, whole.count(b"/"))
-        is_uncovered = os.path.samestat(disk.stat(path, dir_fd=self.root_fd, follow_symlinks=False), disk.fstat(fd))
-        if is_uncovered and disk.readlink(link_to(fd)) == whole:  # it may have moved before the watch began
-            self._known[directory] = path, fd
-
-    def _restart_watch(self, watch: MoveWatch) -> None:
-        self._known.clear()
-        self._uses.clear()
-        watch.clear()
-
-    def forget(self, directory: Gfid) -> None:
-        """Drop a directory whose descriptor is about to be closed."""
-        self._known.pop(directory, None)
-        self._uses.pop(directory, None)
-
-    def close(self) -> None:
-        self._known.clear()
-        watch, self._watch = self._watch, None
-        if watch is not None:
-            watch.close()

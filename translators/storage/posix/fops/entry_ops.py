@@ -462,10 +462,8 @@ def _or_enotempty(loc: Loc, call: Callable[[], None], happened: Callable[[], boo
 # --- fast path resolution ---------------------------------------------------------------------------------------------
 # Resolving a path takes two system calls at any depth. To verify the cached state, the kernel is asked:
 #
-# - for the current path of the open parent directory, which may have been moved, replaced or removed. For a frequently
-#   used directory it is enough to ask whether anything has moved (see `WatchedPaths`).
-# - for a stat of the path relative to the brick root, which also checks the permissions of the brick's user. Root needs
-#   no such check, and stats the name directly in a watched directory.
+# - for the current path of the open parent directory, which may have been moved, replaced or removed.
+# - for a stat of the path relative to the brick root, which also checks the permissions of the brick's user.
 #
 # A file's gfid is the one that an earlier lookup cached for its inode. A directory is the one that the caller expects
 # at the path if their inodes match.
@@ -496,19 +494,15 @@ class PathResolver:
             if not path:
                 return self.times.shown(Iatt(ROOT_GFID, brick.disk.fstat(brick.root_fd)))
             above = path[: -len(loc.name) - 1]
-            start = brick.root_fd
             if not above:
                 if loc.name == RESERVED_IN_ROOT or loc.parent != ROOT_GFID:
                     return None
-            elif brick.privileged and (fd := brick.directories.watched.fd_at(loc.parent, above)) is not None:
-                start, path = fd, loc.name  # root may search any ancestor, and a removed directory has no entries
             elif not self._stands_at(brick, loc.parent, above):
                 return None
             try:
-                st = brick.disk.stat(path, dir_fd=start, follow_symlinks=False)
+                st = brick.disk.stat(path, dir_fd=brick.root_fd, follow_symlinks=False)
             except FileNotFoundError:
-                is_there = start == brick.root_fd or brick.disk.fstat(start).st_nlink
-                return NO_OBJECT if is_there or self._stands_at(brick, loc.parent, above) else None
+                return NO_OBJECT
             if st.st_dev != brick.device:
                 return None
             gfid = brick.remembered(st)
@@ -561,15 +555,11 @@ class PathResolver:
 
     def _stands_at(self, brick: Brick, directory: Gfid, path: bytes) -> bool:
         """Return whether the directory is currently at `path`. The kernel's path is never stale and has no symlinks."""
-        fd, watched = brick.directory(directory), brick.directories.watched
-        if watched.fd_at(directory, path) is not None and brick.disk.fstat(fd).st_nlink:
-            return True
-        place = brick.disk.readlink(link_to(fd))
+        place = brick.disk.readlink(link_to(brick.directory(directory)))
         if place != self._root + path:
             if not place.startswith(self._root):
                 brick.on_displaced()
             return False
-        watched.seen_at(directory, fd, self._root, path)
         return True
 
     def _cache_root_path(self, brick: Brick) -> bool:
