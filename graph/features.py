@@ -30,7 +30,6 @@ FEATURE_DEPENDENCIES: Mapping[str, Collection[str]] = {
     "takes_glances": ("lookup",),
     "checks_free_paths": ("lookup", "create", "mknod", "relay"),
     "whole_files": FOPS_ON_FILES,
-    "gives_back_fds": ("create", "open", "opendir", "relay"),
     "flush_only_unlocks": ("flush", "relay"),
     "refuses_others": ("lookup", "rename", "relay"),
     "locks_at_once": ("inodelk", "finodelk"),
@@ -49,7 +48,7 @@ def mask_inherited_features(cls: type, base: type) -> None:
             if offer in vars(each):
                 break
             if not vars(each).keys().isdisjoint(methods):
-                setattr(cls, offer, vars(base)[offer])
+                setattr(cls, offer, getattr(base, offer))
                 break
 
 

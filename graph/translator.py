@@ -14,6 +14,7 @@ import attrs
 
 from ._attrs import define
 from .class_checks import refuse_undecorated, reject_shadowing_fields, remember_source, warn_of_misspelt_fops
+from .compat import RetiredHooks
 from .features import NO_OBJECT as NO_OBJECT
 from .features import PathHint, Paths, Seen, lookup_with_hint, mask_inherited_features
 from .fops import FOPS, Fops
@@ -107,7 +108,7 @@ def _is_text(node: Any, attribute: Any, name: Any) -> None:
 
 
 @attrs.define(eq=False, slots=False)
-class Translator(Fops):
+class Translator(Fops, RetiredHooks):
     """A node of the graph. Decorate a subclass with `@attrs.define(eq=False)` if it declares options or fields."""
 
     name: str = attrs.field(validator=_is_text)
@@ -143,16 +144,6 @@ class Translator(Fops):
     """True if another process serves the fops, possibly on another machine."""
     listens: ClassVar[bool] = False
     """True if the node binds a port and exports the volumes below it to other machines."""
-    waits_in_any_task: ClassVar[bool] = False
-    """True if the fops open no timeout or cancel scope, since those belong to one task.
-
-    A caller may then start a fop in one task and await it in another.
-    """
-    gives_back_fds: ClassVar[bool] = False
-    """True if a fop that opens an fd leaves nothing open when it fails or its caller is cancelled.
-
-    The caller then needs no separate task to wait for the fop and clean up.
-    """
     exchanges_child: ClassVar[bool] = False
     """True if the node may replace its only child while the graph is open."""
     has_other_users: ClassVar[bool] = False

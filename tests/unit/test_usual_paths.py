@@ -4,11 +4,10 @@ import errno
 from collections.abc import AsyncIterator
 from pathlib import Path
 
-import attrs
 import pytest
 
 import volgraph
-from volgraph.translators import Afr, Memory, Posix
+from volgraph.translators import Afr, Posix
 
 pytestmark = pytest.mark.anyio
 
@@ -48,13 +47,3 @@ async def test_a_name_that_is_free_is_not_moved(vol: volgraph.Volume) -> None:
         with pytest.raises(FileNotFoundError):
             await vol.rename("/d/free", new)
     assert sorted(await vol.listdir("/d")) == [".hidden \udcff", "f", "link"]
-
-
-def test_a_mirror_with_an_open_of_its_own_is_not_trusted_to_give_fds_back() -> None:
-    @attrs.define(eq=False)
-    class Counting(Afr):
-        async def open(self, call, loc, flags, fd):
-            return await Afr.open(self, call, loc, flags, fd)
-
-    assert Afr("mirror", [Memory("a")]).gives_back_fds
-    assert not Counting("mirror", [Memory("a")]).gives_back_fds

@@ -188,7 +188,7 @@ class Caller:
         if self.yield_due():
             await self.yield_now()
         answer = fop(*args, **kwargs)
-        if isinstance(answer, ReadyReply) or self.graph.top.gives_back_fds:
+        if isinstance(answer, ReadyReply):
             return await answer
         coming = started(answer, self.graph.tasks)
         try:
