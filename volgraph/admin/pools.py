@@ -51,10 +51,10 @@ async def drop_old_blame(graph: Graph, name: str) -> None:
     become conflicts.
     """
     from volgraph.translators.cluster.afr.membership.reconfigure import clear_disk_blame
-    from volgraph.translators.cluster.unify.membership import ANOTHER_DISK, OLDER_DISK
+    from volgraph.translators.cluster.unify.problems import Cause
 
     for afr, pool, _ in _mirrored_pools(graph):
-        if pool.members.kept_out.get(name) in (ANOTHER_DISK, OLDER_DISK):
+        if name in pool.members.kept_out and pool.members.kept_out[name].cause in (Cause.REPLACED, Cause.ROLLED_BACK):
             await clear_disk_blame(afr.copies, pool.members.by_name[name])
 
 

@@ -35,7 +35,7 @@ from .attrs import ABSENT, DAMAGED_THERE, differing_type
 from .backlog import free_names, is_at, put_directory
 from .intents import locked
 from .locate import entry_at
-from .members import Members, stale_reason
+from .members import Members, staleness
 from .ondisk import LOST_AND_FOUND
 from .scheduler import LEAST_FREE
 from .transaction import change_names
@@ -155,7 +155,7 @@ class MisplacedDirectories:
 
         If so, another walk may find more, and it recreates the empty directories that were removed to free a name.
         """
-        misplaced = [each for each in self.wanted if each[:2] in self.found and not stale_reason(each[0])]
+        misplaced = [each for each in self.wanted if each[:2] in self.found and not staleness(each[0])]
         for child, gfid, new, path in misplaced:
             self.members.inodes[gfid].compared = -1
             try:

@@ -40,7 +40,7 @@ from .attrs import ABSENT, merged, of_same_type, only_holder
 from .backlog import MOVED_KEY, Debt, Label, owe
 from .intents import Intent, IntentPending
 from .leases import Lease, unlock_with_retry
-from .members import Members, for_one_node, stale_reason
+from .members import Members, for_one_node, staleness
 from .membership import look_at_disks
 from .ondisk import is_hidden
 from .transaction import read_settled
@@ -241,9 +241,10 @@ async def backlog_file(members: Members, found: Found, at: Loc, to: Loc | None =
 
 
 def lost(members: Members, gfid: Gfid) -> OSError:
-    why = next(filter(None, map(stale_reason, members.children)), "its contents are lost")
+    stale = next(filter(None, map(staleness, members.children)), None)
+    why = "its data is lost" if stale is None else stale.message
     if members.left_out:
-        why = f"its contents may be on {' or '.join(sorted(members.left_out))}, which the spec does not name"
+        why = f"its data may be on {' or '.join(sorted(members.left_out))}, which is missing from the spec"
     return fail(errno.EIO, f"{members.name}: {gfid.text} is in the namespace, but on no child: {why}")
 
 
@@ -256,8 +257,8 @@ async def _ask_children(members: Members, call: Call, loc: Loc, entry: LookedUp)
     if known is None and label is not None:
         known = members.child_with(label.disk)
         if known is not None and known in members.children_offline:
-            why = f"{members.name}: the file is on {known.name}, and {members.why_away(known)}"
-            return Found(entry, trouble=fail(errno.ENOTCONN, why), label=label)
+            offline = members.offline_error([known], f"{members.name} cannot reach the file")
+            return Found(entry, trouble=offline, label=label)
     attempts: list[tuple[Callable[..., Awaitable[list[Outcome[LookedUp]]]], Loc]] = [(members.ask_children, loc)]
     if known is not None:  # ask it first: another child may have an incomplete copy
         places = (loc, Loc(entry.iatt.gfid)) if loc.named else (loc,)

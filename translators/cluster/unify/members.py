@@ -27,13 +27,17 @@ from volgraph.graph import (
     fan_out,
 )
 from volgraph.graph._attrs import define
+from volgraph.graph.admin import LocalDisk, Refused, find
 from volgraph.graph.graph import reached_only_through
 from volgraph.graph.runtime.seams import Clock
 from volgraph.graph.runtime.tasks import Tasks
-from volgraph.translators.storage.posix import Posix
+from volgraph.graph.status import Problem, Remedy, refusal
+from volgraph.graph.status.diagnosis import causes
 
+from . import problems
 from .leases import Lease, Leases
 from .ondisk import InternalKeys, Journal
+from .problems import Quarantine
 
 if TYPE_CHECKING:
     from ..afr import Afr
@@ -50,11 +54,11 @@ R = TypeVar("R")
 async def failed_as_offline(outcomes: list[Outcome[R]]) -> list[Outcome[R]]:
     """Health-check each disk whose error suggests a failure. If it is then down, replace its error with ENOTCONN."""
     for number, outcome in enumerate(outcomes):
-        disk, error = outcome.child, outcome.error
-        if error is not None and isinstance(disk, Posix) and disk.calls_for_check(error):
-            await disk.tasks.start(disk.check_now())  # the check has a timeout, so it needs its own task
-            if disk.state is not State.UP:
-                outcomes[number] = Outcome(disk, error=fail(errno.ENOTCONN, f"{disk.name}: {disk.absent}"))
+        child, error = outcome.child, outcome.error
+        if error is not None and (disk := find(child, LocalDisk)) is not None and disk.calls_for_check(error):
+            await child.tasks.start(disk.check_now())  # the check has a timeout, so it needs its own task
+            if child.state is not State.UP:
+                outcomes[number] = Outcome(child, error=fail(errno.ENOTCONN, f"{child.name}: {child.down_reason}"))
     return outcomes
 
 
@@ -72,20 +76,15 @@ def mirrors_in(member: Translator) -> list[Afr]:
     return [node for node in children_first(member) if isinstance(node, Afr) and node.state is State.UP]
 
 
-def stale_reason(member: Translator) -> str:
-    """Return why a member may be stale, with the next step.
-
-    The result is "" unless a mirror in the member is missing a replica that may have accepted changes on its own.
-    """
+def staleness(member: Translator) -> Problem | None:
+    """Return why a member may be stale: a mirror in it is missing a replica that may have been written on its own."""
     for mirror in mirrors_in(member):
         copies = mirror.copies
         wanted = {number for number in range(len(mirror.children)) if not mirror.known.is_unlisted(number)}
         missing = sorted((wanted | copies.left_out) - copies.up)
         if missing and not copies.quorum.overlaps:
-            name = copies.name_of(missing[0])
-            ways = f"bring it back; only if it is lost for good: heal --forget {name}"
-            return f"{mirror.name} works without {name}, which may have newer files ({ways})"
-    return ""
+            return problems.stale_mirror(mirror.name, copies.name_of(missing[0]))
+    return None
 
 
 async def has_replica_conflict(member: Translator, gfid: Gfid) -> bool:
@@ -228,7 +227,7 @@ class Members:
         """Called with the holder and the new name before a file is renamed or linked."""
         self.may_have_duplicates = False
         """A heal found different versions of a file on two children, and no later heal has found the volume clean."""
-        self.kept_out: dict[str, str] = {}
+        self.kept_out: dict[str, Quarantine] = {}
         """The reason for each quarantine, by child name. A quarantined child is up but not used."""
         self.readers: dict[Translator, Translator] = {}
         """For each offline child whose files are being rescued, the node that reads its disk."""
@@ -310,34 +309,41 @@ class Members:
         away = self.children_offline
         return bool(away) if not disk else self.child_with(disk) in away
 
+    def is_active(self, node: Translator) -> bool:
+        return node.state is State.UP and node.name not in self.kept_out
+
     def require_up(self, *nodes: Translator) -> None:
         """Raise ENOTCONN unless all these nodes are active. Operations check this before their first step."""
         for node in nodes:
-            if node.state is not State.UP or node.name in self.kept_out:
-                away = [node for node in nodes if node.state is not State.UP or node.name in self.kept_out]
-                raise fail(errno.ENOTCONN, f"{self.name}: {', '.join(map(self.why_away, away))}")
+            if not self.is_active(node):
+                raise self.offline_error([each for each in nodes if not self.is_active(each)])
 
     def require_current(self, *nodes: Translator) -> None:
         """Raise ENOTCONN unless all these nodes are active and none is a mirror that may be stale."""
         self.require_up(*nodes)
-        for why in filter(None, map(stale_reason, nodes)):
-            raise OSError(errno.ENOTCONN, "nothing is done", why)
+        for problem in filter(None, map(staleness, nodes)):
+            raise Refused(errno.ENOTCONN, problem)
 
     def require_every_disk(self) -> None:
         """Raise ENOTCONN unless every disk that may have files is available, including those not in the spec."""
         self.require_current(*self.nodes)
         if self.left_out:
-            name = min(self.left_out)
-            ways = f"put it back, or type heal --forget {name} if it is lost for good"
-            raise fail(errno.ENOTCONN, f"{self.name}: {name} is missing in the spec ({ways})")
+            raise Refused(errno.ENOTCONN, problems.left_out(min(self.left_out)))
 
     def why_away(self, node: Translator) -> str:
-        if (why := self.kept_out.get(node.name)) is not None:
-            return f"{node.name} is kept out: {why}"
-        reasons = "; ".join(filter(None, (node.down_reason, node.way_back)))
-        return f"{node.name} down{f' ({reasons})' if reasons else ''}"
+        """State that a member is offline or quarantined, and why."""
+        if (quarantine := self.kept_out.get(node.name)) is not None:
+            return f"{node.name} is quarantined: {quarantine.problem(node.name).message}"
+        return f"{node.name} is offline{f' ({node.down_reason})' if node.down_reason else ''}"
 
-    def set_quarantined(self, reasons: dict[str, str]) -> None:
+    def offline_error(self, nodes: Sequence[Translator], fact: str = "", *more: Remedy) -> OSError:
+        """Return ENOTCONN for offline members, with the remedies that bring them back. `fact` is what has failed."""
+        found = [self.kept_out[node.name].problem(node.name) for node in nodes if node.name in self.kept_out]
+        found += [problem for node in nodes for problem in causes(node)]
+        remedies = [remedy for problem in found for remedy in problem.remedies]
+        return refusal(errno.ENOTCONN, f"{fact or self.name}: {', '.join(map(self.why_away, nodes))}", *remedies, *more)
+
+    def set_quarantined(self, reasons: dict[str, Quarantine]) -> None:
         """Quarantine exactly these children, and invalidate the cached locations on them."""
         self.kept_out = reasons
         for child in self.children:

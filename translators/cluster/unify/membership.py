@@ -43,14 +43,18 @@ from volgraph.graph import (
     fan_out,
 )
 from volgraph.graph._attrs import define, frozen
+from volgraph.graph.admin import Refused
 from volgraph.graph.helpers import NO_FILES, entries_of
 from volgraph.graph.replies import DIRECTORY
+from volgraph.graph.status import SPEC, Remedy, refusal
 from volgraph.translators.storage.changelog import AFR_PREFIX, ID_BYTES, ID_SUFFIX
 
+from . import problems
 from .generation import Notes, find_older, number_on_disk, start_generation_ahead, tell
 from .intents import hand_over, membership_locked
 from .members import Members, mirrors_in
 from .ondisk import HIDDEN, InternalKeys
+from .problems import Cause, Quarantine
 
 # --- lost namespace ---------------------------------------------------------------------------------------------------
 # Reject an empty namespace over children that have files: the namespace was lost, or never built.
@@ -73,11 +77,7 @@ async def refuse_lost_namespace(members: Members) -> None:
             if child in down or await is_empty(child, call):
                 continue
             if await is_empty(members.namespace, call):  # another client may have created the first entry meanwhile
-                raise fail(
-                    errno.EIO,
-                    f"{members.name}: the namespace is empty, but {child.name} is not (bring back the disk that had "
-                    "it; if there is none: heal --adopt builds it from the files)",
-                )
+                raise Refused(errno.EIO, problems.lost_namespace(members.name, child.name))
         if down:
             return
     members.namespace_trusted = True
@@ -159,15 +159,6 @@ async def inherit_id(members: Members, child: Translator, missed: Collection[str
 
 # --- the disk list ----------------------------------------------------------------------------------------------------
 
-NOT_MOUNTED = "its disk is not mounted or was replaced"
-ANOTHER_DISK = "another disk stands in its place"
-OF_OTHER_POOL = "it has a disk of "
-SAME_DISK = "it has the same disk as "
-COPIED_ID = "its disk has the id of "
-OLDER_DISK = "its disk was restored or replaced by an old copy: it has old files"
-SAME_MIRROR = "it is a copy of the same mirror as "
-ONE_COPY = "it may have old files: it is only one disk of the mirror "
-
 
 @frozen
 class Disk:
@@ -185,7 +176,7 @@ class Disk:
 class Verdict:
     """The result of comparing the ids of the children that are up with the disk list."""
 
-    kept_out: dict[str, str]
+    kept_out: dict[str, Quarantine]
     """The reason for each quarantine, by child name."""
     renamed: dict[str, str]
     """The new child name of each renamed disk, by id."""
@@ -204,8 +195,8 @@ class Roots:
     """The id of each child that is up; "" if it has none."""
     numbers: dict[str, int]
     """The generation number of each child in `found`."""
-    troubles: dict[str, str]
-    """The error for each child whose root could not be read."""
+    unreadable: dict[str, Quarantine]
+    """The children whose root could not be read."""
 
     @property
     def is_namespace_older(self) -> bool:
@@ -230,7 +221,7 @@ def judge(known: Sequence[Disk], found: Mapping[str, str]) -> Verdict:
             continue
         if id in at:
             is_awaited = any(disk.name == name and disk.id and disk.id not in found.values() for disk in known)
-            verdict.kept_out[name] = (COPIED_ID if is_awaited else SAME_DISK) + at[id]
+            verdict.kept_out[name] = Quarantine(Cause.CLONED if is_awaited else Cause.SAME_DISK, at[id])
             continue
         at[id] = name
         if names[id] != name:
@@ -240,7 +231,7 @@ def judge(known: Sequence[Disk], found: Mapping[str, str]) -> Verdict:
         if id and id in names:
             continue
         if name in taken:
-            verdict.kept_out[name] = ANOTHER_DISK if id else NOT_MOUNTED
+            verdict.kept_out[name] = Quarantine(Cause.REPLACED if id else Cause.BLANK)
         else:
             verdict.new.append(name)
     return verdict
@@ -268,7 +259,7 @@ def decoded(raw: object) -> list[Disk] | None:
             for each in lines
         ]
     except (TypeError, ValueError, KeyError, AttributeError):
-        raise fail(errno.EIO, "the list of disks in the namespace is damaged") from None
+        raise fail(errno.EIO, "the disk list in the namespace is corrupt") from None
 
 
 async def recognise(members: Members) -> None:
@@ -283,16 +274,18 @@ async def recognise(members: Members) -> None:
             roots = await _read(members)  # another client may have changed the list or the generation number
             await _refuse_older_namespace(members, roots)
             known, verdict = await _enter(members, roots)
-    for name in [name for name, why in verdict.kept_out.items() if why == NOT_MOUNTED]:
-        verdict.kept_out[name] = await _of_other_pool(members, name) or NOT_MOUNTED
-    members.set_quarantined({**dict.fromkeys(roots.older_disks, OLDER_DISK), **verdict.kept_out, **roots.troubles})
+    reasons = dict.fromkeys(roots.older_disks, Quarantine(Cause.ROLLED_BACK))
+    reasons |= {name: await _refined(members, name, quarantine) for name, quarantine in verdict.kept_out.items()}
+    members.set_quarantined(reasons | roots.unreadable)
     members.disks = {disk.name: disk.id for disk in known or ()}
     _note_drained(members, known or ())
-    members.all_asked = not roots.troubles
+    members.all_asked = not roots.unreadable
 
 
-async def _of_other_pool(members: Members, name: str) -> str:
-    """Return the quarantine reason for a child whose disk has an id from another unify in the spec, or ""."""
+async def _refined(members: Members, name: str, quarantine: Quarantine) -> Quarantine:
+    """Turn `BLANK` into `OTHER_POOL` if the child's disk has an id from another unify in the spec."""
+    if quarantine.cause is not Cause.BLANK:
+        return quarantine
     unify, child = members.unify, members.by_name[name]
     top = unify
     while top.parents:
@@ -300,10 +293,10 @@ async def _of_other_pool(members: Members, name: str) -> str:
     others = [node for node in children_first(top) if type(node) is type(unify) and child not in children_first(node)]
     keys = {InternalKeys(node.name).disk_id: node.name for node in others if node not in children_first(child)}
     if not keys:
-        return ""
+        return quarantine
     (root,) = await fan_out((child,), Translator.lookup, members.own_call(dict.fromkeys(keys, 0)), ROOT_LOC)
     told = (root.reply.xdata or {}) if root.ok else {}
-    return next((OF_OTHER_POOL + other for key, other in keys.items() if told.get(key)), "")
+    return next((Quarantine(Cause.OTHER_POOL, other) for key, other in keys.items() if told.get(key)), quarantine)
 
 
 async def _with_inherited_ids(members: Members, roots: Roots) -> Roots:
@@ -323,11 +316,7 @@ async def _refuse_older_namespace(members: Members, roots: Roots) -> None:
     replayed. An empty namespace is not rejected here, so that `heal --adopt` can rebuild it.
     """
     if roots.is_namespace_older and not await is_empty(members.namespace, members.own_call()):
-        raise fail(
-            errno.EIO,
-            f"{members.name}: the namespace is older than the disks (bring back the one that was used last; if there is"
-            " none: move this one aside and create a new directory; heal --adopt builds it from the files)",
-        )
+        raise Refused(errno.EIO, problems.older_namespace(members.name))
 
 
 def _note_drained(members: Members, known: Collection[Disk]) -> None:
@@ -335,40 +324,29 @@ def _note_drained(members: Members, known: Collection[Disk]) -> None:
     members.emptied = {disk.name for disk in known if disk.emptied}
 
 
-def next_step(name: str, why: str) -> str:
-    """Return the operator's next step for a quarantined child.
-
-    Its disk may hold the only copy of a file, whatever its id says, so no step erases it.
-    """
-    if why in (NOT_MOUNTED, ANOTHER_DISK, OLDER_DISK):
-        return f"bring the right disk back; to use this one in its place: heal --accept {name}"
-    if why.startswith(OF_OTHER_POOL):
-        return "mount each disk at its own place; to move this disk to another pool: drain it in its old pool first"
-    if why.startswith(ONE_COPY):
-        return f"write the mirror in the spec again; to use this disk alone for good: heal --accept {name}"
-    if why.startswith(COPIED_ID):
-        source = why.removeprefix(COPIED_ID)
-        return f"mount the right disk; if {source} was copied onto this one then keep its files: heal --accept {name}"
-    if why.startswith(SAME_DISK):
-        return "correct its directory in the spec; if it is a copy of that disk: list only one of the two in the spec"
-    if why.startswith(SAME_MIRROR):
-        return "make that mirror one child in the spec: each of its disks may have files that the other lacks"
-    return "it is asked again by itself"
+def _wrong_disk(name: str, quarantine: Quarantine) -> OSError:
+    """Return the error that refuses to use a child's disk."""
+    problem = quarantine.problem(name)
+    return Refused(errno.EINVAL, attrs.evolve(problem, message=f"cannot use {name}: {problem.message}"))
 
 
 async def accept(members: Members, name: str) -> None:
     """Use the disk that is now at child `name`, at the operator's request. The previous disk's files are lost."""
     async with membership_locked(members):
         roots = await _read(members)
-        known, found, troubles = roots.known or (), roots.found, roots.troubles
+        known, found = roots.known or (), roots.found
+        if name in roots.unreadable:
+            raise refusal(errno.ENOTCONN, f"cannot use {name}: {roots.unreadable[name].problem(name).message}")
         if name not in found:
-            raise fail(errno.ENOTCONN, f"{name} is away{f': {troubles[name]}' if name in troubles else ''}")
-        why = judge(known, found).kept_out.get(name, "")
-        if why.startswith(SAME_DISK) or (why == NOT_MOUNTED and (why := await _of_other_pool(members, name))):
-            raise fail(errno.EINVAL, f"{name}: {why} ({next_step(name, why)})")
-        is_copy = why.startswith(COPIED_ID)
-        if is_copy and await _share_storage(members, name, source := why.removeprefix(COPIED_ID)):
-            raise fail(errno.EINVAL, f"{name}: {SAME_DISK}{source} (correct its directory or server in the spec)")
+            raise members.offline_error([members.by_name[name]])
+        is_copy = False
+        if (quarantine := judge(known, found).kept_out.get(name)) is not None:
+            quarantine = await _refined(members, name, quarantine)
+            is_copy = quarantine.cause is Cause.CLONED
+            if is_copy and await _share_storage(members, name, quarantine.detail):
+                quarantine = Quarantine(Cause.SAME_DISK, quarantine.detail)
+            if quarantine.cause in (Cause.SAME_DISK, Cause.OTHER_POOL):
+                raise _wrong_disk(name, quarantine)
         await _refuse_older_namespace(members, roots)
         if judge(known, found).renamed.get(found[name]) == name:  # one replica of a mirror
             await note_lost(members)
@@ -378,7 +356,7 @@ async def accept(members: Members, name: str) -> None:
             await _catch_up(members, name, roots.notes)
         elif is_copy or found[name] not in [disk.id for disk in known if disk.id]:
             if other := (await sibling_replicas(members, [name])).get(name):
-                raise fail(errno.EINVAL, f"{name}: {SAME_MIRROR}{other} ({next_step(name, SAME_MIRROR)})")
+                raise _wrong_disk(name, Quarantine(Cause.SAME_MIRROR, other))
             if any(disk.name == name and disk.id for disk in known):
                 await note_lost(members)
             if roots.numbers[name]:
@@ -406,7 +384,8 @@ async def require_its_disk(members: Members, name: str, disk: Translator) -> Non
     id, notes = _id_of(members, root), Notes.read(members, await _on_namespace(members))
     is_known = bool(id) and id == members.disks.get(name)
     if not is_known or number_on_disk(members, root.reply.xdata) < notes.of(id):
-        raise fail(errno.EINVAL, f"{name}: {OLDER_DISK if is_known else ANOTHER_DISK} (bring the right disk back)")
+        problem = Quarantine(Cause.ROLLED_BACK if is_known else Cause.REPLACED).problem(name)
+        raise refusal(errno.EINVAL, f"cannot drain {name}: {problem.message}", problems.mount(name))
 
 
 async def set_draining(members: Members, name: str, draining: bool, emptied: bool = False) -> None:
@@ -414,7 +393,9 @@ async def set_draining(members: Members, name: str, draining: bool, emptied: boo
     async with membership_locked(members):
         known = await _list(members)
         if name not in {disk.name for disk in known or () if disk.id}:
-            raise fail(errno.EINVAL, f"{name} has no id yet: all disks must have been up once with the namespace")
+            raise refusal(
+                errno.EINVAL, f"{name} has no disk id yet", Remedy("open the volume once with all disks online")
+            )
         new = [
             attrs.evolve(disk, draining=draining, emptied=emptied) if disk.name == name else disk
             for disk in known or ()
@@ -434,8 +415,9 @@ async def forget(members: Members, name: str) -> None:
     If the disk returns, it is treated as new but keeps its id, so its files become readable again.
     """
     if any(child.name == name for child in members.children_up):
-        how = "leave it out of the spec" if name in members.emptied else "empty it with drain"
-        raise fail(errno.EBUSY, f"{name} is up: to take it out, {how}")
+        drain = problems.run("to take it out, first move its files", "drain", after=name)
+        remedy = Remedy(f"remove {name} from {SPEC}") if name in members.emptied else drain
+        raise refusal(errno.EBUSY, f"cannot forget {name}: it is online", remedy)
     async with membership_locked(members):
         known = await _list(members) or ()
         if Disk(members.disks.get(name, ""), name, draining=True, emptied=True) not in known:
@@ -510,7 +492,7 @@ async def _read(members: Members) -> Roots:
         Notes.read(members, told),
         {each.child.name: _id_of(members, each) for each in outcomes if each.ok},
         {each.child.name: number_on_disk(members, each.reply.xdata) for each in outcomes if each.ok},
-        {each.child.name: f"its root cannot be read: {each.error}" for each in outcomes if not each.ok},
+        {each.child.name: Quarantine(Cause.UNREADABLE, str(each.error)) for each in outcomes if not each.ok},
     )
 
 
@@ -520,11 +502,7 @@ async def _refuse_swapped(members: Members, namespace: Xdata, children: Sequence
     for each in children if not namespace.get(key) else ():
         is_namespace = each.ok and (each.reply.xdata or {}).get(key) and not _id_of(members, each)
         if is_namespace and not await is_empty(each.child, members.own_call()):
-            raise fail(
-                errno.EIO,
-                f"{members.name}: {each.child.name} has the disk with the names, and {members.namespace.name} has not"
-                " (mount each disk at its own place, or correct the directories in the spec)",
-            )
+            raise Refused(errno.EIO, problems.swapped_namespace(members.name, each.child.name, members.namespace.name))
 
 
 def _id_of(members: Members, outcome: Outcome[LookedUp]) -> str:
@@ -545,18 +523,18 @@ async def _enter(members: Members, roots: Roots) -> tuple[list[Disk], Verdict]:
     for disk in known or ():
         name = verdict.renamed.get(disk.id)
         if name is not None and await is_single_replica(members, members.by_name[name]):
-            verdict.kept_out[name] = ONE_COPY + disk.name
+            verdict.kept_out[name] = Quarantine(Cause.SINGLE_REPLICA, disk.name)
             del verdict.renamed[disk.id]
     copies = await sibling_replicas(members, verdict.new) if verdict.new else {}
-    verdict.kept_out |= {name: SAME_MIRROR + other for name, other in copies.items()}
+    verdict.kept_out |= {name: Quarantine(Cause.SAME_MIRROR, other) for name, other in copies.items()}
     if known is None and copies:  # an id on one of them would make the mirror's replicas differ
         return [], verdict
     awaited = {disk.name for disk in known or () if disk.id and disk.id not in found.values()} - members.by_name.keys()
     for name in verdict.new:  # a mirror that is to inherit a disk's id must not get a new one
         if not found[name] and any(copy.name in awaited for copy in members.by_name[name].children):
-            verdict.kept_out.setdefault(name, NOT_MOUNTED)
+            verdict.kept_out.setdefault(name, Quarantine(Cause.BLANK))
     unmounted = await _unmounted(members, verdict.new, known, found)
-    verdict.kept_out.update(dict.fromkeys(unmounted, NOT_MOUNTED))
+    verdict.kept_out.update(dict.fromkeys(unmounted, Quarantine(Cause.BLANK)))
     is_built_anew = roots.is_namespace_older or (known is None and any(found.values()))
     if is_built_anew:
         used = [members.by_name[name] for name, id in found.items() if id and name not in verdict.kept_out]
@@ -607,7 +585,9 @@ async def _unmounted(
 async def _catch_up(members: Members, name: str, notes: Notes) -> None:
     """Set the disk's generation number to that of the namespace, so that it is neither older nor newer."""
     if not await tell(members, [members.by_name[name]], notes.own):
-        raise fail(errno.EROFS, f"nothing can be written to {name}: make its disk writable, and make room on it")
+        raise refusal(
+            errno.EROFS, f"cannot write to {name}", Remedy("make its disk writable, and free some space on it")
+        )
 
 
 async def _give_id(members: Members, name: str) -> str:

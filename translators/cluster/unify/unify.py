@@ -46,12 +46,14 @@ from volgraph.graph import (
     option,
 )
 from volgraph.graph import options as kinds
-from volgraph.graph.admin import Finding, MigrationProgress, MigrationReport
+from volgraph.graph.admin import Finding, MigrationProgress, MigrationReport, Refused
+from volgraph.graph.status import one_line
 from volgraph.graph.xdata import HOLDER_KEY, SUSPECT_KEY
 from volgraph.translators.common.cluster import pattern_warning, reply_of_all, total_space
 from volgraph.translators.storage.missed_changes import is_meant
 
 from . import dir_heal, entry_ops, file_ops, readdir, under_afr
+from .admin import UnifyAdmin
 from .attrs import merged_xdata
 from .backlog import is_at, replay_backlog
 from .entry_ops import Create, Mknod, Symlink
@@ -60,11 +62,12 @@ from .generation import advance_generation, advance_periodically
 from .intents import IntentPending
 from .locate import Found, Opened, asks_for_truth, closed, find, glance, iatt_for, opened, place_of
 from .maintenance.adopt import adopt_replacement
-from .maintenance.drain import balance, can_be_rescued, drain, undo_drain
+from .maintenance.drain import balance, drain, rescuable_disk, undo_drain
 from .maintenance.fsck import ConsistencyCheck, Spares
 from .members import Members, has_too_few
-from .membership import accept, forget, known_names, look_at_disks, next_step, note_too_few_copies
+from .membership import accept, forget, known_names, look_at_disks, note_too_few_copies
 from .ondisk import listed, refuse_reserved
+from .problems import Cause
 from .scheduler import (
     POLICIES,
     Policy,
@@ -158,6 +161,7 @@ class Unify(FileOps):
     )
 
     _scheduler: Scheduler = attrs.field(init=False, repr=False)
+    _admin: UnifyAdmin = attrs.field(init=False, repr=False)
     _waits_for_members: bool = attrs.field(init=False, default=True, repr=False)
     """True until every member has reported its state, or `INITIAL_STATE_SECONDS` have passed."""
     _reported_quarantined: Collection[str] = attrs.field(init=False, factory=set[str], repr=False)
@@ -176,8 +180,12 @@ class Unify(FileOps):
     def __attrs_post_init__(self) -> None:
         self.members = Members(self, self.namespace)
         self._scheduler = Scheduler(self.members, self._policy(), self.read_only_subvolumes)
+        self._admin = UnifyAdmin(self.members)
         if self.scheduler == "switch":
             self.members.before_new_name = self._note_if_too_few
+
+    def implementation(self, protocol: type[R]) -> R | None:
+        return super().implementation(protocol) or (self._admin if isinstance(self._admin, protocol) else None)
 
     def _policy(self) -> Policy:
         if self.scheduler == "nufa":
@@ -273,7 +281,7 @@ class Unify(FileOps):
         troubles += [
             f"{child.name} can only be read (drain {child.name} saves its files)"
             for child in self.children
-            if can_be_rescued(child, self.members) and child.name not in self.members.emptied
+            if rescuable_disk(self.members, child) and child.name not in self.members.emptied
         ]
         troubles += filter(None, map(self._told_of_drained, sorted(self.members.draining - self.members.left_out)))
         troubles += [
@@ -300,6 +308,8 @@ class Unify(FileOps):
         try:
             if look is not None and look.settled:
                 look.result()
+        except Refused as error:
+            return one_line(error.problem.message, error.problem.remedies)
         except OSError as error:
             if error.errno == errno.EIO:
                 return str(error.filename or error.strerror)
@@ -386,7 +396,18 @@ class Unify(FileOps):
     @property
     def kept_out(self) -> Mapping[str, str]:
         reasons = self.members.kept_out if hasattr(self, "members") else {}
-        return {name: f"{why} ({next_step(name, why)})" for name, why in reasons.items()}
+        texts = {name: why.problem(name) for name, why in reasons.items()}
+        steps = {
+            Cause.CLONED: "mount the right disk; or keep its files",
+            Cause.SINGLE_REPLICA: "to use this disk alone",
+        }
+        steps |= dict.fromkeys((Cause.BLANK, Cause.REPLACED, Cause.ROLLED_BACK), "to use this disk in its place")
+        return {
+            name: f"{problem.message} ({step}: heal --accept {name})"
+            if (step := steps.get(reasons[name].cause))
+            else one_line(problem.message, problem.remedies)
+            for name, problem in texts.items()
+        }
 
     async def accept(self, name: str) -> None:
         """Use the disk that is now at this child, although it is not the expected one."""

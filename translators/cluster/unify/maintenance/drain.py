@@ -11,15 +11,28 @@ import os
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import aclosing, suppress
 from functools import partial
-from typing import TypeGuard
 
 import anyio
 
-from volgraph.graph import ROOT_GFID, Entry, Fd, Gfid, Iatt, Loc, LookedUp, State, Translator, fail, fan_out
+from volgraph.graph import (
+    FOPS,
+    ROOT_GFID,
+    Entry,
+    Fd,
+    Gfid,
+    Iatt,
+    Loc,
+    LookedUp,
+    State,
+    Translator,
+    children_first,
+    fail,
+    fan_out,
+)
 from volgraph.graph._attrs import define, field
-from volgraph.graph.admin import MigrationProgress, MigrationReport, Unmoved
+from volgraph.graph.admin import LocalDisk, MigrationProgress, MigrationReport, Unmoved, find
 from volgraph.graph.helpers import entries_of
-from volgraph.translators.storage.posix import Posix
+from volgraph.graph.status import SPEC, Remedy, one_line, refusal
 
 from .. import dir_heal
 from ..attrs import ABSENT, NO_ROOM, merged
@@ -38,7 +51,7 @@ from ..backlog import (
 )
 from ..dir_heal import lost_and_found_objects, why_unreadable
 from ..locate import Found, entry_at, found_at, object_or_none
-from ..members import Members, has_replica_conflict, replica_count, stale_reason
+from ..members import Members, has_replica_conflict, replica_count, staleness
 from ..membership import look_at_disks, note_too_few_copies, read_draining, require_its_disk, set_draining
 from ..ondisk import STAGING, is_hidden
 from ..scheduler import Scheduler
@@ -76,13 +89,20 @@ OLD_COPY = f"the file is lost, and this is an old copy: copy it from the disk if
 NOT_USED = f"the volume does not use this file: copy it from the disk if you want it; {GIVE_UP}"
 
 
-def can_be_rescued(child: Translator, members: Members) -> TypeGuard[Posix]:
-    """Return whether `child` is a known, read-only disk that can be rescued.
+def rescuable_disk(members: Members, child: Translator) -> LocalDisk | None:
+    """Return the child's disk if it is known and read-only, and its files can be rescued.
 
-    That is never so below a mirror, whose other replica has the files, possibly in later versions.
+    That is never so below a mirror, whose other replica has the files, possibly in later versions. A rescue bypasses
+    the nodes between the unify and the disk, so none of them may change what is stored.
     """
-    is_known = members.namespace_trusted and bool(members.disk_of(child))
-    return isinstance(child, Posix) and child.can_only_be_read and is_known and not domains_above(members.unify)
+    disk = find(child, LocalDisk)
+    if disk is None or not disk.is_read_only or not all(map(_only_forwards, children_first(child)[1:])):
+        return None
+    return disk if members.namespace_trusted and members.disk_of(child) and not domains_above(members.unify) else None
+
+
+def _only_forwards(node: Translator) -> bool:
+    return all(getattr(type(node), name) is getattr(Translator, name) for name in ("relay", *FOPS))
 
 
 @define
@@ -90,7 +110,7 @@ class Rescue:
     """Copies the files of an offline, read-only child to other children."""
 
     members: Members
-    child: Posix
+    child: Translator
     targets: Callable[[File], Awaitable[Sequence[Translator]]]
     """Returns the candidate children for a file, best first."""
     placed: Callable[[Translator], object]
@@ -100,9 +120,9 @@ class Rescue:
     """A read-only node on the child's directory."""
     _left: dict[Gfid, Unmoved] = field(factory=dict)
 
-    async def run(self) -> None:
-        """Run the rescue. Raise EINVAL if the child has the wrong disk, or a rolled-back one."""
-        async with self.child.opened_to_read() as self._disk:
+    async def run(self, disk: LocalDisk) -> None:
+        """Rescue the files from the child's `disk`. Raise EINVAL if the child has the wrong disk, or a rolled-back one."""
+        async with disk.open_read_only() as self._disk:
             await require_its_disk(self.members, self.child.name, self._disk)
             self.members.readers[self.child] = self._disk
             try:
@@ -158,9 +178,7 @@ class Rescue:
         if label is None or there.value is None:
             return label is None and there.errno not in ABSENT
         if (holder := members.child_with(label.disk)) in members.children_offline and holder is not None:
-            self._left[found.gfid] = Unmoved(
-                path, f"it has moved to {holder.name}, which is away: see to that disk first"
-            )
+            self._left[found.gfid] = Unmoved(path, f"it has moved to {holder.name}, which is offline")
         elif label.outdates(there.value.iatt, self.child, ours):
             self._left[found.gfid] = Unmoved(path, OLD_COPY)
         return found.gfid not in self._left
@@ -327,7 +345,7 @@ async def drain(members: Members, scheduler: Scheduler, name: str, report: Migra
 
     async with sole_migration(members):
         await look_at_disks(members)
-        await _begin(members, *(() if can_be_rescued(child, members) else (child,)))
+        await _begin(members, *(() if rescuable_disk(members, child) else (child,)))
         await read_draining(members)
         was_draining = name in members.draining
         await set_draining(members, name, True)
@@ -348,36 +366,34 @@ async def drain(members: Members, scheduler: Scheduler, name: str, report: Migra
 async def _empty(moving: Migrator) -> None:
     """Run the migration, or a `Rescue` if the disk is read-only, which a failing disk can become at any time."""
     members, child = moving.members, moving.source
-    if not can_be_rescued(child, members):
+    if (disk := rescuable_disk(members, child)) is None:
         try:
             await moving.run()
         except OSError:
-            if not await _has_become_read_only(members, child):
+            if (disk := await _rescuable_after_check(members, child)) is None:
                 raise
         else:
-            if not (moving.moved.left and await _has_become_read_only(members, child)):
+            if not moving.moved.left or (disk := await _rescuable_after_check(members, child)) is None:
                 return
-    assert isinstance(child, Posix)
     moving.moved.left.clear()
-    await Rescue(members, child, moving.targets, moving.placed, moving.report, moving.moved).run()
+    await Rescue(members, child, moving.targets, moving.placed, moving.report, moving.moved).run(disk)
 
 
-async def _has_become_read_only(members: Members, child: Translator) -> bool:
-    if isinstance(child, Posix):
-        await child.check_now()
-    return can_be_rescued(child, members)
+async def _rescuable_after_check(members: Members, child: Translator) -> LocalDisk | None:
+    if (disk := find(child, LocalDisk)) is not None:
+        await disk.check_now()
+    return rescuable_disk(members, child)
 
 
 def _no_target_error(members: Members, child: Translator, file: File) -> OSError:
-    """Return an error that explains why the scheduler has no other child for a file, and the next step."""
+    """Return an error that explains why the scheduler has no other child for a file."""
+    fact = f"cannot move {os.fsdecode(file.path)} off {child.name}"
     if members.children_offline:
-        why = f"{', '.join(map(members.why_away, members.children_offline))}: bring it back first"
-    elif any(other is not child and other.name not in members.draining for other in members.children):
-        why = "the options of the spec allow no other child for it: name one there first"
-    else:
-        why = "no other child takes files: add one to the spec first"
-    code = errno.ENOTCONN if members.children_offline else errno.EINVAL
-    return OSError(code, f"{os.fsdecode(file.path)} cannot leave {child.name}, as {why}")
+        return members.offline_error(members.children_offline, fact)
+    if any(other is not child and other.name not in members.draining for other in members.children):
+        allow = Remedy(f"allow another child for it in {SPEC}")
+        return refusal(errno.EINVAL, f"{fact}: the scheduler options allow no other child", allow)
+    return refusal(errno.EINVAL, f"{fact}: no other child accepts files", Remedy(f"add a disk to {SPEC}"))
 
 
 async def balance(
@@ -400,8 +416,8 @@ async def balance(
     async with sole_migration(members):
         await _begin(members)
         for child in members.children_up:
-            if why := stale_reason(child):
-                moved.left.append(Unmoved(b"/", why))
+            if stale := staleness(child):
+                moved.left.append(Unmoved(b"/", one_line(stale.message, stale.remedies)))
             elif child.name not in members.draining:
                 balancing = Balancer(scheduler, child, fewer_copies)
                 await Migrator(members, child, balancing.targets, placed, report, moved, at_once=1).run()
@@ -600,7 +616,7 @@ class Migrator:
 
     async def _move_to_first(self, mover: MigrationLock, names: Sequence[File]) -> None:
         """Migrate a file to the first candidate that accepts it."""
-        refusal: OSError | None = None
+        first_error: OSError | None = None
         targets = await self.targets(names[0])
         if targets and await has_replica_conflict(self.source, names[0].gfid):
             raise CannotMigrate(f"its copies on {self.source.name} differ: heal shows how to decide")
@@ -613,13 +629,13 @@ class Migrator:
                 self.moved.bytes = before
                 if error.errno not in NEXT_TARGET or self.source.state is not State.UP:
                     raise
-                refusal = refusal or error
+                first_error = first_error or error
                 continue
             self.moved.files += len(names)
             self.placed(target)
             return
-        if refusal is not None:
-            raise refusal
+        if first_error is not None:
+            raise first_error
 
     def _copied(self, count: int) -> None:
         self.moved.bytes += count

@@ -15,12 +15,13 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from time import localtime, strftime
 
-from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Entry, Gfid, Iatt, Loc, State, Translator, fail
+from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Entry, Gfid, Iatt, Loc, State, Translator
 from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import Finding
 from volgraph.graph.errors import UNUSABLE
 from volgraph.graph.helpers import entries_of
 from volgraph.graph.replies import DIRECTORY
+from volgraph.graph.status import SPEC, Remedy, one_line
 from volgraph.graph.xdata import NAMELESS_KEY
 from volgraph.translators.common.cluster import Remembered, is_conflict_copy
 
@@ -30,7 +31,7 @@ from ..backlog import Label, free_names, is_at, is_lost_and_found, label_of, mod
 from ..dir_heal import MisplacedDirectories, lost_and_found_objects, why_unreadable
 from ..intents import locked
 from ..locate import find
-from ..members import Members, stale_reason
+from ..members import Members, staleness
 from ..membership import (
     clear_lost,
     is_empty,
@@ -117,8 +118,8 @@ class ConsistencyCheck:
             with suppress(OSError):  # a migration is running
                 async with sole_migration(members):
                     await clear_staging(members)
-        if why := stale_reason(members.namespace):  # it would revert renames, and new files would look like orphans
-            self._report("failed", self.below, note=f"the names are not compared with the disks, as {why}")
+        if stale := staleness(members.namespace):  # it would revert renames, and new files would look like orphans
+            self._report("failed", self.below, note=one_line(f"not checked: {stale.message}", stale.remedies))
             return self.found
         if is_new and members.doubtful:
             await self._walk(self._adopt_directories)
@@ -166,7 +167,7 @@ class ConsistencyCheck:
     async def _update_status_flags(self) -> None:
         """Set or clear the flags that `status` reports, according to the findings."""
         members = self.members
-        all_here = not members.children_offline and not any(map(stale_reason, members.children))
+        all_here = not members.children_offline and not any(map(staleness, members.children))
         is_complete = self.change and self.below == b"/" and all_here and self.spares is None
         kinds = {each.kind for each in self.found}
         if self._too_few:
@@ -190,17 +191,14 @@ class ConsistencyCheck:
         Raise ENOTCONN if a disk is offline, as its names would be missing.
         """
         members, was_trusted = self.members, self.members.namespace_trusted
-        if dead := [child.name for child in members.children if child.state is not State.UP]:
-            why = ", ".join(members.why_away(members.by_name[name]) for name in dead)
-            ways = f"bring it back; only if it is lost for good: leave {dead[0]} out of the spec"
-            raise fail(errno.ENOTCONN, f"{members.name}: {why} ({ways})")
+        if down := [child for child in members.children if child.state is not State.UP]:
+            give_up = Remedy(f"only if {down[0].name} is lost for good, remove it from {SPEC}")
+            raise members.offline_error(down, f"{members.name} cannot adopt files", give_up)
         members.require_current(*members.nodes)
         is_new = await is_empty(members.namespace, members.own_call())
         members.namespace_trusted = True
         try:
             await look_at_disks(members)
-            for name, why in members.unify.kept_out.items():
-                raise fail(errno.ENOTCONN, f"{members.name}: {name} is kept out: {why}")
             members.require_up(*members.nodes)
         except BaseException:
             members.namespace_trusted = was_trusted  # otherwise all files would appear deleted
@@ -317,7 +315,7 @@ class ConsistencyCheck:
         labelled = None if label is None else members.child_with(label.disk)
         if (labelled is not None and labelled in members.children_offline) or iatt.gfid in self._saved_anew:
             return
-        if not holders and any(map(stale_reason, members.children if labelled is None else (labelled,))):
+        if not holders and any(map(staleness, members.children if labelled is None else (labelled,))):
             return  # the offline replica may have it
         if labelled is not None and labelled not in holders and await self._named_by_label(loc, iatt, labelled):
             holders = [labelled, *holders]

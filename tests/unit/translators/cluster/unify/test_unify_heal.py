@@ -10,9 +10,10 @@ from tests.support.cluster.unify_bench import ALL, Bench, Disks, breaches, but, 
 from volgraph.cli.heal_output import found_lines, is_left
 from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Graph, Loc, NewAttributes, Translator
 from volgraph.graph.admin import Finding
+from volgraph.graph.status.diagnosis import diagnose
 from volgraph.text import SpecWords
 from volgraph.translators.cluster.unify.maintenance.fsck import ConsistencyCheck
-from volgraph.translators.cluster.unify.membership import NOT_MOUNTED
+from volgraph.translators.cluster.unify.problems import Cause, Quarantine
 from volgraph.translators.storage.memory import Memory, MemoryStore
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
@@ -149,7 +150,7 @@ async def test_of_two_copies_with_the_same_bytes_one_goes_and_others_wait_for_a_
         assert bench.holders("on0") == [0]
     async with unified(disks=disks) as bench:
         assert await bench.read("d/on0") == b"d/on0"
-        assert bench.top.health == "up, two disks may have different versions of a file (heal shows both)"
+        assert [each.code for each in diagnose(bench.top)] == ["duplicate-files"]
         assert await healed(bench, keep="c1", below=b"/d/on0") == []
         assert await bench.read("d/on0") == b"differs"
         assert await healed(bench) == []
@@ -250,7 +251,7 @@ async def test_a_disk_that_is_empty_when_the_names_are_built_is_named_as_it_may_
     disks.children[1] = right  # it was not mounted then
     async with unified(disks=disks) as bench:
         assert await bench.tree() == {"film": b"1"}
-        assert bench.top.members.kept_out == {"c1": NOT_MOUNTED}
+        assert bench.top.members.kept_out == {"c1": Quarantine(Cause.BLANK)}
         await bench.top.accept("c1")
         await healed(bench, adopt=True)
         assert await bench.tree() == {"film": b"1", "song": b"2"}

@@ -10,18 +10,18 @@ import pytest
 from tests.support.cluster.unify_bench import Bench, Disks, breaches, error_of, unified
 from volgraph.graph import ROOT_LOC, State, Translator
 from volgraph.translators.cluster.unify.membership import (
-    ANOTHER_DISK,
-    NOT_MOUNTED,
-    SAME_DISK,
     Disk,
     Verdict,
     decoded,
     encoded,
     judge,
 )
+from volgraph.translators.cluster.unify.problems import Cause, Quarantine
 from volgraph.translators.storage.memory import MemoryStore
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
+
+BLANK, REPLACED = Quarantine(Cause.BLANK), Quarantine(Cause.REPLACED)
 
 
 async def filled(disks: Disks) -> None:
@@ -40,7 +40,7 @@ def as_released(disks: Disks) -> Disks:
     return disks
 
 
-async def kept_out(bench: Bench) -> dict[str, str]:
+async def kept_out(bench: Bench) -> dict[str, Quarantine]:
     """The reasons, after a first fop."""
     await bench.entries()
     return bench.top.members.kept_out
@@ -51,7 +51,7 @@ async def test_nothing_is_written_into_the_empty_mount_point_of_a_disk() -> None
     await filled(disks)
     right, disks.children[1] = disks.children[1], MemoryStore()
     async with unified(disks=disks) as bench:
-        assert await kept_out(bench) == {"c1": NOT_MOUNTED}
+        assert await kept_out(bench) == {"c1": BLANK}
         for name in "xyz":
             await bench.write(name, b"")
         await bench.find("d")
@@ -92,7 +92,7 @@ async def test_with_no_disk_mounted_the_volume_is_down_and_says_why() -> None:
     async with unified(disks=disks) as bench:
         await error_of(bench.find("d"))
         await bench.top._look_at_disks()
-        assert (bench.top.state, bench.top.down_reason) == (State.DOWN, f"c0 is kept out: {NOT_MOUNTED}")
+        assert (bench.top.state, await kept_out(bench)) == (State.DOWN, {"c0": BLANK})
 
 
 async def test_a_person_accepts_a_blank_disk_and_its_directories_are_made() -> None:
@@ -105,7 +105,7 @@ async def test_a_person_accepts_a_blank_disk_and_its_directories_are_made() -> N
         assert list(disks.children[1].image()) == ["/", "/d"]
     disks.children[1] = old
     async with unified(disks=disks) as bench:
-        assert await kept_out(bench) == {"c1": ANOTHER_DISK}
+        assert await kept_out(bench) == {"c1": REPLACED}
         await bench.top.accept("c1")
         assert await bench.read("on1") == b"on1"
 
@@ -121,7 +121,7 @@ async def test_a_new_disk_in_the_spec_gets_files_at_once() -> None:
         assert any(bench.holders(name) == [2] for name in "xyz")
     disks.children[2] = MemoryStore()
     async with unified(disks=disks) as bench:
-        assert await kept_out(bench) == {"c2": NOT_MOUNTED}
+        assert await kept_out(bench) == {"c2": BLANK}
 
 
 async def test_disks_may_change_places_in_the_spec() -> None:
@@ -147,7 +147,7 @@ async def test_a_volume_of_the_first_release_gets_its_ids_once_all_children_are_
         assert await bench.tree() == {"d": None, "on0": b"on0", "on1": b"on1"}
     disks.children[1] = MemoryStore()
     async with unified(disks=disks) as bench:
-        assert await kept_out(bench) == {"c1": NOT_MOUNTED}
+        assert await kept_out(bench) == {"c1": BLANK}
 
 
 async def test_a_volume_of_the_first_release_with_an_unmounted_disk_does_not_take_the_mount_point_for_it() -> None:
@@ -155,7 +155,7 @@ async def test_a_volume_of_the_first_release_with_an_unmounted_disk_does_not_tak
     await filled(disks)
     right, disks.children[1] = as_released(disks).children[1], MemoryStore()
     async with unified(disks=disks) as bench:
-        assert await kept_out(bench) == {"c1": NOT_MOUNTED}
+        assert await kept_out(bench) == {"c1": BLANK}
         assert list(disks.children[1].image()) == ["/"]
     disks.children[1] = right
     async with unified(disks=disks) as bench:
@@ -187,12 +187,12 @@ async def test_callers_neither_see_nor_change_the_ids() -> None:
     [
         ({}, {"a": "", "b": ""}, Verdict({}, {}, ["a", "b"])),
         ({"1": "a", "2": "b"}, {"a": "1", "b": "2"}, Verdict({}, {}, [])),
-        ({"1": "a", "2": "b"}, {"a": "1", "b": ""}, Verdict({"b": NOT_MOUNTED}, {}, [])),
-        ({"1": "a", "2": "b"}, {"a": "1", "b": "3"}, Verdict({"b": ANOTHER_DISK}, {}, [])),
+        ({"1": "a", "2": "b"}, {"a": "1", "b": ""}, Verdict({"b": BLANK}, {}, [])),
+        ({"1": "a", "2": "b"}, {"a": "1", "b": "3"}, Verdict({"b": REPLACED}, {}, [])),
         ({"1": "a", "2": "b"}, {"a": "2", "b": "1"}, Verdict({}, {"2": "a", "1": "b"}, [])),
         ({"1": "a", "2": "b"}, {"a": "1", "x": "2"}, Verdict({}, {"2": "x"}, [])),
-        ({"1": "a", "2": "b"}, {"a": "1", "c": "1"}, Verdict({"c": SAME_DISK + "a"}, {}, [])),
-        ({"1": "a"}, {"c": "1", "a": "1"}, Verdict({"c": SAME_DISK + "a"}, {}, [])),
+        ({"1": "a", "2": "b"}, {"a": "1", "c": "1"}, Verdict({"c": Quarantine(Cause.SAME_DISK, "a")}, {}, [])),
+        ({"1": "a"}, {"c": "1", "a": "1"}, Verdict({"c": Quarantine(Cause.SAME_DISK, "a")}, {}, [])),
         ({"1": "a"}, {"a": "1", "c": ""}, Verdict({}, {}, ["c"])),
         ({"1": "a"}, {"a": "1", "c": "9"}, Verdict({}, {}, ["c"])),
         ({"1": "a", "": "b"}, {"a": "1", "b": ""}, Verdict({}, {}, ["b"])),
@@ -214,12 +214,12 @@ def test_a_list_of_disks_reads_back_and_a_damaged_one_is_eio() -> None:
         assert caught.value.errno == errno.EIO
 
 
-@pytest.mark.parametrize("then", [{}, {"c1": NOT_MOUNTED}])
+@pytest.mark.parametrize("then", [{}, {"c1": BLANK}])
 async def test_each_answer_is_its_childs_own_though_other_disks_are_kept_out_meanwhile(then: dict[str, str]) -> None:
     async with unified(disks=Disks.blank(3)) as bench:
         await bench.entries()
         members = bench.top.members
-        members.set_quarantined({"c0": NOT_MOUNTED})
+        members.set_quarantined({"c0": BLANK})
         asking = members.ask_children(Translator.lookup, members.own_call(), ROOT_LOC)
         lookup = bench.top.children[2].relay
 
