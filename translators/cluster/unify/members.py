@@ -184,7 +184,6 @@ class Members:
         self.namespace = namespace
         self.nodes = (*unify.children, namespace)
         """All members."""
-        self.wait_in_any_task = all(node.waits_in_any_task for node in self.nodes)
         self.keys = InternalKeys(unify.name)
         self.inodes: Inodes[InodeState] = Inodes(InodeState)
         self.leases = Leases(unify, namespace, self.own_call)

@@ -480,13 +480,9 @@ class Unify(FileOps):
         return await read_settled(self.members, lambda: find(self.members, call, loc))
 
     def _change(self, work: Coroutine[Any, Any, R]) -> Awaitable[R]:
-        """Run a change in a task of the graph, so that it completes even if the caller is cancelled.
-
-        On local disks it usually completes synchronously and needs no task.
-        """
-        members = self.members
-        members.change.resolve(None)
-        return members.tasks.begin(work) if members.wait_in_any_task else members.tasks.start(work)
+        """Run a change in a task of the graph, so that it completes even if the caller is cancelled."""
+        self.members.change.resolve(None)
+        return self.tasks.start(work)
 
     def create(self, call: Call, loc: Loc, flags: int, mode: int, umask: int, fd: Fd) -> Awaitable[Made]:
         refuse_reserved(call, loc)

@@ -121,7 +121,7 @@ class Rescue:
     _left: dict[Gfid, Unmoved] = field(factory=dict)
 
     async def run(self, disk: LocalDisk) -> None:
-        """Rescue the files from the child's `disk`. Raise EINVAL if the child has the wrong disk, or a rolled-back one."""
+        """Rescue the files. Raise EINVAL if `disk` is not the child's own, or was rolled back."""
         async with disk.open_read_only() as self._disk:
             await require_its_disk(self.members, self.child.name, self._disk)
             self.members.readers[self.child] = self._disk
