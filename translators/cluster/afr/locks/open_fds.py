@@ -16,7 +16,6 @@ from collections.abc import Awaitable, Collection, Sequence
 from typing import Any, ParamSpec, Protocol, TypeAlias, TypeVar
 
 from volgraph.graph import (
-    NULL_GFID,
     Acknowledged,
     Answers,
     Call,
@@ -28,7 +27,6 @@ from volgraph.graph import (
     LockCommand,
     Made,
     Outcome,
-    ReadyReply,
     ReplyFuture,
     Translator,
     fail,
@@ -129,23 +127,8 @@ class OpenFiles:
         self.locks: LocksOfFiles
         """Set by `ApplicationLocks`."""
 
-    def open(self, call: Call, loc: Loc, flags: int, fd: Fd) -> Awaitable[Acknowledged]:
-        """Open a file. If its good copies are cached and all replicas reply immediately, no task is needed."""
-        afr, copies = self._afr, self._afr.copies
-        good = copies.known_readable(loc.gfid)
-        if not good or not copies.quorum.met(copies.up) or afr.strict_reads or flags & os.O_TRUNC:
-            return self.opening(fd, flags, self._open(call, loc, flags, fd))
-        since = copies.generation, dict(afr.laggards.fences)
-        answers = wind(copies.children_up(), Translator.open, call, loc, flags & ~NOT_FOR_CHILDREN, fd)
-        if answers.ready and all(outcome.ok for outcome in answers.outcomes):
-            self._is_open(fd, OpenFd(flags, missing=not_open(copies, answers.outcomes), generation=since[0]))
-            return ReadyReply(Acknowledged())
-        self._answers[fd] = answers
-        return self.opening(fd, flags, self._open_soon(answers, good), since)
-
-    async def _open_soon(self, answers: Answers[Acknowledged], good: frozenset[int]) -> tuple[Acknowledged, Missing]:
-        outcomes = await self._afr.laggards.gather(answers, frozenset(self._afr.copies.up))
-        return self.opened(outcomes, good), not_open(self._afr.copies, outcomes)
+    async def open(self, call: Call, loc: Loc, flags: int, fd: Fd) -> Acknowledged:
+        return await self.opening(fd, flags, self._open(call, loc, flags, fd))
 
     async def _open(self, call: Call, loc: Loc, flags: int, fd: Fd) -> tuple[Acknowledged, Missing]:
         afr = self._afr
@@ -181,17 +164,14 @@ class OpenFiles:
             raise combined_error(refused or outcomes)
         return Acknowledged()
 
-    async def opening(
-        self, fd: Fd, flags: int, work: Awaitable[tuple[R, Missing]], since: tuple[int, dict[int, Any]] | None = None
-    ) -> R:
+    async def opening(self, fd: Fd, flags: int, work: Awaitable[tuple[R, Missing]]) -> R:
         """Run `work`, which opens `fd` and returns the reply and the replicas on which the open failed.
 
         If it fails or the caller is cancelled, the fd is released on all replicas, but only after the outstanding
-        replies have arrived. `since` gives the membership epoch and the fences at the time the open was sent, if that
-        was earlier.
+        replies have arrived.
         """
         afr = self._afr
-        generation, fences = since or (afr.copies.generation, dict(afr.laggards.fences))
+        generation, fences = afr.copies.generation, dict(afr.laggards.fences)
         try:
             reply, missing = await work
         except Exception:
@@ -205,17 +185,10 @@ class OpenFiles:
             self._answers.pop(fd, None)
         if afr.laggards.fences:
             self.expect_late(fd, afr.laggards.fenced_since(fences))
-        if isinstance(reply, Made):
-            self._is_open(fd, OpenFd(flags, missing=missing, generation=generation), reply.iatt.gfid)
-        else:
-            self._is_open(fd, OpenFd(flags, missing=missing, generation=generation))
+        fd.slots[afr] = OpenFd(flags, missing=missing, generation=generation, were_offline=missing)
+        self._pinned[fd] = reply.iatt.gfid if isinstance(reply, Made) else fd.gfid  # a new file's fd has no gfid yet
+        afr.copies.inodes.pin(self._pinned[fd])
         return reply
-
-    def _is_open(self, fd: Fd, slot: OpenFd, gfid: Gfid = NULL_GFID) -> None:
-        """Register an open fd. `gfid` is given for a new file, whose fd does not have it yet."""
-        fd.slots[self._afr], slot.were_offline = slot, slot.missing
-        self._pinned[fd] = fd.gfid if gfid == NULL_GFID else gfid
-        self._afr.copies.inodes.pin(self._pinned[fd])
 
     async def _open_on_all(self, fd: Fd, fop: Fop[P, R], *args: P.args, **kwargs: P.kwargs) -> list[Outcome[R]]:
         """Send a fop that opens `fd` to every online replica. Stragglers count as unreachable."""

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, Concatenate, ParamSpec, TypeVar
@@ -32,7 +32,6 @@ from volgraph.graph import (
     Outcome,
     Removed,
     Renamed,
-    ReplyFuture,
     Translator,
     fail,
     is_outcome_unknown,
@@ -65,7 +64,7 @@ from ..replica_set import ReplicaSet
 from ..replicas import NO_EPOCH
 from .change import Change, plain_reply, run_single_change, without_pre_images
 from .eager_lock import Claim, OpenTransaction, OpenTransactions
-from .runner import Outcomes, Phase, Phases
+from .runner import Outcomes, Phases
 from .transaction import Transaction, may_use_compound
 
 # --- protection of a file's last name on a replica that missed a hard link --------------------------------------------
@@ -287,42 +286,9 @@ def _marked(touched: Sequence[Loc]) -> list[Gfid]:
     return [*dict.fromkeys(loc.parent for loc in reversed(touched))]
 
 
-class LookupRequired(Exception):
-    """A rename must look up its destination before it takes its locks.
-
-    The destination is a directory, which must be locked too; or an object with versions that the caller may not have
-    seen; or another client changed it during the lookup.
-    """
-
-
 def _is_stale(error: OSError) -> bool:
     """Return whether the replicas refused an operation because the names refer to other objects than expected."""
     return error.errno == errno.ESTALE and not is_outcome_unknown(error)
-
-
-@define(eq=False)
-class Move(NameChange[Renamed]):
-    """A rename that starts while the lookup of its destination is still in flight."""
-
-    seen: Gfid | None = field(kw_only=True)
-    """The gfid that the caller saw at the destination, or None to replace all versions of whatever is there."""
-    old: Loc = field(kw_only=True)
-    looking: ReplyFuture[Iatt | None] = field(kw_only=True)
-    in_the_way: bool = field(init=False, default=False)
-    """Whether the rename changed nothing and must be retried with the lookup first."""
-
-    def operate(self) -> Phases[None]:
-        answers: Answers[Iatt | None] = Answers()
-        answers.expect(self.transaction.afr.children[0], self.looking)
-        found = (yield Phase("look", lambda: answers))[0]
-        self.error, replaced = found.error, found.value
-        if replaced is not None:
-            unseen = self.seen is not None and _may_be_unseen(self.transaction.afr, replaced, self.seen)
-            self.in_the_way = replaced.is_dir or unseen
-        if self.error is None and not self.in_the_way:
-            gone = NULL_GFID if replaced is None else replaced.gfid
-            self.asks = {PRE_IMAGE_KEY: expected_by(self.call) or expecting(gone, self.old.gfid)}
-            yield from super().operate()
 
 
 def _may_be_unseen(afr: ReplicaSet, replaced: Iatt, seen: Gfid) -> bool:
@@ -591,14 +557,6 @@ class EntryWriter:
         afr, place = self._afr, Loc(NULL_GFID, new.parent, new.name)
         are_good = self._transactions.holds_good_copies(new.parent) or may_use_compound(afr, (new.parent,))
         is_taken_for_free = new.gfid == NULL_GFID and are_good and afr.children_refuse_others
-        # A strict read of a directory waits for its lock, which this rename would hold, so it would deadlock.
-        at_once = afr.servers and not afr.strict_reads and not self._sharing_is_on and not is_taken_for_free
-        if at_once and may_use_compound(afr, (old.parent, new.parent)):
-            try:
-                looking = self.replaced(call, place, may_wait=False)
-                return await self._move_during_lookup(call, old, new, looking, spare is not None)
-            except LookupRequired:
-                pass
         replaced = None if is_taken_for_free else await self.replaced(call, place)
         while True:
             if spare is not None and replaced is not None and _may_be_unseen(self._afr, replaced, new.gfid):
@@ -618,31 +576,6 @@ class EntryWriter:
                 replaced = await self.replaced(call, place)
                 if gone == (NULL_GFID if replaced is None else replaced.gfid):
                     raise  # the destination is unchanged, so the caller must look up the source again
-
-    async def _move_during_lookup(
-        self, call: Call, old: Loc, new: Loc, looking: Coroutine[Any, Any, Iatt | None], spares: bool
-    ) -> Renamed:
-        """Lock the names and look up the destination in the same round trip."""
-        locks, marked = [EntryLock.on(old), EntryLock.on(new)], [*map(Loc, _marked((old, new)))]
-        move = Move(
-            Transaction(self._afr, Kind.ENTRY, locks, marked),
-            call,
-            Translator.rename,
-            (old, new),
-            touched=(old, new),
-            old=old,
-            seen=new.gfid if spares else None,
-            looking=self._afr.tasks.start(looking),
-        )
-        try:
-            done = await run_single_change(move)
-        except OSError as error:
-            if not _is_stale(error):
-                raise
-            raise LookupRequired from None
-        if move.in_the_way:
-            raise LookupRequired
-        return await self.reply_for_existing(call, done)
 
     def learn(self, done: Change[Made]) -> Made:
         """Cache the good copies of a new object, and return the reply.
@@ -666,10 +599,10 @@ class EntryWriter:
             state.generation = NO_EPOCH
         return made
 
-    async def replaced(self, call: Call, place: Loc, may_wait: bool = True) -> Iatt | None:
+    async def replaced(self, call: Call, place: Loc) -> Iatt | None:
         """Return the object that a rename would replace at `place`, or None.
 
-        Usually there is none, and only one good replica is asked. See `lookup` for `may_wait`.
+        Usually there is none, and only one good replica is asked.
         """
         call = call.with_xdata(None)
 
@@ -682,7 +615,7 @@ class EntryWriter:
 
         try:
             if await read(self._afr, call, Loc(place.parent), stands):
-                return (await lookup(self._afr, call, place, may_wait=may_wait)).iatt
+                return (await lookup(self._afr, call, place)).iatt
         except FileNotFoundError:
             pass
         return None
