@@ -21,10 +21,7 @@ OTHER_LOOP = (
     "a volume works only on the event loop that opened it: open it with `volgraph.connect_sync` for all threads, or"
     " send the call to that loop with `asyncio.run_coroutine_threadsafe`"
 )
-OWN_CALLBACK = (
-    "a callback of the volume cannot use the same volume, as it would wait for itself: do this after the call that"
-    " calls back"
-)
+OWN_CALLBACK = "a callback cannot use its own volume, because that would deadlock: do this after the call has returned"
 
 
 TRIES_MAX = 10

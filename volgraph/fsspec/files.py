@@ -27,8 +27,8 @@ if TYPE_CHECKING:
     from .filesystem import VolumeFileSystem
 
 WRITTEN_UNSEEN = (
-    "Was written in this transaction already, though no listing shows it before the end: write it once, or use a"
-    " transaction for each step"
+    "Already written in this transaction, although listings show it only after the commit: write it"
+    " once, or use one transaction per step"
 )
 
 

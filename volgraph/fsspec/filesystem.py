@@ -57,10 +57,10 @@ R = TypeVar("R")
 
 OPTIONS_OF_FSSPEC = frozenset(("batch_size", "loop", "listings_expiry_time", "max_paths", "use_listings_cache"))
 """The options that every fsspec file system accepts."""
-IN_TRANSACTION = 'transaction could not take that back: write the whole file with "wb", or do this after it'
+IN_TRANSACTION = 'transaction cannot roll that back: write the whole file with "wb", or do this after the commit'
 ONE_VOLUME_A_LIST = (
-    "Is of another volume than the first URL of its list, and fsspec opens a list with one filesystem: write"
-    ' [fsspec.open(url, "wb") for url in urls], or'
+    "Not in the same volume as the first URL, and fsspec opens a list of URLs with one filesystem:"
+    " use [fsspec.open(url, 'wb') for url in urls], or"
     " dask.dataframe.concat([dask.dataframe.read_csv(url) for url in urls])"
 )
 READ_BY_DASK = "Cannot overwrite a table that the same dask graph reads: write to a new directory, then move it"
@@ -124,13 +124,13 @@ class VolumeFileSystem(NamespaceOps, metaclass=Remembered):
                 " it, use fsspec.filesystem('volgraph', spec=SPEC).open(path)"
             )
         for name in options.keys() - OPTIONS_OF_FSSPEC:
-            raise TypeError(f"volgraph has no storage option {name!r}: it has {', '.join(OPTIONS)}")
+            raise TypeError(f"unknown storage option {name!r}: volgraph accepts {', '.join(OPTIONS)}")
         if spec is None:
             raise ValueError(
-                "which volume? write volgraph://SPEC:/path, with a colon behind the spec and then a slash, or give"
-                " storage_options={'spec': SPEC}; a SPEC is a file. A cluster needs the colon, too:"
-                " gluster://HOST/VOLUME:/path. For fsspec.generic add inst_kwargs={'default_method': 'options'}:"
-                " without it the URL is not looked at"
+                "no volume is specified: write volgraph://SPEC:/path, where SPEC is a file, or pass"
+                " storage_options={'spec': SPEC}. A cluster URL also needs the colon:"
+                " gluster://HOST/VOLUME:/path. With fsspec.generic add inst_kwargs={'default_method':"
+                " 'options'}, or the URL is ignored"
             )
         super().__init__(asynchronous=True, **options)  # True avoids fsspec's loop thread; the volume has its own
         self.asynchronous = asynchronous
@@ -283,7 +283,7 @@ class VolumeFileSystem(NamespaceOps, metaclass=Remembered):
         for url in path if isinstance(path, list) else [path]:
             spec, _ = divided(stringify_path(url))
             if spec is not None and not is_same(spec, self.spec):
-                raise OSError(errno.EXDEV, "Is a URL of another volume: open it with fsspec.url_to_fs", url)
+                raise OSError(errno.EXDEV, "URL of another volume: open it with fsspec.url_to_fs", url)
         return type(self)._strip_protocol(path)
 
     @staticmethod
@@ -664,7 +664,7 @@ class VolumeFileSystem(NamespaceOps, metaclass=Remembered):
 
     def _refuse_in_place(self, mode: str) -> None:
         if self._intrans and set(mode) & set("+wax"):
-            raise OSError(errno.EOPNOTSUPP, f"{mode!r} changes a file at once, and a {IN_TRANSACTION}")
+            raise OSError(errno.EOPNOTSUPP, f"{mode!r} changes a file immediately, and a {IN_TRANSACTION}")
 
     async def open_async(self, path: str, mode: str = "rb", **kwargs: Any) -> StreamedFile:
         """Open a file whose `read`, `write` and `close` are coroutines.

@@ -102,7 +102,7 @@ def blocking_method(name: str, usual: Callable[..., Any]) -> Callable[..., Any]:
 
 # --- namespace operations ---------------------------------------------------------------------------------------------
 
-ONLY_A_STAR = "No such file or directory (only * makes a removal a pattern; else write fs.rm(fs.glob(pattern)))"
+ONLY_A_STAR = "No such file or directory (rm expands only *; for other patterns use fs.rm(fs.glob(pattern)))"
 
 
 class NamespaceOps(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no types

@@ -154,7 +154,7 @@ class Pending:
         """Raise EOPNOTSUPP if anything at or below `path` changes on commit. A copy or move would miss that."""
         removed = [each for each in self._removed if each.is_hidden and _is_below(each.path, path)]
         for waiting in [each.path for each in self._within(path)] + [each.path for each in removed]:
-            later = "Is changed at the end of the transaction: move or copy it after that"
+            later = "Changed when the transaction commits: move or copy it afterwards"
             raise OSError(errno.EOPNOTSUPP, later, waiting)
 
     def was_listed(self, entry: str) -> None:
@@ -169,7 +169,7 @@ class Pending:
         """Return the path that holds a file's pending contents. Raise EOPNOTSUPP if an append is pending."""
         for held in self._at(path)[-1:]:
             if "a" in held.mode:
-                raise OSError(errno.EOPNOTSUPP, "Is added to at the end of the transaction: read it after that", path)
+                raise OSError(errno.EOPNOTSUPP, "Appended to when the transaction commits: read it afterwards", path)
             return held.temp
         return path
 
@@ -200,14 +200,14 @@ log = logging.getLogger("volgraph")
 
 LEFTOVERS_SHOWN = 10
 """How many leftover hidden files a message lists. Files that need restoring are always listed."""
-AGAIN = (
-    "This program tries again with each call on the volume. If it ends before, type the commands in this order, but"
-    " first move away whatever has taken one of these names."
+WILL_RETRY = (
+    "This process retries the rollback with each call on the volume. If it exits first, move away"
+    " anything that has taken one of these paths, then run the commands in this order."
 )
-DONE = "The transaction is taken back now: what was to be tried again needs no command."
+ROLLED_BACK = "The transaction has now been rolled back. The commands shown earlier are not needed."
 
 
-def take_back(changes: deque[Change]) -> OSError | None:
+def roll_back(changes: deque[Change]) -> OSError | None:
     """Undo changes, newest first. Those that fail stay in `changes`; return the first error, or None."""
     failed: OSError | None = None
     left: deque[Change] = deque()
@@ -246,16 +246,16 @@ def defer_rollback(changes: Iterable[Change]) -> str:
     for each in left:
         each.leave()  # recovering from the outage may need a spec edit
     for shared in {each.shared for each in again}:
-        shared.before_each_call(partial(_try_again, deque(each for each in again if each.shared is shared)))
-    return "\n".join([_told(left), *[AGAIN] * bool(again)])
+        shared.before_each_call(partial(_retry_rollback, deque(each for each in again if each.shared is shared)))
+    return "\n".join([_rollback_message(left), *[WILL_RETRY] * bool(again)])
 
 
-def _try_again(changes: deque[Change]) -> bool:
+def _retry_rollback(changes: deque[Change]) -> bool:
     """Retry a rollback. Return False if the volume is still unreachable."""
-    failed = take_back(changes)
+    failed = roll_back(changes)
     if failed is not None and failed.errno == errno.ENOTCONN and not any(each.volume.closed for each in changes):
         return False
-    log.warning("%s", _told(list(changes)) if changes else DONE)
+    log.warning("%s", _rollback_message(list(changes)) if changes else ROLLED_BACK)
     return True
 
 
@@ -263,10 +263,10 @@ def _is_displaced(change: Change) -> bool:
     return isinstance(change, Removed) and bool(change.displaced)
 
 
-def _told(changes: list[Change]) -> str:
+def _rollback_message(changes: list[Change]) -> str:
     written = [each for each in reversed(changes) if isinstance(each, PendingWrite)]
-    removed = [line for each in reversed(changes) if isinstance(each, Removed) for line in _ways_back(each)]
-    return "\n".join(["The transaction could not be taken back in full:", *leftover_lines(written), *removed])
+    removed = [line for each in reversed(changes) if isinstance(each, Removed) for line in _restore_hints(each)]
+    return "\n".join(["The transaction could not be rolled back completely:", *leftover_lines(written), *removed])
 
 
 def leftover_lines(changes: list[PendingWrite] | list[Removed]) -> Iterator[str]:
@@ -275,32 +275,33 @@ def leftover_lines(changes: list[PendingWrite] | list[Removed]) -> Iterator[str]
         command = each.shared.words.command("rm", "-rf" if isinstance(each, Removed) else "-f", path=each.temp)
         yield f"  a hidden copy of {each.path} is not needed: {command}"
     if len(changes) > LEFTOVERS_SHOWN:
-        yield f"  nor are {len(changes) - LEFTOVERS_SHOWN:,} more, each beside its place"
+        yield f"  nor are {len(changes) - LEFTOVERS_SHOWN:,} more, each next to its file"
 
 
-def _ways_back(removed: Removed) -> Iterator[str]:
+def _restore_hints(removed: Removed) -> Iterator[str]:
     def moving(old: str, new: str) -> str:
         words = removed.shared.words
         return words.command("mv", f"{words.name}:{old}", path=new)
 
     mark, state = os.urandom(3).hex(), "moved" if isinstance(removed, Moved) else "hidden"
     for old, path in removed.displaced.items():
-        yield f"  the old {path} stays {state}, as its name is taken; to get it: {moving(old, f'{path}.old-{mark}')}"
+        yield (
+            f"  the old {path} stays {state}, because its path is taken; to restore it:"
+            f" {moving(old, f'{path}.old-{mark}')}"
+        )
     if not removed.displaced:
         path = removed.path
         if removed.is_directory:  # `mv` would move the old one into it
-            yield f"  if the folder {path} was made anew, move it away: {moving(path, f'{path}.new-{mark}')}"
-        yield f"  {path} stays {state}; to get it back: {moving(removed.temp, path)}"
+            yield f"  if the directory {path} was created again, move it away: {moving(path, f'{path}.new-{mark}')}"
+        yield f"  {path} stays {state}; to restore it: {moving(removed.temp, path)}"
 
 
 # --- transactions -----------------------------------------------------------------------------------------------------
 
-TOO_LATE = (
-    "Is changed for a transaction that has ended: wait for this work inside the block, or start it outside of the block"
-)
+TOO_LATE = "The transaction of this change has ended: wait for the work inside the block, or start it outside"
 FOR_WHOM = (
-    "pyarrow writes through one PyFileSystem for several threads, and not all are in the same transaction: give it"
-    " filesystem=fs, with the fs of fsspec"
+    "pyarrow shares one PyFileSystem between threads that are not all in the same transaction: pass"
+    " filesystem=fs, where fs is the fsspec filesystem"
 )
 LOOK_SECONDS = 0.001
 
@@ -439,7 +440,9 @@ class VolumeTransaction(Transaction):  # type: ignore[misc]  # fsspec has no typ
                 with suppress(ValueError):  # another thread got there first
                     self._entered.remove(each)
         if block is None or block.state is not State.OPEN:
-            raise RuntimeError("another `with fs.transaction` of this function has ended this one: write only one")
+            raise RuntimeError(
+                "a nested `with fs.transaction` in this function has ended this transaction: use only one"
+            )
         block._end(kind is None, error)
 
     def complete(self, commit: bool = True) -> None:
@@ -463,7 +466,7 @@ class VolumeTransaction(Transaction):  # type: ignore[misc]  # fsspec has no typ
                             self._commit()
                         after = State.IDLE
                 finally:
-                    failed = take_back(self.files)
+                    failed = roll_back(self.files)
         except BaseException as error:
             cause = error
             raise
@@ -508,7 +511,7 @@ class VolumeTransaction(Transaction):  # type: ignore[misc]  # fsspec has no typ
                 each.commit()
             except BaseException as error:
                 if done := paths.index(each.path):
-                    error.add_note(f"{done:,} of {len(paths):,} files are new already, up to {paths[done - 1]}")
+                    error.add_note(f"{done:,} of {len(paths):,} files are already committed, up to {paths[done - 1]}")
                 raise
         removed = [each for each in self.files if isinstance(each, Removed)]
         self.files.clear()
@@ -522,7 +525,7 @@ class VolumeTransaction(Transaction):  # type: ignore[misc]  # fsspec has no typ
         except BaseException as error:
             back = [f"  {each.path} is not removed" for each in removed if not each.is_hidden]
             hidden = [each for each in removed if each.is_hidden]
-            error.add_note("\n".join(["The transaction counts in full, but:", *back, *leftover_lines(hidden)]))
+            error.add_note("\n".join(["The transaction is committed, but:", *back, *leftover_lines(hidden)]))
             raise
 
     def _tell(self, error: BaseException | None) -> None:

@@ -42,7 +42,7 @@ def whole(spec: object) -> str:
     """Make a spec's path absolute. Spec text and `gluster://` URLs are unchanged; other types raise TypeError."""
     if not isinstance(spec, str | bytes | os.PathLike):
         raise TypeError(
-            f"spec is a path, the text of a spec, or gluster://HOST/VOLUME: write 'mirror.vol', not {spec!r:.80}"
+            f"spec must be a path, the text of a spec, or gluster://HOST/VOLUME, such as 'mirror.vol', not {spec!r:.80}"
         )
     spec = os.fsdecode(spec)
     return spec if "\n" in spec or spec.startswith(SCHEME) else os.path.abspath(os.path.expanduser(spec))
@@ -72,7 +72,7 @@ class SpecOfUrl(str):
         if other is not None and is_same(other, self):
             return False
         raise OSError(
-            errno.EINVAL, f"The URL names this spec, and the option spec is {other}: leave one out", str(self)
+            errno.EINVAL, f"The URL names this spec, but the option spec is {other}: omit one of them", str(self)
         )
 
 
@@ -133,14 +133,14 @@ def flag(name: str, value: object) -> bool:
     try:
         return boolean.read(value) if isinstance(value, str) else bool(value)
     except ValueError:
-        raise TypeError(f"{name} is a yes or a no: write {name!r}: False, not {value!r:.80}") from None
+        raise TypeError(f"{name} must be True or False, not {value!r:.80}") from None
 
 
 def _top(value: Any) -> str:
     try:
         return os.fsdecode(value)
     except TypeError:
-        raise TypeError(f"top is the name of a volume in the spec: write 'top': 'mirror', not {value!r:.80}") from None
+        raise TypeError(f"top must be the name of a volume in the spec, such as 'mirror', not {value!r:.80}") from None
 
 
 _READERS: Mapping[str, Callable[[Any], object]] = {

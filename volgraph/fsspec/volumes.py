@@ -27,8 +27,8 @@ from ..text import SpecWords
 R = TypeVar("R")
 
 EDITED = (
-    "Was edited, and needs disks that its volume still uses for {}. Close the files first, or all at once: fs.close(),"
-    " with fs from fsspec.url_to_fs(URL)"
+    "The spec was edited, and needs bricks that its old volume still uses for {}. Close those files"
+    " first, or all of them with fs.close(), where fs comes from fsspec.url_to_fs(URL)"
 )
 NAMED_MAX = 3
 

@@ -92,10 +92,10 @@ def makes_parents() -> bool:
 
     fsspec then creates no directories itself, but does not pass the option on to the file system, which would.
     """
-    told = _arguments(open_files).get("auto_mkdir", True)
-    makes = flag("auto_mkdir", told)
-    if told and not makes:
-        raise TypeError(f"fsspec takes any text for a yes: write 'auto_mkdir': False, not {told!r}")
+    value = _arguments(open_files).get("auto_mkdir", True)
+    makes = flag("auto_mkdir", value)
+    if value and not makes:
+        raise TypeError(f"fsspec treats any string as true: auto_mkdir must be True or False, not {value!r}")
     return makes
 
 
@@ -181,7 +181,7 @@ def consistent_find(find: Callable[..., Any]) -> Callable[..., Any]:
             before, listing = fs.info(path)["ino"], find(fs, path, *args, **kwargs)
             if fs.info(path)["ino"] == before:
                 return listing
-        raise OSError(errno.ESTALE, "Is replaced again and again while it is listed: read it later", path)
+        raise OSError(errno.ESTALE, "Replaced repeatedly while it was being listed: read it later", path)
 
     return found
 

@@ -275,7 +275,7 @@ class Writer(io.BufferedWriter):
 
     @property
     def name(self) -> NoReturn:
-        raise AttributeError("programs would take the name of this file for a local one: it is in file.raw.name")
+        raise AttributeError("libraries would mistake this file's name for a local path: use file.raw.name")
 
 
 def buffered(make: Callable[[FileSync, int], R], raw: FileSync, size: int) -> R:
@@ -315,13 +315,13 @@ class Layers:
         """
         text = "t" in mode or encoding is not None
         if text and "b" in mode:
-            raise ValueError(f"mode {mode!r} is binary, and so has no text: leave out the b")
+            raise ValueError(f"binary mode {mode!r} takes no text arguments: omit the b")
         if not text and (errors is not None or newline is not None):
-            raise ValueError("errors and newline belong to text: add a t to the mode, or an encoding")
+            raise ValueError("errors and newline need text mode: add a t to the mode, or an encoding")
         if text and buffering == 0:
-            raise ValueError("text needs a buffer: leave out buffering=0")
+            raise ValueError("text mode needs a buffer: omit buffering=0")
         if buffering is not None and buffering < -1:
-            raise ValueError(f"invalid buffering: {buffering}; -1 is the usual size, 0 none")
+            raise ValueError(f"invalid buffering: {buffering}; use -1 for the default size, or 0 for none")
         size = (-1 if text else 0) if buffering is None else buffering
         if text:
             codecs.lookup_error(errors or "strict")

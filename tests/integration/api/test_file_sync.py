@@ -126,9 +126,9 @@ def test_lines_are_found_wherever_they_end(vol: VolumeSync) -> None:
 @pytest.mark.parametrize(
     ("arguments", "told"),
     [
-        ({"mode": "rbt"}, "leave out the b"),
-        ({"mode": "rb", "encoding": "utf-8"}, "leave out the b"),
-        ({"mode": "wt", "buffering": 0}, "text needs a buffer"),
+        ({"mode": "rbt"}, "omit the b"),
+        ({"mode": "rb", "encoding": "utf-8"}, "omit the b"),
+        ({"mode": "wt", "buffering": 0}, "text mode needs a buffer"),
         ({"mode": "w", "newline": ""}, "add a t to the mode"),
         ({"mode": "w", "buffering": -2}, "invalid buffering"),
         ({"mode": "wtt"}, "invalid mode"),
@@ -316,7 +316,7 @@ def test_a_callback_that_is_refused_costs_no_forgotten_bytes(vol: VolumeSync) ->
         nonlocal file
         with pytest.warns(ResourceWarning, match="unclosed"):
             del file
-        with pytest.raises(OSError, match="cannot use the same volume"):
+        with pytest.raises(OSError, match="cannot use its own volume"):
             vol.exists("/f")
 
     vol._wait(use_from_a_callback)
@@ -326,7 +326,7 @@ def test_a_callback_that_is_refused_costs_no_forgotten_bytes(vol: VolumeSync) ->
 
 def test_a_callback_that_uses_its_own_volume_is_told_so(vol: VolumeSync, tmp_path: Path) -> None:
     (tmp_path / "f").write_bytes(b"text")
-    with pytest.raises(OSError, match="cannot use the same volume") as caught:
+    with pytest.raises(OSError, match="cannot use its own volume") as caught:
         vol.copy_in(tmp_path, "/copy", choose=lambda path: vol.exists(path))
 
     assert caught.value.errno == errno.EDEADLK

@@ -137,7 +137,7 @@ def test_the_spec_may_be_an_option(url: str) -> None:
         volume.close()
 
     assert fsspec.open(f"{url}/f").open().read() == b"text"
-    with pytest.raises(ValueError, match="which volume") as caught:
+    with pytest.raises(ValueError, match="no volume is specified") as caught:
         fsspec.open("volgraph:///f").open()
     assert "storage_options={'spec'" in str(caught.value)
 
@@ -181,7 +181,7 @@ def test_a_spec_in_the_url_and_as_an_option_must_be_the_same(two_folders: list[P
     one, other = (str(folder / "m.vol") for folder in two_folders)
 
     assert fsspec.url_to_fs(f"volgraph://{one}:/x", spec=one)[0].spec == one
-    with pytest.raises(OSError, match="leave one out") as caught:
+    with pytest.raises(OSError, match="omit one of them") as caught:
         fsspec.url_to_fs(f"volgraph://{one}:/x", spec=other)
     assert caught.value.errno == errno.EINVAL
 
@@ -213,15 +213,15 @@ def test_a_list_with_urls_of_two_volumes_is_refused(two_folders: list[Path], cha
         lambda: dask.dataframe.read_parquet(kind([one, other])),
     ]
     for attempt in attempts:
-        with pytest.raises(OSError, match="another volume than the first URL of its list"):
+        with pytest.raises(OSError, match="same volume as the first URL"):
             attempt()
 
 
 def test_what_is_said_to_write_for_urls_of_two_volumes_works(two_folders: list[Path]) -> None:
     urls = [f"volgraph://{folder}/mirror.vol:/f" for folder in two_folders]
-    with pytest.raises(OSError, match="another volume") as caught:
+    with pytest.raises(OSError, match="same volume") as caught:
         fsspec.open_files(urls, "wb")
-    first, second = re.findall(r"write (\[.*\]), or (dask.*\))", caught.value.strerror)[0]
+    first, second = re.findall(r"use (\[.*\]), or (dask.*\))", caught.value.strerror)[0]
     for number, each in enumerate(eval(first)):
         with each as file:
             file.write(b"a\n%d\n" % number)
@@ -240,7 +240,7 @@ def test_a_list_may_spell_its_volume_in_several_ways(two_folders: list[Path], mo
         b"text"
     ] * 4
     monkeypatch.setitem(fsspec.config.conf, "volgraph", {"spec": f"{two_folders[1]}/mirror.vol"})
-    with pytest.raises(OSError, match="another volume") as caught:
+    with pytest.raises(OSError, match="same volume") as caught:
         fsspec.open_files(["volgraph:///f", *urls])
     assert (caught.value.errno, caught.value.filename) == (errno.EXDEV, urls[0])
 
@@ -282,7 +282,7 @@ def test_two_colons_are_explained_and_the_advice_works(url: str) -> None:
 
 def test_an_option_that_does_not_exist_is_refused_by_its_name() -> None:
     for wrong in ({"spec": MEMORY, "parms": {}}, {"parms": {}}):
-        with pytest.raises(TypeError, match="no storage option 'parms': it has spec, top, params"):
+        with pytest.raises(TypeError, match="unknown storage option 'parms': volgraph accepts spec, top, params"):
             fsspec.open("volgraph:///f", **wrong)
     assert fsspec.filesystem("volgraph", spec=MEMORY, use_listings_cache=False, skip_instance_cache=True).spec == MEMORY
 
@@ -303,7 +303,7 @@ def test_no_folder_is_made_if_the_program_says_so(url: str) -> None:
     for write in writes:
         with pytest.raises(FileNotFoundError):
             write()
-    with pytest.raises(TypeError, match="write 'auto_mkdir': False, not 'false'"):
+    with pytest.raises(TypeError, match="auto_mkdir must be True or False, not 'false'"):
         fsspec.open(f"{url}/none/f", "wb", auto_mkdir="false")
     assert os.listdir("a") == [".glusterfs"]
     table.to_csv(f"{url}/new/f")
@@ -330,13 +330,13 @@ def test_an_option_of_another_type_is_taken_for_what_it_means(option: Info, mean
 @pytest.mark.parametrize(
     ("option", "said"),
     [
-        ({"spec": 5}, "spec is a path, .*: write 'mirror.vol', not 5"),
+        ({"spec": 5}, "spec must be a path, .*, not 5"),
         ({"wait": "soon"}, "wait is a number of seconds: write 30, not 'soon'"),
         ({"wait": [30]}, "wait is a number of seconds"),
-        ({"top": 5}, "top is the name of a volume in the spec: write 'top': 'mirror', not 5"),
+        ({"top": 5}, "top must be the name of a volume in the spec"),
         ({"params": "dir=x"}, "params has values by their names: write {'dir': '/srv'}, not 'dir=x'"),
         ({"params": {"dir": ["x"]}}, "params has texts, paths and numbers"),
-        ({"asynchronous": "perhaps"}, "asynchronous is a yes or a no: write 'asynchronous': False, not 'perhaps'"),
+        ({"asynchronous": "perhaps"}, "asynchronous must be True or False, not 'perhaps'"),
     ],
 )
 def test_an_option_that_means_nothing_is_named(option: Info, said: str) -> None:
@@ -809,7 +809,7 @@ def test_a_transaction_moves_and_copies_no_old_bytes(fs: VolumeFileSystem) -> No
     with fs.transaction:
         fs.pipe("/stage/table", b"new")
         for attempt in (lambda: fs.cp("/stage/table", "/copy"), lambda: fs.mv("/stage", "/live")):
-            with pytest.raises(OSError, match="move or copy it after that"):
+            with pytest.raises(OSError, match="move or copy it afterwards"):
                 attempt()
     assert fs.cat(fs.find("/")) == {"/stage/table": b"new"}
 
@@ -859,7 +859,7 @@ def test_a_transaction_holds_back_whole_files_and_refuses_what_it_cannot_take_ba
     with pytest.raises(KeyError), fs.transaction:
         write()
         for mode in ("r+b", "r+"):
-            with pytest.raises(OSError, match="transaction could not take that back") as caught:
+            with pytest.raises(OSError, match="transaction cannot roll that back") as caught:
                 fs.open("/a", mode)
             assert caught.value.errno == errno.EOPNOTSUPP
         raise KeyError
@@ -1273,7 +1273,7 @@ def test_an_edited_spec_that_needs_disks_of_open_files_names_them_and_what_helps
     fs, _ = fsspec.url_to_fs(f"{url}/")
     with fs.open("/f", "wb") as file:
         edit(spec)
-        with pytest.raises(OSError, match=r"still uses for /f\. Close the files first, .*fs\.close\(\)") as caught:
+        with pytest.raises(OSError, match=r"still uses for /f\. Close those files first, .*fs\.close\(\)") as caught:
             fs.exists("/f")
         file.write(b"text")
 

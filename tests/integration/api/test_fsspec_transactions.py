@@ -168,7 +168,7 @@ def test_a_new_file_is_not_written_over_because_a_listing_did_not_show_it(fs: Vo
     append(b"first")
     with fs.transaction:
         append(b"second")
-        with pytest.raises(FileExistsError, match="use a transaction for each step"):
+        with pytest.raises(FileExistsError, match="use one transaction per step"):
             append(b"third")
         fs.pipe("/table/summary", b"again")
     assert contents(fs) == {"/table/part.0": b"first", "/table/part.1": b"second", "/table/summary": b"again"}
@@ -210,7 +210,7 @@ def test_work_that_outlasts_a_failed_transaction_changes_nothing(fs: VolumeFileS
     with fs.transaction:
         succeeded = copy_context()
     for late in (lambda: fs.pipe("/a", b""), lambda: fs.open("/a", "w"), lambda: fs.rm("/a"), nested):
-        with pytest.raises(OSError, match="wait for this work inside the block") as caught:
+        with pytest.raises(OSError, match="wait for the work inside the block") as caught:
             in_a_thread(failed.run, late)
         assert caught.value.errno == errno.ECANCELED
     in_a_thread(succeeded.run, fs.pipe, "/b", b"new")
@@ -358,7 +358,7 @@ def test_a_removed_file_whose_name_is_taken_is_named(unsure: VolumeFileSystem) -
 
 def test_an_outage_after_the_commit_names_what_only_takes_room(unsure: VolumeFileSystem) -> None:
     unsure.pipe("/table", b"old")
-    with pytest.raises(OSError, match=r"counts in full.*\n.*volgraph rm .*\.removed"), unsure.transaction:
+    with pytest.raises(OSError, match=r"is committed.*\n.*volgraph rm .*\.removed"), unsure.transaction:
         unsure.rm("/table")
         Path("outage").touch()
 
@@ -421,7 +421,7 @@ def test_a_move_onto_a_pending_write_is_refused(fs: VolumeFileSystem) -> None:
     fs.pipe("/a", b"a")
     with fs.transaction:
         fs.pipe("/b", b"b")
-        with pytest.raises(OSError, match="move or copy it after that"):
+        with pytest.raises(OSError, match="move or copy it afterwards"):
             fs.mv("/a", "/b")
     assert contents(fs) == {"/a": b"a", "/b": b"b"}
 
@@ -433,7 +433,7 @@ def test_a_rollback_overwrites_no_file_that_took_the_name_of_a_moved_one(fs: Vol
         in_a_thread(fs.pipe, "/a", b"other")
         raise KeyError
     assert sorted(contents(fs).values()) == [b"a", b"b", b"other"]
-    assert "the old /a stays moved, as its name is taken" in caught.value.__notes__[0]
+    assert "the old /a stays moved, because its path is taken" in caught.value.__notes__[0]
 
 
 def test_a_move_is_undone_after_an_outage(unsure: VolumeFileSystem) -> None:
@@ -442,6 +442,6 @@ def test_a_move_is_undone_after_an_outage(unsure: VolumeFileSystem) -> None:
         unsure.mv("/a", "/b")
         Path("outage").touch()
         raise KeyError
-    assert "/a stays moved; to get it back" in caught.value.__notes__[0]
+    assert "/a stays moved; to restore it" in caught.value.__notes__[0]
     Path("outage").unlink()
     assert contents(unsure) == BEFORE_MOVES
