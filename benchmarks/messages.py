@@ -61,7 +61,7 @@ class Messages:
             ("finodelk", copies.name, fd, LockCommand.SET, flock),
             ("fxattrop", fd, XattropKind.ADD_ARRAY, keys.pre_op(Kind.DATA, False)),
             ("writev", fd, BLOCK, 0, 0),
-            ("fxattrop", fd, XattropKind.ADD_ARRAY, keys.post_op(Kind.DATA, (), False)),
+            ("fxattrop", fd, XattropKind.ADD_ARRAY, keys.post_op(Kind.DATA)),
             ("finodelk", copies.name, fd, LockCommand.SET, attrs.evolve(flock, type=LockType.UNLOCK)),
         ):
             await answered(to_each(copies, fop, call, *args))
@@ -112,7 +112,7 @@ class Messages:
             (*lock, EntryLockCommand.TRY, LockType.WRITE),
             ("xattrop", call, self.folder, XattropKind.ADD_ARRAY, keys.pre_op(Kind.ENTRY, False)),
             (fop, caller, loc, *args),
-            ("xattrop", call, self.folder, XattropKind.ADD_ARRAY, keys.post_op(Kind.ENTRY, (), False)),
+            ("xattrop", call, self.folder, XattropKind.ADD_ARRAY, keys.post_op(Kind.ENTRY)),
             (*lock, EntryLockCommand.UNLOCK, LockType.WRITE),
         ):
             await answered(to_each(copies, *step))

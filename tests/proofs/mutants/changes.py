@@ -5,7 +5,6 @@ from __future__ import annotations
 import errno
 from collections.abc import Collection, Iterator
 from contextlib import AbstractContextManager, contextmanager
-from functools import partial
 from typing import Any
 from unittest import mock
 
@@ -28,7 +27,7 @@ from volgraph.graph import ROOT_GFID
 from volgraph.testing.sweeps.injection import OK, REPLY_LOST, REQUEST_LOST, Phase, failing
 from volgraph.testing.sweeps.operations import APPEND, CREATE, MKDIR, WRITEV
 from volgraph.translators.cluster.afr import quorum as verdict
-from volgraph.translators.cluster.afr.changelog import Keys, Kind, packed
+from volgraph.translators.cluster.afr.changelog import Keys, Kind, Update, packed
 from volgraph.translators.cluster.afr.quorum import Quorum
 from volgraph.translators.cluster.afr.txn import change as change_module
 from volgraph.translators.cluster.afr.txn.change import Change
@@ -170,13 +169,13 @@ def forgets_what_ended_in_the_dark() -> AbstractContextManager[object]:
 def clears_dirty_before_it_blames() -> Iterator[None]:
     telling = Transaction._add_to_counters
 
-    def in_two_steps(self: Transaction, marked: Any, owed: Any, values: dict[str, bytes]) -> Any:
-        dirty = self.afr.copies.keys.dirty
+    def in_two_steps(self: Transaction, marked: Any, owed: Any, update: Update) -> Any:
+        dirty, values = self.afr.copies.keys.dirty, update.values
         if len(values) < 2 or dirty not in values:
-            yield from telling(self, marked, owed, values)
+            yield from telling(self, marked, owed, update)
             return
-        yield from telling(self, marked, frozenset(), {dirty: values[dirty]})
-        yield from telling(self, marked, owed, {key: value for key, value in values.items() if key != dirty})
+        yield from telling(self, marked, frozenset(), Update({dirty: values[dirty]}))
+        yield from telling(self, marked, owed, Update({key: value for key, value in values.items() if key != dirty}))
 
     with mock.patch.object(Transaction, "_add_to_counters", in_two_steps):
         yield
@@ -231,9 +230,8 @@ def counts_on_pre_ops_that_failed() -> Iterator[None]:
 
     def pre_op(self: Transaction) -> Any:
         self.announced = True
-        values = self.afr.copies.keys.pre_op(self.kind)
         for target in self.marked:
-            yield self.phase("pre-op", self.live, partial(self.xattrop, target=target, values=values))
+            yield self.update_phase("pre-op", self.live, target, Update(self.afr.copies.keys.pre_op(self.kind)))
         return True
 
     with mock.patch.object(Transaction, "_pre_op", pre_op):
@@ -243,13 +241,13 @@ def counts_on_pre_ops_that_failed() -> Iterator[None]:
 @contextmanager
 def takes_back_more_pre_ops_than_it_made() -> Iterator[None]:
     """A write that finds the pre-op of another one done takes it back with its blame, and the last one does again."""
-    owed = Keys.owed
+    blame = Keys.blame
 
-    def too_much(self: Keys, failed: Collection[int], kinds: Any) -> dict[str, bytes]:
-        values = owed(self, failed, kinds)
-        return {self.dirty: packed(Kind.DATA, -1), **values} if Kind.DATA in kinds and values else values
+    def too_much(self: Keys, sinks: Collection[int], kinds: Any, *held: Any) -> Update:
+        update = blame(self, sinks, kinds, *held)
+        return Update({self.dirty: packed(Kind.DATA, -1)}) | update if Kind.DATA in kinds and update else update
 
-    with mock.patch.object(Keys, "owed", too_much):
+    with mock.patch.object(Keys, "blame", too_much):
         yield
 
 

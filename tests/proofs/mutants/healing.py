@@ -17,7 +17,7 @@ from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Graph, Loc, NewAttributes,
 from volgraph.testing.runtime.network import simulated
 from volgraph.testing.sweeps.injection import OK, Fated, failing, short
 from volgraph.translators.cluster.afr import Afr, quorum
-from volgraph.translators.cluster.afr.changelog import Changelog, Kind, taken_back
+from volgraph.translators.cluster.afr.changelog import Changelog, Kind, clear
 from volgraph.translators.cluster.afr.heal import batch, context, entry
 from volgraph.translators.cluster.afr.heal.context import HealContext
 from volgraph.translators.cluster.afr.membership import outdated, reconfigure
@@ -39,7 +39,7 @@ def heals_without_those_who_are_away() -> Iterator[None]:
             if outcome.value is not None:
                 record = Changelog.read(self.afr.copies.keys, outcome.value.xdata)
                 said = dict(zip(self.afr.copies.keys.pending, record.pending, strict=True))
-                await self.add(child, self.loc, {key: taken_back(counters) for key, counters in said.items()})
+                await self.store(clear(said), [child])
         self.copies = {}
 
     with mock.patch.object(HealContext, "inspect", with_those_there):

@@ -44,7 +44,15 @@ from volgraph.graph import Answers, Call, Fd, Gfid, Iatt, Loc, Translator, Xattr
 from volgraph.graph._attrs import define, frozen
 from volgraph.graph.xdata import SETTLE_KEY
 from volgraph.translators.common.baseline import BASELINE_KEY
-from volgraph.translators.common.missed_changes import MISSED_KEY, MissedChange, PreImage, ours, pack, replica_tag
+from volgraph.translators.common.missed_changes import (
+    MISSED_KEY,
+    NOTHING,
+    MissedChange,
+    PreImage,
+    ours,
+    pack,
+    replica_tag,
+)
 from volgraph.translators.storage.changelog import AFR_PREFIX, DIRTY, GENERATION_SUFFIX, ID_SUFFIX, index_of
 from volgraph.translators.storage.changelog import ARBITER_MARKER as ARBITER_MARKER
 
@@ -94,6 +102,12 @@ def about(counters: Counters, kind: Kind) -> Counters:
     if kind is Kind.ENTRY:
         return data, 0, entry
     return (data, 0, 0) if kind is Kind.DATA else (0, metadata, 0)
+
+
+def only(counters: Counters, kind: Kind) -> Counters:
+    """Return the counter at the position of `kind`, with the others set to 0."""
+    data, metadata, entry = (count if position == kind else 0 for position, count in enumerate(counters))
+    return data, metadata, entry
 
 
 def added(counters: Counters, more: Counters) -> Counters:
@@ -234,6 +248,11 @@ class Update:
 
     def _with_entries(self, call: Call) -> Call:
         return call.with_xdata({MISSED_KEY: pack(self.entries)}) if self.entries else call
+
+
+def flag(key: str, kind: Kind = Kind.DATA) -> Update:
+    """Return the update that sets a flag of the copy itself, such as `Keys.dirty` or `Keys.incomplete`."""
+    return Update({key: packed(kind, 1)})
 
 
 def clear(observed: Mapping[str, Counters]) -> Update:
@@ -391,10 +410,13 @@ class Keys:
         """
         return self._held if uses_own_dirty else self._begun[kind]
 
-    def post_op(self, kind: Kind, failed: Collection[int], uses_own_dirty: bool = False) -> dict[str, bytes]:
-        """Return the post-op xattrop values, which clear the dirty flag and blame `failed` in one atomic step."""
-        ended = self._released if uses_own_dirty else self._ended[kind]
-        return {**ended, **self.owed(failed, (kind,))} if failed else ended
+    def post_op(self, kind: Kind, uses_own_dirty: bool = False) -> dict[str, bytes]:
+        """Return the xattrop values that clear the dirty flag of `pre_op`."""
+        return self._released if uses_own_dirty else self._ended[kind]
+
+    def tag(self, child: int) -> str:
+        """Return the name of a replica in the journal."""
+        return replica_tag(self.pending[child])
 
     def owed(self, failed: Collection[int], kinds: Sequence[Kind]) -> dict[str, bytes]:
         """Return the xattrop values that blame `failed` for one missed change of each kind."""
@@ -424,7 +446,7 @@ class Keys:
     def journal_entries(self, journal: Journal, replicas: Collection[int]) -> Update:
         """Return the part of a journal that concerns these replicas, to be merged into the update that blames them."""
         entries = [
-            MissedChange(name, replica_tag(self.pending[child]), pre_image)
+            MissedChange(name, self.tag(child), pre_image)
             for name, held in journal.items()
             for child, pre_image in held.items()
             if child in replicas
@@ -435,9 +457,14 @@ class Keys:
         """Return the xattrs that record these replicas as arbiters of a file."""
         return {self.pending[child]: ARBITER_MARKER for child in children}
 
-    def promote_arbiters(self, stand_ins: Collection[int]) -> dict[str, bytes]:
-        """Return the xattrop values that turn arbiters into data replicas. They must already hold all the data."""
-        return {self.pending[child]: packed(Kind.DATA, -ARBITER_OFFSET) for child in stand_ins}
+    def promote_arbiters(self, arbiters: Collection[int], blamed: bool = False) -> Update:
+        """Return the update that turns arbiters into data replicas.
+
+        Either they already hold all the data, or they are `blamed` for it. Anything that they hold is then journaled as
+        written out of band, so that the heal saves it as a conflict copy.
+        """
+        values = {self.pending[child]: packed(Kind.DATA, blamed - ARBITER_OFFSET) for child in arbiters}
+        return self.blame(arbiters if blamed else (), (), {CONTENTS: NOTHING}) | Update(values)
 
     def requested_arbiters(self, xdata: Xdata | None) -> frozenset[int]:
         """Return the replicas that the xdata of a create call designates as arbiters."""
@@ -445,13 +472,13 @@ class Keys:
             return NOBODY
         return frozenset(child for child, key in enumerate(self.pending) if key in xdata)
 
-    def move_blame(self, failed: Collection[int], amount: int = 1) -> dict[str, bytes]:
-        """Return the xattrop values that blame `failed`, on the moved object, for a missed cross-directory rename.
+    def move_blame(self, failed: Collection[int], amount: int = 1) -> Update:
+        """Return the update that blames `failed`, on the moved object, for a missed cross-directory rename.
 
         An `amount` of -1 clears the blame. The metadata counter is used for all object types, because bricks may
         increment an entry counter on their own.
         """
-        return {self.moved[child]: packed(Kind.METADATA, amount) for child in failed}
+        return Update({self.moved[child]: packed(Kind.METADATA, amount) for child in failed})
 
 
 @define

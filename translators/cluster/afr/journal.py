@@ -26,7 +26,6 @@ from volgraph.graph import (
     Iatt,
     Loc,
     Translator,
-    XattropKind,
     Xattrs,
     fail,
     fan_out,
@@ -53,22 +52,19 @@ from volgraph.translators.common.missed_changes import (
 )
 from volgraph.translators.storage.changelog import ENTRY_CHANGES_KEY
 
-from .changelog import COUNTERS, Changelog, Kind
+from .changelog import CONTENTS, COUNTERS, Changelog, Journal, Kind
 from .listing import entries_of
 from .locks.held import held
 from .locks.internal import EntryLock
 from .quorum import Copy, combined_error, later_than_accusers, stamp_rules_out_edit
 from .read.inspection import ABSENT, copies_of, look
 from .replica_set import ReplicaSet
+from .scan import find_on, probe
 
 LONG = 1000
 """The maximum number of journal entries that one xattrop may delete. More would stall the brick's other callers."""
 NO_JOURNAL = (errno.ENODATA, errno.EOPNOTSUPP, *ABSENT)
 """The errnos that mean a child keeps no journal."""
-
-Journal = dict[bytes, dict[int, PreImage]]
-"""Pre-images by name and replica. The name `b""` stands for the contents of a file."""
-
 
 AppliedEntry: TypeAlias = tuple[MissedChange, Sequence[int]]
 """A journal entry and the replicas it applies to."""
@@ -76,24 +72,24 @@ AppliedEntry: TypeAlias = tuple[MissedChange, Sequence[int]]
 
 async def merged_journal(afr: ReplicaSet, call: Call, gfid: Gfid) -> Journal:
     """Return an object's journal, merged from all online replicas."""
-    return _joined(await _told(afr, call, gfid, read_journal))
+    return _merged(await _read_all(afr, call, gfid, read_journal))
 
 
 async def first_journal_page(afr: ReplicaSet, call: Call, gfid: Gfid) -> Journal:
     """Like `merged_journal`, but read only the first page of each journal."""
-    return _joined(await _told(afr, call, gfid, partial(_page, after=None)))
+    return _merged(await _read_all(afr, call, gfid, partial(_page, after=None)))
 
 
-def _joined(told: Sequence[AppliedEntry]) -> Journal:
+def _merged(entries: Sequence[AppliedEntry]) -> Journal:
     found: dict[bytes, dict[int, PreImage]] = {}
-    for entry, children in told:
+    for entry, children in entries:
         for child in children:
             parts = found.setdefault(entry.name, {})
             parts[child] = parts.get(child, entry.stood).joined(entry.stood)
     return found
 
 
-async def _told(
+async def _read_all(
     afr: ReplicaSet, call: Call, gfid: Gfid, read: Callable[[Translator, Call, Gfid], Awaitable[list[MissedChange]]]
 ) -> list[AppliedEntry]:
     """Read the journal entries of all online replicas.
@@ -105,7 +101,7 @@ async def _told(
     for witness in sorted(afr.copies.up):
         try:
             entries = await read(afr.children[witness], call, gfid)
-            found += await _meant(afr, call, gfid, witness, entries)
+            found += await _applied(afr, call, gfid, witness, entries)
         except OSError:
             if witness in afr.copies.up or not afr.copies.quorum.met(afr.copies.up):
                 raise
@@ -121,7 +117,7 @@ async def pre_images_at(afr: ReplicaSet, call: Call, gfid: Gfid, name: bytes) ->
     async def read(node: Translator, call: Call, gfid: Gfid) -> list[MissedChange]:
         return [entry for entry in await _page(node, call, gfid, before, name) if entry.name == name]
 
-    return _joined(await _told(afr, call, gfid, read)).get(name, {})
+    return _merged(await _read_all(afr, call, gfid, read)).get(name, {})
 
 
 async def is_stamped(afr: ReplicaSet, child: int, iatt: Iatt, stood: PreImage, may_be_newer: bool = False) -> bool:
@@ -170,7 +166,7 @@ async def holds_pre_image(afr: ReplicaSet, child: int, iatt: Iatt, stood: PreIma
         return True
     if stood == LACKED:
         return False
-    at_last = (await merged_journal(afr, afr.copies.own_call(), iatt.gfid)).get(b"", {}).get(child)
+    at_last = (await merged_journal(afr, afr.copies.own_call(), iatt.gfid)).get(CONTENTS, {}).get(child)
     if at_last is not None and await _is_unedited(afr, child, iatt, at_last):
         return True
     is_on_record = at_last is not None or any(iatt.gfid == each.gfid for each in stood.each)
@@ -179,7 +175,7 @@ async def holds_pre_image(afr: ReplicaSet, child: int, iatt: Iatt, stood: PreIma
 
 async def was_removed(afr: ReplicaSet, child: int, iatt: Iatt) -> bool:
     """Return whether a file that no other replica has still matches its journaled state at removal."""
-    at_last = (await merged_journal(afr, afr.copies.own_call(), iatt.gfid)).get(b"", {}).get(child)
+    at_last = (await merged_journal(afr, afr.copies.own_call(), iatt.gfid)).get(CONTENTS, {}).get(child)
     return at_last is not None and at_last != UNKNOWN and await afr.clocks.is_still(child, iatt, at_last)
 
 
@@ -198,7 +194,7 @@ async def missed_nothing_at(
     """
     missed, named = await pre_images_at(afr, call, gfid, name), set[int]()
     unchanged = frozenset(child for child in children if missed.get(child, LACKED) == LACKED)
-    for _, blamed in await _told(afr, call, gfid, partial(_page, after=None)) if unchanged else ():
+    for _, blamed in await _read_all(afr, call, gfid, partial(_page, after=None)) if unchanged else ():
         named.update(blamed)
     return (unchanged & named) - afr.copies.unfilled
 
@@ -276,7 +272,7 @@ async def _page(
     return list(unpack(reply.values.get(MISSED_KEY)))
 
 
-async def _meant(
+async def _applied(
     afr: ReplicaSet, call: Call, gfid: Gfid, witness: int, entries: Sequence[MissedChange]
 ) -> list[AppliedEntry]:
     """Pair each of a witness's journal entries with the replicas it applies to.
@@ -288,7 +284,7 @@ async def _meant(
     Such an entry has no pre-image. It proves a removal only if the witness had all of that replica's entries. A witness
     that the replica blames in turn may be a new brick, on which a client found the name free.
     """
-    about = {replica_tag(key): [child] for child, key in enumerate(afr.copies.keys.pending)}
+    about = {afr.copies.keys.tag(child): [child] for child in range(len(afr.copies.keys.pending))}
     unnamed = [entry for entry in entries if entry.copy == ALL_REPLICAS]
     blamed = await _blamed(afr, call, gfid, witness) if unnamed else []
     ahead = [child for child in blamed if await _blames_for_entries(afr, call, gfid, child, witness)]
@@ -302,22 +298,18 @@ async def _blames_for_entries(afr: ReplicaSet, call: Call, gfid: Gfid, child: in
     if child not in afr.copies.up:
         return False
     try:
-        reply = await afr.children[child].lookup(call.with_xdata(afr.copies.keys.asked), Loc(gfid))
-    except OSError as error:
-        return error.errno not in ABSENT
-    return bool(Changelog.read(afr.copies.keys, reply.xdata).pending[witness][Kind.ENTRY])
+        copy = await probe(afr, child, Loc(gfid), call)
+    except OSError:
+        return True
+    return copy is not None and bool(copy.record.pending[witness][Kind.ENTRY])
 
 
 async def _blamed(afr: ReplicaSet, call: Call, gfid: Gfid, witness: int) -> list[int]:
     """Return the replicas that a witness blames for an object, or all others if it lacks the object."""
-    try:
-        reply = await afr.children[witness].lookup(call.with_xdata(afr.copies.keys.asked), Loc(gfid))
-    except OSError as error:
-        if error.errno not in ABSENT:
-            raise
-        return [child for child in range(len(afr.children)) if child != witness]
-    record = Changelog.read(afr.copies.keys, reply.xdata)
-    return [child for child in range(len(afr.children)) if any(record.pending[child])]
+    copy, everyone = await probe(afr, witness, Loc(gfid), call), range(len(afr.children))
+    if copy is None:
+        return [child for child in everyone if child != witness]
+    return [child for child in everyone if any(copy.record.pending[child])]
 
 
 def journal_entries_for(afr: ReplicaSet, missed: Journal, copies: Collection[int]) -> list[MissedChange]:
@@ -334,7 +326,7 @@ async def forget(afr: ReplicaSet, call: Call, gfid: Gfid, copies: Iterable[int],
     """Delete an object's journal entries for replicas that have been healed."""
     nodes = [afr.children[witness] for witness in sorted(witnesses)]
     for child in copies:
-        asking = call.with_xdata({MISSED_KEY: part_of(gfid, replica_tag(afr.copies.keys.pending[child]))})
+        asking = call.with_xdata({MISSED_KEY: part_of(gfid, afr.copies.keys.tag(child))})
         more = nodes
         while more:
             outcomes = await fan_out(more, Translator.removexattr, asking, ROOT_LOC, MISSED_KEY)
@@ -359,13 +351,8 @@ async def blame_contents(
     """
     witnesses = sorted(set(witnesses) - {child})
     await forget(afr, call, gfid, [child], witnesses)
-    blaming = call.with_xdata(
-        {MISSED_KEY: pack([MissedChange(b"", replica_tag(afr.copies.keys.pending[child]), NOTHING)])}
-    )
     for witness in witnesses:
-        await afr.children[witness].xattrop(
-            blaming, Loc(gfid), XattropKind.ADD_ARRAY, afr.copies.keys.owed([child], kinds)
-        )
+        await afr.copies.keys.blame([child], kinds, {CONTENTS: NOTHING}).store(afr.children[witness], call, Loc(gfid))
 
 
 async def upper_journal_page(afr: ReplicaSet, call: Call) -> Xattrs:
@@ -427,17 +414,13 @@ async def blame_missing_entries(afr: ReplicaSet, gfid: Gfid, found: Mapping[int,
                     continue
                 outcomes = await look(afr, call, Loc(parent=gfid, name=name))
                 lacking = [child for child, outcome in outcomes.items() if outcome.errno in LACKING]
-                told = copies[holder].record.pending if holder in copies else ()
-                lacking = [child for child in lacking if not (told and told[child][Kind.ENTRY])]
+                pending = copies[holder].record.pending if holder in copies else ()
+                lacking = [child for child in lacking if not (pending and pending[child][Kind.ENTRY])]
                 there = holder in outcomes and outcomes[holder].errno in (0, errno.ENODATA)
                 if lacking and there:
-                    values = afr.copies.keys.owed(lacking, [Kind.ENTRY])
-                    missed = pack(
-                        MissedChange(name, replica_tag(afr.copies.keys.pending[child]), LACKED) for child in lacking
-                    )
-                    # Without this journal entry, all entries of the blamed replica would count as outdated.
-                    saying = call.with_xdata({MISSED_KEY: missed})
-                    await afr.children[holder].xattrop(saying, Loc(gfid), XattropKind.ADD_ARRAY, values)
+                    # Without the journal entry, all entries of the blamed replica would count as outdated.
+                    update = afr.copies.keys.blame(lacking, [Kind.ENTRY], {name: LACKED})
+                    await update.store(afr.children[holder], call, Loc(gfid))
                     afr.copies.ask_again(gfid)
     afr.healer.wake()
 
@@ -470,7 +453,6 @@ async def names_to_remove(afr: ReplicaSet, directories: Sequence[Gfid]) -> Count
 
 async def _is_gone(afr: ReplicaSet, child: int, place: Loc) -> bool:
     try:
-        await afr.children[child].lookup(afr.copies.own_call(), place)
-    except OSError as error:
-        return error.errno in ABSENT
-    return False
+        return await find_on(afr.children[child], afr.copies.own_call(), place) is None
+    except OSError:
+        return False

@@ -30,7 +30,7 @@ from volgraph.graph.xdata import PATH_KEY
 from volgraph.translators.storage.changelog import DIRTY_KEY, INDEX_GFID_OF_KEY, XATTROP_KEY
 
 from .changelog import Changelog
-from .listing import entries_of, list_directory, list_entries
+from .listing import entries_of, list_entries
 from .quorum import Copy, naming_full_replica
 from .read.inspection import ABSENT
 from .replica_set import ReplicaSet
@@ -48,15 +48,17 @@ async def find_on(node: Translator, call: Call, loc: Loc) -> LookedUp | None:
         raise
 
 
-async def probe(afr: ReplicaSet, child: int, loc: Loc) -> Copy | None:
-    """Like `find_on`, but return the child's copy with its changelog."""
+async def probe(afr: ReplicaSet, child: int, loc: Loc, call: Call | None = None) -> Copy | None:
+    """Like `find_on`, but return the child's copy with its changelog. The default `call` is an internal one."""
     keys = afr.copies.keys
-    found = await find_on(afr.children[child], afr.copies.own_call().with_xdata(keys.asked), loc)
+    found = await find_on(afr.children[child], (call or afr.copies.own_call()).with_xdata(keys.asked), loc)
     return None if found is None else Copy(found.iatt, Changelog.read(keys, found.xdata))
 
 
 # --- tree walk --------------------------------------------------------------------------------------------------------
 
+Children = Sequence[Translator] | Callable[[], Sequence[Translator]]
+"""The children to walk. A function is called for each directory, so that the walk follows membership changes."""
 Skips = Callable[[Translator, OSError], bool]
 """Decides whether a walk continues although a child has failed to list a directory."""
 
@@ -81,9 +83,10 @@ class Directory:
 class TreeWalk:
     """The iterator that `walk` returns. It holds no resources, so a caller may abandon it or resume it later."""
 
-    _children: Sequence[Translator]
+    _children: Children
     _call: Call
     _skips: Skips | None
+    _needs_all: bool
     _waiting: deque[Gfid]
     _seen: set[Gfid]
     _last: Directory | None = None
@@ -106,10 +109,10 @@ class TreeWalk:
 
     async def _list(self, gfid: Gfid) -> Directory:
         listings = dict[Translator, list[Entry]]()
-        for child in self._children:
+        for child in self._children() if callable(self._children) else self._children:
             try:
                 with naming_full_replica(child.name):  # a listing creates handles for objects added out of band
-                    listings[child] = await list_entries(child, self._call, gfid)
+                    listings[child] = await list_entries(child, self._call, gfid, self._needs_all)
             except OSError as error:
                 if error.errno in (*ABSENT, errno.ENOTDIR):
                     listings[child] = []
@@ -118,18 +121,21 @@ class TreeWalk:
         return Directory(gfid, listings, [entry for entries in listings.values() for entry in entries])
 
 
-def walk(children: Sequence[Translator], call: Call, top: Gfid = ROOT_GFID, skips: Skips | None = None) -> TreeWalk:
+def walk(
+    children: Children, call: Call, top: Gfid = ROOT_GFID, skips: Skips | None = None, needs_all: bool = False
+) -> TreeWalk:
     """Walk the union of the children's trees from `top`, breadth first, and yield each `Directory`.
 
     - A directory that a child lacks, or that is removed meanwhile, is empty on that child.
     - An entry that is damaged, unusable or has no gfid yet is listed without attributes, and is not descended into.
+      If the caller `needs_all`, as before removing a tree, only an entry without a gfid is; the others are errors.
     - Any other error ends the walk, unless `skips` accepts it. That includes a damaged directory.
     - Each directory is visited once, even if the children nest two directories in opposite ways.
     - Other tasks run before each directory, since local bricks may never suspend.
 
     The entries carry the xdata that `call` requests.
     """
-    return TreeWalk(children, call, skips, deque([top]), {top})
+    return TreeWalk(children, call, skips, needs_all, deque([top]), {top})
 
 
 async def walk_objects(children: Sequence[Translator], call: Call) -> AsyncIterator[Iatt]:
@@ -232,37 +238,24 @@ QUICK_SEARCH_NAMES = 100_000
 """The number of names that `find_bounded` reads per child and heal. That takes a few seconds."""
 
 
-@define(eq=False)
-class Walk:
-    """A breadth-first walk of a child's tree that advances only as far as needed."""
+class TreeSearch:
+    """The locations of the objects on one child, from a walk that advances only as far as needed."""
 
-    child: Translator
-    places: dict[Gfid, Loc] = field(init=False, factory=dict)
-    _directories: deque[Gfid] = field(init=False, factory=lambda: deque([ROOT_GFID]))
-    _turn: anyio.Lock = field(init=False, factory=lambda: anyio.Lock(fast_acquire=True))
-    """Overlapping heals share the walk."""
+    def __init__(self, child: Translator, call: Call) -> None:
+        self._walk = walk([child], call)
+        self._places = dict[Gfid, Loc]()
+        self._turn = anyio.Lock(fast_acquire=True)  # overlapping heals share the search
 
-    async def to(self, call: Call, gfid: Gfid, names_max: float = math.inf) -> Loc | None:
+    async def find(self, gfid: Gfid, names_max: float = math.inf) -> Loc | None:
         """Continue until the object is found or `names_max` objects are known. Return its location or None."""
         async with self._turn:
-            while gfid not in self.places and self._directories and len(self.places) < names_max:
-                await anyio.lowlevel.checkpoint()  # yield, since local bricks may never suspend
-                await self._read(call, self._directories[0])
-                self._directories.popleft()
-        return self.places.get(gfid)
-
-    async def _read(self, call: Call, parent: Gfid) -> None:
-        try:
-            listed = await list_directory(self.child, call, parent)
-        except OSError as error:
-            if error.errno not in ABSENT:  # ABSENT: removed since the walk saw its name
-                raise
-            return
-        for name, iatt in listed:
-            if iatt.gfid not in self.places:
-                self.places[iatt.gfid] = Loc(parent=parent, name=name)
-                if iatt.is_dir:
-                    self._directories.append(iatt.gfid)
+            while gfid not in self._places and len(self._places) < names_max:
+                if (directory := await anext(self._walk, None)) is None:
+                    break
+                for entry in directory.entries:
+                    if entry.iatt is not None:
+                        self._places.setdefault(entry.iatt.gfid, Loc(parent=directory.gfid, name=entry.name))
+        return self._places.get(gfid)
 
 
 @define(eq=False)
@@ -272,23 +265,23 @@ class GfidLocator:
     The walk is restarted if an object is no longer at the name that was found.
     """
 
-    _walks: dict[Translator, Walk] = field(factory=dict)
+    _searches: dict[Translator, TreeSearch] = field(factory=dict)
 
     async def find(self, child: Translator, call: Call, gfid: Gfid) -> Loc:
         """Return a current location of the object. Raises ENOENT if the child has no name for it."""
         for fresh in (False, True):
-            if fresh or child not in self._walks:
-                self._walks[child] = Walk(child)
-            place = await self._walks[child].to(call, gfid)
+            if fresh or child not in self._searches:
+                self._searches[child] = TreeSearch(child, call)
+            place = await self._searches[child].find(gfid)
             if place is not None and await stands(child, call, place, gfid):
                 return place
         raise fail(errno.ENOENT, f"{child.name} has no name for {gfid.text}")
 
     async def find_bounded(self, child: Translator, call: Call, gfid: Gfid) -> Loc | None:
         """Return a location of the object in this heal, or None if it is not among the first `QUICK_SEARCH_NAMES`."""
-        if child not in self._walks:
-            self._walks[child] = Walk(child)
-        return await self._walks[child].to(call, gfid, QUICK_SEARCH_NAMES)
+        if child not in self._searches:
+            self._searches[child] = TreeSearch(child, call)
+        return await self._searches[child].find(gfid, QUICK_SEARCH_NAMES)
 
 
 async def stands(child: Translator, call: Call, place: Loc, gfid: Gfid) -> bool:

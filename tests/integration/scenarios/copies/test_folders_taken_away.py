@@ -17,7 +17,7 @@ from volgraph.graph import Call, Loc
 from volgraph.graph.errors import ReplicasDiffer
 from volgraph.translators.cluster.afr.heal.context import Run
 from volgraph.translators.cluster.afr.heal.inode import forget_moved_out_files
-from volgraph.translators.cluster.afr.scan import Walk
+from volgraph.translators.cluster.afr.scan import TreeSearch
 from volgraph.translators.storage.posix.disk import handles
 
 
@@ -201,5 +201,5 @@ def test_a_walk_that_misses_a_file_takes_no_blame_off_an_old_copy(a, b, c, monke
         vol.write_bytes("/f", b"new")
         gfid = vol._wait(vol._wrapped._find, "/f", True).gfid
     with opened((a, b, c), MODES[0]) as vol:
-        monkeypatch.setattr(Walk, "to", nowhere)
+        monkeypatch.setattr(TreeSearch, "find", nowhere)
         assert vol._wait(forget_moved_out_files, vol.graph.top, Run(), [gfid]) == []

@@ -41,7 +41,6 @@ from volgraph.graph import (
     NewAttributes,
     Outcome,
     Translator,
-    XattropKind,
     wind,
 )
 from volgraph.graph._attrs import define, field, frozen
@@ -52,11 +51,7 @@ from volgraph.translators.common.cluster import NEVER_SYNCED
 from volgraph.translators.common.missed_changes import (
     ALL_REPLICAS,
     MISSED_KEY,
-    MissedChange,
-    ours,
-    pack,
     page_of,
-    replica_tag,
     unpack,
 )
 from volgraph.translators.storage.locks import Lock
@@ -72,10 +67,11 @@ from ..changelog import (
     ZEROS,
     Changelog,
     Kind,
+    Update,
+    clear,
+    flag,
     made_whole,
-    packed,
     settling,
-    taken_back,
     unpacked,
 )
 from ..journal import NO_JOURNAL, matches_journal
@@ -228,7 +224,6 @@ def may_have_holes(iatt: Iatt, data: Buffer) -> bool:
 # 8. When the batch is full or has taken `BATCH_SECONDS`, sync what was written.
 # 9. Clear the counters read in step 4, and sync again.
 
-ADD = XattropKind.ADD_ARRAY
 AT_ONCE = 32
 """The number of files locked against clients at a time. They stay locked for about 20 ms on a local disk."""
 BATCH_SECONDS = 0.1
@@ -274,16 +269,6 @@ def can_batch_heal(afr: ReplicaSet, run: Run) -> bool:
     doubtful = run.thorough or run.resolving or afr.suspects.children or afr.suspects.being_recopied
     plain = not afr.afrs_below and not afr.choice.shared
     return not doubtful and len(afr.copies.up) == len(afr.children) and plain
-
-
-def journal_heal_targets(
-    afr: ReplicaSet, call: Call, gfid: Gfid, sources: Iterable[int], sinks: Iterable[int], to: Answers[Any]
-) -> None:
-    """Journal the `sinks` as heal targets on the `sources`."""
-    told = [afr.copies.keys.pending[child] for child in sorted(sinks)]
-    saying = call.with_xdata({MISSED_KEY: pack(MissedChange(b"", replica_tag(key), ours(gfid)) for key in told)})
-    nodes = [afr.children[child] for child in sorted(sources)]
-    to.wind(nodes, Translator.xattrop, saying, Loc(gfid), ADD, dict.fromkeys(told, ZEROS))
 
 
 async def heal_batch(afr: ReplicaSet, run: Run, waiting: dict[Gfid, None]) -> tuple[list[HealedFile], list[Gfid]]:
@@ -462,7 +447,7 @@ class Batch:
         pages = [answer.value.values.get(MISSED_KEY) for answer in file.answers if answer.value is not None]
         entries = [entry for page in pages for entry in unpack(page) if not entry.name]
         for child in self._sinks_with_data(file):
-            known = (replica_tag(self.afr.copies.keys.pending[child]), ALL_REPLICAS)
+            known = (self.afr.copies.keys.tag(child), ALL_REPLICAS)
             stood = sorted((entry.stood for entry in entries if entry.copy in known), key=lambda each: not each.is_ours)
             if not await matches_journal(self.afr, child, file.healing.copies, stood[0] if stood else None):
                 return False
@@ -475,12 +460,12 @@ class Batch:
         gfid = file.healing.gfid
         sinks = file.need.sinks - self.run.made.get(gfid, set())
         if sinks and file.need.data is not None:
-            journal_heal_targets(self.afr, self.call, gfid, file.need.sources, sinks, to)
+            update = self.afr.copies.keys.heal_targets(gfid, sorted(sinks))
+            update.send(to, self._nodes(file.need.sources), self.call, file.healing.loc)
 
     def _flag_partial(self, file: SmallFile, to: Answers[Any]) -> None:
         silent = [child for child in file.need.to_write if not any(file.healing.copies[child].record.incomplete)]
-        values = {self.afr.copies.keys.incomplete: packed(Kind.DATA, 1)}
-        to.wind(self._nodes(silent), Translator.xattrop, self.call, file.healing.loc, ADD, values)
+        flag(self.afr.copies.keys.incomplete).send(to, self._nodes(silent), self.call, file.healing.loc)
 
     def _is_marked(self, file: SmallFile) -> bool:
         """Return whether all copies to be written are flagged as partial.
@@ -553,10 +538,9 @@ class Batch:
         keys = self.afr.copies.keys
         for child, copy in sorted(file.healing.copies.items()):
             marks = {**copy.record.marks(keys), keys.incomplete: copy.record.incomplete}
-            values = {key: taken_back(counters) for key, counters in marks.items() if any(counters)}
-            values |= keys.standing_in(file.need.unsaid.get(child, ()))
-            if values and copy.record.created_by_heal == on_new:
-                to.wind(self._nodes([child]), Translator.xattrop, self.call, file.healing.loc, ADD, values)
+            update = clear(marks) | Update(keys.standing_in(file.need.unsaid.get(child, ())))
+            if update and copy.record.created_by_heal == on_new:
+                update.send(to, self._nodes([child]), self.call, file.healing.loc)
 
     # --- locks -------------------------------------------------------------------------------------------------------
 
@@ -931,11 +915,12 @@ class DirectCopy:
         return failed
 
     async def _subtract(self, child: int, file: CopiedFile) -> None:
-        values = {key: taken_back(unpacked(value)) for key, value in file.marks[child].items()}
-        left = (await self._nodes[child].xattrop(self._call, Loc(file.gfid), ADD, values)).values
+        update = clear({key: unpacked(value) for key, value in file.marks[child].items()})
+        left = await update.store(self._nodes[child], self._call, Loc(file.gfid))
         if child in file.sources and any(unpacked(value)[Kind.DATA] for value in left.values()):
             answers = Answers[Any]()  # or the next heal would take the new copies for out-of-band edits
-            journal_heal_targets(self.afr, self._call, file.gfid, file.sources, file.sinks, answers)
+            sources = [self._nodes[source] for source in sorted(file.sources)]
+            self.afr.copies.keys.heal_targets(file.gfid, file.sinks).send(answers, sources, self._call, Loc(file.gfid))
             await answers.all()
 
     async def _synced(self, children: Collection[int], key: str) -> bool:

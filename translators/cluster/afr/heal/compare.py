@@ -21,7 +21,7 @@ from volgraph.translators.common.baseline import CHECKSUM_BYTES
 from volgraph.translators.common.cluster import UPPER_LAYER_XATTRS, range_checksums
 from volgraph.translators.storage.changelog import AFR_PREFIX, XATTROP, index_of, marked
 
-from ..changelog import ZEROS, Keys, highest, is_dirty_key
+from ..changelog import ZEROS, Keys, Update, highest, is_dirty_key
 from ..journal import journal_from_above
 from ..membership.identity import Identity
 from ..replica_set import ReplicaSet
@@ -277,7 +277,7 @@ async def copy_journal_from_above(healing: HealContext, source: int, sink: int) 
     if XATTROP in marked(xattrs):
         entries = await journal_from_above(healing.afr, healing.call, source, healing.gfid)
         for start in range(0, len(entries), ENTRIES_PER_CALL):
-            await healing.add(sink, healing.loc, {keys.dirty: ZEROS}, entries[start : start + ENTRIES_PER_CALL])
+            await healing.store(Update({keys.dirty: ZEROS}, entries[start : start + ENTRIES_PER_CALL]), [sink])
 
 
 async def keep_keys_from_above(healing: HealContext, winner: int) -> None:

@@ -23,7 +23,7 @@ import anyio.lowlevel
 from volgraph.graph import ROOT_LOC, Call, Fd, Gfid, Iatt, Loc, NewAttributes, Translator, fail
 from volgraph.graph.helpers import write_in_full
 from volgraph.translators.common.cluster import UPPER_LAYER_XATTRS, is_conflict_copy, version_of
-from volgraph.translators.common.missed_changes import LACKED, MissedChange, replica_tag
+from volgraph.translators.common.missed_changes import LACKED
 
 from ..changelog import Kind
 from ..listing import COPYING, entries_of
@@ -254,8 +254,7 @@ async def replace_symlink(healing: HealContext, child: int, target: bytes, disca
 async def _journal_missing_entry(healing: HealContext, child: int, new: Loc) -> None:
     """Journal that the other replicas lack an entry, before it is created on this one alone."""
     others = [other for other in range(len(healing.afr.copies.keys.pending)) if other != child]
-    missed = [MissedChange(new.name, replica_tag(healing.afr.copies.keys.pending[other]), LACKED) for other in others]
-    await healing.add(child, Loc(new.parent), healing.afr.copies.keys.owed(others, [Kind.ENTRY]), missed)
+    await healing.store(healing.keys.blame(others, [Kind.ENTRY], {new.name: LACKED}), [child], new.parent)
 
 
 async def give_own_gfid(healing: HealContext, child: int, name: bytes, iatt: Iatt, new: Gfid) -> Iatt:

@@ -41,24 +41,25 @@ from volgraph.graph.errors import DAMAGED
 from volgraph.graph.fops import stamped
 from volgraph.graph.xdata import BATCH_FSYNC_KEY
 from volgraph.translators.common.cluster import NEVER_SYNCED
-from volgraph.translators.common.missed_changes import MISSED_KEY, MissedChange, PreImage, ours, pack, replica_tag
+from volgraph.translators.common.missed_changes import MISSED_KEY, MissedChange, PreImage, pack
 
 from ..changelog import (
+    CONTENTS,
     NONE,
-    ZEROS,
     Changelog,
+    Journal,
     Keys,
     Kind,
     Update,
     about,
     added,
+    clear,
+    flag,
     one_change,
     one_miss,
-    packed,
     settling,
-    taken_back,
 )
-from ..journal import LONG, Journal, delete_entry_index, forget, journal_entries_for, merged_journal
+from ..journal import LONG, delete_entry_index, forget, merged_journal
 from ..locks.held import held
 from ..locks.internal import EntryLock, InodeLock, Lock
 from ..quorum import Copy, Direction, conflict, direction, naming_full_replica, stand_ins, witnessed
@@ -66,7 +67,7 @@ from ..read.inspection import ABSENT, copies_of, look
 from ..reconcile.policy import Policy, Undecided
 from ..replica_set import ReplicaSet
 from ..report import DAMAGED_ON, Conflict, NameChange, NamedPath
-from ..scan import GfidLocator
+from ..scan import GfidLocator, find_on
 from .throttle import HealProgress, Throttle
 
 # --- limit on out-of-band edits ---------------------------------------------------------------------------------------
@@ -396,11 +397,11 @@ class HealContext:
     async def inspect(self, *settled: Kind) -> None:
         """Look the object up on all online children.
 
-        Raises NotNow if a child that may have newer changes is offline or has failed, and Damaged if only a damaged
-        copy may have them.
+        Raises HealDeferred if a child that may have newer changes is offline or has failed, and Damaged if only a
+        damaged copy may have them.
 
         While the object is locked, the participating children must not change: one that joins is not locked, and one
-        that leaves is still part of the earlier decisions. Raises CameOrWent in either case.
+        that leaves is still part of the earlier decisions. Raises MembershipChanged in either case.
 
         Inner afrs first heal any in-doubt change of the `settled` kinds.
         """
@@ -490,7 +491,7 @@ class HealContext:
         return ", ".join(map(self.name, children))
 
     def _require_all_copies_below(self) -> None:
-        """Raise NotNow if a replica is offline in an inner afr that can stay available without a majority.
+        """Raise HealDeferred if a replica is offline in an inner afr that can stay available without a majority.
 
         That replica may have changes that no other has, even if its sibling blames it.
         """
@@ -501,7 +502,7 @@ class HealContext:
     def require_all(self) -> None:
         """Check that all members have the same object.
 
-        Raises AfterOthers if a child lacks it, since its directory must be healed first, and SplitBrain if the copies
+        Raises HealBlocked if a child lacks it, since its directory must be healed first, and SplitBrain if the copies
         are different objects.
         """
         absent = [number for number in self.members if number not in self.found]
@@ -549,12 +550,8 @@ class HealContext:
 
     async def found_on(self, number: int, gfid: Gfid) -> Iatt | None:
         """Return the attributes of an object on one child, or None if the child does not have it."""
-        try:
-            return (await self.child(number).lookup(self.call, Loc(gfid))).iatt
-        except OSError as error:
-            if error.errno in ABSENT:
-                return None
-            raise
+        found = await find_on(self.child(number), self.call, Loc(gfid))
+        return None if found is None else found.iatt
 
     @property
     def may_be_directory(self) -> bool:
@@ -596,17 +593,14 @@ class HealContext:
 
         It is about to become a copy of the sources, so it also stops blaming them for data.
         """
-        copy, keys = self.copies[sink], self.afr.copies.keys
-        pending, values = copy.record.pending, dict[str, bytes]()
+        record = self.copies[sink].record
+        update = clear({self.keys.pending[source]: about(record.pending[source], Kind.DATA) for source in sources})
         for source in sources:
-            if any(about(pending[source], Kind.DATA)):
-                values[keys.pending[source]] = taken_back(about(pending[source], Kind.DATA))
-                pending[source] = (0, *pending[source][1:])
-        if not any(copy.record.incomplete):
-            values[keys.incomplete] = packed(Kind.DATA, 1)
-            copy.record.incomplete = one_change(Kind.DATA)
-        if values:
-            await self.add(sink, self.loc, values)
+            record.pending[source] = (0, *record.pending[source][1:])
+        if not any(record.incomplete):
+            update |= flag(self.keys.incomplete)
+            record.incomplete = one_change(Kind.DATA)
+        await self.store(update, [sink])
 
     async def clear_pending(self, kind: Kind, good: Collection[int]) -> None:
         """Clear the mutual blame and the dirty flags of the `good` copies, which are now in sync.
@@ -624,11 +618,8 @@ class HealContext:
         records = {witness: self.found[witness].record for witness in sorted(good)}
         filled = self.afr.suspects.being_recopied
         behind = (self.found.keys() - good - filled) | self._stale_nonmembers(kind, records.values())
-        missed = (
-            journal_entries_for(self.afr, await self._held_by(behind - self.found.keys(), kind), behind)
-            if behind
-            else []
-        )
+        journal = await self._held_by(behind - self.found.keys(), kind) if behind else {}
+        keys, missed = self.keys, self.keys.journal_entries(journal, behind)
         healed = {other for other in good for record in records.values() if record.pending[other][kind]}
         healed |= filled & set(good)
         if kind is not Kind.DATA:
@@ -636,14 +627,11 @@ class HealContext:
         if kind is Kind.ENTRY and len(await self.on_record()) > LONG:
             await forget(self.afr, self.call, self.gfid, healed, records)
         for witness, record in records.items():
-            keys = self.afr.copies.keys
             marks = {keys.pending[other]: about(record.pending[other], kind) for other in good}
             marks |= {key: about(counters, kind) for key, counters in record.dirty_counters(keys).items()}
             marks[keys.incomplete] = record.incomplete if kind is Kind.DATA else NONE
-            values = {key: taken_back(counters) for key, counters in marks.items() if any(counters)}
-            values |= keys.owed([other for other in sorted(behind) if not record.pending[other][kind]], [kind])
-            if values:
-                await self.add(witness, self.loc, values, missed)
+            unblamed = [other for other in sorted(behind) if not record.pending[other][kind]]
+            await self.store(clear(marks) | keys.blame(unblamed, [kind]) | missed, [witness])
         if kind is Kind.DATA:
             await self._clear_pending_on_unhealed(good)
         if kind is Kind.ENTRY and not behind and await self.on_record():
@@ -660,30 +648,28 @@ class HealContext:
         This is done only if it does not blame all good copies, which are equal. Left in place, the blame would keep a
         healed copy from being read alone.
         """
-        holders, keys = good & self.copies.keys(), self.afr.copies.keys.pending
+        holders = sorted(good & self.copies.keys())
         for witness in sorted(self.copies.keys() - good):
-            blame = {other: about(self.found[witness].record.pending[other], Kind.DATA) for other in sorted(holders)}
-            values = {keys[other]: taken_back(each) for other, each in blame.items() if any(each)}
-            if 0 < len(values) < len(holders):
+            pending = self.found[witness].record.pending
+            update = clear({self.keys.pending[other]: about(pending[other], Kind.DATA) for other in holders})
+            if len(update.values) < len(holders):
                 with suppress(OSError):
-                    await self.add(witness, self.loc, values)
+                    await self.store(update, [witness])
 
     async def clear_dirty_flags(self, kind: Kind) -> None:
         """Clear the dirty flags once only journaled split-brains remain.
 
         While the flags are set, every entry counts as being changed, and a split-brain goes unnoticed.
         """
-        keys = self.afr.copies.keys
-        marks = {
-            child: {key: about(counters, kind) for key, counters in copy.record.dirty_counters(keys).items()}
+        updates = {
+            child: clear({key: about(dirty, kind) for key, dirty in copy.record.dirty_counters(self.keys).items()})
             for child, copy in sorted(self.copies.items())
         }
-        if self.away or self.afr.copies.left_out or not any(any(map(any, each.values())) for each in marks.values()):
+        if self.away or self.afr.copies.left_out or not any(updates.values()):
             return
         await self._sync(self.copies.keys())
-        for child, dirty in marks.items():
-            if values := {key: taken_back(counters) for key, counters in dirty.items() if any(counters)}:
-                await self.add(child, self.loc, values)
+        for child, update in updates.items():
+            await self.store(update, [child])
         self.afr.copies.ask_again(self.gfid)
 
     def _stale_nonmembers(self, kind: Kind, records: Collection[Changelog]) -> set[int]:
@@ -712,15 +698,15 @@ class HealContext:
         offline while it was healed.
         """
         missed = await self.on_record()
-        if b"" not in missed or kind is Kind.ENTRY:
+        if CONTENTS not in missed or kind is Kind.ENTRY:
             return missed
-        contents, sources = dict(missed[b""]), self.directed(kind).sources
+        contents, sources = dict(missed[CONTENTS]), self.directed(kind).sources
         for child in contents.keys() & away:
             for source in sorted(sources):
                 if not any(self.found[source].record.pending[child]) and self.found[source].iatt.is_file:
                     contents[child] = PreImage.of(self.found[source].iatt).joined(contents[child])
                     break
-        return {**missed, b"": contents}
+        return {**missed, CONTENTS: contents}
 
     async def record_preimage(self, stood: PreImage) -> None:
         """Use `stood` as the pre-image of the file for non-participating replicas that have none.
@@ -729,7 +715,7 @@ class HealContext:
         """
         missed = await self.on_record()
         for child in (*self.away, *self.afr.copies.left_out):
-            missed.setdefault(b"", {}).setdefault(child, stood)
+            missed.setdefault(CONTENTS, {}).setdefault(child, stood)
 
     async def _sync(self, children: Collection[int]) -> None:
         """Make the object and its counters durable on these replicas."""
@@ -768,15 +754,8 @@ class HealContext:
                 await update.store(self.child(child), self.call, Loc(gfid or self.gfid))
 
     async def journal_heal_targets(self, gfid: Gfid, witnesses: Iterable[int], sinks: Collection[int]) -> None:
-        """Journal the `sinks` as heal targets.
-
-        This must precede creating or overwriting their contents. Otherwise what a killed heal leaves behind would look
-        like an out-of-band edit.
-        """
-        keys = [self.afr.copies.keys.pending[sink] for sink in sorted(sinks)]
-        for witness in sorted(witnesses) if keys else ():
-            entries = [MissedChange(b"", replica_tag(key), ours(gfid)) for key in keys]
-            await self.add(witness, Loc(gfid), dict.fromkeys(keys, ZEROS), entries)
+        """Journal the `sinks` as heal targets, before their contents are created or overwritten."""
+        await self.store(self.keys.heal_targets(gfid, sorted(sinks)), witnesses, gfid)
 
     # --- fops on several copies --------------------------------------------------------------------------------------
 
@@ -825,7 +804,7 @@ class HealContext:
     async def holding(self, kind: Kind, waits: bool = False) -> AsyncIterator[None]:
         """Lock the object against other healers, and against clients that make this kind of change.
 
-        Raises NotNow if another healer holds the lock and `waits` is not set.
+        Raises HealDeferred if another healer holds the lock and `waits` is not set.
         """
         lock: Lock = EntryLock(self.loc, None)
         if kind is Kind.DATA:

@@ -10,7 +10,6 @@ import errno
 import logging
 import math
 import os
-from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import cache, partial
@@ -32,22 +31,21 @@ from volgraph.graph import (
     LookedUp,
     ReplyFuture,
     Translator,
-    XattropKind,
     copies_below,
     fail,
 )
 from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import DAMAGED, ReplicasDiffer
 
-from ..changelog import ZEROS, Kind
-from ..listing import PARKED_PREFIX, inside
+from ..changelog import ZEROS, Kind, Update
+from ..listing import PARKED_PREFIX
 from ..read.lookup import lookup
 from ..reconcile.inode import detect_restored_counters, examine_contents, mark_verified
 from ..reconcile.policy import Policy
 from ..replica_set import ReplicaSet
 from ..replicas import QUICK_BYTES_MAX
 from ..report import Conflict, HealItem, HealReport, NameChange, NamedPath
-from ..scan import INDICES, MISSED, UNDER_CHANGE, GfidLocator, index_of, path_of_directory
+from ..scan import INDICES, MISSED, UNDER_CHANGE, GfidLocator, index_of, path_of_directory, walk
 from ..superblock import Progress, heal_ended
 from .batch import BATCH_SECONDS, BYTES_MAX, can_batch_heal, heal_batch
 from .conflict_copies import prune_conflict_copies
@@ -431,30 +429,21 @@ class HealDaemon:
 
     async def _whole_tree(self, on: Collection[int] | None = None) -> set[Gfid]:
         """Return every object that any child has."""
-        found = {ROOT_GFID}
-        directories, lacking = deque([ROOT_GFID]), dict[Gfid, frozenset[int]]()
-        while directories:
-            await anyio.lowlevel.checkpoint()  # yield, since local bricks may never suspend
-            gfid, has = directories.popleft(), dict[int, set[Gfid]]()
-            for number in sorted(self.afr.copies.up if on is None else on):
-                try:
-                    listed = await inside(self.afr.children[number], self.afr.copies.own_call(), gfid)
-                except OSError as error:
-                    # EIO: a unify has lost a file of this directory. ENOTCONN: part of a distribute is offline.
-                    partly_away = error.errno == errno.ENOTCONN and len(copies_below(self.afr.children[number])) > 1
-                    is_local = error.errno in (*DAMAGED, errno.EIO, errno.EXDEV)  # EXDEV: a mount hides it
-                    if not is_local and not (partly_away and number in self.afr.copies.up):
-                        raise
-                    continue  # the heal of the directory itself reports the error
-                has[number] = {iatt.gfid for iatt in listed}
-                for iatt in listed:
-                    if iatt.gfid not in found:
-                        found.add(iatt.gfid)
-                        if iatt.is_dir:
-                            directories.append(iatt.gfid)
-            everything = set[Gfid]().union(*has.values()) if self.afr.choice.shared else set()
-            if without := frozenset(number for number, there in has.items() if there < everything):
-                lacking[gfid] = without
+        afr, found, lacking = self.afr, {ROOT_GFID}, dict[Gfid, frozenset[int]]()
+
+        def skips(child: Translator, error: OSError) -> bool:
+            """Skip errors that concern one directory. The heal of that directory reports them."""
+            if error.errno == errno.ENOTCONN:  # part of a distribute is offline
+                return len(copies_below(child)) > 1 and afr.copies.index[child] in afr.copies.up
+            return error.errno in (*DAMAGED, errno.EIO, errno.EXDEV)  # a unify has lost a file; a mount hides it
+
+        children = afr.copies.children_up if on is None else [afr.children[child] for child in sorted(on)]
+        async for directory in walk(children, afr.copies.own_call(), skips=skips):
+            everything = {iatt.gfid for iatt in directory.objects}
+            found |= everything
+            for child, entries in directory.listings.items() if afr.choice.shared else ():
+                if {entry.iatt.gfid for entry in entries if entry.iatt is not None} < everything:
+                    lacking[directory.gfid] = lacking.get(directory.gfid, frozenset()) | {afr.copies.index[child]}
         self.lacking = lacking
         return found
 
@@ -845,8 +834,7 @@ class HealDaemon:
             child, call = self.afr.children[number], self.afr.copies.own_call()
             with suppress(OSError):
                 if result is Result.NOTHING:
-                    zeros = dict.fromkeys(self.afr.copies.keys.asked, ZEROS)
-                    await child.xattrop(call, Loc(gfid), XattropKind.ADD_ARRAY, zeros)
+                    await Update(dict.fromkeys(self.afr.copies.keys.asked, ZEROS)).store(child, call, Loc(gfid))
                     continue
                 for index in INDICES:
                     where = Gfid((await child.getxattr(call, ROOT_LOC, index)).values[index])
@@ -1136,10 +1124,7 @@ class HealDaemon:
         healing, found = HealContext(self.afr, directory, self.afr.copies.own_call(), run), list[Gfid]()
         try:
             with self._faults.as_errors(directory):
-                await healing.inspect()
-                async with healing.holding(Kind.ENTRY, waits=True):
-                    await healing.inspect()
-                    healing.require_all()
+                async with healing.locked(Kind.ENTRY, waits=True):
                     settled = await heal_one_entry(healing, name, found.append, frees)
                 if remarks := run.remarks.pop(directory, []):
                     await self._log_remarks(directory, remarks)

@@ -41,7 +41,7 @@ from volgraph.graph.errors import DAMAGED
 from volgraph.graph.xdata import XATTR_BARRIER_KEY
 from volgraph.translators.common.missed_changes import PreImage
 
-from ..changelog import Kind
+from ..changelog import CONTENTS, Kind
 from ..journal import is_stamped, matches_journal
 from ..quorum import Copy, Direction, best_file
 from ..reconcile.inode import (
@@ -97,7 +97,7 @@ TOLD_SECONDS = 1.0
 
 
 def require_time(healing: HealContext, judged: Direction) -> None:
-    """Raise NotNow if the process may exit soon and a complete old version of a large file would be overwritten."""
+    """Defer the heal if the process may exit soon and a complete old version of a large file would be overwritten."""
     if not healing.run.may_exit_soon() or healing.size <= LONG_BYTES:
         return
     unclear = judged.split or healing.in_doubt(Kind.DATA, judged.sources)
@@ -207,9 +207,10 @@ async def _decided(healing: HealContext, found: Callable[[Gfid], None]) -> Direc
     3. They differ in another way, or no copy is complete: those that the policy chooses. Every other version is saved
        as a conflict copy, unless the policy discards it. Raises SplitBrain if there is no policy or it cannot decide.
 
-    A partial copy is not a version if another copy is complete. NotNow is raised if a complete one may be offline. A
-    copy that a heal created on a resyncing replica is not a version either, unless it is the only complete one. If all
-    copies are partial, an empty one is not a version: a heal may just have created it, and it would win as the newest.
+    A partial copy is not a version if another copy is complete. HealDeferred is raised if a complete one may be
+    offline. A copy that a heal created on a resyncing replica is not a version either, unless it is the only complete
+    one. If all copies are partial, an empty one is not a version: a heal may just have created it, and it would win as
+    the newest.
     """
     incomplete = frozenset(child for child, copy in healing.copies.items() if any(copy.record.incomplete))
     if incomplete and healing.away and not healing.resolving:
@@ -262,7 +263,7 @@ async def _awaiting_resync(healing: HealContext) -> frozenset[int]:
     They blame no other copy and are journaled as heal targets. The result is empty if there is no other copy, since
     they are then all that the operator can choose from.
     """
-    stood = (await healing.on_record()).get(b"", {})
+    stood = (await healing.on_record()).get(CONTENTS, {})
     found = frozenset(
         child
         for child in healing.copies.keys() & healing.afr.copies.unfilled
@@ -276,7 +277,7 @@ async def _check_edited_sinks(healing: HealContext, source: int, sinks: Collecti
 
     Return those that were edited out of band, and those that are identical to the source.
     """
-    stood = (await healing.on_record()).get(b"", {})
+    stood = (await healing.on_record()).get(CONTENTS, {})
     edited, equal = list[int](), set[int]()
     for child in sorted(sinks):
         files = {each: healing.copies[each].iatt for each in (source, child)}
@@ -454,7 +455,7 @@ class DataCopier:
     async def _yield_lock(self, meanwhile: Callable[[], Awaitable[None]] | None = None) -> None:
         """Release the lock so that waiting clients can change the file, then take it again.
 
-        Raises NotNow if the source has missed such a change, or may have.
+        Raises HealDeferred if the source has missed such a change, or may have.
         """
         healing, before = self.healing, self.healing.found
         async with healing.allowing_changes():
@@ -462,8 +463,7 @@ class DataCopier:
                 await meanwhile()
             asked = self._now()
         waited = self._now() - asked
-        await healing.inspect()
-        healing.require_all()
+        await healing.refresh()
         judged = healing.directed(Kind.DATA)
         if self.source not in judged.sources or healing.in_doubt(Kind.DATA, judged.sources):
             raise HealDeferred("it was changed meanwhile, and a good copy missed that")

@@ -8,12 +8,12 @@ from contextlib import suppress
 
 from volgraph.graph import Gfid, copies_below
 
-from ..changelog import Kind, packed
+from ..changelog import Kind, clear, only
 from ..quorum import contents_of
 from ..reconcile.inode import contents_seem_alike, mark_verified, may_hide_an_edit, seem_alike, was_changed_by_others
 from ..replica_set import ReplicaSet
 from ..replicas import QUICK_BYTES_MAX
-from ..scan import Walk
+from ..scan import TreeSearch
 from .context import Damaged, HealContext, HealDeferred, Result, Run, lacking
 from .data import heal_data, heal_metadata
 from .entry import heal_entries, note_damage
@@ -44,8 +44,8 @@ async def heal_object(healing: HealContext, found: Callable[[Gfid], None]) -> Re
 async def _heal(healing: HealContext, found: Callable[[Gfid], None]) -> Result:
     """Heal every kind of change of one object.
 
-    `found` is called with each other object that needs healing as a result. Raises NotNow or SplitBrain if the object
-    stays unhealed. The steps, in order:
+    `found` is called with each other object that needs healing as a result. Raises HealDeferred or SplitBrain if the
+    object stays unhealed. The steps, in order:
 
     1. Resolve split-brains in inner afrs, if a child at this level has missed nothing.
     2. Heal each kind of change that applies to the object, if it has counters or a comparison finds a difference.
@@ -72,9 +72,7 @@ async def _heal(healing: HealContext, found: Callable[[Gfid], None]) -> Result:
         compared = healing.compares or (healing.run.resolving and kind is Kind.METADATA)
         if not healing.marked(kind) and (not compared or await seem_alike(healing, kind)):
             continue
-        async with healing.holding(kind):
-            await healing.inspect(kind)
-            healing.require_all()
+        async with healing.locked(kind, settle=True):
             if not compared and not healing.marked(kind):
                 continue  # the dirty flag was that of a live client, which has released its lock for this heal
             if kind is Kind.DATA:
@@ -104,12 +102,9 @@ def _is_due_for_verification(healing: HealContext) -> bool:
 async def _compare_after_heal(healing: HealContext, found: Callable[[Gfid], None]) -> None:
     """Compare a file after it was healed by its counters alone, since two unblamed copies may still differ."""
     healing.turn_to(Kind.DATA)
-    await healing.inspect()
-    healing.require_all()
+    await healing.refresh()
     if not healing.marked(Kind.DATA) and not await seem_alike(healing, Kind.DATA):
-        async with healing.holding(Kind.DATA):
-            await healing.inspect(Kind.DATA)
-            healing.require_all()
+        async with healing.locked(Kind.DATA, settle=True):
             await heal_data(healing, found)
 
 
@@ -120,8 +115,7 @@ async def _store_baselines(healing: HealContext) -> None:
     """
     healing.turn_to(Kind.DATA)
     with suppress(HealDeferred, OSError):  # the baseline is optional
-        await healing.inspect()
-        healing.require_all()  # a client may have removed the file meanwhile
+        await healing.refresh()
         if healing.followed or healing.size <= QUICK_BYTES_MAX:
             await contents_seem_alike(healing)
 
@@ -138,10 +132,8 @@ async def clear_counters(healing: HealContext, kind: Kind) -> None:
     async with healing.holding(kind):
         await healing.inspect()
         for witness, copy in sorted(healing.copies.items()):
-            marks = copy.record.marks(keys)
-            values = {key: packed(kind, -counters[kind]) for key, counters in marks.items() if counters[kind]}
-            if values:
-                await healing.add(witness, healing.loc, values)
+            observed = {key: only(counters, kind) for key, counters in copy.record.marks(keys).items()}
+            await healing.store(clear(observed), [witness])
 
 
 # --- files moved out of their bricks ----------------------------------------------------------------------------------
@@ -160,17 +152,18 @@ async def forget_moved_out_files(afr: ReplicaSet, run: Run, gfids: Iterable[Gfid
     """
     if not is_local(afr) or len(copies_below(afr)) != len(afr.copies.up):
         return []
-    walks, left, missed = [*map(Walk, afr.children)], list[Gfid](), list[Collection[int]]()
+    searches = [TreeSearch(child, afr.copies.own_call()) for child in afr.children]
+    left, missed = list[Gfid](), list[Collection[int]]()
     for gfid in sorted(gfids):
         healing = HealContext(afr, gfid, afr.copies.own_call(), run, some_copies=True)
         with suppress(OSError, HealDeferred):
             await healing.inspect()
             copies = healing.copies
-            if not 0 < len(copies) < len(walks) or any(copy.iatt.is_dir for copy in copies.values()):
+            if not 0 < len(copies) < len(searches) or any(copy.iatt.is_dir for copy in copies.values()):
                 continue
             if not lacking(copies).isdisjoint(copies):
                 continue  # the walk may miss a file being moved, and a stale copy would then count as good
-            if not any([await walks[child].to(healing.call, gfid) for child in copies]):
+            if not any([await searches[child].find(gfid) for child in copies]):
                 for kind in Kind:
                     await clear_counters(healing, kind)
                 left.append(gfid)

@@ -21,12 +21,12 @@ from volgraph.translators.storage.changelog import COUNT_KEY, COUNT_VALUE
 
 from ..changelog import Kind
 from ..journal import DIRECTORIES_MAX, NAMES_MAX, first_journal_page, merged_journal, names_to_remove
-from ..listing import entries_of, inside
+from ..listing import entries_of
 from ..quorum import Copy, conflict, contents_of, direction, stand_ins
 from ..read.inspection import ABSENT, copies_of, look
 from ..read.lookup import has_abandoned_change
 from ..replica_set import ReplicaSet
-from ..scan import path_of_directory
+from ..scan import path_of_directory, walk
 from .context import lacking
 
 # --- replicas that are stale only in damaged objects ------------------------------------------------------------------
@@ -71,21 +71,12 @@ async def lacks_only_damaged(afr: ReplicaSet, child: int) -> bool:
             if not found:
                 return False
             out_of_reach |= found
-    todo = [gfid for gfid in marked if gfid in damaged]
-    while todo and len(out_of_reach) <= DAMAGE_CHECKS_MAX:
-        below = set[Gfid]().union(*[await _inside(afr, gfid, child) for gfid in todo])
-        todo = sorted(below & absent - out_of_reach)
-        out_of_reach |= below
+    others = [other for other in afr.copies.children_up() if afr.copies.index[other] != child]
+    for gfid in sorted(damaged):  # whatever the replica lacks below a damaged directory is out of its reach too
+        async for directory in walk(others, call, gfid, skips=lambda *_: True):
+            out_of_reach |= {iatt.gfid for iatt in directory.objects}
+            directory.entries = [each for each in directory.entries if each.iatt and each.iatt.gfid in absent]
     return absent <= out_of_reach
-
-
-async def _inside(afr: ReplicaSet, gfid: Gfid, child: int) -> set[Gfid]:
-    """Return the objects that the replicas other than `child` have in a directory."""
-    others, found = [other for other in afr.copies.children_up() if afr.copies.index[other] != child], set[Gfid]()
-    for other in others:
-        with suppress(OSError):  # not a directory
-            found |= {iatt.gfid for iatt in await inside(other, afr.copies.own_call(), gfid)}
-    return found
 
 
 async def _can_list(afr: ReplicaSet, directory: Gfid, child: int) -> bool:

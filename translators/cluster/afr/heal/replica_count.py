@@ -18,18 +18,16 @@ from __future__ import annotations
 import os
 from collections.abc import AsyncIterator, Collection, Mapping
 
-import anyio.lowlevel
-
-from volgraph.graph import ROOT_GFID, ROOT_LOC, Fd, Gfid, Loc, Translator
+from volgraph.graph import ROOT_LOC, Fd, Gfid, Loc, Translator
 from volgraph.graph._attrs import define
-from volgraph.translators.common.missed_changes import NOTHING, MissedChange, replica_tag
 
-from ..changelog import ARBITER_MARKER, ARBITER_OFFSET, Changelog, Kind, packed
-from ..listing import HIDDEN, entries_if_present
+from ..changelog import Changelog, Kind, Update
+from ..listing import HIDDEN
 from ..quorum import stand_ins, unblamed
 from ..read.inspection import copies_of
 from ..reconcile.inode import contents_seem_alike
 from ..replica_set import ReplicaSet
+from ..scan import walk
 from .context import HealContext, HealDeferred
 
 # --- agreeing on the arbiters -----------------------------------------------------------------------------------------
@@ -45,10 +43,10 @@ async def agree_on_arbiters(healing: HealContext) -> None:
     """
     if not any(copy.record.stand_ins for copy in healing.found.values()):
         return
-    telling = healing.directed(Kind.DATA).sources or healing.stand_ins & unblamed(healing.found, (Kind.DATA,))
-    said = [healing.found[child].record.stand_ins for child in telling]
-    if said:
-        await record_arbiters(healing, frozenset.intersection(*said))
+    deciding = healing.directed(Kind.DATA).sources or healing.stand_ins & unblamed(healing.found, (Kind.DATA,))
+    recorded = [healing.found[child].record.stand_ins for child in deciding]
+    if recorded:
+        await record_arbiters(healing, frozenset.intersection(*recorded))
 
 
 async def record_arbiters(healing: HealContext, right: frozenset[int]) -> None:
@@ -57,21 +55,15 @@ async def record_arbiters(healing: HealContext, right: frozenset[int]) -> None:
     A former arbiter is blamed for the data, so that the heal copies it. Anything written there out of band in the
     meantime is saved as a conflict copy. An offline replica learns of the change when it is healed.
     """
-    keys, changed = healing.afr.copies.keys, False
+    keys, changed, away = healing.keys, False, sorted({*healing.away, *healing.afr.copies.left_out})
     for witness, copy in sorted(healing.found.items()):
-        said = copy.record.stand_ins
-        values = {keys.pending[child]: packed(Kind.DATA, 1 - ARBITER_OFFSET) for child in said - right}
-        values |= {keys.pending[child]: ARBITER_MARKER for child in right - said}
-        if values:
-            away = {*healing.away, *healing.afr.copies.left_out}
-            unaware = [child for child in sorted(away) if not any(copy.record.pending[child])]
-            values |= {key: value for key, value in keys.owed(unaware, [Kind.DATA]).items() if key not in values}
-            missed = [MissedChange(b"", replica_tag(keys.pending[child]), NOTHING) for child in said - right]
-            await healing.add(witness, healing.loc, values, missed)
+        if (recorded := copy.record.stand_ins) != right:
+            unaware = [child for child in away if not any(copy.record.pending[child])]
+            arbiters = keys.promote_arbiters(recorded - right, blamed=True) | Update(keys.standing_in(right - recorded))
+            await healing.store(keys.blame(unaware, [Kind.DATA]) | arbiters, [witness])
             changed = True
     if changed:
-        await healing.inspect()
-        healing.require_all()  # a client may have removed the file meanwhile
+        await healing.refresh()
         healing.afr.copies.ask_again(healing.gfid)
 
 
@@ -85,8 +77,8 @@ async def arbiter_xattrs(healing: HealContext, gfid: Gfid, holders: Collection[i
     if healing.afr.wanted_copies.everywhere:
         return {}
     outcomes = await healing.on_each(holders, Translator.lookup, healing.call.with_xdata(dict(keys.asked)), Loc(gfid))
-    said = [copy.record.stand_ins for copy in copies_of(keys, outcomes).values()]
-    return keys.standing_in(frozenset.intersection(*said) - keys.arbiters) if said else {}
+    recorded = [copy.record.stand_ins for copy in copies_of(keys, outcomes).values()]
+    return keys.standing_in(frozenset.intersection(*recorded) - keys.arbiters) if recorded else {}
 
 
 async def only_arbiters_have(healing: HealContext, gfid: Gfid) -> bool:
@@ -171,23 +163,18 @@ class NumberOfCopies:
 
     async def _files(self) -> AsyncIterator[tuple[Gfid, bytes, int, frozenset[int]]]:
         """Yield the gfid, name, link count and arbiters for each name of each file on the first online child."""
-        child, keys, directories = self._afr.copies.first_up(), self._afr.copies.keys, [ROOT_GFID]
-        call = self._afr.copies.own_call().with_xdata(dict(keys.asked))
-        while directories:
-            await anyio.lowlevel.checkpoint()  # yield, since local bricks may never suspend
-            for entry in await entries_if_present(child, call, directories.pop()):
-                if entry.iatt is None or entry.name.startswith(HIDDEN):
-                    continue
-                if entry.iatt.is_dir:
-                    directories.append(entry.iatt.gfid)
-                elif entry.iatt.is_file:
-                    yield entry.iatt.gfid, entry.name, entry.iatt.nlink, Changelog.read(keys, entry.xdata).stand_ins
+        copies = self._afr.copies
+        async for directory in walk([copies.first_up()], copies.own_call().with_xdata(copies.keys.asked)):
+            directory.entries = [entry for entry in directory.entries if not entry.name.startswith(HIDDEN)]
+            for entry in directory.entries:
+                if (iatt := entry.iatt) is not None and iatt.is_file:
+                    yield iatt.gfid, entry.name, iatt.nlink, Changelog.read(copies.keys, entry.xdata).stand_ins
 
 
 async def want_copies(afr: ReplicaSet, gfid: Gfid, number: int) -> bool:
     """Turn the arbiters among the first `number` replicas of a file into sinks for its data.
 
-    Return whether there were any. Raises NotNow if too few children are online.
+    Return whether there were any. Raises HealDeferred if too few children are online.
     """
     healing = HealContext(afr, gfid, afr.copies.own_call(), some_copies=True)
     await healing.inspect()
@@ -207,10 +194,7 @@ async def give_up_unfinished(afr: ReplicaSet, gfid: Gfid, number: int) -> bool:
     Otherwise every heal would try to fill a full disk with data that the pattern does not require.
     """
     healing = HealContext(afr, gfid, afr.copies.own_call())
-    await healing.inspect()
-    async with healing.holding(Kind.DATA, waits=True):
-        await healing.inspect()
-        healing.require_all()
+    async with healing.locked(Kind.DATA, waits=True):
         judged = healing.directed(Kind.DATA)
         unwanted = frozenset(child for child in judged.sinks if child >= number and not healing.has_version(child))
         if not unwanted or healing.away or not judged.sources.issuperset(range(number)):
@@ -223,17 +207,14 @@ async def give_up_unfinished(afr: ReplicaSet, gfid: Gfid, number: int) -> bool:
 async def remove_surplus(afr: ReplicaSet, gfid: Gfid, number: int) -> frozenset[int]:
     """Turn the replicas of a file beyond the first `number` into arbiters, and return those that held data.
 
-    Raises NotNow if a child is offline, or if a copy that is to stay is not known to be good.
+    Raises HealDeferred if a child is offline, or if a copy that is to stay is not known to be good.
     """
     healing = HealContext(afr, gfid, afr.copies.own_call())
     healing.turn_to(Kind.DATA)
-    await healing.inspect()
-    healing.require_all()
+    await healing.refresh()
     if afr.suspects.children or not await contents_seem_alike(healing):
         raise HealDeferred("its copies differ, or one may have lost something: volgraph heal --verify comes first")
-    async with healing.holding(Kind.DATA, waits=True):
-        await healing.inspect()
-        healing.require_all()
+    async with healing.locked(Kind.DATA, waits=True):
         away = [*healing.away, *sorted(afr.copies.left_out)]
         if away:
             raise HealDeferred(f"a surplus copy stays until {healing.names(away)} is back")
@@ -246,6 +227,3 @@ async def remove_surplus(afr: ReplicaSet, gfid: Gfid, number: int) -> frozenset[
             if outcome.error is not None:
                 raise outcome.error
     return surplus
-
-
-__all__ = ["Holding", "NumberOfCopies", "give_up_unfinished", "remove_surplus", "want_copies"]

@@ -16,13 +16,13 @@ import errno
 import logging
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
-
-import anyio.lowlevel
+from typing import Any
 
 from volgraph.graph import (
     ROOT_GFID,
     ROOT_LOC,
     Acknowledged,
+    Answers,
     Call,
     Gfid,
     Iatt,
@@ -30,7 +30,6 @@ from volgraph.graph import (
     LookedUp,
     Outcome,
     Translator,
-    XattropKind,
     fail,
     fan_out,
 )
@@ -38,12 +37,13 @@ from volgraph.graph._attrs import define, field
 from volgraph.graph.graph import own_nodes
 from volgraph.graph.xdata import SUSPECT_KEY
 
-from ..changelog import Changelog, Kind, about, packed
+from ..changelog import Changelog, Kind, about, clear, flag, only
 from ..listing import list_directory
 from ..quorum import Copy, conflict, contents_of, direction
 from ..read.inspection import ABSENT, copies_of, look
 from ..replica_set import ReplicaSet
 from ..replicas import UNRECONCILED
+from ..scan import walk_objects
 from .compare import compare_bytes, device, keep_keys_from_above, own_xattrs, targets, without_dirty_flags
 from .context import HealContext
 
@@ -131,13 +131,9 @@ async def flag_differing_objects(afr: ReplicaSet) -> None:
     Raises EBUSY if an inner afr must be healed first. Errors of children propagate.
     """
     await _heal_below(afr)
-    seen, waiting = {ROOT_GFID}, [ROOT_GFID]
-    while waiting:
-        gfid = waiting.pop()
-        for iatt in await _compare_and_mark(afr, gfid):
-            if iatt.gfid not in seen:
-                seen.add(iatt.gfid)
-                waiting.append(iatt.gfid)
+    await _flag_if_different(afr, ROOT_GFID)
+    async for iatt in walk_objects(afr.children, afr.copies.own_call()):
+        await _flag_if_different(afr, iatt.gfid)
 
 
 async def _heal_below(afr: ReplicaSet) -> None:
@@ -150,12 +146,11 @@ async def _heal_below(afr: ReplicaSet) -> None:
             raise fail(errno.EBUSY, f"{child.name} is not healed yet")
 
 
-async def _compare_and_mark(afr: ReplicaSet, gfid: Gfid) -> list[Iatt]:
+async def _flag_if_different(afr: ReplicaSet, gfid: Gfid) -> None:
     """Compare the good copies of one object, and flag it as dirty if they differ.
 
-    A missing copy is noticed when its parent is compared. Return the objects in it, if it is a directory.
+    A missing copy is noticed when its parent is compared.
     """
-    await anyio.lowlevel.checkpoint()  # yield, since local bricks may never suspend
     asking = afr.copies.own_call().with_xdata({**afr.copies.keys.asked, "list-xattr": 1})
     outcomes = await fan_out(afr.children, Translator.lookup, asking, Loc(gfid))
     found = {
@@ -167,20 +162,16 @@ async def _compare_and_mark(afr: ReplicaSet, gfid: Gfid) -> list[Iatt]:
         return sorted(direction(copies, kind, afr.copies.quorum.majority).sources)
 
     if not copies:
-        return []
+        return
     first = next(iter(copies.values())).iatt
-    inside: list[Iatt] = []
     different: set[Kind] = set()
     if _differ([_attributes(afr, found[child]) for child in good(Kind.METADATA)]):
         different.add(Kind.METADATA)
     if conflict([copy.iatt for copy in copies.values()]):
         pass  # they are different objects, so their contents cannot be compared
     elif first.is_dir:
-        listings = {
-            child: dict(await list_directory(afr.children[child], afr.copies.own_call(), gfid)) for child in found
-        }
-        inside = [iatt for listing in listings.values() for iatt in listing.values()]
-        names = [{name: (iatt.gfid, iatt.kind) for name, iatt in listings[child].items()} for child in good(Kind.ENTRY)]
+        listings = [await list_directory(child, afr.copies.own_call(), gfid) for child in _nodes(afr, good(Kind.ENTRY))]
+        names = [{name: (iatt.gfid, iatt.kind) for name, iatt in listing} for listing in listings]
         if _differ(names):
             different.add(Kind.ENTRY)
     elif first.is_file:
@@ -190,7 +181,6 @@ async def _compare_and_mark(afr: ReplicaSet, gfid: Gfid) -> list[Iatt]:
         different.add(Kind.METADATA)
     marked = {kind for kind in different if any(any(about(copy.record.dirty, kind)) for copy in copies.values())}
     await _mark_outcome_unknown(afr, _nodes(afr, copies), gfid, different - marked)
-    return inside
 
 
 def _nodes(afr: ReplicaSet, children: Iterable[int]) -> list[Translator]:
@@ -222,9 +212,9 @@ async def _mark_outcome_unknown(
     afr: ReplicaSet, holders: Sequence[Translator], gfid: Gfid, kinds: Collection[Kind]
 ) -> None:
     for kind in kinds:
-        mark = {afr.copies.keys.dirty: packed(kind, 1)}
-        call = afr.copies.own_call()
-        for outcome in await fan_out(holders, Translator.xattrop, call, Loc(gfid), XattropKind.ADD_ARRAY, mark):
+        answers = Answers[Any]()
+        flag(afr.copies.keys.dirty, kind).send(answers, holders, afr.copies.own_call(), Loc(gfid))
+        for outcome in await answers.all():
             if outcome.error is not None:
                 raise outcome.error
         afr.copies.ask_again(gfid)
@@ -328,10 +318,7 @@ def _right(healing: HealContext, torn: NestedSplitBrain, kinds: Sequence[Kind]) 
 async def _take_one_copy(node: ReplicaSet, gfid: Gfid, kind: Kind) -> None:
     """Resolve an inner afr's split-brain in favor of its first replica, preferring one that is not unclean."""
     healing = HealContext(node, gfid, node.copies.own_call())
-    await healing.inspect()
-    async with healing.holding(kind):
-        await healing.inspect()
-        healing.require_all()
+    async with healing.locked(kind):
         copies = healing.copies
         if direction(node.suspects.as_if_blamed(copies, kind), kind, node.copies.quorum.majority).split:
             taken = min(node.suspects.prefer_trusted(copies))
@@ -339,7 +326,6 @@ async def _take_one_copy(node: ReplicaSet, gfid: Gfid, kind: Kind) -> None:
                 await keep_keys_from_above(healing, taken)
             await healing.blame(kind, [taken], copies.keys() - {taken})
             for witness, copy in sorted(copies.items()):
-                blame = copy.record.pending[taken][kind]
-                if blame:
-                    await healing.add(witness, healing.loc, {node.copies.keys.pending[taken]: packed(kind, -blame)})
+                observed = {healing.keys.pending[taken]: only(copy.record.pending[taken], kind)}
+                await healing.store(clear(observed), [witness])
     await node.heal(gfid)

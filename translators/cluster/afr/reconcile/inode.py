@@ -24,13 +24,11 @@ from volgraph.translators.common.baseline import BASELINE_KEY, QUIESCENT_NS, Bas
 from volgraph.translators.common.missed_changes import (
     CLOCKS_DIFFER_NS,
     NOTHING,
-    MissedChange,
     PreImage,
     ours,
-    replica_tag,
 )
 
-from ..changelog import Kind, packed, taken_back
+from ..changelog import CONTENTS, Kind, clear, flag
 from ..heal.compare import (
     BLOCK_BYTES,
     READ_ERRNOS,
@@ -157,7 +155,7 @@ async def sources_by_baseline(
     `groups` partitions the copies by contents. If `reads` is False, a caller is waiting and the file is not read.
 
     Return None if the baselines give no answer, and an empty set if the operator must decide; `healing.because` then
-    has the reason. Raises NotNow until all edits have been counted.
+    has the reason. Raises HealDeferred until all edits have been counted.
     """
     states = await _trusted_states(healing)
     rows = _common_baselines(states)
@@ -199,7 +197,7 @@ async def _objection(
 ) -> str:
     """Return the reason not to propagate the `changed` copies, or "" if there is none.
 
-    Raises NotNow until all edits have been counted.
+    Raises HealDeferred until all edits have been counted.
     """
     names = healing.names(sorted(changed))
     if not any(group.issuperset(changed) for group in groups):
@@ -227,7 +225,7 @@ async def _wait_until_quiet(healing: HealContext, before: Mapping[int, BaselineS
 
 
 def _are_too_many(healing: HealContext, states: Mapping[int, BaselineState], how: str) -> bool:
-    """Count this edit, and return whether there are too many. Raises NotNow until all have been counted."""
+    """Count this edit, and return whether there are too many. Raises HealDeferred until all have been counted."""
     edits = healing.run.edits
     edits.files.add(healing.gfid)
     if edits.counting:
@@ -238,7 +236,7 @@ def _are_too_many(healing: HealContext, states: Mapping[int, BaselineState], how
 async def access_sources_by_baseline(healing: HealContext) -> frozenset[int] | None:
     """Use the baselines to choose the sources among copies that differ only in mode or owner.
 
-    Return None if the operator must decide. Raises NotNow until all edits have been counted.
+    Return None if the operator must decide. Raises HealDeferred until all edits have been counted.
     """
     states = await _trusted_states(healing)
     rows = _common_baselines(states)
@@ -278,8 +276,7 @@ async def examine_contents(healing: HealContext, quick: bool = False) -> None:
     is_new = healing.gfid in healing.afr.copies.saved_anew
     if quick and _seem_alike(iatts) and (not is_new or await _seem_copied(healing, iatts)):
         if is_new and healing.size > 2 * END_BYTES:
-            for child in sorted(iatts):
-                await healing.add(child, healing.loc, {healing.afr.copies.keys.unverified: packed(Kind.DATA, 1)})
+            await healing.store(flag(healing.keys.unverified), iatts)
         return
     longest = max(iatts, key=lambda child: iatts[child].size)
     shorter = {child for child, iatt in iatts.items() if iatt.size < iatts[longest].size}
@@ -315,9 +312,7 @@ async def mark_verified(healing: HealContext) -> None:
     """Clear the `unverified` flag of a file whose replicas have all been compared, or are blamed where they differ."""
     for child, copy in sorted(healing.found.items()) if not healing.away else ():
         if any(copy.record.unverified):
-            await healing.add(
-                child, healing.loc, {healing.afr.copies.keys.unverified: taken_back(copy.record.unverified)}
-            )
+            await healing.store(clear({healing.keys.unverified: copy.record.unverified}), [child])
             healing.afr.copies.unverified.pop(healing.gfid, None)
 
 
@@ -377,11 +372,8 @@ async def _blame(healing: HealContext, good: Collection[int], others: Collection
 
     With `ours` the heal overwrites the others; with `NOTHING` it compares them first.
     """
-    missed = [MissedChange(b"", replica_tag(healing.afr.copies.keys.pending[child]), stood) for child in others]
-    for witness in sorted(good):
-        await healing.add(witness, healing.loc, healing.afr.copies.keys.owed(others, [Kind.DATA]), missed)
-    await healing.inspect()
-    healing.require_all()  # a client may have removed the object meanwhile
+    await healing.store(healing.keys.blame(others, [Kind.DATA], {CONTENTS: stood}), good)
+    await healing.refresh()
     healing.afr.copies.missed(healing.gfid, others)
 
 
@@ -441,8 +433,7 @@ async def mark_conflict(healing: HealContext) -> None:
     """
     for child in sorted(healing.copies):
         await blame_contents(healing.afr, healing.call, healing.gfid, child, healing.copies, [Kind.DATA])
-    await healing.inspect()
-    healing.require_all()  # a client may have removed the object meanwhile
+    await healing.refresh()
     healing.afr.copies.missed(healing.gfid, healing.copies)
 
 
@@ -482,8 +473,7 @@ async def examine_target(healing: HealContext, found: Callable[[Gfid], None]) ->
         right = agreed or choose(healing, groups, "the copies have different targets")
         for child in sorted(healing.copies.keys() - right):
             found(await replace_symlink(healing, child, target_on[min(right)], healing.policy.discard))
-        await healing.inspect()
-        healing.require_all()  # a client may have removed the object meanwhile
+        await healing.refresh()
 
 
 async def examine_attributes(healing: HealContext) -> None:
@@ -619,7 +609,7 @@ async def detect_restored_counters(healing: HealContext, quick: bool = False) ->
     later = later_than_accusers(copies) - afr.copies.unfilled - afr.choice.shared
     if not later:
         return
-    on_record = (await merged_journal(afr, healing.call, healing.gfid)).get(b"", {})
+    on_record = (await merged_journal(afr, healing.call, healing.gfid)).get(CONTENTS, {})
     for child in sorted(later - on_record.keys()):
         blaming = sorted(accusers(copies, child))
         if not all([await keeps_journal(healing.child(each), healing.call) for each in blaming]):

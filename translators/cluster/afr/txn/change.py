@@ -30,14 +30,12 @@ from volgraph.graph._attrs import define, field
 from volgraph.translators.common.missed_changes import (
     NOTHING,
     PRE_IMAGE_KEY,
-    MissedChange,
     PreImage,
     Standing,
     ours,
-    replica_tag,
 )
 
-from ..changelog import Kind
+from ..changelog import CONTENTS, Kind, Update
 from ..quorum import contents_of, fail_gfid_mismatches, fail_short_writes, judge, unanimous
 from .runner import Outcomes, Phase, Phases
 from .transaction import Transaction
@@ -45,7 +43,6 @@ from .transaction import Transaction
 R = TypeVar("R")
 
 DATA, _, ENTRY = Kind
-NO_PRE_IMAGES: Mapping[str, PreImage] = {}
 
 
 @define(eq=False)
@@ -88,8 +85,8 @@ class Change(Generic[R]):
             if self.transaction.kind is ENTRY and isinstance(any_reply := self.any_reply, (Made, Renamed)):
                 about = any_reply.iatt.gfid
             copies = self.transaction.afr.copies
-            telling = self.done_on - copies.stand_ins(about) or self.done_on  # arbiters do not know the size
-            self._reply = self._outcomes[self.transaction.afr.choice.of(telling, about)].reply
+            eligible = self.done_on - copies.stand_ins(about) or self.done_on  # arbiters do not know the size
+            self._reply = self._outcomes[self.transaction.afr.choice.of(eligible, about)].reply
         return self._reply
 
     def reply_from(self, copies: frozenset[int]) -> None:
@@ -172,23 +169,19 @@ class Change(Generic[R]):
     def journal_missed(self) -> None:
         """Hook for subclasses to journal, with `note`, the pre-images on replicas that missed this change."""
 
-    def note(self, gfid: Gfid, name: bytes, stood: PreImage, told: Mapping[str, PreImage] = NO_PRE_IMAGES) -> None:
+    def note(self, gfid: Gfid, name: bytes, pre_image: PreImage, exceptions: Mapping[int, PreImage]) -> None:
         """Queue a journal entry at `name` of object `gfid` for each replica that missed this change.
 
-        The pre-image is `told[tag]` for replicas listed there and `stood` for the others. The entries are written
-        together with the blame.
+        Each has `pre_image` unless it is listed in `exceptions`. The entries are written together with the blame.
         """
-        entries = self.transaction.missed.setdefault(gfid, [])
-        for child in sorted(self.owed):
-            tag = replica_tag(self.transaction.afr.copies.keys.pending[child])
-            entries.append(MissedChange(name, tag, told.get(tag, stood)))
+        held, queued = {child: exceptions.get(child, pre_image) for child in sorted(self.owed)}, self.transaction.queued
+        queued[gfid] = queued.get(gfid, Update()) | self.transaction.afr.copies.keys.journal_entries({name: held}, held)
 
-    def _tags_of_unknown(self) -> list[str]:
-        """Return the tags of the blamed replicas whose outcome is unknown, which may have applied the change anyway."""
+    def _outcome_unknown_on(self) -> list[int]:
+        """Return the blamed replicas whose outcome is unknown, which may have applied the change anyway."""
         known = self._outcomes if isinstance(self._outcomes, dict) else {}
         errors = {child: known[child].error for child in known.keys() & self.blame}
-        unknown = [child for child, error in errors.items() if error is not None and is_outcome_unknown(error)]
-        return [replica_tag(self.transaction.afr.copies.keys.pending[child]) for child in unknown]
+        return [child for child, error in errors.items() if error is not None and is_outcome_unknown(error)]
 
     def _done_everywhere(self, outcomes: Sequence[Outcome[R]]) -> bool:
         """Return whether no replica is missing or blamed and all had the same result, and if so record the success."""
@@ -241,8 +234,8 @@ class Change(Generic[R]):
         if self.transaction.kind is not DATA:
             return self.blame
         up = self.transaction.afr.copies.up
-        told = {child for child, outcome in outcomes.items() if child in up and outcome.errno != errno.ENOTCONN}
-        self.transaction.refused_bytes |= self.blame & told
+        replied = {child for child, outcome in outcomes.items() if child in up and outcome.errno != errno.ENOTCONN}
+        self.transaction.refused_bytes |= self.blame & replied
         return self.blame - self.transaction.refused_bytes
 
     def _mark_new_object(self) -> Phases[None]:
@@ -255,12 +248,12 @@ class Change(Generic[R]):
         if iatt.is_symlink:
             return
         if iatt.is_file:
-            self.note(iatt.gfid, b"", NOTHING, {tag: ours(iatt.gfid) for tag in self._tags_of_unknown()})
+            self.note(iatt.gfid, CONTENTS, NOTHING, dict.fromkeys(self._outcome_unknown_on(), ours(iatt.gfid)))
         keys = self.transaction.afr.copies.keys
-        owed = keys.owed(self.owed, contents_of(iatt))
-        if self.done_on <= (stand_ins := keys.requested_arbiters(self.call.xdata)):
-            owed |= keys.promote_arbiters(stand_ins)  # no intended data replica has the file
-        yield from self._mark(Loc(iatt.gfid), owed)
+        update = keys.blame(self.owed, contents_of(iatt))
+        if self.done_on <= (arbiters := keys.requested_arbiters(self.call.xdata)):
+            update |= keys.promote_arbiters(arbiters)  # no intended data replica has the file
+        yield from self._mark(Loc(iatt.gfid), update)
 
     def _mark_moved_object(self) -> Phases[None]:
         """Record a missed rename on the moved object, before the two directories are updated in turn.
@@ -271,12 +264,10 @@ class Change(Generic[R]):
         self.transaction.moved = Loc(iatt.gfid)
         yield from self._mark(self.transaction.moved, self.transaction.afr.copies.keys.move_blame(self.owed))
 
-    def _mark(self, target: Loc, values: dict[str, bytes]) -> Phases[None]:
+    def _mark(self, target: Loc, update: Update) -> Phases[None]:
         """Update an object's counters on the replicas that applied the change, and drop any that fail."""
         transaction = self.transaction
-        outcomes = yield transaction.phase(
-            "post-op", transaction.live, partial(transaction.xattrop, target=target, values=values)
-        )
+        outcomes = yield transaction.update_phase("post-op", transaction.live, target, update)
         transaction.live &= {child for child, outcome in outcomes.items() if outcome.ok}
 
 
@@ -317,8 +308,8 @@ def plain_reply(transaction: Transaction, call: Call, generation: int, replies: 
     afr, everywhere, first = transaction.afr, transaction.good_in_all, replies[0]
     copies = afr.copies
     if type(first) is Removed:
-        told = afr.choice.of(everywhere, transaction.gfids[0]) if call.attributes else 0  # else all are identical
-        return without_pre_images(call, replies[told])
+        chosen = afr.choice.of(everywhere, transaction.gfids[0]) if call.attributes else 0  # else all are identical
+        return without_pre_images(call, replies[chosen])
     gfid = first.iatt.gfid
     for reply in replies:
         if reply.iatt.gfid != gfid:

@@ -50,7 +50,6 @@ from volgraph.translators.common.missed_changes import (
     expected_by,
     expecting,
     ours,
-    replica_tag,
     unpack,
 )
 
@@ -225,13 +224,14 @@ class NameChange(Change[R]):
         done: Any = self.any_reply
         if self.makes_object and not self.object_is_new:
             return  # `create` opened an existing file, so no entry changed
-        stood = self._pre_images_from(self._done_anywhere())
+        keys, stood = self.transaction.afr.copies.keys, self._pre_images_from(self._done_anywhere())
         if (gone := stood.get(GONE, {}).get("")) is not None:
             self.transaction.afr.copies.inodes[gone.gfid].missed_removal |= self.blame
         for loc, which in zip(self.touched, (MOVED, GONE) if isinstance(done, Renamed) else (GONE,), strict=True):
-            told = self._with_arbiters(which, stood.get(which, {}))
+            reported = self._with_arbiters(which, stood.get(which, {}))
             otherwise = NOTHING if stood or isinstance(done, Made) else UNKNOWN
-            self.note(loc.parent, loc.name, told.get("", otherwise), told)
+            exceptions = {child: reported[keys.tag(child)] for child in self.owed if keys.tag(child) in reported}
+            self.note(loc.parent, loc.name, reported.get("", otherwise), exceptions)
 
     def _done_anywhere(self) -> frozenset[int]:
         """Return all replicas that applied the operation. One with a stale directory may have the newest file."""
@@ -242,16 +242,16 @@ class NameChange(Change[R]):
         replies = {child: self.outcome_on(child).reply for child in children}
         return _reported_pre_images(self.transaction.afr.copies.keys, replies)
 
-    def _with_arbiters(self, which: bytes, told: Mapping[str, PreImage]) -> Mapping[str, PreImage]:
+    def _with_arbiters(self, which: bytes, reported: Mapping[str, PreImage]) -> Mapping[str, PreImage]:
         """Adjust the pre-images of a file that has arbiters: its size must come from the data replicas."""
         copies = self.transaction.afr.copies
-        stand_ins = copies.stand_ins(told[""].gfid) if "" in told else NOBODY
+        stand_ins = copies.stand_ins(reported[""].gfid) if "" in reported else NOBODY
         if not stand_ins:
-            return told
-        gfid, holders = told[""].gfid, self._done_anywhere() - stand_ins
-        told = self._pre_images_from(holders).get(which, {})
-        without_bytes = {replica_tag(copies.keys.pending[child]): empty(gfid) for child in stand_ins}
-        return {"": ours(gfid), **told, **without_bytes}
+            return reported
+        gfid, holders = reported[""].gfid, self._done_anywhere() - stand_ins
+        reported = self._pre_images_from(holders).get(which, {})
+        without_bytes = {copies.keys.tag(child): empty(gfid) for child in stand_ins}
+        return {"": ours(gfid), **reported, **without_bytes}
 
 
 def _reported_pre_images(keys: Keys, replies: Mapping[int, Any]) -> dict[bytes, dict[str, PreImage]]:
@@ -260,17 +260,17 @@ def _reported_pre_images(keys: Keys, replies: Mapping[int, Any]) -> dict[bytes, 
     The tag `""` covers all replicas that had missed nothing before. A replica that missed a change to the file itself
     had stale contents, so the others' reports take precedence. GlusterFS bricks report nothing.
     """
-    told = {
+    reported = {
         child: [*unpack(reply.xdata[PRE_IMAGE_KEY])]
         for child, reply in sorted(replies.items())
         if reply.xdata and PRE_IMAGE_KEY in reply.xdata
     }
-    behind = {(entry.name, entry.copy) for entries in told.values() for entry in entries}
+    behind = {(entry.name, entry.copy) for entries in reported.values() for entry in entries}
     found: dict[bytes, dict[str, PreImage]] = {}
     for name in {name for name, _ in behind}:
         parts = found[name] = {}
-        for child in sorted(told, key=lambda child: (name, replica_tag(keys.pending[child])) in behind):
-            for entry in told[child]:
+        for child in sorted(reported, key=lambda child: (name, keys.tag(child)) in behind):
+            for entry in reported[child]:
                 if entry.name == name:
                     parts[entry.copy] = parts.get(entry.copy, entry.stood).joined(entry.stood)
         if "" in parts:  # a heal that the reporting replica has not seen may have brought a copy up to date
@@ -561,14 +561,14 @@ class EntryWriter:
         while True:
             if spare is not None and replaced is not None and _may_be_unseen(self._afr, replaced, new.gfid):
                 await spare(replaced.gfid)
-            folder = Loc(replaced.gfid) if replaced is not None and replaced.is_dir else None
+            directory = Loc(replaced.gfid) if replaced is not None and replaced.is_dir else None
             gone = NULL_GFID if replaced is None else replaced.gfid
             touched, seen = (old, new), expected_by(call) or expecting(gone, old.gfid)
             try:
-                if folder is None:
+                if directory is None:
                     done = self.attempt(touched, seen, Translator.rename, call, touched)
                 else:
-                    done = self.change(touched, folder, seen, Translator.rename, call, old, new)
+                    done = self.change(touched, directory, seen, Translator.rename, call, old, new)
                 return done if isinstance(done, Renamed) else await self.reply_for_existing(call, await done)
             except OSError as error:
                 if not _is_stale(error):

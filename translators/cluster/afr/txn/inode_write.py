@@ -37,9 +37,9 @@ from volgraph.graph import (
 from volgraph.graph._attrs import define
 from volgraph.graph.errors import ReplicasDiffer
 from volgraph.graph.xdata import APPEND_KEY
-from volgraph.translators.common.missed_changes import MISSED_KEY, UNKNOWN, PreImage, empty, replica_tag
+from volgraph.translators.common.missed_changes import MISSED_KEY, UNKNOWN, PreImage, empty
 
-from ..changelog import ZEROS, Kind, is_dirty_key, unpacked
+from ..changelog import CONTENTS, ZEROS, Kind, is_dirty_key, unpacked
 from ..locks.internal import InodeLock
 from ..locks.open_fds import OpenFiles
 from ..locks.posix import ApplicationLocks
@@ -98,8 +98,8 @@ class DataChange(Change[R]):
         transaction = self.transaction
         if full := _full_replicas(outcomes) - transaction.blamed:
             ask = partial(transaction.ask_for_attributes, target=transaction.marked[0])
-            told = yield transaction.phase("look", full, ask)
-            self._on_full_disks = {child: each.value.iatt for child, each in told.items() if each.value is not None}
+            stats = yield transaction.phase("look", full, ask)
+            self._on_full_disks = {child: each.value.iatt for child, each in stats.items() if each.value is not None}
 
     def conclude(self) -> None:
         """Record the file's new size, and whether an fsync is needed before the post-op."""
@@ -122,12 +122,12 @@ class DataChange(Change[R]):
         stood = UNKNOWN if before is None or only_suspects else PreImage.of(before)
         after: Iatt | None = getattr(self.any_reply, "post", None)
         changed = stood if after is None or stood == UNKNOWN else stood.or_changed_to(after)
-        told = dict.fromkeys(self._tags_of_unknown(), changed)
+        exceptions = dict.fromkeys(self._outcome_unknown_on(), changed)
         for child, iatt in (self._on_full_disks or {}).items():
             # A size that this change cannot have produced indicates an out-of-band edit.
             if stood != UNKNOWN and after is not None and stood.size <= iatt.size <= after.size:
-                told[replica_tag(self.transaction.afr.copies.keys.pending[child])] = PreImage.of(iatt)
-        self.note(self.transaction.gfids[0], b"", stood, told)
+                exceptions[child] = PreImage.of(iatt)
+        self.note(self.transaction.gfids[0], CONTENTS, stood, exceptions)
 
     def _appended(self) -> bool:
         """Return whether the write went beyond the previous end of the file.
@@ -137,9 +137,9 @@ class DataChange(Change[R]):
         reply = self.reply
         if not isinstance(reply, Written) or not reply.xdata or APPEND_KEY not in reply.xdata:
             return False
-        answer, told = reply.xdata[APPEND_KEY], reply.xdata
+        answer, xdata = reply.xdata[APPEND_KEY], reply.xdata
         if self.call.asked(APPEND_KEY) is None:
-            reply.xdata = {key: told[key] for key in told if key != APPEND_KEY} if len(told) > 1 else {}
+            reply.xdata = {key: xdata[key] for key in xdata if key != APPEND_KEY} if len(xdata) > 1 else {}
         return bool(answer)
 
 
@@ -300,9 +300,9 @@ class TimeChange(Change[R]):
         before, after = reply.pre, reply.post
         if before is None or after is None or before.is_dir:
             return
-        told = dict.fromkeys(self._tags_of_unknown(), PreImage.of(before).or_changed_to(after))
-        told |= {replica_tag(copies.keys.pending[child]): empty(gfid) for child in copies.stand_ins(gfid)}
-        self.note(gfid, b"", PreImage.of(before), told)
+        exceptions = dict.fromkeys(self._outcome_unknown_on(), PreImage.of(before).or_changed_to(after))
+        exceptions |= dict.fromkeys(copies.stand_ins(gfid), empty(gfid))
+        self.note(gfid, CONTENTS, PreImage.of(before), exceptions)
 
 
 async def change_attributes(

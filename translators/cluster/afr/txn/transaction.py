@@ -31,7 +31,7 @@ import errno
 import os
 from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
-from typing import Any, Protocol
+from typing import Any
 
 from volgraph.graph import (
     ROOT_LOC,
@@ -53,16 +53,12 @@ from volgraph.graph.fanout import Chain, Chaining, answers_of, wind_fast
 from volgraph.graph.xdata import BYPASS_KEY
 from volgraph.translators.common.missed_changes import (
     MISSED_KEY,
-    MissedChange,
     PreImage,
-    ours,
-    pack,
     page_of,
-    replica_tag,
     unpack,
 )
 
-from ..changelog import NOBODY, ZEROS, Changelog, Kind, packed
+from ..changelog import NOBODY, Changelog, Kind, Update, flag
 from ..locks.internal import InodeLock, Lock
 from ..quorum import combined_error
 from ..read.inspection import partial_copy_error
@@ -78,27 +74,6 @@ from .runner import Outcomes, Phase, Phases, Steps, sent
 #
 # The change itself is never part of the message. If two clients each got the lock on one replica, they would create two
 # objects with the same name.
-
-
-class CompoundTransaction(Protocol):
-    """The interface of `Transaction` that compound calls use."""
-
-    afr: ReplicaSet
-    call: Call
-    locks: Sequence[Lock]
-    marked: Sequence[Loc | Fd]
-    live: set[int]
-    granted: list[tuple[Lock, int]]
-
-    @property
-    def domain(self) -> str: ...
-    @property
-    def pre_op_values(self) -> dict[str, bytes]: ...
-    def post_op_values(self) -> dict[str, bytes]: ...
-    def xattrop(
-        self, to: Answers[Any], children: Sequence[Translator], target: Loc | Fd, values: dict[str, bytes]
-    ) -> None: ...
-    def drop(self, outcomes: Outcomes) -> None: ...
 
 
 def accept_compound(afr: ReplicaSet, children: Collection[int]) -> bool:
@@ -119,7 +94,7 @@ def may_use_compound(afr: ReplicaSet, gfids: Collection[Gfid]) -> bool:
     return all(map(afr.copies.last_all_good, gfids))
 
 
-def lock_and_pre_op(transaction: CompoundTransaction) -> Phases[Sequence[tuple[int, Mapping[str, bytes]]]]:
+def lock_and_pre_op(transaction: Transaction) -> Phases[Sequence[tuple[int, Mapping[str, bytes]]]]:
     """Lock and pre-op in one message. Return a (child, changelog) pair for each child and marked object.
 
     An empty result means that a child refused a step and everything was undone, except on children that are now
@@ -130,7 +105,7 @@ def lock_and_pre_op(transaction: CompoundTransaction) -> Phases[Sequence[tuple[i
     for lock in locks:
         lock.take(chain, (), transaction.call, transaction.domain, wait=False)
     for target in marked:
-        transaction.xattrop(chain, (), target, transaction.pre_op_values)
+        transaction.xattrop(chain, (), target, Update(transaction.pre_op_values))
     outcomes = yield _phase("lock and pre-op", transaction, dict.fromkeys(transaction.live, chain))
     done = {child: _successes(outcome) for child, outcome in outcomes.items()}
     transaction.granted = [
@@ -144,12 +119,12 @@ def lock_and_pre_op(transaction: CompoundTransaction) -> Phases[Sequence[tuple[i
     return ()
 
 
-def post_op_and_unlock(transaction: CompoundTransaction, marks: Mapping[int, int]) -> Phases[None]:
+def post_op_and_unlock(transaction: Transaction, marks: Mapping[int, int]) -> Phases[None]:
     """Post-op and unlock in one message, when no replica is to be blamed.
 
     `marks` gives, by child, how many of the marked objects carry the pre-op's dirty flag.
     """
-    values = transaction.post_op_values()
+    post_op = Update(transaction.post_op_values)
     held = {child: [lock for lock, holder in transaction.granted if holder == child] for child in marks}
     chains: dict[int, Chain] = {}
     before = None
@@ -157,7 +132,7 @@ def post_op_and_unlock(transaction: CompoundTransaction, marks: Mapping[int, int
         if (count, held[child]) != before:  # usually all children get the same chain
             chain, before = Chain(), (count, held[child])
             for target in transaction.marked[:count]:
-                transaction.xattrop(chain, (), target, values)
+                transaction.xattrop(chain, (), target, post_op)
             for lock in held[child]:
                 lock.give(chain, (), transaction.call, transaction.domain)
         if chain.steps:
@@ -170,7 +145,7 @@ def post_op_and_unlock(transaction: CompoundTransaction, marks: Mapping[int, int
             transaction.granted += [(lock, child) for lock in held[child][max(0, tried) :]]
 
 
-def _phase(name: str, transaction: CompoundTransaction, chains: Mapping[int, Chain]) -> Phase:
+def _phase(name: str, transaction: Transaction, chains: Mapping[int, Chain]) -> Phase:
     """Return a phase that sends each child its chain."""
 
     def send() -> Answers[Any]:
@@ -206,34 +181,16 @@ def _error(outcome: Outcome[Sequence[Outcome[Any]]]) -> int:
 # journal update. If only stale copies then remain, they are dropped too.
 
 
-class PreparedTransaction(Protocol):
-    """The interface of `Transaction`, after its pre-op, that this check uses."""
-
-    afr: ReplicaSet
-    call: Call
-    marked: Sequence[Loc | Fd]
-    live: set[int]
-    missed: dict[Gfid, list[MissedChange]]
-    failures: list[Outcome[Any]]
-
-    def phase(
-        self, name: str, children: Collection[int], wind: Callable[[Answers[Any], Sequence[Translator]], None]
-    ) -> Phase: ...
-    def xattrop(
-        self, to: Answers[Any], children: Sequence[Translator], target: Loc | Fd, values: dict[str, bytes]
-    ) -> None: ...
-
-
 def check_stale_copies(
-    transaction: PreparedTransaction, behind: Collection[int], records: Mapping[int, Changelog]
+    transaction: Transaction, behind: Collection[int], records: Mapping[int, Changelog]
 ) -> Phases[None]:
     """Compare the stale copies `behind` with their pre-images, and drop those that were edited out of band.
 
     `records` holds the changelogs of the partial copies, which show whether a heal created a copy after its pre-image
     was journaled.
     """
-    target = transaction.marked[0]
-    tags = {child: replica_tag(transaction.afr.copies.keys.pending[child]) for child in behind}
+    target, keys = transaction.marked[0], transaction.afr.copies.keys
+    tags = {child: keys.tag(child) for child in behind}
     asking = transaction.call.with_xdata({MISSED_KEY: page_of(target.gfid)})
 
     def ask(to: Answers[Any], nodes: Sequence[Translator]) -> None:
@@ -241,7 +198,7 @@ def check_stale_copies(
             if transaction.afr.copies.index[node] not in tags:
                 to.wind([node], Translator.getxattr, asking, ROOT_LOC, MISSED_KEY)
             else:
-                _ask_for_attributes(transaction, to, [node])
+                transaction.ask_for_attributes(to, [node], target)
 
     outcomes = yield transaction.phase("look", transaction.live, ask)
     _leave(transaction, {child: each for child, each in outcomes.items() if each.errno == errno.ENOTCONN}, behind)
@@ -261,40 +218,24 @@ def check_stale_copies(
         if not (child in records and records[child].unchanged_since_heal(iatt))
         and not any(holds(child, iatt, each) for each in stood[tags[child]].each)
     ]
-    if differing and len(transaction.afr.copies.keys.pending) > 2:
-        now = yield transaction.phase("look", witnesses, partial(_ask_for_attributes, transaction))
+    if differing and len(keys.pending) > 2:
+        now = yield transaction.phase("look", witnesses, partial(transaction.ask_for_attributes, target=target))
         present = [PreImage.of(each.reply.iatt) for each in now.values() if each.ok]
         differing = [child for child in differing if not any(each.is_still(iatts[child]) for each in present)]
     transaction.live -= {child for child in compared if child in differing or child not in iatts}
-    unchanged = [tags[child] for child in iatts if child not in differing]
-    if unchanged:
-        recorded = yield from _journal_as_heal_target(transaction, witnesses, unchanged)
+    if unchanged := [child for child in iatts if child not in differing]:
+        recorded = yield transaction.update_phase(
+            "pre-op", witnesses, target, keys.heal_targets(target.gfid, unchanged)
+        )
         _leave(transaction, {child: each for child, each in recorded.items() if not each.ok}, behind)
 
 
-def _ask_for_attributes(transaction: PreparedTransaction, to: Answers[Any], nodes: Sequence[Translator]) -> None:
-    if isinstance(target := transaction.marked[0], Fd):
-        to.wind(nodes, Translator.fstat, transaction.call, target)
-    else:
-        to.wind(nodes, Translator.stat, transaction.call, target)
-
-
-def _leave(transaction: PreparedTransaction, failed: Outcomes, behind: Collection[int]) -> None:
+def _leave(transaction: Transaction, failed: Outcomes, behind: Collection[int]) -> None:
     """Drop the children that failed, and also the stale copies `behind` if no other child remains."""
     transaction.failures += failed.values()
     transaction.live -= failed.keys()
     if failed and transaction.live <= frozenset(behind):
         transaction.live.clear()
-
-
-def _journal_as_heal_target(
-    transaction: PreparedTransaction, witnesses: Collection[int], tags: Sequence[str]
-) -> Phases[Outcomes]:
-    """Journal that the volume itself writes these copies from now on."""
-    target, afr = transaction.marked[0], transaction.afr
-    transaction.missed.setdefault(target.gfid, []).extend(MissedChange(b"", tag, ours(target.gfid)) for tag in tags)
-    values = {key: ZEROS for key in afr.copies.keys.pending if replica_tag(key) in tags}
-    return (yield transaction.phase("pre-op", witnesses, partial(transaction.xattrop, target=target, values=values)))
 
 
 # --- the transaction --------------------------------------------------------------------------------------------------
@@ -356,7 +297,7 @@ class Transaction:
     """The outcomes of the replicas that failed a phase."""
     granted: list[tuple[Lock, int]] = field(init=False, factory=list)
     """The (lock, replica) pairs that are held."""
-    missed: dict[Gfid, list[MissedChange]] = field(init=False, factory=dict)
+    queued: dict[Gfid, Update] = field(init=False, factory=dict)
     """Queued journal entries, by the object that carries the blame. They are sent with that object's next xattrop."""
     stand_ins: frozenset[int] = field(init=False, default=NOBODY)
     """For data changes: the file's arbiters. They get no writes but count towards the quorum."""
@@ -656,11 +597,11 @@ class Transaction:
         """
         self.announced = True
         self._register_dirty()
-        values = self.pre_op_values
+        pre_op = Update(self.pre_op_values)
         for number, target in enumerate(self.marked, 1):
             answers = self.pre_op_sent
             if answers is None:
-                self.xattrop(answers := Answers(), self.afr.laggards.unfenced(self.live), target, values)
+                self.xattrop(answers := Answers(), self.afr.laggards.unfenced(self.live), target, pre_op)
             outcomes = self.steps.by_child(answers.outcomes) if answers.flawless else (yield sent("pre-op", answers))
             if not answers.flawless:
                 self.drop(outcomes)
@@ -725,8 +666,7 @@ class Transaction:
 
         Otherwise a mixture of two versions would be read if no other replica were reachable.
         """
-        values, target = {self.afr.copies.keys.incomplete: packed(Kind.DATA, 1)}, self.marked[0]
-        self.drop((yield self.phase("pre-op", children, partial(self.xattrop, target=target, values=values))))
+        self.drop((yield self.update_phase("pre-op", children, self.marked[0], flag(self.afr.copies.keys.incomplete))))
         if self.afr.ensure_durability:
             self.drop((yield self._sync_phase(children & self.live)))
 
@@ -762,7 +702,7 @@ class Transaction:
             self.on_record -= blame
         owed = (blame if self.kind is Kind.ENTRY else self.blamed) - self.on_record
         if owed:
-            yield from self._add_to_counters(self.marked, owed, self.afr.copies.keys.owed(owed, (self.kind,)))
+            yield from self._add_to_counters(self.marked, owed, self.afr.copies.keys.blame(owed, [self.kind]))
 
     # --- post-op -----------------------------------------------------------------------------------------------------
 
@@ -795,9 +735,7 @@ class Transaction:
         self.afr.changed()
         if self.outcome_unknown:
             if not self.announced:  # there was no pre-op, but the healer still needs a dirty flag
-                yield from self._add_to_counters(
-                    self.marked, frozenset(), {self.afr.copies.keys.dirty: packed(self.kind, 1)}
-                )
+                yield from self._add_to_counters(self.marked, NOBODY, flag(self.afr.copies.keys.dirty, self.kind))
             yield from self._unlock()
             return
         if self.unstable and self.afr.ensure_durability and not (yield from self._fsync()):
@@ -838,15 +776,13 @@ class Transaction:
         if self.announced and not owed and accept_compound(self.afr, self.live):
             yield from post_op_and_unlock(self, dict.fromkeys(self.live, len(marked)))
         elif self.announced or owed:
-            keys = self.afr.copies.keys
-            values = self.post_op_values(owed) if self.announced else keys.owed(owed, (self.kind,))
-            yield from self._add_to_counters(marked, owed, values)
+            # One xattrop, so that no crash leaves a replica with neither the dirty flag nor the blame.
+            post_op = Update(self.post_op_values if self.announced else {})
+            yield from self._add_to_counters(marked, owed, post_op | self.afr.copies.keys.blame(owed, [self.kind]))
         if self.granted:
             yield from self._unlock()
 
-    def _add_to_counters(
-        self, marked: Sequence[Loc | Fd], owed: frozenset[int], values: dict[str, bytes]
-    ) -> Phases[None]:
+    def _add_to_counters(self, marked: Sequence[Loc | Fd], owed: frozenset[int], update: Update) -> Phases[None]:
         """Update the counters of the marked objects, one object at a time.
 
         The second update goes only to replicas that applied the first. If a rename is recorded in only one of its two
@@ -855,7 +791,7 @@ class Transaction:
         children: Collection[int] = self.live
         for target in marked:
             answers: Answers[Any] = Answers()
-            self.xattrop(answers, self.afr.laggards.unfenced(children), target, values)
+            self.xattrop(answers, self.afr.laggards.unfenced(children), target, update)
             if answers.flawless and not owed and self.moved is None:
                 continue
             outcomes = yield sent("post-op", answers)
@@ -864,8 +800,7 @@ class Transaction:
         if self._refusing:
             # If a replica cannot store even this flag, the others' blame has to suffice.
             refusing, self._refusing = self._refusing & self.afr.copies.up, frozenset()
-            told = {self.afr.copies.keys.incomplete: packed(self.kind, 1)}
-            yield self.phase("post-op", refusing, partial(self.xattrop, target=marked[0], values=told))
+            yield self.update_phase("post-op", refusing, marked[0], flag(self.afr.copies.keys.incomplete))
         # Invalidate again: a reader may have inspected the replicas after the change but before the blame was stored.
         for gfid in self.gfids if owed else ():
             self.afr.copies.missed(gfid, owed)
@@ -879,8 +814,7 @@ class Transaction:
 
     def _forget_move(self, moved: Loc, children: Collection[int]) -> Phases[None]:
         """Clear the moved object's counter now that both directories record the rename. A healer does it on failure."""
-        values = self.afr.copies.keys.move_blame(self.blamed, -1)
-        yield self.phase("post-op", children, partial(self.xattrop, target=moved, values=values))
+        yield self.update_phase("post-op", children, moved, self.afr.copies.keys.move_blame(self.blamed, -1))
 
     # --- unlock ------------------------------------------------------------------------------------------------------
 
@@ -909,9 +843,10 @@ class Transaction:
             return keys.entry_pre_op
         return keys.pre_op(self.kind, self.uses_own_dirty)
 
-    def post_op_values(self, owed: Collection[int] = ()) -> dict[str, bytes]:
-        """Return the xattrop values of a post-op that blames the replicas `owed`."""
-        return self.afr.copies.keys.post_op(self.kind, owed, self.uses_own_dirty)
+    @property
+    def post_op_values(self) -> dict[str, bytes]:
+        """The xattrop values of a post-op that blames no replica."""
+        return self.afr.copies.keys.post_op(self.kind, self.uses_own_dirty)
 
     def phase(
         self,
@@ -928,16 +863,15 @@ class Transaction:
 
         return Phase(name, send)
 
-    def xattrop(
-        self, to: Answers[Any], children: Sequence[Translator], target: Loc | Fd, values: dict[str, bytes]
-    ) -> None:
-        """Add `values` to an object's counters, and send its queued journal entries along."""
-        missed = self.missed.pop(target.gfid, None)
-        call = self.call if missed is None else self.call.with_xdata({MISSED_KEY: pack(missed)})
-        if isinstance(target, Fd):
-            to.wind(children, Translator.fxattrop, call, target, XattropKind.ADD_ARRAY, values)
-        else:
-            to.wind(children, Translator.xattrop, call, target, XattropKind.ADD_ARRAY, values)
+    def update_phase(self, name: str, children: Collection[int], target: Loc | Fd, update: Update) -> Phase:
+        """Return a phase that applies a changelog update to `target`."""
+        return self.phase(name, children, partial(self.xattrop, target=target, update=update))
+
+    def xattrop(self, to: Answers[Any], children: Sequence[Translator], target: Loc | Fd, update: Update) -> None:
+        """Send a changelog update, along with the journal entries that are queued for the object."""
+        if target.gfid in self.queued:
+            update = self.queued.pop(target.gfid) | update
+        update.send(to, children, self.call, target)
 
     def drop(self, outcomes: Outcomes) -> None:
         """Drop the replicas that failed a phase. They are blamed for any change they miss from now on."""
@@ -1012,6 +946,6 @@ def settle(transaction: Transaction) -> Answers[Any] | None:
     """
     afr = transaction.afr
     afr.changed()
-    args = transaction.call, transaction.marked[0], ADD, transaction.post_op_values()
+    args = transaction.call, transaction.marked[0], ADD, transaction.post_op_values
     replies = wind_fast(afr.children, "fxattrop", args)
     return replies if isinstance(replies, Answers) else None
