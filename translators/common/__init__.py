@@ -2,5 +2,6 @@
 
 baseline         the state of a file when its replicas were last known to be equal
 missed_changes   the journal of changes that a replica missed
+mountpoints      diagnosis of missing directories and unmounted disks
 cluster          helpers for afr, unify and distribute
 """

@@ -41,6 +41,7 @@ from volgraph.graph import (
 from volgraph.graph.errors import ReplicasDiffer
 from volgraph.graph.graph import exported_volume
 from volgraph.graph.runtime.syscalls import Disk
+from volgraph.translators.common.mountpoints import remedy_for_missing
 from volgraph.translators.protocol.client.client import Client
 from volgraph.translators.protocol.client.connection import Calls
 from volgraph.translators.protocol.wire.xdr import Reader
@@ -124,8 +125,6 @@ class OwnerClient(Client):
     def way_back(self) -> str:
         pid = self.remote_host.removeprefix("pid-")
         if self.has_owner:  # the owner responds, but its volume is down
-            from volgraph.translators.storage.posix.disk.diagnose import remedy_for_missing
-
             away = [
                 each for each in self.bricks.values() if not on_network_filesystem(each) and not os.path.isdir(each)
             ]

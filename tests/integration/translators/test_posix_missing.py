@@ -12,12 +12,9 @@ import pytest
 from tests.support.paths import ROOT
 from tests.support.storage.bricks import in_both_modes, running
 from volgraph.graph.runtime.syscalls import Disk
-from volgraph.translators.storage.posix.disk import diagnose
-from volgraph.translators.storage.posix.disk.diagnose import (
-    check_no_nested_brick,
-    create_on_empty_disk,
-    remedy_for_missing,
-)
+from volgraph.translators.common import mountpoints
+from volgraph.translators.common.mountpoints import create_on_empty_disk, remedy_for_missing
+from volgraph.translators.storage.posix.disk.diagnose import check_no_nested_brick
 
 
 class WithMounts(Disk):
@@ -65,7 +62,7 @@ def test_a_symlink_that_leads_to_a_disk(usb: Path) -> None:
     ],
 )
 def test_a_desktop_makes_the_mount_point(directory: str, point: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(diagnose.pwd, "getpwnam", {"anna": 1}.__getitem__)
+    monkeypatch.setattr(mountpoints.pwd, "getpwnam", {"anna": 1}.__getitem__)
     told = remedy_for_missing(WithMounts(), directory)
 
     assert not point or told.startswith(f"mount the disk that holds the folder {os.path.relpath(directory, point)} at")

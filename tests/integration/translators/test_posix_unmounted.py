@@ -14,8 +14,8 @@ from tests.support.storage.bricks import running
 from tests.support.waiting import HANG_SECONDS
 from volgraph.graph import Graph, State
 from volgraph.translators import Afr, Posix
-from volgraph.translators.storage.posix.disk import diagnose
-from volgraph.translators.storage.posix.disk.diagnose import missing_mount
+from volgraph.translators.common import mountpoints
+from volgraph.translators.common.mountpoints import missing_mount
 
 FSTAB = rb"""# <file system> <mount point> <type> <options> <dump> <pass>
 UUID=1 / ext4 errors=remount-ro 0 1
@@ -60,7 +60,7 @@ def disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     point = tmp_path / "disk"
     point.mkdir()
     (tmp_path / "fstab").write_text(f"UUID=1 {point} ext4 defaults 0 2\n")
-    monkeypatch.setattr(diagnose, "FSTAB", str(tmp_path / "fstab"))
+    monkeypatch.setattr(mountpoints, "FSTAB", str(tmp_path / "fstab"))
     return point
 
 
@@ -108,7 +108,7 @@ async def test_to_make_a_missing_directory_is_advised_only_where_no_disk_can_bel
 async def test_a_brick_that_is_there_already_is_opened(disk: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """fstab may name a disk that was replaced by a plain directory long ago."""
     with monkeypatch.context() as patch:
-        patch.setattr(diagnose, "FSTAB", "/nowhere/fstab")
+        patch.setattr(mountpoints, "FSTAB", "/nowhere/fstab")
         async with running(disk) as hand:
             await hand.file(b"f")
     async with running(disk) as hand:

@@ -37,10 +37,11 @@ from volgraph.graph.options import Share, boolean, duration, one_of, path, uuid
 from volgraph.graph.runtime.mounts import is_unplugged, may_hang, mount_point_of
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.graph.translator import MAKE_WRITABLE
+from volgraph.translators.common.mountpoints import create_on_empty_disk, may_create, remedy_for_missing
 
 from ..base import Forgotten, Leaf
 from .disk.brick import Brick
-from .disk.diagnose import NO_COPY, brick_at, may_create
+from .disk.diagnose import NO_COPY, brick_at
 from .disk.health import (
     REPLACED,
     RESTORED,
@@ -290,7 +291,6 @@ class PosixLifecycle(PosixSettings, LocalDisk):
             return ""
         if self._on_worker:
             return f"mount the disk at {self.directory}"
-        from .disk.diagnose import remedy_for_missing  # imported lazily: rarely needed
 
         # A mirror that is up without this replica, or has quarantined one, has seen this disk. Otherwise it may be new.
         is_new = all(node.state is not State.UP and not node.kept_out for node in self.parents)
@@ -741,8 +741,6 @@ class PosixLifecycle(PosixSettings, LocalDisk):
 
     def _find_new_disk(self) -> None:
         """Like `_find_directory`, but also raise ENODEV if a new brick must not be created there."""
-        from .disk.diagnose import create_on_empty_disk
-
         create_on_empty_disk(self._real_disk, self.directory)
         self._find_directory()
         try:

@@ -8,9 +8,6 @@ from __future__ import annotations
 
 import errno
 import os
-import pwd
-import re
-import shlex
 import shutil
 import sqlite3
 from collections.abc import Iterator
@@ -19,12 +16,11 @@ from itertools import islice
 from typing import Any, NoReturn
 
 from volgraph.graph import ROOT_GFID
-from volgraph.graph._attrs import frozen
-from volgraph.graph.helpers import NO_FILES
-from volgraph.graph.net.base import name_of_user
-from volgraph.graph.runtime.mounts import types_by_mount_point, unescaped
+from volgraph.graph.runtime.mounts import types_by_mount_point
 from volgraph.graph.runtime.syscalls import Disk
-from volgraph.graph.translator import ELSEWHERE, IN_SPEC
+from volgraph.graph.translator import IN_SPEC
+from volgraph.translators.common.mountpoints import EMPTY_DISK as EMPTY_DISK
+from volgraph.translators.common.mountpoints import check_mounted
 from volgraph.translators.storage.base import RESERVED_IN_ROOT
 
 from .handles import handle_name
@@ -76,25 +72,8 @@ def _remedy(disk: Disk, path: str, folder: str) -> str:
     return f"name {os.path.join(path, folder)} {IN_SPEC}"
 
 
-# --- unmounted disks --------------------------------------------------------------------------------------------------
-# The mount point of an unmounted disk is in /etc/fstab but not in the mount table. A new brick there would write its
-# files to the system disk, and mounting the right disk would hide them.
-
-FSTAB = "/etc/fstab"
-FSTAB_BYTES_MAX = 1 << 20
 NO_COPY = "no copy is here: a new disk or an empty mount point?"
 """The down reason when a lost brick's directory exists but is not a brick."""
-
-
-def check_mounted(disk: Disk, directory: str, root_fd: int) -> None:
-    """Raise ENODEV if the open directory is at or below a mount point whose disk is not mounted."""
-    name = ""
-    with suppress(OSError):
-        here = disk.readlink(b"/proc/self/fd/%d" % root_fd)  # with symlinks resolved, as in the mount table
-        name = missing_by_fstab(disk, os.fsdecode(here))
-    if name:
-        what = f"{name} is not mounted (to mount it: mount {name})"
-        raise OSError(errno.ENODEV, what, None if name == directory else f"brick {directory}")
 
 
 def brick_at(disk: Disk, directory: str) -> os.stat_result:
@@ -113,169 +92,6 @@ def brick_at(disk: Disk, directory: str) -> os.stat_result:
     finally:
         disk.close(root_fd)
     raise OSError(errno.ENODEV, NO_COPY, directory)
-
-
-def may_create(disk: Disk, directory: str) -> bool:
-    """Return whether a missing directory is safe to create.
-
-    It is not if its disk may merely be unmounted, that is, if the parent is also missing, is an empty directory with
-    nothing mounted on it, or is at or below an unmounted fstab entry.
-    """
-    above = os.path.dirname(os.path.abspath(directory))
-    with suppress(OSError):
-        fd = disk.open(above, os.O_RDONLY | os.O_DIRECTORY)
-        try:
-            check_mounted(disk, directory, fd)
-            return bool(disk.listdir(fd)) or os.fsencode(above) in types_by_mount_point(disk.mounts())
-        finally:
-            disk.close(fd)
-    return False
-
-
-def missing_mount(directory: bytes, fstab: bytes, mountinfo: bytes) -> bytes:
-    """Return the mount point at or above `directory` that is in `fstab` but not mounted, or b"".
-
-    A file system that is mounted closer to the directory makes the mount points above it irrelevant.
-    """
-    wanted, mounted, here = _points(fstab), types_by_mount_point(mountinfo), directory
-    while len(here) > 1 and here not in mounted:
-        if here in wanted:
-            return here
-        here = os.path.dirname(here)
-    return b""
-
-
-def missing_by_fstab(disk: Disk, directory: str) -> str:
-    """Like `missing_mount`, using this system's tables. Also returns "" if they are unavailable."""
-    with suppress(OSError):  # no /etc/fstab, or no mount table
-        return os.fsdecode(missing_mount(os.fsencode(directory), _fstab(disk), disk.mounts()))
-    return ""
-
-
-def _points(fstab: bytes) -> set[bytes]:
-    """Return the mount points in an fstab(5). Swap entries, which have `none` or `swap` there, are skipped."""
-    lines = [line.split() for line in fstab.splitlines() if not line.lstrip().startswith(b"#")]
-    points = [unescaped(fields[1]) for fields in lines if len(fields) > 2]
-    return {os.path.normpath(point) for point in points if point.startswith(b"/")}
-
-
-def _fstab(disk: Disk) -> bytes:
-    file = disk.open(FSTAB, os.O_RDONLY | os.O_NONBLOCK)
-    try:
-        return disk.pread(file, FSTAB_BYTES_MAX, 0)
-    finally:
-        disk.close(file)
-
-
-# --- remedies for a missing brick directory ---------------------------------------------------------------------------
-# The usual cause is a disk that is not mounted.
-#
-# On a removable disk a brick is a subdirectory, such as `photos` in `/mnt/b/photos`. If the operator mounts the disk at
-# that path instead of `/mnt/b`, the subdirectory appears nested inside it, and a mirror would treat its files as new.
-# The advice must therefore name the right mount point.
-
-EMPTY_DISK = "is empty: mount the right one, or accept this one if it is new"
-"""The hint that a new disk may be mounted where the brick was. Accepting the replica creates the brick directory."""
-
-_DESKTOP_MOUNT = re.compile(r"((?:/run)?/media/([^/]+)/[^/]+)(?:/|$)")
-"""Matches the mount points that a desktop environment creates and removes automatically."""
-
-
-@frozen
-class MissingPath:
-    """The missing part of a path."""
-
-    path: str
-    """The full path, with symlinks resolved."""
-    above: str
-    """The nearest existing ancestor."""
-    is_disk: bool
-    """Whether a file system other than the root is mounted at `above`."""
-    is_empty: bool
-    """Whether `above` is empty, ignoring the names in `NO_FILES`."""
-
-    @classmethod
-    def at(cls, disk: Disk, directory: str) -> MissingPath | None:
-        """Examine a path. Return None if the directory exists or the path cannot be examined."""
-        path = above = os.path.realpath(directory)
-        while True:
-            try:
-                fd = disk.open(above, os.O_RDONLY | os.O_DIRECTORY)
-                break
-            except FileNotFoundError:
-                above = os.path.dirname(above)
-            except OSError:
-                return None
-        try:
-            is_empty = NO_FILES.issuperset(map(os.fsencode, disk.listdir(fd)))
-        except OSError:
-            return None
-        finally:
-            disk.close(fd)
-        is_disk = above != "/" and os.fsencode(above) in types_by_mount_point(disk.mounts())
-        return None if above == path else cls(path, above, is_disk, is_empty)
-
-    @property
-    def has_empty_disk(self) -> bool:
-        return self.is_disk and self.is_empty
-
-    @property
-    def is_one_name(self) -> bool:
-        return os.path.dirname(self.path) == self.above
-
-
-def remedy_for_missing(disk: Disk, directory: str, may_create: bool = False) -> str:
-    """Return the remedy for a missing directory.
-
-    `may_create` means that the brick may be new, and the operator may simply not have created its directory yet.
-    """
-    gap = MissingPath.at(disk, directory)
-    if gap is None or may_create:
-        return f"mount the disk at {directory}{', or mkdir it' if may_create else ''}"
-    if gap.has_empty_disk:
-        return f"the disk at {gap.above} {EMPTY_DISK}"
-    if point := missing_by_fstab(disk, gap.path):
-        return _mount_at(point, gap.path)
-    if point := _desktop_mount(gap.path):
-        return f"{_mount_at(point, gap.path)}; {ELSEWHERE}"
-    if gap.is_empty:
-        return _mount_at(gap.above, gap.path)
-    if not gap.is_one_name:
-        return f"mount the disk so that this path is there; {ELSEWHERE}"
-    return f"mount the disk at {directory}{f', or mkdir it if {gap.above} is its new disk' if gap.is_disk else ''}"
-
-
-def _mount_at(point: str, path: str) -> str:
-    folder = os.path.relpath(path, point)
-    return f"mount the disk {'' if folder == '.' else f'that holds the folder {folder} '}at {point}"
-
-
-def _desktop_mount(path: str) -> str:
-    """Return the mount point of `path` if a desktop environment manages it, or ""."""
-    found = _DESKTOP_MOUNT.match(path)
-    if found is not None:
-        with suppress(KeyError):
-            return found[1] if path.startswith("/run/") or pwd.getpwnam(found[2]) else ""
-    return ""
-
-
-def create_on_empty_disk(disk: Disk, directory: str) -> None:
-    """Create the brick directory if an empty disk is mounted above it.
-
-    Nothing is created in the mount point of an unmounted disk, because the files would go to the system disk. Raises
-    EACCES with the command to run as root.
-    """
-    gap = MissingPath.at(disk, directory)
-    if gap is None or not gap.has_empty_disk:
-        return
-    here = gap.above
-    try:
-        for name in os.path.relpath(gap.path, here).split("/"):
-            here = os.path.join(here, name)
-            disk.mkdir(here)
-    except PermissionError:
-        make = f"install -d -o {shlex.quote(name_of_user(os.geteuid()))} {shlex.quote(directory)}"
-        raise OSError(errno.EACCES, f"only root can make this folder (as root: {make})", directory) from None
 
 
 # --- read-only bricks -------------------------------------------------------------------------------------------------

@@ -19,13 +19,14 @@ from volgraph.graph import ROOT_GFID, Gfid, fail
 from volgraph.graph.net.base import name_of_user
 from volgraph.graph.runtime.mounts import kind_of, splits_hard_links
 from volgraph.graph.runtime.syscalls import Disk
+from volgraph.translators.common.mountpoints import check_mounted
 from volgraph.translators.storage.base import RESERVED_IN_ROOT, VOLUME_ID_KEY
 
 from . import health, records
 from .access_checks import take_back
 from .brick import LANDFILL, LINK_REFUSED, UNLINKED, Brick
 from .create import empty_trash
-from .diagnose import check_mounted, check_no_nested_brick
+from .diagnose import check_no_nested_brick
 from .handles import NEW, STAGED, Handles, handle_name, is_directory_handle
 from .index import FOLDER, DiskIndex
 from .lockfile import Owner
