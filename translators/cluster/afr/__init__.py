@@ -13,6 +13,7 @@ Modules, in reading order:
     quorum         quorum, blame and heal direction, as pure functions
     listing        directory listings of one replica
     scan           heal indices and gfid-to-path search
+    status         problems and remedies for the operator
     report         the result of a heal
 
 Packages:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
+from typing import TypeVar, cast
 
 import attrs
 
@@ -23,6 +24,7 @@ from volgraph.graph import (
     children_first,
     fail,
 )
+from volgraph.graph.admin import Diagnosable
 
 from .changelog import DEFAULT_DIRTY_KEY, Field, Keys
 from .heal.daemon import HealDaemon, untold
@@ -50,9 +52,12 @@ from .replica_set import ReadChoice, ReplicaSet
 from .replicas import Clocks, Copies, OfflineLog, OutdatedReplicas, UncleanReplicas
 from .report import HealItem, HealReport
 from .scan import JoinedIndices
+from .status import AfrStatus
 from .txn.dir_write import EntryWriter
 from .txn.eager_lock import OpenTransactions
 from .txn.inode_write import DataWriter
+
+P = TypeVar("P")
 
 
 @attrs.define(eq=False, repr=False)
@@ -114,6 +119,13 @@ class Assembly(ReplicaSet):
 
     async def stop(self) -> None:
         self.transactions.stop()
+
+    def implementation(self, protocol: type[P]) -> P | None:
+        if cast(type, protocol) is Diagnosable and hasattr(
+            self, "indices"
+        ):  # there is nothing to report before `start`
+            return cast(P, AfrStatus(self, self.known))
+        return super().implementation(protocol)
 
     # --- child events ------------------------------------------------------------------------------------------------
 

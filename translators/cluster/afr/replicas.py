@@ -564,8 +564,8 @@ class OutdatedReplicas:
         self._debts: dict[Debt, int] = {}
         """The sequence number of the last missed change, for each `Debt`."""
         self._count = 0
-        self.told: Mapping[int, str] = {}
-        """By replica, the message explaining why other clients do not use it alone (see `StaleMarkers`)."""
+        self.told: Mapping[int, list[str]] = {}
+        """By replica, the names of the replicas that other clients know to be newer (see `StaleMarkers`)."""
         self.is_watched = False
         """Whether the replicas are being polled to detect a heal by another client."""
 
@@ -591,14 +591,21 @@ class OutdatedReplicas:
         """Return the replicas that have the changes that this one missed."""
         return frozenset(each for behind, have_it in self._debts if behind == child for each in have_it)
 
-    def reasons(self, children: Collection[int]) -> Iterator[str]:
-        """Yield messages explaining why some of these replicas cannot serve without others."""
-        name_of = self._copies.name_of
+    def missing(self, children: Collection[int]) -> dict[int, list[list[str]]]:
+        """Return those of `children` that cannot serve, each with groups of names. It needs one of each group."""
+        found = dict[int, list[list[str]]]()
         for child, have_it in self._debts:
             if child in children and have_it.isdisjoint(children):
-                others = " or ".join(map(name_of, sorted(have_it)))
-                yield f"{name_of(child)} misses changes that {others} has: bring that back"
-        yield from (why for child, why in self.told.items() if child in children)
+                found.setdefault(child, []).append([*map(self._copies.name_of, sorted(have_it))])
+        for child in self.told.keys() & children:
+            found.setdefault(child, []).append(self.told[child])
+        return found
+
+    def reasons(self, children: Collection[int]) -> Iterator[str]:
+        """Yield messages explaining why some of these replicas cannot serve without others."""
+        for child, needs in self.missing(children).items():
+            for newer in needs:
+                yield f"{self._copies.name_of(child)} misses changes that {' or '.join(newer)} has: bring that back"
 
     def being_healed(self) -> Mapping[Debt, tuple[int, ...]]:
         """Return a snapshot of what a full heal could repair now, to be passed to `healed` afterwards."""

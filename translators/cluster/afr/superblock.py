@@ -17,7 +17,8 @@ import attrs
 from volgraph.graph import ROOT_LOC, Call, Gfid, Translator
 from volgraph.graph._attrs import define, field, frozen
 
-from .membership.identity import ID_BYTES, NO_ID, REPLACED, Identities, Identity
+from .membership.identity import ID_BYTES, NO_ID, Identities, Identity
+from .membership.state import Reject
 from .replica_set import ReplicaSet
 
 # --- tombstones of removed and replaced replicas ----------------------------------------------------------------------
@@ -108,7 +109,7 @@ def encode_predecessors(known: Iterable[tuple[bytes, ...]], replaced: bytes, her
 
 def replaced_before(
     identities: Identities, predecessors: Predecessors, earlier: Mapping[bytes, tuple[bytes, ...]] | None = None
-) -> dict[int, str]:
+) -> dict[int, Reject]:
     """Return the children that another replica lists as replaced, each with the reason.
 
     `earlier` holds, by UUID, the lists of replicas that may now be offline. Two disks that list each other are not
@@ -117,7 +118,7 @@ def replaced_before(
     own = {child: identity.own for child, identity in identities.items() if identity is not None}
     told = {**(earlier or {}), **{own[child]: predecessors.get(child, ()) for child in own}}
     return {
-        child: REPLACED
+        child: Reject.SUPERSEDED
         for child in own
         for witness, its in told.items()
         if own[child] in its and witness not in predecessors.get(child, ())

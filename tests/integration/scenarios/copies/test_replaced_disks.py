@@ -18,8 +18,8 @@ from volgraph.admin import accept
 from volgraph.admin.health import Health, health_of
 from volgraph.graph import Graph
 from volgraph.opening import missing_replicas
-from volgraph.translators.cluster.afr import superblock
 from volgraph.translators.cluster.afr.membership.identity import ID_BYTES, Identity
+from volgraph.translators.cluster.afr.membership.state import Reject
 from volgraph.translators.cluster.afr.superblock import replaced_before
 
 REPLACED = "trusted.afr.mirror.replaced.volgraph-id"
@@ -129,7 +129,7 @@ def test_two_disks_that_each_remember_the_other_as_replaced_are_left_to_a_person
     """The mirror went on with each of them alone. Neither is an old one."""
     one, other, new, newer = (bytes((number,)) * ID_BYTES for number in range(1, 5))
     here = {0: Identity(one, (one, new)), 1: Identity(other, (newer, other))}
-    assert replaced_before(here, {0: (other,), 1: ()}) == {1: superblock.REPLACED}
+    assert replaced_before(here, {0: (other,), 1: ()}) == {1: Reject.SUPERSEDED}
     assert replaced_before(here, {0: (other,), 1: (one,)}) == {}
 
 

@@ -255,7 +255,7 @@ class StaleMarkers:
                 self._disks |= {other: Identity(own, ()) for other, own in enumerate(identity.everyone) if own != NO_ID}
         self._refused = frozenset(admitted) - serving
         self.tell()
-        told = dict[int, str]()
+        told = dict[int, list[str]]()
         if serving and len(serving) < len(self.afr.children) and not self.given_up:
             told = {child: why for child in serving if (why := self._why_not(child, serving, identities.get(child)))}
         self.afr.behind.told = told
@@ -281,14 +281,13 @@ class StaleMarkers:
                 note.unlink()
             os.close(lock)
 
-    def _why_not(self, child: int, serving: Collection[int], identity: Identity | None) -> str:
-        """Return a message if another client's marker forbids using this child, else ""."""
+    def _why_not(self, child: int, serving: Collection[int], identity: Identity | None) -> list[str]:
+        """Return the names of the newer replicas if another client's marker forbids using this child."""
         here = {self.afr.copies.keys.pending[each] for each in serving}
         for newer in _notes(identity) if identity is not None else ():
             if here.isdisjoint(newer):
-                others = " or ".join(sorted(key.removeprefix("trusted.afr.") for key in newer))
-                return f"{self.afr.copies.name_of(child)} misses changes that {others} has: bring that back"
-        return ""
+                return sorted(key.removeprefix("trusted.afr.") for key in newer)
+        return []
 
 
 def _noted(disk: Identity, newer: Collection[str], ending: str = ENDING) -> tuple[Path, int]:

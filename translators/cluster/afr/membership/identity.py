@@ -25,6 +25,8 @@ from volgraph.graph import Translator, children_first
 from volgraph.graph._attrs import field, frozen
 from volgraph.translators.storage.changelog import ID_BYTES as ID_BYTES
 
+from .state import Reject, Rejection
+
 NO_ID = bytes(ID_BYTES)
 """The placeholder for a missing UUID."""
 FORGOTTEN = "it was forgotten and may have newer files"
@@ -91,7 +93,7 @@ class Admission:
     """Which children are admitted, why the others are not, and at first use the next identity to write."""
 
     admitted: frozenset[int]
-    reasons: Mapping[int, str] = field(factory=dict)
+    reasons: Mapping[int, Rejection] = field(factory=dict)
     write: tuple[int, Identity, int] | None = None
     """The child, its identity, and the setxattr flags."""
     first_use: bool = False
@@ -107,8 +109,8 @@ def admit(
     serving: Collection[int],
     new_ids: Sequence[bytes],
     rolled_back: Collection[int] = (),
-    unfilled: Mapping[int, str] = MappingProxyType({}),
-    replaced: Mapping[int, str] = MappingProxyType({}),
+    unfilled: frozenset[int] = frozenset(),
+    replaced: Mapping[int, Reject] = MappingProxyType({}),
     whole_together: frozenset[int] = frozenset(),
 ) -> Admission:
     """Decide which children are admitted.
@@ -117,7 +119,7 @@ def admit(
     - `serving`: the children that are already online.
     - `new_ids`: the UUIDs to assign if this is the first use.
     - `rolled_back`: the rolled-back replicas.
-    - `unfilled`: the incomplete replicas, with the reason.
+    - `unfilled`: the incomplete replicas.
     - `replaced`: the disks that were, or may have been, replaced by another, with the reason.
     - `whole_together`: replicas that lack only each other's changes.
     """
@@ -128,10 +130,10 @@ def admit(
     out = older | (replaced.keys() & identities.keys()).difference(serving)
     admitted = agreeing({child: identities[child] for child in identities if child not in out}, serving)
     reasons = {child: _why_not(names, child, identities, admitted) for child in identities if child not in admitted}
-    reasons |= {child: replaced[child] for child in out - older}
-    reasons |= dict.fromkeys(older, "it is an older state of itself: restored from a backup?")
-    if admitted <= unfilled.keys() and not (whole_together and whole_together <= admitted):
-        reasons |= {child: unfilled[child] for child in admitted}
+    reasons |= {child: Rejection(replaced[child]) for child in out - older}
+    reasons |= dict.fromkeys(older, Rejection(Reject.ROLLED_BACK))
+    if admitted <= unfilled and not (whole_together and whole_together <= admitted):
+        reasons |= dict.fromkeys(admitted, Rejection(Reject.INCOMPLETE))
         return Admission(frozenset(), reasons, rolled_back=older, unfilled=admitted)
     return Admission(admitted, reasons, rolled_back=older)
 
@@ -233,31 +235,29 @@ def _first_use(identities: Identities, ids: tuple[bytes, ...], serving: Collecti
     return Admission(admitted, write=(child, Identity(ids[child], ids), flags), first_use=True)
 
 
-def _why_not(names: Sequence[str], child: int, identities: Identities, admitted: Collection[int]) -> str:
-    """Return why a child is rejected. The text must have no comma, since callers join reasons with commas."""
+def _why_not(names: Sequence[str], child: int, identities: Identities, admitted: Collection[int]) -> Rejection:
+    """Return why a child is rejected."""
     identity = identities[child]
     if identity is not None and identity.own == NO_ID and identity.everyone:
         # Initialization has started, and only the first child should have such an identity.
         for place, other in identities.items():
             if place != child and other == identity:
-                return f"{SAME_DISK}{names[place]}"
+                return Rejection(Reject.SAME_BRICK, place)
     if identity is None or identity == Identity(NO_ID, identity.everyone):
-        return UNKNOWN
+        return Rejection(Reject.BLANK)
     if was_forgotten(child, identities):
-        return FORGOTTEN
+        return Rejection(Reject.REMOVED)
     for place, other in identities.items():
         if place != child and other is not None and other.own == identity.own:
-            return f"{TWIN}{names[place]}: is it the same disk or a clone of it?"
+            return Rejection(Reject.CLONE, place)
     others = [set(other.everyone) - {NO_ID} for place, other in identities.items() if place != child and other]
     belongs_here = not others or any(ids & set(identity.everyone) for ids in others)  # else another mirror's
     for place in range(min(len(names), len(identity.everyone))):
         if belongs_here and place != child and identity.at(place) == identity.own:
-            return f"{MISPLACED}{names[place]}"
+            return Rejection(Reject.MISPLACED, place)
     if was_replaced(child, identities):
-        return REPLACED
-    if admitted and identity.fits(child):
-        return f"{FOREIGN_REASONS[0]}{names[min(admitted)]}"
-    return FOREIGN_REASONS[1]
+        return Rejection(Reject.SUPERSEDED)
+    return Rejection(Reject.FOREIGN, min(admitted) if admitted and identity.fits(child) else None)
 
 
 # --- duplicate slots --------------------------------------------------------------------------------------------------
@@ -274,17 +274,17 @@ Notes = Mapping[int, tuple[int, ...]]
 """By child, the generation it has recorded for each replica."""
 
 
-def replaced(identities: Identities, notes: Notes) -> dict[int, str]:
+def replaced(identities: Identities, notes: Notes) -> dict[int, Reject]:
     """Return the children whose successor is, or may be, also present, each with the reason."""
     known = {child: identity for child, identity in identities.items() if identity is not None}
-    found = dict[int, str]()
+    found = dict[int, Reject]()
     for child, rival in permutations(known, 2):
         if not _same_slot(known[child], known[rival]):
             continue
         if _is_later(rival, child, known, notes):
-            found[child] = REPLACED
+            found[child] = Reject.SUPERSEDED
         elif not _is_later(child, rival, known, notes):
-            found.setdefault(child, SAME_COPY)
+            found.setdefault(child, Reject.AMBIGUOUS)
     return found
 
 
@@ -320,6 +320,27 @@ def _is_later(child: int, rival: int, known: Mapping[int, Identity], notes: Note
 
 BUG = "there is a bug: "
 """In a rejection reason, the prefix of the description of a translator bug."""
+
+
+def sentence(names: Sequence[str], rejection: Rejection) -> str:
+    """Return the text of a rejection in `Afr.kept_out`. It has no comma, since callers join reasons with commas."""
+    peer = "" if rejection.peer is None else names[rejection.peer]
+    return {
+        Reject.BLANK: UNKNOWN,
+        Reject.FOREIGN: f"{FOREIGN_REASONS[0]}{peer}" if peer else FOREIGN_REASONS[1],
+        Reject.OTHER_MIRROR: ANOTHER_MIRROR,
+        Reject.MISPLACED: f"{MISPLACED}{peer}",
+        Reject.CLONE: f"{TWIN}{peer}: is it the same disk or a clone of it?",
+        Reject.SAME_BRICK: f"{SAME_DISK}{peer}",
+        Reject.REMOVED: FORGOTTEN,
+        Reject.SUPERSEDED: REPLACED,
+        Reject.AMBIGUOUS: SAME_COPY,
+        Reject.ROLLED_BACK: "it is an older state of itself: restored from a backup?",
+        Reject.INCOMPLETE: "it is not complete",
+        Reject.UNREADABLE: f"its root cannot be looked up: {rejection.error}",
+        Reject.UNWRITABLE: f"its id cannot be written: {rejection.error}",
+        Reject.BUG: f"its root cannot be looked up: {BUG}{rejection.error.replace(',', '')}",
+    }[rejection.reason]
 
 
 def swap(child: Translator, why: str) -> str:

@@ -51,12 +51,9 @@ from ..superblock import decode_predecessors as read_predecessors
 from .clients import questions
 from .generations import Generations
 from .identity import (
-    ANOTHER_MIRROR,
-    BUG,
     CREATE,
     ID_BYTES,
     NO_ID,
-    REPLACED,
     Admission,
     Identity,
     admit,
@@ -64,9 +61,11 @@ from .identity import (
     is_on_no_list,
     next_step,
     replaced,
+    sentence,
     was_forgotten,
 )
 from .outdated import Filling
+from .state import Reject, Rejection
 
 log = logging.getLogger("volgraph.afr")
 
@@ -119,7 +118,7 @@ class MembershipMonitor:
         self._awaits_first_replies = True
         """Whether admission is still waiting for the children's first replies."""
         self._timed = False
-        self._troubles: dict[int, str] = {}
+        self._troubles: dict[int, Rejection] = {}
         """Why a child that is up could not be probed or given its UUID."""
         self._admission = Admission(frozenset())
         self._new_ids: tuple[bytes, ...] = ()
@@ -165,10 +164,28 @@ class MembershipMonitor:
                 await self._afr.graph.next_change()
 
     @property
+    def rejections(self) -> dict[int, Rejection]:
+        """Why each child that is up is not admitted."""
+        return dict(sorted({**self._admission.reasons, **self._troubles}.items()))
+
+    def is_rejected(self, child: int, *reasons: Reject) -> bool:
+        """Return whether a child is rejected for one of these reasons."""
+        return (rejection := self.rejections.get(child)) is not None and rejection.reason in reasons
+
+    @property
+    def is_new(self) -> bool:
+        """Whether no replica has a UUID yet, so that all must be up to initialize the mirror."""
+        blank = bool(self.identities) and not any(self.identities.values()) and not self._milestones.seen_uuid
+        return blank and (self._admission.first_use or (self._awaits_first_replies and self.checking))
+
+    @property
     def reasons(self) -> dict[str, str]:
         """Why each child that is up is not admitted, by name."""
-        reasons = {**self._admission.reasons, **self._troubles}
-        return {self._afr.children[child].name: reasons[child] for child in sorted(reasons)}
+        names, marks = [child.name for child in self._afr.children], self.filling.marks
+        return {
+            names[child]: marks[child].why if child in self.unfilled & marks.keys() else sentence(names, rejection)
+            for child, rejection in self.rejections.items()
+        }
 
     @property
     def advice(self) -> dict[str, str]:
@@ -197,10 +214,8 @@ class MembershipMonitor:
         words += [f"no word yet from {', '.join(silent)}"] if silent else []
         words += [f"{name} is kept out: {reason}" for name, reason in self.advice.items()]
         words += self._afr.behind.reasons(self.identities.keys())
-        new = bool(self.identities) and not any(self.identities.values()) and not self._milestones.seen_uuid
-        first_use = new and (self._admission.first_use or (self._awaits_first_replies and self.checking))
         # It may still be an existing mirror whose disks are all offline except for new ones.
-        what = "no copy here is known yet, and a new mirror needs every child" if first_use else "below quorum"
+        what = "no copy here is known yet, and a new mirror needs every child" if self.is_new else "below quorum"
         return f"{what}: {'; '.join(words)}"
 
     # --- events ------------------------------------------------------------------------------------------------------
@@ -306,12 +321,12 @@ class MembershipMonitor:
         call = Call(pid=INTERNAL_PID, xdata=asked)
         moment = self._milestones.moment
         xdata: Xdata | None = None
-        trouble = ""
+        trouble = Rejection(Reject.UNREADABLE)
         try:
             reply: LookedUp = yield self._afr.children[child].lookup(call, ROOT_LOC)
             xdata = dict(reply.xdata or {})
         except Exception as error:
-            trouble = f"its root cannot be looked up: {self._failure(child, error).strerror}"
+            trouble = self._fault(child, Reject.UNREADABLE, error)
         if self._asked.get(child) is not question:
             return  # the child went down or was probed again meanwhile
         del self._asked[child]
@@ -440,7 +455,7 @@ class MembershipMonitor:
             try:
                 yield self._afr.children[child].getxattr(Call(pid=INTERNAL_PID), ROOT_LOC, question)
             except Exception as error:  # an older server refuses, which is harmless
-                self._failure(child, error)
+                self._fault(child, Reject.UNREADABLE, error)
 
     def _probe_blank_children(self, child: int) -> None:
         """Probe blank children again, because `child` has an identity written by another client.
@@ -475,7 +490,7 @@ class MembershipMonitor:
             # mirror.
             new_ids = () if self._milestones.seen_uuid else self._new_ids
             serving: Collection[int] = afr.copies.up if afr.state is State.UP else ()
-            unfilled = {child: mark.why for child, mark in self.filling.marks.items()}
+            unfilled = frozenset(self.filling.marks)
             rolled_back = self._milestones.rolled_back
             identities = self._confirmed
             retired = replaced_before(identities, self.predecessors, self._witnesses)
@@ -484,9 +499,9 @@ class MembershipMonitor:
             older = replaced(identities, self._milestones.notes) | retired
             for child in identities:  # it may no longer share any UUID with the children that are present
                 if self._milestones.is_given_up(child, identities) and not was_forgotten(child, identities):
-                    older.setdefault(child, REPLACED)
+                    older.setdefault(child, Reject.SUPERSEDED)
             if not serving:  # otherwise the serving children already exclude it
-                older |= dict.fromkeys(self._of_another_mirror(identities), ANOTHER_MIRROR)
+                older |= dict.fromkeys(self._of_another_mirror(identities), Reject.OTHER_MIRROR)
             together = self.filling.mutually_outdated
             self._admission = admit(names, identities, serving, new_ids, rolled_back, unfilled, older, together)
             for child in self._admission.admitted:
@@ -563,7 +578,7 @@ class MembershipMonitor:
         values = {self.key: self._places.stored(identity).packed, keys.copies: copies}
         if wanted := self._afr.wanted_copies.noted(keys.pending):
             values[keys.wanted] = wanted
-        failure: OSError | None = None
+        failure: Exception | None = None
         try:
             yield node.setxattr(call, ROOT_LOC, values, flags)
             yield node.opendir(call, ROOT_LOC, root)
@@ -575,23 +590,25 @@ class MembershipMonitor:
             finally:
                 node.release(root)
         except Exception as error:
-            failure = self._failure(child, error)
+            failure = error
         if self._writing is write:
             self._writing = None
             self._after_write(child, identity, failure)
 
-    def _after_write(self, child: int, identity: Identity, error: OSError | None) -> None:
+    def _after_write(self, child: int, identity: Identity, error: Exception | None) -> None:
         """Read the identity back after a write. If another client wrote first (EEXIST), its value wins."""
+        fault = None if error is None else self._fault(child, Reject.UNWRITABLE, error)
+        code = with_errno(error).errno if isinstance(error, OSError) else None
         if child not in self.identities:
             self._decide(better=False)
-        elif error is None or error.errno == errno.EEXIST:
+        elif fault is None or code == errno.EEXIST:
             self._written[child] = identity
             self.ask(child)
-        elif error.errno in REFUSALS:
-            self._stop_checking(child, str(error.strerror))
+        elif code in REFUSALS:
+            self._stop_checking(child, fault.error)
             self._decide(better=True)
         else:
-            self._exclude(child, f"its id cannot be written: {error.strerror}")
+            self._exclude(child, fault)
             self._afr.graph.node_changed()
 
     def _stop_checking(self, child: int, reason: str) -> None:
@@ -603,7 +620,7 @@ class MembershipMonitor:
         )
         self._unchecked = True
 
-    def _exclude(self, child: int, trouble: str) -> None:
+    def _exclude(self, child: int, trouble: Rejection) -> None:
         """Exclude a child that is up but failing, until it replies properly."""
         self._forget(child)
         self._troubles[child] = trouble
@@ -718,18 +735,15 @@ class MembershipMonitor:
 
     # --- conversations -----------------------------------------------------------------------------------------------
 
-    def _failure(self, child: int, error: Exception) -> OSError:
-        """Convert a child's exception to an `OSError` with a readable reason.
-
-        A bug is logged with its traceback, since there is no caller to raise it to.
-        """
+    def _fault(self, child: int, reason: Reject, error: Exception) -> Rejection:
+        """Describe a child's exception. A bug is logged with its traceback, since there is no caller to raise it to."""
         if isinstance(error, OSError):
-            return with_errno(error)
+            return Rejection(reason, error=str(with_errno(error).strerror))
         said = describe_fault(error)
         if self._logged_bugs.get(child) != said:
             self._logged_bugs[child] = said
             log.error("%s: %s", self._afr.name, said, exc_info=error)
-        return OSError(errno.EIO, BUG + said.replace(",", ""))  # commas separate the reasons of different children
+        return Rejection(Reject.BUG, error=said)
 
     def _go_on(self, conversation: Conversation, answer: ReplyFuture[Any] | None = None) -> None:
         """Start a conversation, or resume it with the reply it was waiting for.

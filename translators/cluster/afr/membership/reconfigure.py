@@ -44,7 +44,6 @@ from .generations import NUMBER
 from .identity import (
     FOREIGN_REASONS,
     NO_ID,
-    REPLACED,
     SAME_COPY,
     Identity,
     agreeing,
@@ -54,6 +53,7 @@ from .identity import (
 )
 from .monitor import MembershipMonitor
 from .outdated import OlderDisk, last_use
+from .state import Reject
 
 # --- operator hints for empty and differing replicas ------------------------------------------------------------------
 # afr does not heal these conditions automatically:
@@ -68,22 +68,22 @@ RELISTINGS = 2
 
 
 async def has_files(afr: ReplicaSet, child: int) -> bool:
-    return bool(await _root_names(afr, child))
+    return bool(await root_names(afr, child))
 
 
-async def _root_names(afr: ReplicaSet, child: int) -> set[bytes]:
+async def root_names(afr: ReplicaSet, child: int) -> set[bytes]:
     """Return the user's entries in a replica's root, without those of GlusterFS's healers or in `NO_FILES`."""
     entries = await list_entries(afr.children[child], afr.copies.own_call(), ROOT_GFID)
     return {entry.name for entry in entries if not entry.name.startswith(GLUSTERFS_OWN)} - NO_FILES
 
 
-async def _unmarked_names(afr: ReplicaSet, child: int) -> set[bytes] | None:
+async def unmarked_names(afr: ReplicaSet, child: int) -> set[bytes] | None:
     """Return the entries in a replica's root, or None if the root has changelog counters set."""
     call, node = afr.copies.own_call(), afr.children[child]
     found = await node.lookup(call.with_xdata(dict(afr.copies.keys.asked)), ROOT_LOC)
     if Changelog.read(afr.copies.keys, found.xdata).marked:
         return None
-    return await _root_names(afr, child)
+    return await root_names(afr, child)
 
 
 async def _drop_mount_points(afr: ReplicaSet, names: dict[str, set[bytes]]) -> None:
@@ -104,7 +104,7 @@ async def _still_differ(afr: ReplicaSet, one: str, other: str, differing: set[by
     """Return whether one of these names differs in every listing. Clients may change entries between listings."""
     children = [afr.copies.names.index(name) for name in (one, other)]
     for _ in range(RELISTINGS):
-        differing &= await _root_names(afr, children[0]) ^ await _root_names(afr, children[1])
+        differing &= await root_names(afr, children[0]) ^ await root_names(afr, children[1])
     return bool(differing)
 
 
@@ -113,7 +113,7 @@ async def were_never_filled(afr: ReplicaSet, children: Collection[int]) -> bool:
 
     Always false for a GlusterFS volume, which legitimately starts with empty bricks.
     """
-    return not afr.pending_names and not any([await _unmarked_names(afr, child) != set() for child in children])
+    return not afr.pending_names and not any([await unmarked_names(afr, child) != set() for child in children])
 
 
 MAY_HAVE_ALL = "may have the files"
@@ -134,7 +134,7 @@ async def advice(afr: ReplicaSet) -> str:
         return unfilled
     names = dict[str, set[bytes]]()
     for child in sorted(afr.copies.up):  # sequentially, so that a cancelled caller leaves no calls in flight
-        found = await _unmarked_names(afr, child)
+        found = await unmarked_names(afr, child)
         if found is None:
             return ""
         names[afr.copies.name_of(child)] = found
@@ -424,7 +424,7 @@ async def _require_acceptable(
         raise fail(
             errno.EINVAL, f"{name} reaches the same disk as {twin}: correct its host, port or subvolume in the spec"
         )
-    belongs_here = child in afr.copies.up or known.reasons.get(name) == REPLACED
+    belongs_here = child in afr.copies.up or known.is_rejected(child, Reject.SUPERSEDED)
     if not belongs_here and not join and (disk := await foreign(afr, child, others)) is not None:
         raise ForeignDisk(name, disk)
     if not any(identity is not None and identity.at(child) != NO_ID for identity in known.identities.values()):
@@ -441,7 +441,7 @@ async def _admit_rejected(afr: ReplicaSet, known: MembershipMonitor, child: int,
     went_back, older = child in known.generation_numbers.rolled_back, None
     if forgotten := was_forgotten(child, known.identities):
         await flag_possible_conflicts(afr, child, others)
-    has_left = forgotten or known.reasons.get(afr.children[child].name) == REPLACED
+    has_left = forgotten or known.is_rejected(child, Reject.SUPERSEDED)
     left = await superblock.on_roots(afr, others)
     own_id, number = (known.identities[child] or Identity(NO_ID, ())).own, known.generation_numbers.own_number(child)
     replaced = {each for other in others for each in known.predecessors.get(other, ())}

@@ -34,12 +34,12 @@ from volgraph.translators.cluster.afr.membership import monitor
 from volgraph.translators.cluster.afr.membership.identity import (
     NO_ID,
     REPLACED,
-    SAME_COPY,
     Admission,
     Identity,
     admit,
     replaced,
 )
+from volgraph.translators.cluster.afr.membership.state import Reject
 from volgraph.translators.cluster.unify import Unify
 from volgraph.translators.storage.memory import Memory, MemoryStore
 from volgraph.volspec import parse
@@ -612,6 +612,6 @@ async def test_an_old_disk_that_comes_back_does_not_serve_a_client_that_has_not_
 def test_of_two_disks_that_were_one_copy_neither_serves_if_nothing_tells_which_is_newer() -> None:
     a, b, c = IDS
     both = {0: Identity(b, (a, b)), 1: Identity(c, (a, c))}
-    assert replaced(both, {0: (5, 1), 1: (5, 1)}) == {0: SAME_COPY, 1: SAME_COPY}
-    assert replaced(both, {0: (5, 9), 1: (6, 1)}) == {0: REPLACED}
+    assert replaced(both, {0: (5, 1), 1: (5, 1)}) == {0: Reject.AMBIGUOUS, 1: Reject.AMBIGUOUS}
+    assert replaced(both, {0: (5, 9), 1: (6, 1)}) == {0: Reject.SUPERSEDED}
     assert not replaced({0: Identity(b, (a, b)), 1: Identity(c, (IDS[1], c))}, {}), "copies of different mirrors"

@@ -1,0 +1,121 @@
+"""The problems that afr reports about its replicas, and the order and conditions of their remedies."""
+
+from __future__ import annotations
+
+import copy
+
+import pytest
+
+from tests.support.cluster.bench import Bench, afr_of
+from tests.support.cluster.identity_bench import disks, filled, mirror_of_stores, used
+from volgraph.graph.admin import Diagnosable, find
+from volgraph.graph.status import SPEC, Code, Impact, Problem
+from volgraph.graph.status.diagnosis import diagnose
+from volgraph.translators.cluster.afr.membership.state import Reject
+from volgraph.translators.cluster.afr.status import FACTS, RESURRECTS
+from volgraph.translators.storage.memory import MemoryStore
+
+pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
+
+
+def known(bench: Bench) -> dict[tuple[str, str], Problem]:
+    return {(problem.node, problem.code): problem for problem in diagnose(bench.top)}
+
+
+async def investigated(bench: Bench) -> dict[tuple[str, str], Problem]:
+    source = find(bench.top, Diagnosable)
+    assert source is not None
+    return {(problem.node, problem.code): problem for problem in await source.investigate()}
+
+
+def commands(problem: Problem) -> list[str]:
+    assert all(remedy.argv[-1] == SPEC for remedy in problem.remedies if remedy.argv)
+    return [" ".join(remedy.argv[1:-1]) for remedy in problem.remedies if remedy.argv]
+
+
+def test_every_reason_has_a_message() -> None:
+    assert FACTS.keys() == set(Reject) - {Reject.INCOMPLETE}
+
+
+async def test_a_healthy_mirror_reports_nothing() -> None:
+    async with mirror_of_stores(await used(2)) as bench:
+        assert known(bench) == await investigated(bench) == {}
+
+
+async def test_mounting_is_suggested_before_accepting_a_blank_replica() -> None:
+    async with mirror_of_stores([(await used(2))[0], MemoryStore()]) as bench:
+        (blank,) = known(bench).values()
+        assert (blank.node, blank.code, blank.impact) == ("b1", Code.BLANK, Impact.QUARANTINED)
+        assert commands(blank) == ["heal", "heal --accept b1"]
+        assert (await investigated(bench)).keys() == {("b1", Code.MAY_BE_NEWER)}
+
+
+async def test_a_blank_replica_is_not_offered_for_acceptance_while_its_source_is_offline() -> None:
+    async with mirror_of_stores([(await used(2))[0], MemoryStore()]) as bench:
+        bench.switches[0].turn(False)
+        problems = known(bench)
+        assert problems["mirror", "no-quorum"].impact is Impact.OFFLINE
+        assert commands(problems["b1", Code.BLANK]) == ["status"]
+        assert problems["b1", Code.BLANK].remedies[0].urgent
+
+
+async def test_reconnecting_the_source_is_suggested_before_forgetting_it() -> None:
+    async with mirror_of_stores([(await used(2))[0], MemoryStore()]) as bench:
+        await afr_of(bench).accept("b1")
+        assert commands((await investigated(bench))["mirror", "resyncing"]) == ["heal"]
+        bench.switches[0].turn(False)
+        incomplete = known(bench)["b1", Reject.INCOMPLETE]
+        assert commands(incomplete) == ["heal", "heal --forget b0"]
+        assert [remedy.urgent for remedy in incomplete.remedies] == [True, False, False]
+
+
+@pytest.mark.parametrize("reason", [Reject.ROLLED_BACK, Reject.SUPERSEDED, Reject.REMOVED])
+async def test_accepting_an_older_disk_comes_with_the_warning_that_deleted_files_return(reason: Reject) -> None:
+    first, second = await used(2)
+    old = copy.deepcopy(second)
+    new = MemoryStore() if reason is Reject.SUPERSEDED else second
+    async with mirror_of_stores([first, new], off=[1] if reason is Reject.REMOVED else []) as bench:
+        if reason is Reject.SUPERSEDED:
+            await filled(bench, "b1")
+        await bench.write("f", b"later")
+        if reason is Reject.REMOVED:
+            await afr_of(bench).take_out("b1")
+    async with mirror_of_stores([first, old]) as bench:
+        problem = known(bench)["b1", reason]
+        assert commands(problem) == ["heal --accept b1"]
+        assert RESURRECTS in problem.remedies[-1].purpose
+
+
+async def test_of_two_unrelated_disks_the_one_with_fewer_files_is_joined_to_the_other() -> None:
+    small, large = (await used(2))[0], await used(2)
+    async with mirror_of_stores(large) as bench:
+        await bench.write("more", b"x")
+    async with mirror_of_stores([small, large[1]]) as bench:
+        assert known(bench).keys() == {("b0", Reject.FOREIGN), ("b1", Reject.FOREIGN), ("mirror", "no-quorum")}
+        assert commands((await investigated(bench))["mirror", "mismatched-disks"]) == ["heal --accept b0 --join"]
+
+
+async def test_an_outdated_replica_names_the_one_it_needs() -> None:
+    async with mirror_of_stores(await used(2), self_heal_daemon=True) as bench:
+        bench.switches[1].turn(False)
+        await bench.write("f", b"x")
+        bench.switches[0].turn(False)
+        bench.switches[1].turn(True)
+        assert commands(known(bench)["b1", "outdated"]) == ["status", "heal --forget b0"]
+
+
+async def test_a_missing_replica_may_be_newer_until_the_others_are_written_without_it() -> None:
+    async with mirror_of_stores(await used(2), off=[1]) as bench:
+        assert (await investigated(bench)).keys() == {("b1", Code.MAY_BE_NEWER)}
+        await bench.write("f", b"x")
+        assert await investigated(bench) == {}
+
+
+async def test_a_replica_that_the_spec_omits_is_reported() -> None:
+    async with mirror_of_stores((await used(2))[:1]) as bench:
+        assert commands(known(bench)["b1", Code.LEFT_OUT]) == ["heal --forget b1"]
+
+
+async def test_a_new_mirror_waits_for_all_replicas() -> None:
+    async with mirror_of_stores(disks(2), off=[1]) as bench:
+        assert known(bench).keys() == {("mirror", "uninitialized")}

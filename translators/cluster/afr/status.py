@@ -1,0 +1,415 @@
+"""What afr reports to the operator about its replicas, as `Problem`s with complete remedies.
+
+`diagnose` uses what this client already knows; `investigate` reads the replicas. No remedy may lead the operator to
+abandon the replica that has the files: the harmless one comes first, and a destructive one states its condition.
+"""
+
+from __future__ import annotations
+
+import errno
+import time
+from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Sequence
+from contextlib import suppress
+
+from volgraph.graph import ROOT_GFID, Loc, State, Translator, children_first, fan_out
+from volgraph.graph._attrs import frozen
+from volgraph.graph.admin import Diagnosable
+from volgraph.graph.status import SPEC, Code, Impact, Problem, Remedy
+
+from .heal.replica_count import NumberOfCopies
+from .membership.clients import not_used_by_all
+from .membership.monitor import MembershipMonitor
+from .membership.outdated import has_missed_something, last_change, last_use
+from .membership.reconfigure import COUNTED_MAX, count_files, files, root_names, unmarked_names, were_never_filled
+from .membership.state import Reject, Rejection
+from .replica_set import ReplicaSet
+from .scan import walk
+
+FACTS = {
+    Reject.BLANK: "its directory is not a known replica (an unmounted or new disk?)",
+    Reject.FOREIGN: "its disk does not belong to the same mirror as {peer}",
+    Reject.OTHER_MIRROR: "its disk belongs to another mirror than the one this process has used",
+    Reject.MISPLACED: "it has the disk of {peer}",
+    Reject.CLONE: "it has the same UUID as {peer} (the same disk, or a clone?)",
+    Reject.SAME_BRICK: "it reaches the same disk as {peer}",
+    Reject.REMOVED: "its disk was removed from the mirror and may have newer files",
+    Reject.SUPERSEDED: "its disk has since been replaced by another",
+    Reject.AMBIGUOUS: "another disk here was the same replica, and it is unknown which is newer",
+    Reject.ROLLED_BACK: "its disk was rolled back (restored from a backup?)",
+    Reject.UNREADABLE: "its root cannot be read: {error}",
+    Reject.UNWRITABLE: "its UUID cannot be written: {error}",
+    Reject.BUG: "a translator has a bug: {error}",
+}
+"""The message for each reason. That of `INCOMPLETE` comes from the resync marker."""
+
+RESURRECTS = "files that only it has will reappear, even if they were deleted since"
+"""The caveat of accepting a disk that holds an earlier state of the volume."""
+RELISTINGS = 2
+"""How many more times two replicas are listed before their entries count as different."""
+
+
+def heal(purpose: str, *options: str) -> Remedy:
+    return Remedy(purpose, ("volgraph", "heal", *options, SPEC))
+
+
+def check_again(purpose: str) -> Remedy:
+    return Remedy(purpose, ("volgraph", "status", SPEC))
+
+
+@frozen
+class AfrStatus(Diagnosable):
+    """The `Diagnosable` of an afr that has started."""
+
+    afr: ReplicaSet
+    monitor: MembershipMonitor
+
+    def _name(self, child: int) -> str:
+        return self.afr.copies.name_of(child)
+
+    def _names(self, children: Iterable[int], conjunction: str = "and") -> str:
+        return f" {conjunction} ".join(map(self._name, sorted(children)))
+
+    # --- without I/O -------------------------------------------------------------------------------------------------
+
+    def diagnose(self) -> Sequence[Problem]:
+        afr = self.afr
+        problems = [*self.rejected(), *self.outdated(), *self._removed(), *self.fenced(), *self.unconfigured()]
+        if afr.healer.trouble:
+            problems.append(Problem("heal-failed", afr.name, f"the healer {afr.healer.trouble}"))
+        if afr.state is not State.UP:
+            problems.append(self.down())
+        return problems
+
+    def down(self) -> Problem:
+        """Return why the afr is not up. The reasons of its children are separate problems."""
+        afr, monitor = self.afr, self.monitor
+        silent = set(range(len(afr.children))) - monitor.identities.keys() - monitor.rejections.keys()
+        groups = {
+            "offline": silent & monitor.heard,
+            "not replying yet": silent - monitor.heard,
+            "quarantined": set(monitor.rejections),
+            "outdated": set(afr.behind.missing(monitor.identities.keys())),
+        }
+        who = ", ".join(
+            f"{self._names(group)} {'is' if len(group) == 1 else 'are'} {what}"
+            for what, group in groups.items()
+            if group
+        )
+        # A mirror that looks new may be an existing one whose disks are all offline except for new ones.
+        code, fact = (
+            ("uninitialized", "a new mirror needs all replicas") if monitor.is_new else ("no-quorum", "no quorum")
+        )
+        return Problem(code, afr.name, f"{fact}: {who}" if who else fact, impact=Impact.OFFLINE)
+
+    def rejected(self) -> Iterator[Problem]:
+        for child, rejection in self.monitor.rejections.items():
+            remedies = (*self._reconnect_first(child, rejection), *self._remedies(child, rejection))
+            fact = self._fact(child, rejection)
+            yield Problem(rejection.reason, self._name(child), fact, remedies, Impact.QUARANTINED)
+
+    def _fact(self, child: int, rejection: Rejection) -> str:
+        if rejection.reason is Reject.INCOMPLETE:
+            marker = self.monitor.filling.marks.get(child)
+            sources = " and ".join(marker.sources if marker else ()) or "another replica"
+            is_outdated = marker is not None and marker.is_behind
+            return f"it lacks changes that {sources} has" if is_outdated else f"its resync from {sources} is unfinished"
+        peer = "the other replicas" if rejection.peer is None else self._name(rejection.peer)
+        return FACTS[rejection.reason].format(peer=peer, error=rejection.error)
+
+    def _reconnect_first(self, child: int, rejection: Rejection) -> Iterator[Remedy]:
+        """Suggest bringing back the offline replicas that could resync this one.
+
+        That is urgent, because removing them instead would lose every file that this one lacks.
+        """
+        afr, name = self.afr, self._name(child)
+        down = [number for number, node in enumerate(afr.children) if node.state is State.DOWN]
+        offline = self._names(number for number in down if not self.monitor.is_forgotten(number))
+        if offline and afr.state is not State.UP:
+            first = f"first bring {offline} back online; then"
+            if rejection.reason is Reject.INCOMPLETE:
+                yield Remedy(f"{first}, to complete {name}", ("volgraph", "heal", SPEC), urgent=True)
+            elif rejection.reason is Reject.BLANK:
+                yield Remedy(f"{first}, to see what {name} needs", ("volgraph", "status", SPEC), urgent=True)
+
+    def _remedies(self, child: int, rejection: Rejection) -> Iterator[Remedy]:
+        monitor, name = self.monitor, self._name(child)
+        peer = "" if rejection.peer is None else self._name(rejection.peer)
+        has_source = bool(monitor.admitted) or any(map(monitor.filling.is_behind, monitor.unfilled))
+        lost = frozenset[int]() if has_source else self._lost_witnesses()
+        match rejection.reason:
+            case Reject.BLANK if has_source or lost:
+                # Accepting an empty mount point would put a replica on the system disk and strand newer files.
+                if self.afr.state is State.UP:
+                    yield heal(f"if the disk of {name} is not mounted, mount it")
+                else:
+                    yield Remedy(f"if the disk of {name} is not mounted, mount it")
+                yield heal(f"only if the disk of {name} was replaced, to fill the new one", "--accept", name)
+            case Reject.BLANK:
+                yield Remedy(f"mount the disk of {name}, or bring another replica back online")
+            case Reject.FOREIGN:
+                yield check_again("check that each replica has the right disk mounted; for their file counts")
+            case Reject.OTHER_MIRROR:
+                yield Remedy(f"mount the right disk for {name}; if this one is intended, restart the process")
+            case Reject.MISPLACED:
+                if any(node.remote for node in children_first(self.afr.children[child])):
+                    swap = f"swap the directories of {name} and {peer} on their servers, or their addresses in {SPEC}"
+                else:
+                    swap = f"swap the disks of {name} and {peer}, or their directories in {SPEC}"
+                yield check_again(swap)
+            case Reject.CLONE:
+                yield Remedy(f"if {name} and {peer} reach the same disk, correct {SPEC}")
+                yield heal(f"only if {name} has a disk of its own", "--accept", name)
+            case Reject.SAME_BRICK:
+                yield check_again(f"correct the host, port or directory of {name} or {peer} in {SPEC}")
+            case Reject.REMOVED:
+                yield heal(f"to merge {name} with the others and list conflicts ({RESURRECTS})", "--accept", name)
+            case Reject.SUPERSEDED:
+                yield Remedy(f"put the newer disk in the place of {name}, or update {SPEC} if it is out of date")
+                if has_source or lost:
+                    yield heal(f"only if this disk is to replace the newer one ({RESURRECTS})", "--accept", name)
+            case Reject.AMBIGUOUS:
+                yield check_again("remove the older disk; for the file count of each")
+            case Reject.ROLLED_BACK if lost:
+                yield Remedy(f"bring back the disk of {self._names(lost, 'or')}, which has the newer state")
+            case Reject.ROLLED_BACK:
+                yield heal(f"to bring {name} up to date ({RESURRECTS})", "--accept", name)
+            case Reject.INCOMPLETE:
+                marker = monitor.filling.marks.get(child)
+                sources = marker.sources if marker else ()
+                yield Remedy(f"bring {' and '.join(sources) or 'another replica'} back online, and heal")
+                if sources:
+                    yield heal(f"only if {' and '.join(sources)} is lost for good", "--forget", sources[0])
+            case Reject.UNREADABLE | Reject.UNWRITABLE:
+                yield heal(f"if {name} is to be filled from the other replicas", "--accept", name)
+            case Reject.BUG:
+                yield Remedy("fix the translator and restart the process; the disk needs no repair")
+
+    def _lost_witnesses(self) -> frozenset[int]:
+        """Return the replicas that had a newer state than the rolled-back ones, if all of them are rejected too."""
+        generations = self.monitor.generation_numbers
+        newer = frozenset(each for child in generations.rolled_back for each in generations.witnesses(child))
+        return newer if newer <= self.monitor.kept_out else frozenset()
+
+    def outdated(self) -> Iterator[Problem]:
+        """Yield the replicas that cannot serve because every replica with their missed changes is absent."""
+        for child, needs in self.afr.behind.missing(self.monitor.identities.keys()).items():
+            name = self._name(child)
+            for newer in needs:
+                others = " or ".join(newer)
+                remedies = [check_again(f"bring the disk or server of {others} back online")]
+                if len(newer) == 1:
+                    lost = f"only if {others} is lost for good, along with the changes that only it has"
+                    remedies.append(heal(lost, "--forget", others))
+                yield Problem("outdated", name, f"it lacks changes that {others} has", (*remedies,), Impact.QUARANTINED)
+
+    def _removed(self) -> Iterator[Problem]:
+        for child in filter(self.monitor.is_forgotten, range(len(self.afr.children))):
+            name = self._name(child)
+            remedies = Remedy(f"remove {name} from {SPEC}"), heal(f"if {name} is found again", "--accept", name)
+            yield Problem(Code.FORGOTTEN, name, "it was forgotten", remedies, Impact.QUARANTINED)
+
+    def fenced(self) -> Iterator[Problem]:
+        for child in sorted(self.afr.laggards.fenced):
+            yield Problem("fenced", self.afr.name, f"replica {self._name(child)} is fenced: a reply is overdue")
+
+    def unconfigured(self) -> Iterator[Problem]:
+        for name in map(self._name, sorted(self.afr.copies.left_out)):
+            update = Remedy(f"if {SPEC} is out of date, get the current one")
+            forget = heal(f"only if {name} is lost for good", "--forget", name)
+            fact = f"replica {name} is not in this spec and may have newer files"
+            yield Problem(Code.LEFT_OUT, name, fact, (update, forget))
+
+    # --- with I/O ----------------------------------------------------------------------------------------------------
+
+    async def investigate(self) -> Sequence[Problem]:
+        problems = list[Problem]()
+        with suppress(OSError):  # a replica has just gone offline
+            problems += await self._mismatched_disks()
+            if not problems and self.afr.state is State.UP:
+                problems += [*self._resyncing()] or await self._unrecorded_differences()
+        if self.afr.state is State.UP:
+            problems += [each async for each in self._possibly_newer()]
+            problems += self._offline_in_shared_replicas()
+        for name in await not_used_by_all(self.afr):
+            fact = f"a running client is not using replica {name} yet"
+            wait = "stop no server yet, and if this persists check that all clients reach it; in a few seconds"
+            problems.append(Problem("not-in-use", name, fact, (check_again(wait),)))
+        return problems
+
+    async def _mismatched_disks(self) -> list[Problem]:
+        """Describe disks that do not belong together, with the command that keeps all files.
+
+        Only the operator knows which disk is right. There are two typical causes:
+
+        - The mirror was used while its disks were unmounted, so the empty mount points became a new mirror. The disk
+          with more files is right.
+        - An old disk was reinserted, and its successors no longer list it as replaced. It has files in common with
+          them. File counts mean nothing here, since deletions leave the current disk with fewer. The disk with the
+          higher generations is right.
+        """
+        afr, monitor = self.afr, self.monitor
+        reasons = {child: rejection.reason for child, rejection in monitor.rejections.items()}
+        if {Reject.FOREIGN, Reject.AMBIGUOUS}.isdisjoint(reasons.values()):
+            return []
+        children = sorted(monitor.identities)
+        counts = {child: await count_files(afr, child) or 0 for child in children}
+        used = {child: (await last_use(afr, child)).time_ns for child in children}
+        fact = " and ".join(f"{self._name(child)} has {files(counts[child])}" for child in children)
+        if Reject.AMBIGUOUS in reasons.values():
+            fact += f"; {self._name(max(children, key=used.__getitem__))} was used last"
+            remedies = [Remedy("remove the older disk")]
+        elif afr.copies.up:  # these keep serving, and the files of the other disks are merged in
+            foreign = [child for child, reason in reasons.items() if reason is Reject.FOREIGN]
+            remedies = [each for child in foreign for each in self._join(child, afr.copies.up)]
+        elif len(children) != 2:
+            remedies = [Remedy("mount the missing disks")]
+        else:
+            other, right = sorted(children, key=lambda child: (counts[child], -child))
+            if counts[other] and await _share_gfids(afr, other, right):
+                # A new disk inherits the generations of the one it replaces, so its own are higher.
+                passed = {child: sum(monitor.generation_numbers.notes.get(child, ())) for child in children}
+                other, right = sorted((other, right), key=lambda child: (passed[child], used[child]))
+                fact += f"; {self._name(right)} has the later state"
+            remedies = [*self._join(other, [right])]
+        return [Problem("mismatched-disks", afr.name, fact, (*remedies,))]
+
+    def _join(self, child: int, sources: Collection[int]) -> Iterator[Remedy]:
+        name = self._name(child)
+        yield Remedy(f"if the disk of {name} is not mounted, mount it")
+        yield heal(
+            f"otherwise, to fill {name} from {self._names(sources)} and keep its files", "--accept", name, "--join"
+        )
+
+    def _resyncing(self) -> Iterator[Problem]:
+        """An index heal completes a resync, unless `accept` was killed before it had recorded all blame."""
+        for child, marker in sorted(self.monitor.filling.marks.items()):
+            if not marker.is_behind:
+                name = self._name(child)
+                resume = heal("to continue", *(() if marker.all_blamed else ("--accept", name)))
+                yield Problem("resyncing", self.afr.name, f"the resync of replica {name} is unfinished", (resume,))
+
+    async def _unrecorded_differences(self) -> list[Problem]:
+        """Find what no changelog records and afr therefore does not heal by itself.
+
+        Replicas have different entries if directories that were already in use are mirrored, or if a process was killed
+        while accepting a replica. Nothing is reported if the counters on a root show that a heal is due anyway.
+        """
+        afr, names = self.afr, dict[int, set[bytes]]()
+        for child in sorted(afr.copies.up):  # sequentially, so that a cancelled caller leaves no calls in flight
+            if (found := await unmarked_names(afr, child)) is None:
+                return []
+            names[child] = found
+        await _drop_mount_points(afr, names)
+        full = next((child for child in names if names[child]), None)
+        if full is None:
+            return []
+        if empty := [self._name(child) for child in names if not names[child]]:
+            fact = f"is empty, and {self._name(full)} is not"
+            fill = {name: heal(f"to fill {name} from the other replicas", "--accept", name) for name in empty}
+            return [Problem("empty", afr.name, f"replica {name} {fact}", (fill[name],)) for name in empty]
+        for child, has in names.items():
+            if has != names[full] and await _still_differ(afr, child, full, has ^ names[full]):
+                fact = f"replicas {self._names((child, full))} have different directory entries"
+                verify = heal("to compare all files and give each replica what it lacks", "--verify")
+                return [Problem("entries-differ", afr.name, fact, (verify,))]
+        if not await NumberOfCopies(afr).is_settled():
+            apply = heal("to create the missing copies and then remove the surplus ones")
+            return [Problem("replica-counts", afr.name, "files may not have the configured number of copies", (apply,))]
+        return []
+
+    async def _possibly_newer(self) -> AsyncIterator[Problem]:
+        """Yield the missing replicas that may have changes which the online ones cannot know about.
+
+        If all online replicas are empty, a missing one may have all the files, and nobody would look for them there.
+
+        Without overlapping quorums a replica can also be written on its own. Only the operator knows whether it was,
+        and is shown since when that matters. There is no warning for a replica that this client saw go offline, nor
+        once the others have been written without it: the operator has then decided to continue.
+        """
+        afr, copies, monitor = self.afr, self.afr.copies, self.monitor
+        missing = [child for child in range(len(copies.names)) if child not in copies.up | copies.forgotten]
+        missing = [child for child in missing if child in copies.left_out or not monitor.is_forgotten(child)]
+        are_empty = False
+        with suppress(OSError):
+            are_empty = bool(missing) and await were_never_filled(afr, copies.up)
+        for child in missing:
+            name = self._name(child)
+            first = (Remedy(f"bring {name} back online first"),)
+            if are_empty:
+                here = f"{self._names(copies.up)} {'is' if len(copies.up) == 1 else 'are'}"
+                yield Problem(Code.MAY_BE_NEWER, name, f"{here} empty, and {name} may have the files", first)
+            elif self._may_have_run_alone(child):
+                since = None
+                with suppress(OSError):
+                    if await has_missed_something(afr, child, await afr.healer.marked() or ()):
+                        continue
+                    since = await last_change(afr)
+                after = "" if since is None else f" after {time.strftime('%Y-%m-%d %H:%M', time.localtime(since))}"
+                fact = f"reads may be stale if {name} was written on its own{after}"
+                yield Problem(Code.MAY_BE_NEWER, name, fact, first)
+
+    def _may_have_run_alone(self, child: int) -> bool:
+        copies = self.afr.copies
+        if copies.quorum.overlaps or child in copies.left_out or child in copies.went_at:
+            return False
+        return copies.children[child].state is not State.UP or self.monitor.is_rejected(child, Reject.BLANK)
+
+    def _offline_in_shared_replicas(self) -> Iterator[Problem]:
+        """Yield the offline parts of a GlusterFS volume that is one replica.
+
+        Only such a part records which changes to its files the other replicas have missed.
+        """
+        afr = self.afr
+        if others := self._names(afr.copies.up - afr.choice.shared):
+            for child in sorted(afr.choice.shared):
+                for part in _offline_parts(afr.children[child]):
+                    fact = f"the files of {part.name} are read from {others}, without changes that were not healed yet"
+                    yield Problem(Code.MAY_BE_NEWER, part.name, fact)
+
+
+def _offline_parts(node: Translator) -> Iterator[Translator]:
+    """Yield the offline children of the running clusters from `node` down, stopping at afrs, which report their own."""
+    if node.state is State.UP and not isinstance(node, ReplicaSet):
+        for child in node.below:
+            if child.state is not State.UP and len(node.below) > 1:
+                yield child
+            yield from _offline_parts(child)
+
+
+async def _drop_mount_points(afr: ReplicaSet, names: dict[int, set[bytes]]) -> None:
+    """Remove mount points from each replica's names, up to the first real difference. No heal would copy them."""
+    common = set.intersection(*names.values()) if names else set()
+    for child, there in names.items():
+        for name in sorted(there - common):
+            loc = Loc(parent=ROOT_GFID, name=name)
+            (found,) = await fan_out([afr.children[child]], Translator.lookup, afr.copies.own_call(), loc)
+            if found.errno != errno.EXDEV:
+                break
+            there.remove(name)
+
+
+async def _still_differ(afr: ReplicaSet, one: int, other: int, differing: set[bytes]) -> bool:
+    """Return whether one of these names differs in every listing. Clients may change entries between listings."""
+    for _ in range(RELISTINGS):
+        differing &= await root_names(afr, one) ^ await root_names(afr, other)
+    return bool(differing)
+
+
+async def _share_gfids(afr: ReplicaSet, small: int, large: int) -> bool:
+    """Return whether any object on the smaller disk also exists on the larger one, by gfid.
+
+    Mirrors that were created separately share no gfid, except that of the features/shard directory.
+    """
+    from volgraph.translators.features.shard.blocks import DIRECTORY as BLOCKS
+
+    asked, call = 0, afr.copies.own_call()
+    async for directory in walk([afr.children[small]], call):
+        directory.entries[:] = [entry for entry in directory.entries if entry.gfid != BLOCKS]
+        for iatt in directory.objects:
+            asked += 1
+            with suppress(OSError):  # not found
+                await afr.children[large].lookup(call, Loc(iatt.gfid))
+                return True
+        if asked >= COUNTED_MAX:
+            break
+    return False
