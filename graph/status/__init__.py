@@ -4,6 +4,8 @@ problems    `Problem` and `Remedy`: what a node reports about itself
 text        the one place where problems and remedies become text; errors that carry remedies
 diagnosis   collecting the problems of running nodes
 compat      plugins and peers that report their state as text only
+
+`volgraph.admin.health` judges a tree.
 """
 
 from .problems import SPEC, Code, Impact, Problem, Remedy

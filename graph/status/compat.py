@@ -1,32 +1,42 @@
 """Adapters for plugins and peers that report their state as text only.
 
-Their text becomes problems of the code `UNKNOWN`. It is shown as it is, and never parsed for commands.
+Their text becomes problems with the code `UNKNOWN`. It is shown as it is, and never searched for commands.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from ..translator import State, Translator
-from .problems import Code, Impact, Problem, Remedy
+from .problems import FLAGS, Code, Impact, Problem, Remedy
 
-FLAGS = (Code.SUSPECT, Code.FULL, Code.READ_ONLY)
-"""The problems that appear in `health` as their code. Every release spells them alike."""
+POOL_TYPES = ("cluster/unify", "Unify")
+"""The type names of the only pool that a peer without `is_pool` can have. Its last child is the namespace."""
 
 
 def problems_from_hooks(node: Translator) -> Iterator[Problem]:
     """Yield the problems that a node reports through `way_back`, `kept_out` and `health`."""
-    remedies = (Remedy(node.way_back),) if node.way_back else ()
-    if node.state is not State.UP:
-        if remedies:
-            yield Problem(Code.UNKNOWN, node.name, node.down_reason, remedies, Impact.OFFLINE)
-    elif isinstance(health := getattr(node, "health", ""), str):
-        for warning in filter(None, map(str.strip, health.split(",")[1:])):  # the first item is the state
-            yield _from_warning(node.name, warning, remedies)
+    health = getattr(node, "health", "")
+    if node.state is State.UP and isinstance(health, str) and health:
+        warnings = [warning.strip() for warning in health.split(",")[1:]]  # the first item is the state
+        yield from problems_from_text(node.name, None, node.way_back, warnings)
+    elif node.state is not State.UP and node.way_back:
+        yield from problems_from_text(node.name, node.down_reason, node.way_back)
     for child, reason in node.kept_out.items():
-        yield Problem(Code.UNKNOWN, child, reason, impact=Impact.QUARANTINED)
+        yield from problems_from_text(child, kept_out=reason)
 
 
-def _from_warning(node: str, warning: str, remedies: tuple[Remedy, ...]) -> Problem:
-    code = Code(warning) if warning in FLAGS else Code.UNKNOWN
-    return Problem(code, node, warning, remedies if code is Code.READ_ONLY else ())
+def problems_from_text(
+    node: str, down_reason: str | None = None, way_back: str = "", warnings: Iterable[str] = (), kept_out: str = ""
+) -> Iterator[Problem]:
+    """Yield the problems for the text fields of a `NodeStatus`. `down_reason` is None for a node that is up."""
+    remedies = (Remedy(way_back),) if way_back else ()
+    if down_reason is not None:
+        yield Problem(Code.UNKNOWN, node, down_reason, remedies, Impact.OFFLINE)
+    if kept_out:
+        yield Problem(Code.UNKNOWN, node, kept_out, impact=Impact.QUARANTINED)
+    for warning in filter(None, warnings):
+        if warning in FLAGS:
+            yield Problem(Code(warning), node, f"{node} is {warning}", remedies if warning == Code.READ_ONLY else ())
+        else:
+            yield Problem(Code.UNKNOWN, node, f"{node}: {warning}")

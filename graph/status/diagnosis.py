@@ -2,11 +2,23 @@
 
 from __future__ import annotations
 
-from ..admin import Diagnosable
-from ..graph import children_first
+import errno
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+
+import anyio
+
+from ..admin import Diagnosable, Membership, find_all
+from ..graph import children_first, copies_below
+from ..helpers import NO_FILES, entries_of
 from ..translator import State, Translator
+from ..types import ROOT_GFID, Call
 from .compat import problems_from_hooks
-from .problems import Code, Impact, Problem
+from .problems import Code, Impact, Problem, Remedy
+from .text import SpecWords, refusal
+
+PROBE_SECONDS = 5.0
+"""The time limit for the I/O of a status query, so that a node that hangs cannot hide the state of the others."""
 
 
 def diagnose(node: Translator) -> list[Problem]:
@@ -37,3 +49,96 @@ def down_reason(node: Translator) -> str:
 
 def _explains(problem: Problem, node: Translator) -> bool:
     return problem.impact is Impact.OFFLINE and problem.node == node.name
+
+
+def remedies_in(problems: Iterable[Problem]) -> tuple[Remedy, ...]:
+    """Return each remedy of some problems once, the urgent ones first."""
+    remedies = dict.fromkeys(remedy for problem in problems for remedy in problem.remedies)
+    return tuple(sorted(remedies, key=lambda remedy: not remedy.urgent))
+
+
+async def investigate(node: Translator) -> Sequence[Problem]:
+    """Return the problems that a node finds with I/O, or none if that fails."""
+    if (source := node.implementation(Diagnosable)) is not None:
+        with suppress(OSError):
+            return await source.investigate()
+    return ()
+
+
+async def needs_decision(nodes: Sequence[Translator]) -> list[Problem]:
+    """Return the problems that only an investigation finds and no heal resolves, such as a replica that is empty."""
+    found = dict[Translator, Sequence[Problem]]()
+
+    async def ask(node: Translator) -> None:
+        found[node] = await investigate(node)
+
+    with anyio.move_on_after(PROBE_SECONDS):
+        async with anyio.create_task_group() as tasks:
+            for node in find_all(nodes, Diagnosable):
+                tasks.start_soon(ask, node)
+    passing = (Code.MAY_BE_NEWER, Code.NOT_IN_USE)  # these end when a replica or a client reconnects
+    problems = (problem for node in nodes for problem in found.get(node, ()))
+    return [problem for problem in problems if problem.code not in passing and problem.impact is not Impact.NOTICE]
+
+
+# --- when a volume is opened ------------------------------------------------------------------------------------------
+
+
+async def absences(nodes: Sequence[Translator]) -> list[Problem]:
+    """Return a problem for each member that a running cluster does not use, and for each risk of stale reads.
+
+    This does I/O only if a member is absent.
+    """
+    running = [node for node in nodes if node.below and node.state is State.UP]
+    found = list[Problem]()
+    for cluster in running:
+        reported = diagnose(cluster)
+        for child in cluster.below if len(cluster.below) > 1 else ():
+            found += filter(None, [_absence(cluster, child, [each for each in reported if each.node == child.name])])
+        found += [problem for problem in reported if problem.code == Code.LEFT_OUT]
+    for cluster in running if found else ():
+        found += [problem for problem in await investigate(cluster) if problem.code == Code.MAY_BE_NEWER]
+    return found
+
+
+def _absence(cluster: Translator, child: Translator, reported: Sequence[Problem]) -> Problem | None:
+    """Describe a child that is quarantined or offline. `reported` is what the cluster reports about it."""
+    if quarantine := [problem for problem in reported if problem.impact is Impact.QUARANTINED]:
+        code, reason, remedies = quarantine[0].code, quarantine[0].message, remedies_in(quarantine)
+    elif child.state is not State.UP:
+        offered = [problem for problem in reported if problem.impact is Impact.OFFLINE]
+        code, reason, remedies = Code.OFFLINE, down_reason(child) or "down", remedies_in([*causes(child), *offered])
+    else:
+        return None
+    return Problem(code, child.name, f"{cluster.name} works without {child.name}: {reason}", remedies)
+
+
+def not_up(top: Translator, waited: float, spec: SpecWords) -> OSError:
+    """Return the ENOTCONN for a volume that did not come up. It has the reason of each node, lowest first."""
+    down = [node for node in children_first(top) if node.state is not State.UP]
+    names = dict[str, list[str]]()  # by reason
+    for node in down:
+        reason = node.down_reason or (f"no reply in {waited:g} s" if node.state is State.UNKNOWN else "down")
+        if not any(child.name in names.get(reason, ()) for child in node.below) or not node.down_reason:
+            names.setdefault(reason, []).append(node.name)
+    reasons = "; ".join(f"{', '.join(group)}: {reason}" for reason, group in names.items())
+    blocking = (Impact.OFFLINE, Impact.QUARANTINED)
+    problems = [problem for node in down for problem in diagnose(node) if problem.impact in blocking]
+    return refusal(errno.ENOTCONN, f"{top.name} is not up: {reasons}", *remedies_in(problems), spec=spec)
+
+
+async def blank_clusters(nodes: Sequence[Translator]) -> list[Problem]:
+    """Return a problem for each cluster that this process has initialized, unless the volume has files.
+
+    The disks of an existing cluster may just be unmounted. `nodes` is a whole graph, children first.
+    """
+    new = [node for node, membership in find_all(nodes, Membership).items() if membership.is_new()]
+    for brick in copies_below(nodes[-1]) if new else ():  # the volume does not list files added out of band yet
+        with suppress(OSError):
+            if {entry.name for entry in await entries_of(brick, Call(), ROOT_GFID)} - NO_FILES:
+                return []
+    check = Remedy("if you expected existing data, check that the disks are mounted")
+    on = {node: " and ".join(child.name for child in node.children) for node in new}
+    return [
+        Problem(Code.NEW, node.name, f"initialized a new mirror on {on[node]}", (check,), Impact.NOTICE) for node in new
+    ]

@@ -53,10 +53,31 @@ class Code(StrEnum):
     """A cluster has a member that the spec does not name."""
     MAY_BE_NEWER = "may-be-newer"
     """An inactive replica may have changes that the active ones cannot know about."""
-    NEW = "new"
-    """This process has initialized a cluster on blank bricks, which may be the mount points of unmounted disks."""
+    NOT_IN_USE = "not-in-use"
+    """A replica is back, and some running client does not use it yet."""
     UNKNOWN = "unknown"
     """The node gave a reason as text only, as older peers and plugins without `diagnose` do."""
+
+    # `status` derives these from the states and counts of any cluster. A translator need not report them.
+    OFFLINE = "offline"
+    """A node is not up. The codes of its own problems say why."""
+    STALE = "stale"
+    """A replica has missed changes."""
+    DAMAGED = "damaged"
+    """The file system of a replica cannot read some files."""
+    UNFINISHED = "unfinished"
+    """A change was interrupted, so the replicas may differ and none is blamed."""
+    HEALING = "healing"
+    CONFLICTS = "conflicts"
+    CONFLICT_COPIES = "conflict-copies"
+    NEW = "new"
+    """This process has initialized a cluster on blank bricks, which may be the mount points of unmounted disks."""
+    UNCHECKED = "unchecked"
+    """A cluster implements no protocol by which it could report missing or differing files."""
+
+
+FLAGS = (Code.SUSPECT, Code.FULL, Code.READ_ONLY)
+"""The problems of a brick that `NodeStatus.health` lists by their code. Every release spells them alike."""
 
 
 @frozen
@@ -82,7 +103,11 @@ class Problem:
     node: str
     """The name of the node that it concerns. A cluster may report a problem of one of its children."""
     message: str
-    """The fact, in one line and without hints: `/mnt/b is not mounted`."""
+    """The fact, in one line and without hints.
+
+    For `OFFLINE` and `QUARANTINED` it is the reason, which is shown after the node's name: `/mnt/b is not mounted`. Any
+    other message is shown alone, and names its node.
+    """
     remedies: tuple[Remedy, ...] = ()
     """The safest comes first."""
     impact: Impact = Impact.DEGRADED

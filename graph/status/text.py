@@ -6,17 +6,45 @@ code reads the result. The input may come from a peer, so commands are quoted an
 
 from __future__ import annotations
 
+import math
 import os
 import shlex
 import string
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby
+from time import localtime, strftime, time
 
 from volgraph.volspec.errors import printable
 
 from .._attrs import frozen
 from ..redaction import redacted
 from .problems import SPEC, Problem, Remedy
+
+# --- numbers and times ------------------------------------------------------------------------------------------------
+
+
+def counted(count: int, noun: str) -> str:
+    """Format a count with a regular noun: `1 object`, `1,200 objects`."""
+    return f"{count:,} {noun}{'' if count == 1 else 's'}"
+
+
+def missed(count: int) -> str:
+    """Return the entry in `NodeStatus.health` for a stale replica, or "" if `count` is 0."""
+    return f"misses {count}" if count else ""
+
+
+def duration(seconds: float) -> str:
+    """Format a duration as `20 s`, `3 min`, `5 h` or `2 days`, rounded up so that estimates err on the long side."""
+    for unit, size, least in (("days", 86400, 172800), ("h", 3600, 7200), ("min", 60, 60)):
+        if seconds > least:
+            return f"{math.ceil(seconds / size)} {unit}"
+    return f"{math.ceil(seconds)} s"
+
+
+def moment(seconds: float) -> str:
+    """Format a local time as `14:03` if it is today, otherwise as `2025-12-31 14:03`."""
+    then, now = localtime(seconds), localtime(time())
+    return strftime("%H:%M" if then[:3] == now[:3] else "%Y-%m-%d %H:%M", then)
 
 
 def human(size: int) -> str:
@@ -62,6 +90,15 @@ class SpecWords:
         words = [self.name + word.removeprefix(SPEC) if _is_spec(word) else word for word in argv]
         return (*words[:2], *redacted(self.options), *words[2:])
 
+    def resolve(self, remedy: Remedy) -> Remedy:
+        """Return a remedy without placeholders."""
+        return Remedy(self.fill(remedy.purpose), self.expand(remedy.argv), remedy.host, remedy.urgent)
+
+    def resolve_problem(self, problem: Problem) -> Problem:
+        """Return a problem without placeholders."""
+        remedies = tuple(map(self.resolve, problem.remedies))
+        return Problem(problem.code, problem.node, self.fill(problem.message), remedies, problem.impact)
+
     def fill(self, text: str) -> str:
         """Replace the placeholder in a message or a purpose."""
         return text.replace(SPEC, "the spec" if self.name == UNNAMED.name else self.name)
@@ -91,9 +128,16 @@ def quoted(name: str) -> str:
         if visible:
             pieces.append("'" + text.replace("'", "'\\''") + "'")
         else:
-            escaped = "".join(_ESCAPES.get(byte, f"\\{byte:03o}") for byte in os.fsencode(text))
+            escaped = "".join(_ESCAPES.get(byte, f"\\{byte:03o}") for byte in _encoded(text))
             pieces.append(f"$'{escaped}'")
     return ("" if pieces and pieces[0][0] == "'" else "''") + "".join(pieces)
+
+
+def _encoded(text: str) -> bytes:
+    try:
+        return os.fsencode(text)
+    except UnicodeEncodeError:  # JSON from a peer may contain any surrogate
+        return text.encode(errors="surrogatepass")
 
 
 # --- problems and remedies --------------------------------------------------------------------------------------------
@@ -117,10 +161,15 @@ def hints(remedies: Iterable[Remedy], spec: SpecWords = UNNAMED) -> list[str]:
     return list(dict.fromkeys(hint(remedy, spec) for remedy in remedies))
 
 
-def lines(problem: Problem, spec: SpecWords = UNNAMED) -> Iterator[str]:
-    """Yield the fact, then one hint per line."""
-    yield printable(spec.fill(problem.message))
-    yield from hints(problem.remedies, spec)
+def lines(*problems: Problem, spec: SpecWords = UNNAMED) -> Iterator[str]:
+    """Yield each fact, then one hint per line. A hint that several problems share follows the first of them."""
+    seen = set[str]()
+    for problem in problems:
+        yield printable(spec.fill(problem.message))
+        for line in hints(problem.remedies, spec):
+            if line not in seen:
+                seen.add(line)
+                yield line
 
 
 def one_line(fact: str, remedies: Iterable[Remedy], spec: SpecWords = UNNAMED) -> str:
@@ -132,19 +181,25 @@ def one_line(fact: str, remedies: Iterable[Remedy], spec: SpecWords = UNNAMED) -
 
 
 def refusal(code: int, message: str, *remedies: Remedy, spec: SpecWords = UNNAMED) -> OSError:
-    """Return the OSError for an errno, with `message` in place of the errno's text, and with remedies.
+    """Return the OSError for an errno, with `message` in place of the errno's text, and with remedies."""
+    return with_remedies(OSError(code, spec.fill(message)), remedies, spec)
 
-    A traceback shows the remedies as notes. The command line words them again, with the spec as the user named it.
+
+def with_remedies(error: OSError, remedies: Sequence[Remedy], spec: SpecWords = UNNAMED) -> OSError:
+    """Set the remedies of an error, and return it.
+
+    A traceback shows them as notes. Without `spec` they keep the placeholder, so that a caller that knows the spec can
+    set them again.
     """
-    error = OSError(code, spec.fill(message))
-    error.remedies, error.hints = remedies, hints(remedies, spec)  # type: ignore[attr-defined]
-    for line in hints(remedies, spec):
-        error.add_note(line)
+    remedies = tuple(remedies if spec == UNNAMED else map(spec.resolve, remedies))
+    shown = hints(remedies)
+    error.__notes__ = [*other_notes(error), *shown]
+    error.remedies, error.hints = remedies, shown  # type: ignore[attr-defined]
     return error
 
 
 def remedies_of(error: BaseException) -> tuple[Remedy, ...]:
-    """Return the remedies that `refusal` attached to an error."""
+    """Return the remedies of an error, if it has any."""
     return getattr(error, "remedies", ())
 
 
