@@ -84,16 +84,6 @@ async def attributes_of(child: Translator, call: Call, loc: Loc) -> Iatt | None:
         raise
 
 
-async def entries_if_present(child: Translator, call: Call, gfid: Gfid) -> list[Entry]:
-    """List a directory with attributes, for a walk of the tree. Return nothing if it has been removed meanwhile."""
-    try:
-        return await entries_of(child, call, gfid, attributes=True)
-    except OSError as error:
-        if error.errno in (errno.ENOENT, errno.ESTALE):
-            return []
-        raise
-
-
 # --- listing cache ----------------------------------------------------------------------------------------------------
 # A cache of the names that a replica has for an object in one directory.
 #

@@ -14,9 +14,7 @@ from collections.abc import Awaitable, Collection, Mapping, Sequence
 from contextlib import aclosing, suppress
 from typing import TypeAlias
 
-import anyio.lowlevel
-
-from volgraph.graph import ROOT_GFID, ROOT_LOC, Gfid, Iatt, Loc, Translator, XattropKind, Xdata, children_first
+from volgraph.graph import ROOT_GFID, ROOT_LOC, Gfid, Iatt, Loc, Translator, Xdata, children_first
 from volgraph.graph._attrs import define, field, frozen
 from volgraph.graph.errors import ReplicasDiffer
 from volgraph.graph.xdata import HANDLE_TIME_KEY
@@ -25,25 +23,23 @@ from volgraph.translators.common.missed_changes import (
     ALIKE_NS,
     CLOCKS_DIFFER_NS,
     LACKED,
-    MISSED_KEY,
     NOTHING,
     MissedChange,
     PreImage,
-    pack,
-    replica_tag,
 )
 
-from ..changelog import Changelog, Kind
+from ..changelog import Changelog, Kind, Update
 from ..heal.context import MANY, lacking
 from ..heal.pending import LOOKED_AT_MAX, copies_with_counters, is_conflict
 from ..journal import first_journal_page, forget, read_journal
-from ..listing import inside, list_directory
+from ..listing import list_directory
 from ..quorum import direction
 from ..read.inspection import ABSENT, copies_of, look, nothing_is_pending
 from ..read.lookup import lookup
 from ..reconcile.votes import disagree
 from ..replica_set import ReplicaSet
 from ..report import HealReport
+from ..scan import probe, walk
 from ..superblock import history_of
 
 # --- detection of outdated local replicas -----------------------------------------------------------------------------
@@ -466,18 +462,16 @@ async def _touched(afr: ReplicaSet, child: int, used_ns: int) -> Collection[Gfid
     Return nothing if the files found are both numerous and the majority, since something like `chmod -R` has then
     touched them all.
     """
-    node, call = afr.children[child], afr.copies.own_call()
-    directories, files, restored_ns = [await _root_as_restored(afr, child)], 0, 0
+    directories, files, restored_ns = {ROOT_GFID: await _root_as_restored(afr, child)}, 0, 0
     later, in_modified = list[Iatt](), list[Iatt]()
-    while directories:
-        await anyio.lowlevel.checkpoint()  # yield to other tasks even if the brick replies immediately
-        directory = directories.pop()
+    async for listed in walk([afr.children[child]], afr.copies.own_call()):
+        directory = directories.pop(listed.gfid)
         if not (is_modified := directory.mtime_ns > used_ns):
             restored_ns = max(restored_ns, directory.ctime_ns)
-        for iatt in await inside(node, call, directory.gfid):
+        for iatt in listed.objects:
             files += not iatt.is_dir
             if iatt.is_dir:
-                directories.append(iatt)
+                directories[iatt.gfid] = iatt
             elif iatt.ctime_ns > directory.ctime_ns:
                 later.append(iatt)
             elif is_modified:
@@ -541,16 +535,10 @@ class OlderDisk:
         deleted, because an entry saying that the volume wrote this copy would let a heal overwrite data that only this
         disk has.
         """
-        call, keys = self.afr.copies.own_call(), self.afr.copies.keys
-        try:
-            asking = call.with_xdata(keys.asked)
-            found = await self.afr.children[min(self.witnesses)].lookup(asking, Loc(old.gfid))
-        except OSError as error:
-            if error.errno in ABSENT:
-                return PreImage.of(old)  # removed from the volume: it is restored, and nothing is overwritten
-            raise
-        if any(Changelog.read(keys, found.xdata).pending[self.child]):
-            await forget(self.afr, call, old.gfid, [self.child], self.witnesses)
+        if (found := await probe(self.afr, min(self.witnesses), Loc(old.gfid))) is None:
+            return PreImage.of(old)  # removed from the volume: it is restored, and nothing is overwritten
+        if any(found.record.pending[self.child]):
+            await forget(self.afr, self.afr.copies.own_call(), old.gfid, [self.child], self.witnesses)
         if any(record.pending[other][Kind.DATA] for other in self.witnesses):
             return NOTHING
         if self._is_same_write(old, found.iatt):
@@ -571,19 +559,10 @@ class OlderDisk:
             entry.copy: entry.stood for entry in await read_journal(self.afr.children[self.child], call, old.gfid)
         }
         for witness in self.witnesses:
-            stood = missed.get(replica_tag(keys.pending[witness]))
-            try:
-                found = await self.afr.children[witness].lookup(call.with_xdata(keys.asked), Loc(old.gfid))
-            except OSError as error:
-                if error.errno in ABSENT:
-                    return False
-                raise
-            now = Changelog.read(keys, found.xdata)
-            if (
-                stood is None
-                or any(now.pending[self.child])
-                or not await self.afr.clocks.is_still(witness, found.iatt, stood)
-            ):
+            stood, found = missed.get(keys.tag(witness)), await probe(self.afr, witness, Loc(old.gfid))
+            if found is None or stood is None or any(found.record.pending[self.child]):
+                return False
+            if not await self.afr.clocks.is_still(witness, found.iatt, stood):
                 return False
         return True
 
@@ -599,17 +578,15 @@ class OlderDisk:
             await self._journal_own_files(directory)
             return
         old, now = await self._files(self.child, directory), await self._files(min(self.witnesses), directory)
-        tag = replica_tag(self.afr.copies.keys.pending[self.child])
-        missed = [
-            MissedChange(name, tag, PreImage.of(iatt))
+        replaced = [
+            (name, PreImage.of(iatt))
             for name, iatt in sorted(old.items())
             if name in now and iatt.gfid != now[name].gfid and self._is_earlier(iatt, now[name])
         ]
-        owed = self.afr.copies.keys.owed([self.child], [Kind.ENTRY])
-        for start in range(0, len(missed), AT_ONCE):
-            telling = self.afr.copies.own_call().with_xdata({MISSED_KEY: pack(missed[start : start + AT_ONCE])})
+        for start in range(0, len(replaced), AT_ONCE):
+            update = self.afr.copies.keys.blame([self.child], [Kind.ENTRY], dict(replaced[start : start + AT_ONCE]))
             for witness in sorted(self.witnesses):
-                await self.afr.children[witness].xattrop(telling, Loc(directory), XattropKind.ADD_ARRAY, owed)
+                await update.store(self.afr.children[witness], self.afr.copies.own_call(), Loc(directory))
 
     async def _journal_own_files(self, directory: Gfid) -> None:
         """Journal the files that only this disk has replaced (see `is_ahead`).
@@ -618,7 +595,7 @@ class OlderDisk:
         """
         own, node = await self._files(self.child, directory), self.afr.children[self.child]
         for witness in sorted(self.witnesses):
-            there, tag = await self._files(witness, directory), replica_tag(self.afr.copies.keys.pending[witness])
+            there, tag = await self._files(witness, directory), self.afr.copies.keys.tag(witness)
             missed = [
                 entry
                 for entry in self._own_changes[directory]
@@ -626,10 +603,10 @@ class OlderDisk:
                 and entry.name in own.keys() & there.keys()
                 and await self.afr.clocks.is_still(witness, there[entry.name], entry.stood)
             ]
-            owed = self.afr.copies.keys.owed([witness], [Kind.ENTRY])
+            blame = self.afr.copies.keys.blame([witness], [Kind.ENTRY])
             for start in range(0, len(missed), AT_ONCE):
-                telling = self.afr.copies.own_call().with_xdata({MISSED_KEY: pack(missed[start : start + AT_ONCE])})
-                await node.xattrop(telling, Loc(directory), XattropKind.ADD_ARRAY, owed)
+                update = blame | Update(entries=missed[start : start + AT_ONCE])
+                await update.store(node, self.afr.copies.own_call(), Loc(directory))
 
     async def _files(self, child: int, directory: Gfid) -> dict[bytes, Iatt]:
         node: Translator = self.afr.children[child]

@@ -10,33 +10,34 @@ killed partway, the command must be run again.
 from __future__ import annotations
 
 import errno
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import suppress
 
 import anyio.lowlevel
 
-from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Gfid, Iatt, Loc, Translator, XattropKind, fail, fan_out
+from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Gfid, Iatt, Loc, Translator, fail, fan_out
 from volgraph.graph._attrs import frozen
 from volgraph.graph.helpers import NO_FILES
 from volgraph.graph.helpers import entries_of as list_entries
 from volgraph.graph.translator import MAKE_WRITABLE
 from volgraph.translators.common.cluster import synced
-from volgraph.translators.common.missed_changes import MISSED_KEY, NOTHING, MissedChange, pack, replica_tag
+from volgraph.translators.common.missed_changes import NOTHING
 from volgraph.translators.storage.changelog import AFR_PREFIX
 
 from .. import superblock
-from ..changelog import Changelog, Field, Kind, generation_keys, parse_key, taken_back
+from ..changelog import CONTENTS, Changelog, Field, Kind, Update, clear, generation_keys, parse_key
 from ..heal.compare import compare_bytes
 from ..heal.replica_count import NumberOfCopies
 from ..journal import blame_contents, forget
-from ..listing import GLUSTERFS_OWN, entries_if_present, entries_of, inside, list_all
+from ..listing import GLUSTERFS_OWN
 from ..locks.held import held
 from ..locks.internal import InodeLock
-from ..quorum import Copy, contents_of, naming_full_replica
+from ..quorum import contents_of, naming_full_replica
 from ..read.inspection import ABSENT
 from ..replica_set import ReplicaSet
 from ..replicas import Copies
 from ..report import difference
+from ..scan import find_on, probe, walk, walk_objects
 from ..superblock import encode_members, encode_predecessors, unpacked
 from ..superblock import encode_members as packed_keys
 from .clients import require_known_to_all, require_used_by_none, warn_of_first_release
@@ -251,18 +252,13 @@ async def _pools(afr: ReplicaSet, child: int) -> dict[str, str]:
 
 async def count_files(afr: ReplicaSet, child: int) -> int | None:
     """Count a child's files, up to `COUNTED_MAX` + 1. Return None if it has no entries at all."""
-    call, node = afr.copies.own_call(), afr.children[child]
-    count, names, directories = 0, 0, [ROOT_GFID]
-    while directories and count <= COUNTED_MAX:
-        await anyio.lowlevel.checkpoint()
-        for name, iatt in await list_all(node, call, directories.pop()):
-            if name in NO_FILES:
-                continue
-            names += 1
-            if iatt is not None and iatt.is_dir:
-                directories.append(iatt.gfid)
-            else:
-                count += 1
+    count, names = 0, 0
+    async for directory in walk([afr.children[child]], afr.copies.own_call()):
+        directory.entries = [entry for entry in directory.entries if entry.name not in NO_FILES]
+        names += len(directory.entries)
+        count += len(directory.entries) - sum(iatt.is_dir for iatt in directory.objects)
+        if count > COUNTED_MAX:
+            break
     return min(count, COUNTED_MAX + 1) if names else None
 
 
@@ -280,21 +276,13 @@ async def flag_possible_conflicts(afr: ReplicaSet, child: int, others: Collectio
 
     Its own counters are kept, so a rerun after a crash finds the same objects.
     """
-    node, directories, seen = afr.children[child], [ROOT_GFID], {ROOT_GFID}
     await _flag_conflict(afr, child, others, ROOT_GFID)
-    while directories:
-        for iatt in await inside(node, afr.copies.own_call(), directories.pop()):
-            if iatt.gfid in seen:
-                continue
-            seen.add(iatt.gfid)
-            await anyio.lowlevel.checkpoint()  # yield to other tasks even if all bricks reply immediately
-            await _flag_conflict(afr, child, others, iatt.gfid)
-            if iatt.is_dir:
-                directories.append(iatt.gfid)
+    async for iatt in walk_objects([afr.children[child]], afr.copies.own_call()):
+        await _flag_conflict(afr, child, others, iatt.gfid)
 
 
 async def _flag_conflict(afr: ReplicaSet, child: int, others: Collection[int], gfid: Gfid) -> None:
-    own = await _copy(afr, child, gfid)
+    own = await probe(afr, child, Loc(gfid))
     if own is None:
         return
     kinds = [
@@ -304,7 +292,7 @@ async def _flag_conflict(afr: ReplicaSet, child: int, others: Collection[int], g
     ]
     if not kinds:
         return
-    found = {other: await _copy(afr, other, gfid) for other in sorted(others)}
+    found = {other: await probe(afr, other, Loc(gfid)) for other in sorted(others)}
     iatts = {child: own.iatt} | {other: copy.iatt for other, copy in found.items() if copy is not None}
     if len(iatts) < 2:
         return
@@ -313,18 +301,6 @@ async def _flag_conflict(afr: ReplicaSet, child: int, others: Collection[int], g
     if contents := [kind for kind in kinds if await _differ(afr, kind, iatts)]:
         for each in iatts:
             await blame_contents(afr, afr.copies.own_call(), gfid, each, iatts, contents)
-
-
-async def _copy(afr: ReplicaSet, child: int, gfid: Gfid) -> Copy | None:
-    """Return a child's copy of an object with its changelog, or None if it has none."""
-    keys = afr.copies.keys
-    try:
-        found = await afr.children[child].lookup(afr.copies.own_call().with_xdata(keys.asked), Loc(gfid))
-    except OSError as error:
-        if error.errno in ABSENT:
-            return None
-        raise
-    return Copy(found.iatt, Changelog.read(keys, found.xdata))
 
 
 async def _differ(afr: ReplicaSet, kind: Kind, iatts: Mapping[int, Iatt]) -> bool:
@@ -343,9 +319,8 @@ async def _flag_entry_conflict(afr: ReplicaSet, child: int, copies: Collection[i
     """
     call, members = afr.copies.own_call(), sorted(copies)
     for each in members:
-        blamed: Sequence[int] = [other for other in members if other != each]
-        values = afr.copies.keys.owed(blamed, [Kind.ENTRY])
-        await afr.children[each].xattrop(call, Loc(gfid), XattropKind.ADD_ARRAY, values)
+        blamed = [other for other in members if other != each]
+        await afr.copies.keys.blame(blamed, [Kind.ENTRY]).store(afr.children[each], call, Loc(gfid))
     await forget(afr, call, gfid, [other for other in members if other != child], [child])
 
 
@@ -569,26 +544,11 @@ def _first(node: Translator) -> str:
 
 async def _assign_gfids(afr: ReplicaSet, witnesses: Collection[int]) -> None:
     """Assign a gfid, the same on all `witnesses`, to every object that was added out of band and has none."""
-    directories, seen = [ROOT_GFID], {ROOT_GFID}
-    while directories:
-        directory = directories.pop()
-        for name in sorted(await _names(afr, witnesses, directory)):
+    async for directory in walk([afr.children[witness] for witness in sorted(witnesses)], afr.copies.own_call()):
+        without_gfid = {entry.name: entry for entry in directory.entries if entry.iatt is None}
+        for name, entry in sorted(without_gfid.items()):
             await anyio.lowlevel.checkpoint()
-            iatt = await _with_gfid(afr, witnesses, Loc(parent=directory, name=name))
-            if iatt is not None and iatt.is_dir and iatt.gfid not in seen:
-                seen.add(iatt.gfid)
-                directories.append(iatt.gfid)
-
-
-async def _names(afr: ReplicaSet, witnesses: Collection[int], gfid: Gfid) -> set[bytes]:
-    found: set[bytes] = set()
-    for witness in witnesses:
-        try:
-            found |= {entry.name for entry in await entries_of(afr.children[witness], afr.copies.own_call(), gfid)}
-        except OSError as error:
-            if error.errno not in ABSENT:
-                raise
-    return found
+            entry.iatt = await _with_gfid(afr, witnesses, Loc(parent=directory.gfid, name=name))
 
 
 async def _with_gfid(afr: ReplicaSet, witnesses: Collection[int], loc: Loc) -> Iatt | None:
@@ -619,28 +579,15 @@ async def blame_everything(
     `older` is given if the child holds an earlier state of the volume: from a backup, or from before it was replaced or
     removed.
     """
-    directories, seen = [ROOT_GFID], {ROOT_GFID}
-    await _blame_for(afr, child, witnesses, ROOT_GFID, drop_its_blame, older)
-    while directories:
-        directory = directories.pop()
-        if older is not None:
-            await older.journal_replaced_files(directory)
-        for iatt in await _inside(afr, witnesses, directory):
-            if iatt.gfid in seen:
-                continue
-            seen.add(iatt.gfid)
-            await anyio.lowlevel.checkpoint()  # yield to other tasks even if all bricks reply immediately
-            await _blame_for(afr, child, witnesses, iatt.gfid, drop_its_blame, older)
-            if iatt.is_dir:
-                directories.append(iatt.gfid)
 
+    async def visit(gfid: Gfid, is_dir: bool) -> None:
+        await _blame_for(afr, child, witnesses, gfid, drop_its_blame, older)
+        if is_dir and older is not None:
+            await older.journal_replaced_files(gfid)
 
-async def _inside(afr: ReplicaSet, witnesses: Collection[int], gfid: Gfid) -> list[Iatt]:
-    found = list[Iatt]()
-    for child in sorted(witnesses):
-        with naming_full_replica(afr.children[child].name):  # listing creates handles for objects added out of band
-            found += await inside(afr.children[child], afr.copies.own_call(), gfid)
-    return found
+    await visit(ROOT_GFID, is_dir=True)
+    async for iatt in walk_objects([afr.children[witness] for witness in sorted(witnesses)], afr.copies.own_call()):
+        await visit(iatt.gfid, iatt.is_dir)
 
 
 async def _blame_for(
@@ -651,15 +598,11 @@ async def _blame_for(
     drop_its_blame: bool,
     older: OlderDisk | None,
 ) -> None:
-    call, loc, node = afr.copies.own_call(), Loc(gfid), afr.children[child]
-    try:
-        found = await node.lookup(call.with_xdata({**afr.copies.keys.asked, **afr.copies.keys.move_request}), loc)
-    except OSError as error:
-        if error.errno in ABSENT:
-            return
-        raise
+    keys, call, loc, node = afr.copies.keys, afr.copies.own_call(), Loc(gfid), afr.children[child]
+    if (found := await find_on(node, call.with_xdata(keys.asked | keys.move_request), loc)) is None:
+        return
     kinds = contents_of(found.iatt)
-    record, moves = Changelog.read(afr.copies.keys, found.xdata), Changelog.of_moves(afr.copies.keys, found.xdata)
+    record, moves = Changelog.read(keys, found.xdata), Changelog.of_moves(keys, found.xdata)
     if older is not None and drop_its_blame and found.iatt.is_file and await older.is_ahead(found.iatt, record):
         return
     stood = NOTHING  # may be an out-of-band edit, which a heal saves as a conflict copy if it differs
@@ -667,28 +610,20 @@ async def _blame_for(
         await older.save_directory_journal(gfid, record)
     elif older is not None and found.iatt.is_file:
         stood = await older.state_of(found.iatt, record)
-    if drop_its_blame and (record.marked or moves.marked):
-        marks = record.marks(afr.copies.keys)
-        marks |= dict(zip(afr.copies.keys.moved, moves.pending, strict=True))
-        values = {key: taken_back(counters) for key, counters in marks.items()}
-        await node.xattrop(call, loc, XattropKind.ADD_ARRAY, values)
-    blaming = call
-    if found.iatt.is_file:
-        blaming = call.with_xdata(
-            {MISSED_KEY: pack([MissedChange(b"", replica_tag(afr.copies.keys.pending[child]), stood)])}
-        )
+    if drop_its_blame and (update := clear(record.marks(keys) | dict(zip(keys.moved, moves.pending, strict=True)))):
+        await update.store(node, call, loc)
+    held = {CONTENTS: stood} if found.iatt.is_file else {}
     for witness in sorted(witnesses):
-        missed = [kind for kind in kinds if drop_its_blame or not record.pending[witness][kind]]
-        if missed:
-            await _add_counters(afr.children[witness], blaming, loc, afr.copies.keys.owed([child], missed))
+        if missed := [kind for kind in kinds if drop_its_blame or not record.pending[witness][kind]]:
+            await _store_if_present(keys.blame([child], missed, held), afr.children[witness], call, loc)
     afr.copies.missed(gfid, [child])
 
 
-async def _add_counters(node: Translator, call: Call, loc: Loc, values: dict[str, bytes]) -> None:
-    """Add to an object's counters, ignoring a child that lacks the object."""
+async def _store_if_present(update: Update, node: Translator, call: Call, loc: Loc) -> None:
+    """Apply a changelog update, ignoring a child that lacks the object."""
     try:
         with naming_full_replica(node.name):
-            await node.xattrop(call, loc, XattropKind.ADD_ARRAY, values)
+            await update.store(node, call, loc)
     except OSError as error:
         if error.errno not in ABSENT:
             raise
@@ -758,21 +693,12 @@ async def take_out(
 
 async def _drop_blame(afr: ReplicaSet, copy: int, gfid: Gfid) -> None:
     """Clear all blame of the replica on one object. The brick then also drops the matching journal entries."""
-    for child in sorted(afr.copies.up):
-        node, call = afr.children[child], afr.copies.own_call()
-        try:
-            found = await node.lookup(
-                call.with_xdata({**afr.copies.keys.asked, **afr.copies.keys.move_request}), Loc(gfid)
-            )
-        except OSError as error:
-            if error.errno in ABSENT:
-                continue
-            raise
-        counted = {afr.copies.keys.pending[copy]: Changelog.read(afr.copies.keys, found.xdata).pending[copy]}
-        counted[afr.copies.keys.moved[copy]] = Changelog.of_moves(afr.copies.keys, found.xdata).pending[copy]
-        values = {key: taken_back(counters) for key, counters in counted.items() if any(counters)}
-        if values:
-            await node.xattrop(call, Loc(gfid), XattropKind.ADD_ARRAY, values)
+    keys, call = afr.copies.keys, afr.copies.own_call()
+    for node in afr.copies.children_up():
+        if (found := await find_on(node, call.with_xdata(keys.asked | keys.move_request), Loc(gfid))) is not None:
+            record, moves = Changelog.read(keys, found.xdata), Changelog.of_moves(keys, found.xdata)
+            if update := clear({keys.pending[copy]: record.pending[copy], keys.moved[copy]: moves.pending[copy]}):
+                await update.store(node, call, Loc(gfid))
 
 
 async def _remove_from_lists(afr: ReplicaSet, known: MembershipMonitor, copy: int, others: Collection[int]) -> None:
@@ -811,16 +737,12 @@ async def _remove_from_lists(afr: ReplicaSet, known: MembershipMonitor, copy: in
 
 async def clear_disk_blame(copies: Copies, disk: Translator) -> None:
     """Clear the pending counters of all files on an old disk that is part of a replica, as in a cluster/unify."""
-    keys, call, directories = copies.keys, copies.own_call(), [ROOT_GFID]
-    while directories:
-        await anyio.lowlevel.checkpoint()  # yield to other tasks even if the brick replies immediately
-        for entry in await entries_if_present(disk, call.with_xdata(dict(keys.asked)), directories.pop()):
-            if entry.iatt is not None and entry.iatt.is_dir:
-                directories.append(entry.iatt.gfid)
-            elif entry.iatt is not None:
-                counted = zip(keys.pending, Changelog.read(keys, entry.xdata).pending, strict=False)
-                if values := {key: taken_back(counters) for key, counters in counted if any(counters)}:
-                    await disk.xattrop(call, Loc(entry.iatt.gfid), XattropKind.ADD_ARRAY, values)
+    keys, call = copies.keys, copies.own_call()
+    async for directory in walk([disk], call.with_xdata(keys.asked)):
+        for entry in directory.entries:
+            update = clear(dict(zip(keys.pending, Changelog.read(keys, entry.xdata).pending, strict=True)))
+            if update and entry.iatt is not None and not entry.iatt.is_dir:
+                await update.store(disk, call, Loc(entry.iatt.gfid))
 
 
 # --- operator hints for disks that do not belong together -------------------------------------------------------------
@@ -872,15 +794,13 @@ async def _share_gfids(afr: ReplicaSet, small: int, large: int) -> bool:
     """
     from volgraph.translators.features.shard.blocks import DIRECTORY as BLOCKS
 
-    directories, asked, call = [ROOT_GFID], 0, afr.copies.own_call()
-    while directories and asked < COUNTED_MAX:
-        for iatt in await inside(afr.children[small], call, directories.pop()):
-            if iatt.gfid == BLOCKS:
-                continue
-            asked += 1
+    asked, call = 0, afr.copies.own_call()
+    async for directory in walk([afr.children[small]], call):
+        directory.entries = [entry for entry in directory.entries if entry.iatt and entry.iatt.gfid != BLOCKS]
+        for iatt in directory.objects:
             with suppress(OSError):  # not found
                 await afr.children[large].lookup(call, Loc(iatt.gfid))
                 return True
-            if iatt.is_dir:
-                directories.append(iatt.gfid)
+        if (asked := asked + len(directory.entries)) >= COUNTED_MAX:
+            break
     return False
