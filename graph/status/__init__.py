@@ -9,6 +9,19 @@ compat      plugins and peers that report their state as text only
 """
 
 from .problems import SPEC, Code, Impact, Problem, Remedy
-from .text import SpecWords, hint, one_line, refusal, remedies_of
+from .text import SpecWords, cause_of, hint, one_line, refusal, remedies_of, with_remedies
 
-__all__ = ["SPEC", "Code", "Impact", "Problem", "Remedy", "SpecWords", "hint", "one_line", "refusal", "remedies_of"]
+__all__ = [
+    "SPEC",
+    "Code",
+    "Impact",
+    "Problem",
+    "Remedy",
+    "SpecWords",
+    "cause_of",
+    "hint",
+    "one_line",
+    "refusal",
+    "remedies_of",
+    "with_remedies",
+]

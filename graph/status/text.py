@@ -180,9 +180,19 @@ def one_line(fact: str, remedies: Iterable[Remedy], spec: SpecWords = UNNAMED) -
 # --- errors that carry remedies ---------------------------------------------------------------------------------------
 
 
-def refusal(code: int, message: str, *remedies: Remedy, spec: SpecWords = UNNAMED) -> OSError:
-    """Return the OSError for an errno, with `message` in place of the errno's text, and with remedies."""
-    return with_remedies(OSError(code, spec.fill(message)), remedies, spec)
+def refusal(code: int, message: str, *remedies: Remedy, cause: str = "", spec: SpecWords = UNNAMED) -> OSError:
+    """Return the OSError for an errno, with `message` in place of the errno's text, and with remedies.
+
+    `cause` is a problem code, for a caller that reports the error as a `Problem` or must tell causes apart.
+    """
+    error = OSError(code, spec.fill(message))
+    error.cause = cause  # type: ignore[attr-defined]
+    return with_remedies(error, remedies, spec)
+
+
+def cause_of(error: BaseException) -> str:
+    """Return the problem code of an error, or ""."""
+    return getattr(error, "cause", "")
 
 
 def with_remedies(error: OSError, remedies: Sequence[Remedy], spec: SpecWords = UNNAMED) -> OSError:
