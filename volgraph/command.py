@@ -89,12 +89,12 @@ def _failed(error: Exception) -> int:
     from volgraph.volspec import SpecError
     from volgraph.volspec.errors import printable
 
-    from .cli.common import EndedBySignal, UsageError, complain
+    from .cli.common import EndedBySignal, UsageError, complain, report
 
     if isinstance(error, EndedBySignal):
         return 128 + int(error.args[0])
     if isinstance(error, UsageError):
-        print(f"volgraph: {printable(str(error))}", file=sys.stderr)
+        report(str(error), error.remedies)
         return 2
     if isinstance(error, SpecError):
         print(error, file=sys.stderr)

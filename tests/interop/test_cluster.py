@@ -216,7 +216,7 @@ def test_a_volume_is_used_in_a_spec_as_the_page_says(
         ["sh", "-e", "-c", script], cwd=tmp_path, env={**os.environ, "PATH": path}, capture_output=True, text=True
     )
     assert (done.returncode, done.stdout) == (0, "f\n"), done.stderr
-    assert "this spec has a password" in done.stderr
+    assert "this spec contains a password" in done.stderr
     assert (tmp_path / "album.vol").stat().st_mode & 0o077 == 0
     assert main(["rm", f"{tmp_path}/album.vol:/f"]) == 1
     assert "Read-only file system" in capsys.readouterr().err

@@ -67,7 +67,7 @@ def test_unmount_says_at_once_that_it_waits_for_a_stopped_program(folder: Path) 
                 said = command.stderr.readline()
             finally:
                 mount.process.send_signal(signal.SIGCONT)
-            assert said.endswith(f"It was stopped, and `kill -CONT {mount.process.pid}` lets it go on\n")
+            assert said.endswith(f"kill -CONT {mount.process.pid}\n")
             assert command.wait(PATIENCE) == 0
 
 
@@ -158,7 +158,7 @@ def test_a_disk_that_is_mounted_in_the_directory_is_named(folder: Path) -> None:
         inside.mkdir()
         subprocess.run(["mount", "-t", "tmpfs", "none", inside], check=True)
         try:
-            assert f"in use by the mount at {inside}: end that first" in volgraph("unmount", mount.path).stderr
+            assert f"in use by the mount at {inside}\n" in volgraph("unmount", mount.path).stderr
         finally:
             subprocess.run(["umount", inside], check=True)
 
@@ -174,7 +174,7 @@ def test_a_read_only_mount_refuses_changes(folder: Path) -> None:
 def test_options_as_mount_gives_them(folder: Path) -> None:
     with mounted(folder, "-o", "ro,noauto,_netdev,cache=0") as mount:
         assert failed(os.mkdir, mount.path / "d") == errno.EROFS
-    assert "no number of seconds" in volgraph("mount", "-o", "cache=x", folder / "mirror.vol", folder / "mnt").stderr
+    assert "not a number of seconds" in volgraph("mount", "-o", "cache=x", folder / "mirror.vol", folder / "mnt").stderr
 
 
 def test_a_mount_waits_for_a_server_that_starts_later(folder: Path, free_tcp_port: int) -> None:
@@ -199,11 +199,11 @@ def test_a_mount_waits_for_a_server_that_starts_later(folder: Path, free_tcp_por
 @pytest.mark.parametrize(
     ("directory", "says"),
     [
-        ("a", "in the brick 'a'"),
-        ("a/deep", "in the brick 'a'"),
+        ("a", "inside the brick 'a'"),
+        ("a/deep", "inside the brick 'a'"),
         (".", "hide the brick 'a'"),
         ("none", "mkdir"),
-        ("mirror.vol", "no directory"),
+        ("mirror.vol", "not a directory"),
         ("full", "hide the files"),
     ],
 )
@@ -214,7 +214,7 @@ def test_a_directory_that_cannot_be_used(folder: Path, directory: str, says: str
     done = volgraph("mount", folder / "mirror.vol", folder / directory)
     assert (done.returncode, done.stdout) == (1, "")
     assert says in done.stderr
-    assert done.stderr.count("\n") == 1
+    assert done.stderr.count("\n") == 2  # the fact, and a hint
 
 
 def test_unmount_takes_away_no_other_mount(folder: Path) -> None:
@@ -285,7 +285,7 @@ def test_status_tells_a_mount_that_waits_for_a_server_from_one_that_was_stopped(
 def test_status_takes_the_directory_of_the_mount(folder: Path) -> None:
     with mounted(folder) as mount:
         assert volgraph("status", mount.path).stdout.startswith("healthy\n")
-        assert f"Name its spec, {mount.spec}" in volgraph("heal", mount.path).stderr
+        assert f"name its spec instead: {mount.spec}" in volgraph("heal", mount.path).stderr
         (folder / "b").rename(folder / "lost")
         status = volgraph("status", mount.path).stdout
         assert status.startswith("degraded: copy b is away")

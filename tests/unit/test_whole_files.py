@@ -279,4 +279,4 @@ def test_a_copy_that_is_read_past_a_cipher_is_said_to_be(tmp_path: Path, capsys:
         (tmp_path / "v.vol").write_text(f"{disk}volume top\n  type {kind}\n  subvolumes a\nend-volume\n")
         (tmp_path / "a/f").write_text("stored")
         assert main(["cp", "--copy", "a", f"{tmp_path}/v.vol:/f", str(tmp_path / "out")]) == 0
-        assert ("a is read as it is stored, without what top" in capsys.readouterr().err) is said
+        assert ("a is read as stored, bypassing top" in capsys.readouterr().err) is said

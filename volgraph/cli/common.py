@@ -15,7 +15,7 @@ import re
 import signal
 import sys
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
@@ -28,6 +28,8 @@ from volgraph.graph._attrs import frozen
 from volgraph.graph.net.base import name_of_user
 from volgraph.graph.options import size
 from volgraph.graph.render import ASCII, Strokes
+from volgraph.graph.status import Remedy
+from volgraph.graph.status.text import hints, other_notes, remedies_of, with_remedies
 from volgraph.volspec import Spec, SpecError, load, parse
 from volgraph.volspec.errors import printable
 from volgraph.volspec.reading import SCHEME, in_cluster, not_found
@@ -87,7 +89,11 @@ WAIT_SECONDS = 10.0
 
 
 class UsageError(Exception):
-    """An invalid command line. The message says what to run instead."""
+    """An invalid command line, with hints on how to correct it."""
+
+    def __init__(self, message: str, *hints: str) -> None:
+        super().__init__(message)
+        self.remedies = tuple(map(Remedy, hints))
 
 
 # --- SPEC:/path arguments ---------------------------------------------------------------------------------------------
@@ -181,14 +187,14 @@ def full_path(text: str) -> VolumePath:
     if isinstance(found, str):
         meant = with_slash(text) or with_divider(text) or with_colon(text)
         meant = meant or f"{text if os.path.isfile(text) else 'SPEC'}:/path"
-        raise UsageError(f"{text}: this is no path in a volume: write {meant}")
+        raise UsageError(f"{text} is not a path in a volume", f"write {meant}")
     return found
 
 
 def require_spec_first(command: str, spec: str, other: str) -> None:
     """Raise `UsageError` for swapped arguments, as in `eject b photos.vol`."""
     if os.path.isfile(other) and not os.path.isfile(spec):
-        raise UsageError(f"{command}: the spec comes first: write volgraph {command} {quoted(other)} {quoted(spec)}")
+        raise UsageError(f"{command}: the spec comes first", f"run: volgraph {command} {quoted(other)} {quoted(spec)}")
 
 
 # --- subcommands and shared options -----------------------------------------------------------------------------------
@@ -205,13 +211,13 @@ def add_command(commands: Any, name: str, description: str = "") -> argparse.Arg
 
 
 def add_spec_options(parser: argparse.ArgumentParser, *, waits: bool = True) -> None:
-    group = parser.add_argument_group("how the spec is read")
+    group = parser.add_argument_group("spec options")
     group.add_argument(
         "--set",
         action="append",
         default=[],
         metavar="NAME=VALUE",
-        help="put VALUE in the place of ${NAME} in the spec",
+        help="substitute VALUE for ${NAME} in the spec",
         dest="params",
     )
     add_plugin_option(group)
@@ -226,8 +232,8 @@ def add_spec_options(parser: argparse.ArgumentParser, *, waits: bool = True) -> 
             action=WaitAction,
             default=WAIT_SECONDS,
             metavar="SECONDS",
-            help=f"how long to wait for bricks and servers (default {WAIT_SECONDS:g}). If you say it, also for servers"
-            " that have yet to start",
+            help=f"how long to wait for bricks and servers (default {WAIT_SECONDS:g}); if given, also wait for"
+            " servers that have not started yet",
         )
 
 
@@ -246,8 +252,7 @@ def add_plugin_option(parser: argparse._ActionsContainer) -> None:
         action="append",
         default=[],
         metavar="[TYPE=]MODULE:CLASS",
-        help="use a translator of your own; without TYPE= its type is the type_name of the class, or"
-        " features/<class-name>",
+        help="load a translator class; without TYPE=, its type is the class's type_name, or features/<class-name>",
     )
 
 
@@ -273,7 +278,7 @@ def seconds(text: str) -> float:
     except ValueError:
         number = -1.0
     if not number >= 0:  # also rejects "nan"
-        raise argparse.ArgumentTypeError(f"'{text}' is no number of seconds: write 0 or more")
+        raise argparse.ArgumentTypeError(f"'{text}' is not a number of seconds: write 0 or more")
     return number
 
 
@@ -286,7 +291,7 @@ def params(args: argparse.Namespace) -> dict[str, str]:
     for name, equals, value in pairs:
         if not name or not equals:
             shown = re.sub(r"(\W).+", r"\1...", name + equals + value, flags=re.DOTALL)  # the rest may be a password
-            raise UsageError(f"--set {shown}: write NAME=VALUE")
+            raise UsageError(f"invalid parameter: --set {shown}", "write NAME=VALUE")
     return {name: value for name, _, value in pairs}
 
 
@@ -335,7 +340,8 @@ async def linked(args: argparse.Namespace, spec: str, serve: bool = False) -> Gr
 
         point = mounted_at(real_path(spec))
         if point is not None and point.type == TYPE:
-            error.strerror = f"a volume is mounted here. Name its spec, {quoted(point.source)}"
+            error.strerror = "is a mount point, not a spec"
+            with_remedies(error, [Remedy(f"name its spec instead: {quoted(point.source)}")])
         raise
     graph.patient = patient(args)
     return graph
@@ -345,7 +351,7 @@ def from_stdin(args: argparse.Namespace) -> Graph:
     """Return the graph of the spec on stdin, not started. Relative paths resolve against the current directory."""
     text = sys.stdin.buffer.read(FILE_SIZE_MAX + 1)
     if not text.strip():
-        raise UsageError("-: there is nothing on stdin: write `volgraph ... - <SPEC`, or name the file")
+        raise UsageError("stdin is empty", "write `volgraph ... - <SPEC`, or name the spec file")
     types, is_yaml = plugins(args), YAML.search(text.decode(errors="replace"))
     try:
         spec = parse(text, "<stdin>", args.dialect, params(args), "yaml" if is_yaml else "vol")
@@ -359,7 +365,7 @@ def one_volume(graph: Graph, spec: str) -> Graph:
     """Return the graph, or raise `UsageError` if its top is a server with several independent exports."""
     if graph.top.listens:
         names = ", ".join(child.name for child in graph.top.children)
-        raise UsageError(f"{spec}: {graph.top.name} exports several volumes: name one with --top: {names}")
+        raise UsageError(f"{spec}: {graph.top.name} exports several volumes", f"choose one with --top: {names}")
     return graph
 
 
@@ -410,7 +416,7 @@ def describe(error: OSError) -> str:
     names = [os.fsdecode(name) for name in (error.filename, error.filename2) if isinstance(name, str | bytes)]
     if names:
         text = f"{' -> '.join(names)}: {text}"
-    notes: list[str] = getattr(error, "__notes__", [])
+    notes = other_notes(error)
     if error.errno not in ERRORS_WITH_NODE:
         notes = [note for note in notes if not note.startswith("from ")]
     text += "".join(f" ({note})" for note in notes)
@@ -418,7 +424,12 @@ def describe(error: OSError) -> str:
 
 
 def complain(error: OSError) -> None:
-    print(f"volgraph: {describe(error)}", file=sys.stderr)
+    report(describe(error), remedies_of(error))
+
+
+def report(fact: str, remedies: Iterable[Remedy] = ()) -> None:
+    """Print an error or a warning to stderr, followed by one hint per line."""
+    print(f"volgraph: {printable(fact)}", *hints(remedies), sep="\n", file=sys.stderr)
 
 
 def watched() -> bool:
@@ -467,7 +478,9 @@ def progress(title: str, total: int | None = None) -> Iterator[Callable[[str, in
         def step(path: str, size: int) -> None:
             nonlocal names, last
             names, last = names + (path != last), path
-            shown.update(task, advance=size, description=printable(f"{title}: {names} name{'' if names == 1 else 's'}"))
+            shown.update(
+                task, advance=size, description=printable(f"{title}: {names} {'entry' if names == 1 else 'entries'}")
+            )
 
         yield step
 
@@ -520,8 +533,8 @@ class DirectoryCounts:
 # --- hints for a missing path -----------------------------------------------------------------------------------------
 # A hint names a similar path that exists, or the directory to create first.
 
-NOT_MADE = "No such directory (mkdir makes it)"
-NOT_MADE_ABOVE = "The directory above it does not exist (mkdir -p makes it)"
+NOT_MADE = "No such directory (create it with mkdir)"
+NOT_MADE_ABOVE = "The parent directory does not exist (create it with mkdir -p)"
 COMPARED_MAX = 5000
 """In larger directories fuzzy matching would take seconds, so only differences in case or accents are found."""
 
@@ -533,7 +546,9 @@ async def suggest_similar_path(volume: Volume, where: VolumePath, error: OSError
     if meant := await _meant(volume, where.path):
         error.strerror = f"No such file or directory (did you mean {quoted(f'{where.spec}:{meant}')}?)"
     elif set("*?") & set(where.path):
-        error.strerror = "No such file or directory (a shell finds no names in a volume: write each, or mount it)"
+        error.strerror = (
+            "No such file or directory (the shell does not expand wildcards in a volume: name each file, or mount it)"
+        )
 
 
 @asynccontextmanager

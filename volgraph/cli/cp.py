@@ -6,14 +6,14 @@ import argparse
 import errno
 import os
 import stat as mode_bits
-import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from typing import Any
 
 from volgraph.graph import Call, Gfid, Graph, Loc, Translator, children_first
 from volgraph.graph._attrs import define, field
-from volgraph.volspec.errors import printable
+from volgraph.graph.status import Remedy
+from volgraph.graph.status.text import with_remedies
 from volgraph.volspec.reading import YAML_SUFFIXES
 
 from ..admin import children_of_mirrors
@@ -37,6 +37,7 @@ from .common import (
     linked,
     one_volume,
     progress,
+    report,
     run,
     spec_options_of,
     suggest_similar_path,
@@ -76,12 +77,13 @@ class OneCopy(VolumeTree):
     async def reading(self, path: str, follow: bool) -> AsyncIterator[VolumeReader]:
         async with VolumeTree.reading(self, path, follow) as reader:
             if not reader.size and (place := await link_file_target(self.volume.graph.top, Loc(reader.file._fd.gfid))):
-                told = f"{self.volume.graph.top.name} has only a link to this file, which stands on {place}"
-                raise OSError(errno.ENODATA, f"{told}: read it with --copy {place}", self.named(path))
+                fact = f"{self.volume.graph.top.name} has only a link to this file, which is stored on {place}"
+                error = OSError(errno.ENODATA, fact, self.named(path))
+                raise with_remedies(error, [Remedy(f"read it with --copy {place}")])
             if self.marks and await self._is_part(reader.file._fd.gfid):
                 self.parts += 1
-                told = f"{self.named(path)}: {self.volume.graph.top.name} may have only a part of this file"
-                print(printable(f"volgraph: {told}: check it, or get it from another copy"), file=sys.stderr)
+                fact = f"{self.named(path)}: {self.volume.graph.top.name} may have only a part of this file"
+                report(fact, [Remedy("check it, or read it from another replica")])
             yield reader
 
     async def _is_part(self, gfid: Gfid) -> bool:
@@ -99,17 +101,17 @@ def register(commands: Any) -> None:
     parser = add_command(
         commands,
         "cp",
-        "Times, modes, links and extended attributes are kept, as cp -a does it. With -r, a symlink that is named as"
-        " FROM is copied as a symlink; FROM/ is the directory that it leads to. If a file cannot be copied completely,"
-        " an error is printed, and the incomplete copy is removed, unless TO had a file of this name before. That file"
-        " is not touched if the free space is too small for the new one."
-        " `cp -r FROM/. TO` finishes the copy of a directory that was broken off.",
+        "Times, modes, links and extended attributes are preserved, as with cp -a. With -r, a symlink"
+        " given as FROM is copied as a symlink; write FROM/ for the directory that it points to. If a"
+        " file cannot be copied completely, the error is printed and the partial file is removed, unless"
+        " it replaced an existing one. An existing file is left unchanged if there is too little free"
+        " space for the new one. `cp -r FROM/. TO` resumes an interrupted copy of a directory.",
     )
-    parser.add_argument("-r", action="store_true", help="copy directories, with everything below them")
+    parser.add_argument("-r", action="store_true", help="copy directories recursively")
     parser.add_argument(
         "--copy",
         metavar="CHILD",
-        help="read from this copy of the mirror alone, also a file in conflict; TO is a local path",
+        help="read from this replica only, even a file in conflict; TO must be outside the volume",
     )
     parser.add_argument("sources", nargs="+", metavar="FROM", help="a local path or SPEC:/path")
     parser.add_argument("target", metavar="TO", help="a local path or SPEC:/path: the new name, or a directory")
@@ -124,9 +126,11 @@ async def cp(args: argparse.Namespace) -> int:
         texts = [args.target, *args.sources]
         hints = (*map(with_slash, texts), *map(with_divider, texts), *map(with_colon, texts), *map(_as_volume, texts))
         meant = next(filter(None, hints), "SPEC:/path")
-        raise UsageError(f"both are local paths: write one of them as {meant}, or use the cp of your system")
+        raise UsageError("both are local paths", f"write one of them as {meant}, or use the system's cp")
     if isinstance(target, str) and (meant := _meant(target, sources)):
-        raise UsageError(f"cp: write {meant} for a path in the volume, or ./{target} for a file here")
+        raise UsageError(
+            f"{target} is ambiguous", f"write {meant} for a path in the volume, or ./{target} for a local file"
+        )
     marks = [key for source in sources if args.copy is not None for key in await _require_copy(args, source, target)]
     copies = argparse.Namespace(**{**vars(args), "top": args.copy})
     status = 0
@@ -185,22 +189,21 @@ def _brick_path_hint(args: argparse.Namespace, graph: Graph, source: str, spec: 
 async def _require_copy(args: argparse.Namespace, source: VolumePath | str, target: VolumePath | str) -> list[str]:
     """Validate `--copy`. Return the xattr keys that flag an incomplete file on that replica."""
     if isinstance(source, str):
-        raise UsageError(f"{source}: --copy reads one copy of a volume: write SPEC:/path")
+        raise UsageError(f"{source}: --copy reads one replica of a volume", "write SPEC:/path")
     if isinstance(target, VolumePath) and is_same_spec(target.spec, source.spec):
         raise UsageError(
-            f"{target}: with --copy the volume itself is not open: copy to a local path first, then from there to the"
-            " volume"
+            f"{target}: --copy cannot write to the same volume", "copy to a local path first, then into the volume"
         )
     graph = one_volume(await linked(args, source.spec), source.spec)
     if all(node.name != args.copy for node in graph.nodes):
         known = ", ".join(children_of_mirrors(graph)) or "none"
         raise UsageError(
-            f"{source.spec} has no copy '{args.copy}' (it has: {known}). A copy below a server can be read only on that"
-            " machine, with the spec that is served"
+            f"{source.spec} has no replica '{args.copy}' (it has: {known})",
+            "read a replica behind a server on that machine, with the server's spec",
         )
     if passed := _readers_above(graph, args.copy):
-        how = f"{args.copy} is read as it is stored, without what {' and '.join(passed)} above it makes of the bytes"
-        print(printable(f"volgraph: {how}"), file=sys.stderr)
+        how = f"warning: {args.copy} is read as stored, bypassing {' and '.join(passed)} above it"
+        report(how)
     return incomplete_file_keys(graph, args.copy)
 
 
@@ -269,7 +272,7 @@ async def _copy(
         st = await here.stat(path, True)
     if follow and not args.r and not mode_bits.S_ISREG(st.st_mode):
         code, kind = (errno.EISDIR, "Is a directory") if mode_bits.S_ISDIR(st.st_mode) else (errno.EINVAL, "Not a file")
-        raise OSError(code, f"{kind} (cp -r copies it)", str(source))
+        raise OSError(code, f"{kind} (use cp -r)", str(source))
     if str(goal).endswith("/") and not mode_bits.S_ISDIR(st.st_mode):
         raise OSError(errno.ENOENT, NOT_MADE, str(goal))
     size = st.st_size if mode_bits.S_ISREG(st.st_mode) else None
@@ -290,7 +293,7 @@ async def _follows(args: argparse.Namespace, tree: Tree, link: str) -> bool:
         return mode_bits.S_ISREG((await tree.stat(link, True)).st_mode) or args.copy is None
     except FileNotFoundError:
         if args.copy is None:
-            raise OSError(errno.ENOENT, "Is a symlink that leads nowhere (cp -r copies it)", tree.named(link)) from None
+            raise OSError(errno.ENOENT, "Is a dangling symlink (use cp -r)", tree.named(link)) from None
     except OSError:
         return args.copy is None
     return False

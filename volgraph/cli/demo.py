@@ -17,14 +17,15 @@ def register(commands: Any) -> None:
     parser = add_command(
         commands,
         "demo",
-        "It copies files into a mirror of a local directory and a served one, kills the server half-way, and heals."
-        " Then it edits a disk by hand, and decides the conflict. At last it mounts the mirror, where that is possible."
-        " Everything happens in a temporary directory, and takes less than a minute.",
+        "The demo copies files into a mirror of a local directory and a served one, kills the server"
+        " halfway, and heals. It then edits a brick out of band and resolves the conflict. Finally it"
+        " mounts the mirror, if FUSE is available. It runs in a temporary directory and takes less than"
+        " a minute.",
     )
     parser.add_argument(
         "--files",
         type=_files,
-        help=f"how many files to copy at most (default {FILES_MAX}; {TREE_FILES_MAX} with --tree)",
+        help=f"the maximum number of files to copy (default {FILES_MAX}; {TREE_FILES_MAX} with --tree)",
     )
     which = parser.add_mutually_exclusive_group()
     which.add_argument(
@@ -36,14 +37,14 @@ def register(commands: Any) -> None:
     which.add_argument(
         "--unify",
         action="store_true",
-        help="show a unify in place of a mirror: three disks as one tree; one is full before, one goes away and is then"
-        " emptied, and a mirror gets all pictures",
+        help="show a unify instead of a mirror: three disks as one tree, of which one already has files and"
+        " one goes offline and is then drained; all pictures go to a mirror",
     )
     which.add_argument(
         "--gluster",
         action="store_true",
-        help="show a volume of a real GlusterFS, which must be installed: filled by volgraph and pandas, read by"
-        " GlusterFS, while a brick is dead. Needs root",
+        help="show a GlusterFS volume that volgraph and pandas write and GlusterFS reads, while a brick is"
+        " down; needs GlusterFS and root",
     )
     parser.set_defaults(run=_run)
 

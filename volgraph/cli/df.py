@@ -15,10 +15,12 @@ def register(commands: Any) -> None:
     parser = add_command(
         commands,
         "df",
-        "A mirror has the space of its smallest copy. A unify has the space of all its children together.",
+        "A mirror has the space of its smallest replica. A unify has the total space of its children.",
     )
     parser.add_argument("places", nargs="+", metavar="SPEC[:/path]", help="a volume, or a path inside one")
-    parser.add_argument("--format", choices=("table", "json"), default="table", help="default table; json is in bytes")
+    parser.add_argument(
+        "--format", choices=("table", "json"), default="table", help="output format (default table); json is in bytes"
+    )
     add_spec_options(parser)
     parser.set_defaults(run=lambda args: run(df, args))
 

@@ -12,6 +12,8 @@ from time import localtime, strftime
 from typing import Any, TypeAlias
 
 from volgraph.graph import ROOT_GFID
+from volgraph.graph.status import Remedy
+from volgraph.graph.status.text import with_remedies
 from volgraph.volspec.errors import printable
 
 from ..diagnosis import advice
@@ -55,8 +57,8 @@ def register(commands: Any) -> None:
     add(
         "ls",
         ls,
-        ("-l", "print mode, owner, size and time too"),
-        ("-N", "print names as they are, without quotes, on a terminal too"),
+        ("-l", "also print mode, owner, size and time"),
+        ("-N", "print names without quoting, even on a terminal"),
         root=True,
     )
     add("tree", tree, root=True)
@@ -65,17 +67,17 @@ def register(commands: Any) -> None:
     add(
         "mkdir",
         mkdir,
-        ("-p", "make missing directories above too; no error if the directory is there"),
+        ("-p", "create missing parents, and accept an existing directory"),
     )
     add(
         "rm",
         rm,
-        ("-r", "remove directories, with everything below them"),
-        ("-f", "no error if the path does not exist"),
+        ("-r", "remove directories recursively"),
+        ("-f", "ignore paths that do not exist"),
         ("--everything", "with -r: allow SPEC:/, which removes everything in the volume"),
     )
     parser = add_command(commands, "mv")
-    parser.add_argument("old", metavar="SPEC:/old", help="the present path")
+    parser.add_argument("old", metavar="SPEC:/old", help="the current path")
     parser.add_argument("new", metavar="SPEC:/new", help="the new path, or a directory to move into")
     add_spec_options(parser)
     parser.set_defaults(run=lambda args: run(mv, args))
@@ -249,11 +251,12 @@ async def rm(args: argparse.Namespace, volume: Volume, where: VolumePath) -> Non
     if not mode_bits.S_ISDIR(st.st_mode):
         await volume.unlink(where)
     elif args.r and not args.everything and st.st_ino == ROOT_GFID.ino:
-        raise OSError(errno.EPERM, "Is the whole volume (rm -r --everything empties it)", str(where))
+        error = OSError(errno.EPERM, "refusing to remove the volume root", str(where))
+        raise with_remedies(error, [Remedy("pass --everything to confirm")])
     elif args.r:
         await volume.rmtree(where)
     else:
-        raise OSError(errno.EISDIR, "Is a directory (rm -r removes it)", str(where))
+        raise OSError(errno.EISDIR, "Is a directory (use rm -r)", str(where))
 
 
 async def mv(args: argparse.Namespace) -> None:
@@ -261,7 +264,7 @@ async def mv(args: argparse.Namespace) -> None:
 
     old, new = full_path(args.old), full_path(args.new)
     if not is_same_spec(old.spec, new.spec):
-        raise UsageError("mv works within one volume: use cp, then rm")
+        raise UsageError("mv works within one volume", "use cp, then rm")
     async with opened(args, old.spec) as volume:
         try:
             goal = await destination_of(volume, old, new)

@@ -46,8 +46,8 @@ def parse_options(text: str) -> list[tuple[str, float | None]]:
         if name in KNOWN:
             options.append((name, seconds(value) if name in ("cache", "wait") else None))
         elif name and not name.startswith(IGNORED_PREFIXES):
-            hint = close_to(name.replace("-", "_"), OWN) or close_to(name, KNOWN) or f": it has {', '.join(OWN)}"
-            raise argparse.ArgumentTypeError(f"a mount has no option '{name}'{hint}")
+            hint = close_to(name.replace("-", "_"), OWN) or close_to(name, KNOWN) or f": choose from {', '.join(OWN)}"
+            raise argparse.ArgumentTypeError(f"unknown mount option '{name}'{hint}")
     return options
 
 
@@ -79,21 +79,21 @@ Nobody would notice it exit later, and writes would then land on the file system
 
 
 def register(commands: Any) -> None:
-    parser = add_command(commands, "mount", "`volgraph unmount DIR`, Ctrl-C or SIGTERM ends it.")
-    parser.add_argument("spec", metavar="SPEC", help="a file, or gluster://HOST[:PORT]/ID")
+    parser = add_command(commands, "mount", "To stop, run `volgraph unmount DIR`, press Ctrl-C or send SIGTERM.")
+    parser.add_argument("spec", metavar="SPEC", help="a spec file, or gluster://HOST[:PORT]/ID")
     parser.add_argument("directory", metavar="DIR", help="an empty directory")
-    parser.add_argument("--background", action="store_true", help="return as soon as the directory can be used")
-    parser.add_argument("--read-only", action="store_true", help="refuse all changes")
+    parser.add_argument("--background", action="store_true", help="return as soon as the mount is ready")
+    parser.add_argument("--read-only", action="store_true", help="mount read-only")
     parser.add_argument(
-        "--allow-other", action="store_true", help="let other users in, too, each with their own rights"
+        "--allow-other", action="store_true", help="allow access by other users, subject to file permissions"
     )
     parser.add_argument(
         "--cache",
         type=seconds,
         default=CACHE_SECONDS,
         metavar="SECONDS",
-        help="how long the kernel may remember names and attributes if it hears of no change (default"
-        f" {CACHE_SECONDS:g})",
+        help="how long the kernel may cache directory entries and attributes unless they are invalidated"
+        f" (default {CACHE_SECONDS:g})",
     )
     parser.add_argument(
         "-o",
@@ -150,7 +150,7 @@ async def mount(args: argparse.Namespace, ready: Callable[[], None]) -> int:
                     if args.background:
                         await anyio.sleep(STAYS_SECONDS)
                     waits = sys.stdout.isatty() and not args.background
-                    how_to_go_on = " (Ctrl-C ends it; with --background the command returns)" if waits else ""
+                    how_to_go_on = " (press Ctrl-C to unmount, or use --background)" if waits else ""
                     print(f"{args.spec} is mounted at {args.directory}{how_to_go_on}", flush=True)
                     ready()
                     ends.start_soon(_cancel_after, mount.unmounted, ends.cancel_scope)

@@ -34,7 +34,7 @@ dependencies = ["volgraph"]
 [project.optional-dependencies]
 test = ["pytest>=8", "volgraph[test]"]
 
-# Here volgraph finds the translator: the type that a spec names, and its class.
+# Maps the type name in a spec to the translator class.
 [project.entry-points."volgraph.translators"]
 "{type}" = "{module}:{cls}"
 
@@ -66,7 +66,7 @@ class {cls}(Translator):
 
     type_name = "{type}"
 
-    largest: int = option(size(), default=0, help="the size that a file may have; 0: no limit")
+    largest: int = option(size(), default=0, help="the maximum file size; 0 means no limit")
 
     # A fop that you do not override goes straight to the child. volgraph.graph.fops lists all fops.
     async def writev(
@@ -143,7 +143,7 @@ volgraph check example.vol
 | `{module}.py` | the translator |
 | `test_{module}.py` | its tests: the contracts of every translator, failing disks, and the size limit |
 | `example.vol` | a volume that uses it |
-| `pyproject.toml` | the entry point, by which volgraph finds the type |
+| `pyproject.toml` | the entry point that registers the type |
 """
 
 
@@ -156,10 +156,10 @@ def register(commands: Any) -> None:
     parser.add_argument(
         "--program",
         action="store_true",
-        help="no translator, but a program that saves a file, with a test that takes it through losses of power",
+        help="instead of a translator, generate a program that saves a file, with a power-loss test",
     )
     parser.add_argument(
-        "name", metavar="NAME", help="in small letters, such as my-cipher: the type is then features/my-cipher"
+        "name", metavar="NAME", help="a lower-case name such as my-cipher, which gives the type features/my-cipher"
     )
     parser.set_defaults(run=new)
 
@@ -168,9 +168,9 @@ def new(args: argparse.Namespace) -> None:
     """Create a package with a translator, or with a program that survives power loss."""
     name: str = args.name
     if not NAME.fullmatch(name) or len(name) > NAME_MAX:
-        raise UsageError(f"{name}: write a name in small letters, digits and single hyphens, such as my-cipher")
+        raise UsageError(f"invalid name: {name}", "use lower-case letters, digits and single hyphens, as in my-cipher")
     if args.program and name in sys.stdlib_module_names:
-        raise UsageError(f"{name}: Python has a module of this name; choose another")
+        raise UsageError(f"Python has a module named {name}", "choose another name")
     folder = Path(name if args.program else f"volgraph-{name}")
     try:
         folder.mkdir()

@@ -22,7 +22,7 @@ py-modules = ["{module}"]
 """
 
 MODULE = '''\
-"""Notes in a file. What is saved stays, whatever happens to the machine."""
+"""Notes in a file that survive a crash or power loss."""
 
 import json
 import os
@@ -30,7 +30,7 @@ from pathlib import Path
 
 
 class Notes:
-    """A list of texts. Change it to what your program keeps."""
+    """A list of strings. Replace this with your program's data."""
 
     def __init__(self, folder: Path) -> None:
         self.path = folder / "notes.json"
@@ -39,12 +39,12 @@ class Notes:
         return json.loads(self.path.read_text()) if self.path.exists() else []
 
     def add(self, note: str) -> None:
-        """When this returns, the note is on the disk."""
+        """Add a note, and return when it is durable."""
         save(self.path, json.dumps([*self.read(), note]))
 
 
 def save(path: Path, text: str) -> None:
-    """Replace a file as a whole: the old text or the new one is there at any moment."""
+    """Replace a file's contents atomically."""
     new = path.with_name(f"{{path.name}}.new")
     with open(new, "w") as file:
         file.write(text)
@@ -59,7 +59,7 @@ def save(path: Path, text: str) -> None:
 '''
 
 TEST = '''\
-"""The notes survive losses of power, calls that fail, and a full disk."""
+"""The notes survive power loss, failing system calls and a full disk."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -70,7 +70,7 @@ from {module} import Notes
 
 
 def work(folder: Path) -> Iterator[str]:
-    """The program: it is watched while it runs."""
+    """The workload, whose system calls are recorded."""
     notes = Notes(folder)
     for note in ("one", "two", "three"):
         notes.add(note)
@@ -78,7 +78,7 @@ def work(folder: Path) -> Iterator[str]:
 
 
 def check(folder: Path, promised: list[str]) -> None:
-    """A new start, on what is left of the files."""
+    """Check the files as a restart after a crash would find them."""
     notes = Notes(folder)
     assert notes.read()[: len(promised)] == promised
     notes.add("more")
@@ -99,12 +99,12 @@ pip install -e '.[test]'
 pytest
 ```
 
-Take an `os.fsync` out of `{module}.py`, and `pytest` tells which call is lost.
+Remove an `os.fsync` from `{module}.py`, and `pytest` reports which call is lost.
 
 | file | holds |
 |---|---|
 | `{module}.py` | the program |
-| `test_{module}.py` | its test: what it promises, and how a new start looks for it |
+| `test_{module}.py` | its test: the workload, and the check after a crash |
 | `pyproject.toml` | the package |
 """
 

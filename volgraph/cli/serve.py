@@ -26,9 +26,9 @@ def register(commands: Any) -> None:
     parser = add_command(
         commands,
         "serve",
-        "The spec needs a volume of type protocol/server, as examples/served.vol has one.",
+        "The spec must have a volume of type protocol/server.",
     )
-    parser.add_argument("spec", metavar="SPEC", help="a file, or gluster://HOST[:PORT]/ID")
+    parser.add_argument("spec", metavar="SPEC", help="a spec file, or gluster://HOST[:PORT]/ID")
     add_daemon_options(parser)
     add_spec_options(parser, waits=False)
     parser.set_defaults(run=lambda args: run(serve, args))
@@ -44,8 +44,8 @@ async def serve(args: argparse.Namespace) -> int:
     servers = graph.find(Server)
     if not servers:
         raise UsageError(
-            f"{args.spec}: nothing to serve: add a volume of type protocol/server above {graph.top.name}, or name one"
-            " with --top"
+            f"{args.spec}: nothing to serve",
+            f"add a volume of type protocol/server above {graph.top.name}, or name one with --top",
         )
     if os.path.isfile(args.spec):
         args.spec = os.path.abspath(args.spec)  # commands in the log must work from any directory

@@ -32,8 +32,8 @@ from .common import (
 from .pages import children_of, default_of, fops_of, listed, page, summary_of
 
 FORMATS = ("tree", "mermaid", "dot", "json", "vol", "yaml")
-SPEC_HELP = "a file, or gluster://HOST[:PORT]/ID"
-HAS_PASSWORD = "this spec has a password: let nobody else read the file (chmod 600 FILE)"
+SPEC_HELP = "a spec file, or gluster://HOST[:PORT]/ID"
+HAS_PASSWORD = "this spec contains a password: make it readable only by you (chmod 600 FILE)"
 
 
 def register(commands: Any) -> None:
@@ -48,15 +48,17 @@ def register(commands: Any) -> None:
     show_parser = add_command(commands, "show")
     show_parser.add_argument("spec", metavar="SPEC", help=SPEC_HELP)
     show_parser.add_argument(
-        "--format", choices=FORMATS, default="tree", help="default tree; vol and yaml are specs themselves"
+        "--format", choices=FORMATS, default="tree", help="output format (default tree); vol and yaml are valid specs"
     )
     show_parser.set_defaults(run=lambda args: run(show, args))
     explain_parser = add_command(commands, "explain")
     explain_parser.add_argument(
-        "type", nargs="?", metavar="TYPE", help="such as storage/posix, or posix; without it all types are listed"
+        "type", nargs="?", metavar="TYPE", help="a type, such as storage/posix or posix; omit it to list all types"
     )
     add_plugin_option(explain_parser)
-    explain_parser.add_argument("--format", choices=("text", "markdown"), default="text", help="default text")
+    explain_parser.add_argument(
+        "--format", choices=("text", "markdown"), default="text", help="output format (default text)"
+    )
     explain_parser.set_defaults(run=explain)
     for parser in (check_parser, show_parser):
         add_spec_options(parser, waits=False)
@@ -97,7 +99,7 @@ def _refused(spec: Spec, shared: list[Overlap]) -> SpecError:
     for brick, how, other in shared:
         (directory,) = (option.value for option in spec.volumes[brick].options if option.key.text == "directory")
         message = f"the directory {directory} {how} that of brick '{other}'"
-        hint = "give each brick a directory of its own, beside the others"
+        hint = "give each brick its own directory, outside the others"
         problems.append(spec.problem(message, directory.position, brick, hint))
     return SpecError(problems)
 
@@ -105,7 +107,7 @@ def _refused(spec: Spec, shared: list[Overlap]) -> SpecError:
 def _unused_plugins(graph: Graph) -> Iterator[str]:
     for name in sorted({node.type_name for node in graph.nodes}):
         for reference in also_declared(name):
-            yield f"type {name} is the built-in one, not {reference} of an installed package: give that another name"
+            yield f"the built-in type {name} hides {reference} of an installed package: rename that type"
 
 
 async def show(args: argparse.Namespace) -> int:
@@ -132,7 +134,7 @@ def explain(args: argparse.Namespace) -> int:
     types = Types(plugins(args))
     if args.type is None:
         if args.format == "markdown":
-            raise UsageError("explain --format markdown describes one type: name it, such as storage/posix")
+            raise UsageError("explain --format markdown describes one type", "name it, such as storage/posix")
         table(("TYPE", "WHAT IT DOES"), [(name, _summary(types, name)) for name in types])
         return 0
     name = _full_name(args.type, types)
@@ -155,10 +157,10 @@ def _full_name(asked: str, types: Types) -> str:
     if len(ending) == 1:
         return ending[0]
     if ending:
-        raise UsageError(f"several types are called {asked}: write {' or '.join(ending)}")
+        raise UsageError(f"several types are called {asked}", f"write {' or '.join(ending)}")
     close = nearest(asked, [*types, *(name.rpartition("/")[2] for name in types)])
     hint = f"did you mean '{close}'?" if close else "`volgraph explain` lists all types"
-    raise UsageError(f"unknown type '{asked}'; {hint}")
+    raise UsageError(f"unknown type '{asked}'", hint)
 
 
 def _summary(types: Types, name: str) -> str:

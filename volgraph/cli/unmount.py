@@ -5,12 +5,14 @@ from __future__ import annotations
 import argparse
 import errno
 import os
-import sys
 import time
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Any
 
-from .common import add_command
+from volgraph.graph.status import Remedy
+from volgraph.graph.status.text import with_remedies
+
+from .common import add_command, report
 
 if TYPE_CHECKING:
     from ..fuse.mountpoint import MountPoint
@@ -24,10 +26,12 @@ USERS_SHOWN = 5
 
 def register(commands: Any) -> None:
     parser = add_command(
-        commands, "unmount", "It returns when all changes are on the disks. It also clears what a killed mount left."
+        commands,
+        "unmount",
+        "The command returns when all changes are written to the bricks. It also cleans up after a killed mount.",
     )
-    parser.add_argument("directory", metavar="DIR", help="the directory that `volgraph mount` was given")
-    parser.add_argument("--force", action="store_true", help="also if programs use it: they lose their open files")
+    parser.add_argument("directory", metavar="DIR", help="the mount point")
+    parser.add_argument("--force", action="store_true", help="unmount even if in use; processes lose their open files")
     parser.set_defaults(run=unmount)
 
 
@@ -41,7 +45,8 @@ def unmount(args: argparse.Namespace) -> int:
     if point is None:
         raise OSError(errno.EINVAL, "nothing is mounted here", args.directory)
     if point.type != TYPE:
-        raise OSError(errno.EINVAL, f"this is a mount of type {point.type}: type `umount`", args.directory)
+        foreign = OSError(errno.EINVAL, f"not a volgraph mount: its type is {point.type}", args.directory)
+        raise with_remedies(foreign, [Remedy("", ("umount", args.directory))])
     if f"{os.getcwd()}/".startswith(f"{place}/"):
         os.chdir("/")  # otherwise this process would keep the mount busy
     dead, servers = is_dead(point), liveness_sockets(point)
@@ -51,9 +56,9 @@ def unmount(args: argparse.Namespace) -> int:
         if error.errno != errno.EBUSY:
             raise
         inside = (f"the mount at {each.directory}" for each in mount_points() if each.directory.startswith(f"{place}/"))
-        users = ", ".join(islice(chain(inside, users_of(place)), USERS_SHOWN)) or "programs of other users"
-        hint = f"in use by {users}: end that first, or add --force"
-        raise OSError(errno.EBUSY, hint, args.directory) from None
+        users = ", ".join(islice(chain(inside, users_of(place)), USERS_SHOWN)) or "processes of other users"
+        busy = OSError(errno.EBUSY, f"in use by {users}", args.directory)
+        raise with_remedies(busy, [Remedy("stop using it first, or add --force")]) from None
     _wait_for_end(point, servers, args.directory)
     return 0
 
@@ -67,11 +72,13 @@ def _wait_for_end(point: MountPoint, servers: set[bytes], directory: str) -> Non
         return
     pids = still_serving(point, servers)
     listed = " ".join(map(str, pids))
-    why = f"It was stopped, and `kill -CONT {listed}` lets it go on" if any(map(is_stopped, pids)) else "It is at work"
-    print(f"volgraph: unmounted; waiting until its program (pid {listed}) has ended. {why}", file=sys.stderr)
+    resume = [Remedy("if the process is suspended", ("kill", "-CONT", *map(str, pids)))]
+    report(
+        f"unmounted; waiting for the mount process (pid {listed}) to exit", resume if any(map(is_stopped, pids)) else ()
+    )
     if not _have_ended(point, servers, SETTLING_SECONDS):
-        hint = f"unmounted, but its program (pid {listed}) has not ended. If it was stopped: kill -CONT {listed}"
-        raise OSError(errno.ETIMEDOUT, hint, directory)
+        error = OSError(errno.ETIMEDOUT, f"unmounted, but the mount process (pid {listed}) has not exited", directory)
+        raise with_remedies(error, resume)
 
 
 def _have_ended(point: MountPoint, servers: set[bytes], within: float) -> bool:

@@ -137,8 +137,8 @@ class Invalidator:
             os.write(self._device.file, message)
         except OSError as error:
             if error.errno not in (errno.ENOENT, errno.ENODEV, errno.ENOTCONN):  # the last two mean unmounted
-                seconds = f"{self._session.cache:g} s, as --cache says"
-                log.warning("programs may see old names or contents for %s: %s", seconds, error)
+                seconds = f"{self._session.cache:g} s (the value of --cache)"
+                log.warning("applications may see stale entries or contents for %s: %s", seconds, error)
             return error.errno != errno.ENOENT
         return True
 
@@ -202,7 +202,7 @@ async def mounted(
     `noexec`.
     """
     if not cache >= 0:  # also rejects NaN
-        raise OSError(errno.EINVAL, f"cache={cache} is no number of seconds: write 0 or more")
+        raise OSError(errno.EINVAL, f"cache={cache} is not a number of seconds: write 0 or more")
     place = usable(graph, directory)
     all_flags = frozenset((*flags, "ro") if read_only else flags)
     session = Session(graph, min(cache, FOR_EVER), SpecWords(source, options), all_flags)
@@ -251,7 +251,7 @@ async def _ensure_unmounted(device: Device, point: MountPoint) -> None:
     with anyio.move_on_after(CLOSING_SECONDS) as limit, suppress(Exception):
         await device.ended
     if limit.cancelled_caught:
-        log.warning("%s: programs had files open: they were cut off", point.directory)
+        log.warning("%s: unmounted while in use; open files were disconnected", point.directory)
 
 
 # --- daemonizing ------------------------------------------------------------------------------------------------------

@@ -19,6 +19,8 @@ from contextlib import suppress
 from volgraph.graph import Graph
 from volgraph.graph._attrs import frozen
 from volgraph.graph.runtime.mounts import unescaped
+from volgraph.graph.status import Remedy
+from volgraph.graph.status.text import refusal, with_remedies
 
 from ..vfs.bricks import bricks_of
 
@@ -139,14 +141,14 @@ def _mounted_by_fusermount(directory: str, source: str, flags: Set[str], allow_o
         theirs.close()
         _, files, _, _ = socket.recv_fds(ours, 1, 1)
     if not files:
-        raise OSError(errno.EIO, "fusermount3 has sent no device", directory)
+        raise OSError(errno.EIO, "fusermount3 did not pass the FUSE device", directory)
     os.set_inheritable(files[0], False)
     return files[0]
 
 
 def _no_device(error: OSError) -> OSError:
     how = "load it with `modprobe fuse`; a container needs --device /dev/fuse --cap-add SYS_ADMIN"
-    return OSError(error.errno or errno.ENODEV, f"this machine offers no {DEVICE}: {how}")
+    return refusal(error.errno or errno.ENODEV, f"{DEVICE} is not available", Remedy(how))
 
 
 def unmount(directory: str, *, detach: bool = False, abort: bool = False) -> None:
@@ -164,12 +166,15 @@ def unmount(directory: str, *, detach: bool = False, abort: bool = False) -> Non
 def _fusermount(*words: str, **how: object) -> None:
     program = shutil.which("fusermount3") or shutil.which("fusermount")
     if program is None:
-        raise OSError(errno.ENOENT, "ordinary users mount with the program fusermount3: apt install fuse3")
+        raise refusal(errno.ENOENT, "mounting without root needs fusermount3", Remedy("", ("apt", "install", "fuse3")))
     done = subprocess.run([program, *words], stderr=subprocess.PIPE, text=True, check=False, **how)  # type: ignore[call-overload]
     if done.returncode:
-        message = done.stderr.strip().rpartition("\n")[2] or f"fusermount3 ended with status {done.returncode}"
+        message = done.stderr.strip().rpartition("\n")[2] or f"fusermount3 exited with status {done.returncode}"
         if message.endswith(f"{DEVICE}: {os.strerror(errno.EACCES)}"):
-            message += f" (mount as root, or have root open it to all users, as most systems do: chmod 666 {DEVICE})"
+            remedy = Remedy(
+                "mount as root; or, to allow all users as most systems do", ("sudo", "chmod", "666", DEVICE)
+            )
+            raise refusal(errno.EPERM, message, remedy)
         busy = "busy" in message
         raise OSError(errno.EBUSY if busy else errno.EPERM, message)
 
@@ -184,6 +189,10 @@ def _call(name: str, *args: object) -> None:
 # --- validation -------------------------------------------------------------------------------------------------------
 
 
+USE_EMPTY_DIRECTORY = Remedy("mount on an empty directory")
+USE_OTHER_DIRECTORY = Remedy("mount on a directory apart from the bricks")
+
+
 def usable(graph: Graph, directory: str) -> str:
     """Check that a volume can be mounted at `directory`, and return its real path. The graph need not be open.
 
@@ -192,16 +201,16 @@ def usable(graph: Graph, directory: str) -> str:
     place = real_path(directory)
     there = mounted_at(place)
     if there is not None and there.type == TYPE:
-        hint = f"{there.source} is mounted here: first type `volgraph unmount {directory}`"
-        raise OSError(errno.EBUSY, hint, directory)
+        remedy = Remedy("", ("volgraph", "unmount", directory))
+        raise _unusable(errno.EBUSY, directory, f"{there.source} is mounted here", remedy)
     for name, brick in bricks_of(graph).items():
         _refuse_overlap(place, directory, name, os.path.realpath(brick))
     if not os.path.lexists(place):
-        raise OSError(errno.ENOENT, f"no such directory: first type `mkdir {directory}`", directory)
+        raise _unusable(errno.ENOENT, directory, "no such directory", Remedy("", ("mkdir", directory)))
     if not os.path.isdir(place):
-        raise OSError(errno.ENOTDIR, "this is no directory: name an empty one", directory)
+        raise _unusable(errno.ENOTDIR, directory, "not a directory", USE_EMPTY_DIRECTORY)
     if os.listdir(place):
-        raise OSError(errno.ENOTEMPTY, "the mount would hide the files in it: name an empty directory", directory)
+        raise _unusable(errno.ENOTEMPTY, directory, "the mount would hide the files in it", USE_EMPTY_DIRECTORY)
     return place
 
 
@@ -209,9 +218,13 @@ def _refuse_overlap(place: str, directory: str, name: str, brick: str) -> None:
     """Raise EINVAL if the brick is inside the mount point or vice versa, because the mount would deadlock."""
     shared = os.path.commonpath([place, brick])
     if shared == brick:
-        raise OSError(errno.EINVAL, f"it lies in the brick '{name}': mount at a directory outside", directory)
+        raise _unusable(errno.EINVAL, directory, f"is inside the brick '{name}'", USE_OTHER_DIRECTORY)
     if shared == place:
-        raise OSError(errno.EINVAL, f"the mount would hide the brick '{name}': name another directory", directory)
+        raise _unusable(errno.EINVAL, directory, f"the mount would hide the brick '{name}'", USE_OTHER_DIRECTORY)
+
+
+def _unusable(code: int, directory: str, fact: str, remedy: Remedy) -> OSError:
+    return with_remedies(OSError(code, fact, directory), [remedy])
 
 
 # --- processes that use a directory -----------------------------------------------------------------------------------

@@ -553,6 +553,6 @@ class SharedMemory:
     def _refused(self, node: Node) -> OSError:
         """Log the cause and a remedy, because applications report only an I/O error. Return the EBUSY to raise."""
         name = printable(os.fsdecode(node.places[-1][1])) if node.places else "a file"
-        why = "another mount has it open, and programs on two mounts cannot share memory"
+        why = "another mount has it open, and processes on different mounts cannot share memory"
         log.warning("%s: %s (SQLite works on both after PRAGMA journal_mode=delete)", name, why)
         return fail(errno.EBUSY, name)

@@ -34,7 +34,11 @@ def test_several_go_into_a_directory_and_into_nothing_else(run: Runner, tmp_path
     assert run("ls", "m.vol:/d") == (0, "one\ntwo\n", "")
     assert run("cp", "m.vol:/d/one", "m.vol:/d/two", "out") == (0, "", "")
     assert sorted(os.listdir("out")) == ["one", "two"]
-    assert run("cp", "one", "two", "m.vol:/no") == (1, "", "volgraph: m.vol:/no: No such directory (mkdir makes it)\n")
+    assert run("cp", "one", "two", "m.vol:/no") == (
+        1,
+        "",
+        "volgraph: m.vol:/no: No such directory (create it with mkdir)\n",
+    )
     assert run("cp", "m.vol:/d/one", "m.vol:/d/two", "one") == (1, "", "volgraph: one: Not a directory\n")
 
 
@@ -53,7 +57,7 @@ def test_what_fails_in_the_middle_is_named_and_the_rest_is_copied(run: Runner, t
 def test_what_is_neither_file_nor_directory_is_copied_with_r_only(run: Runner) -> None:
     os.mkfifo("fifo")
 
-    assert run("cp", "fifo", "m.vol:/") == (1, "", "volgraph: fifo: Not a file (cp -r copies it)\n")
+    assert run("cp", "fifo", "m.vol:/") == (1, "", "volgraph: fifo: Not a file (use cp -r)\n")
     assert run("cp", "-r", "fifo", "m.vol:/") == (0, "", "")
     assert run("ls", "-l", "m.vol:/")[1].startswith("prw")
 
@@ -131,7 +135,7 @@ def test_a_slash_follows_a_symlink(run: Runner, end: str) -> None:
 def test_without_r_a_symlink_is_followed_but_one_copy_gives_its_version_of_it(run: Runner) -> None:
     assert run("cp", "m.vol:/cover", "file") == (0, "", "")
     assert not os.path.islink("file")
-    refused = "volgraph: m.vol:/dangling: Is a symlink that leads nowhere (cp -r copies it)\n"
+    refused = "volgraph: m.vol:/dangling: Is a dangling symlink (use cp -r)\n"
     assert run("cp", "m.vol:/dangling", "none") == (1, "", refused)
     for name in ("dangling", "latest", "loop"):
         assert run("cp", "--copy", "m", f"m.vol:/{name}", "version") == (0, "", "")

@@ -96,7 +96,7 @@ def test_a_slip_is_one_line_that_names_what_was_meant(folder: Path, capsys: pyte
         "unknown command 'stauts': did you mean status? (see volgraph --help)\n",
     )
     assert told("ls", "good.vol/d/e") == (1, "good.vol/d/e: Not a directory (did you mean good.vol:/d/e?)\n")
-    assert told("cat", "good.vol/f") == (2, "good.vol/f: this is no path in a volume: write good.vol:/f\n")
+    assert told("cat", "good.vol/f") == (2, "good.vol/f is not a path in a volume\nhint: write good.vol:/f\n")
     assert told("cp", "f", "good.vol/d")[1].startswith("both are local paths: write one of them as good.vol:/d, or")
     assert "as gluster://nas/photos:/f, or" in told("cp", "f", "gluster://nas/photos/f")[1]
     assert told("cat", "gluster://nas/photos/d/f")[1].endswith("write gluster://nas/photos:/d/f\n")
@@ -113,11 +113,11 @@ def test_a_slip_is_one_line_that_names_what_was_meant(folder: Path, capsys: pyte
     )
     assert (folder / "good.vol").read_bytes() == spec
     assert told("cp", "f", "good.vol")[1].startswith("both are local paths: write one of them as good.vol:/, or use")
-    assert told("mkdir", "good.vol:d") == (2, "good.vol:d: this is no path in a volume: write good.vol:/d\n")
+    assert told("mkdir", "good.vol:d") == (2, "good.vol:d is not a path in a volume\nhint: write good.vol:/d\n")
     for command in ("eject", "drain", "mount"):
         assert told(command, "b", "good.vol") == (
             2,
-            f"{command}: the spec comes first: write volgraph {command} good.vol b\n",
+            f"{command}: the spec comes first\nhint: run: volgraph {command} good.vol b\n",
         )
 
 
@@ -266,7 +266,7 @@ def test_a_path_without_its_spec(command: str, capsys: pytest.CaptureFixture[str
     status = main([command, *(["/f", "/g"] if command == "mv" else ["/f"])])
     out, error = capsys.readouterr()
 
-    assert (status, out, error) == (2, "", "volgraph: /f: this is no path in a volume: write SPEC:/path\n")
+    assert (status, out, error) == (2, "", "volgraph: /f is not a path in a volume\nhint: write SPEC:/path\n")
 
 
 @pytest.mark.parametrize("command", ["ls", "cat"])

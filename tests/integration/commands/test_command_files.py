@@ -44,7 +44,7 @@ def test_trees_are_copied_with_r_only_and_into_a_directory_that_is_there(run: Ru
     (folder / "t/d/f").write_text("x")
     status, _, error = run("cp", "t", "m.vol:/")
 
-    assert (status, error.splitlines()[-1]) == (1, "volgraph: t: Is a directory (cp -r copies it)")
+    assert (status, error.splitlines()[-1]) == (1, "volgraph: t: Is a directory (use cp -r)")
     assert run("cp", "-r", "t", "m.vol:/") == (0, "", "")
     assert run("cp", "-r", "m.vol:/t/d", "out") == (0, "", "")
     assert (folder / "out/f").read_text() == "x"
@@ -77,7 +77,7 @@ def test_directories_are_made_moved_and_removed(run: Runner) -> None:
     assert run("mv", "m.vol:/d/e", "m.vol:/moved") == (0, "", "")
     assert run("mv", "m.vol:/moved", "m.vol:/d") == (0, "", "")
     assert run("ls", "m.vol:/d") == (0, "moved\n", "")
-    assert run("rm", "m.vol:/d") == (1, "", "volgraph: m.vol:/d: Is a directory (rm -r removes it)\n")
+    assert run("rm", "m.vol:/d") == (1, "", "volgraph: m.vol:/d: Is a directory (use rm -r)\n")
     assert run("rm", "-r", "m.vol:/d") == (0, "", "")
     assert run("rm", "-f", "m.vol:/d") == (0, "", "")
     assert run("ls", "m.vol:/") == (0, "", "")
@@ -87,7 +87,7 @@ def test_a_whole_volume_is_emptied_only_when_that_is_said(run: Runner, folder: P
     run("mkdir", "-p", "m.vol:/d/e", "m.vol:/f")
 
     for root in ("/", "//", "/.", "/d/..", "/d/e/../.."):
-        complaint = f"volgraph: m.vol:{root}: Is the whole volume (rm -r --everything empties it)\n"
+        complaint = f"volgraph: m.vol:{root}: refusing to remove the volume root\nhint: pass --everything to confirm\n"
         for flags in (["-r"], ["-r", "-f"], ["-r", "-f", "--wait", "5"]):
             assert run("rm", *flags, f"m.vol:{root}") == (1, "", complaint)
     assert run("rm", "--everything", "m.vol:/")[0] == 1  # a directory still needs -r
@@ -195,26 +195,27 @@ def test_quoted_names_are_those_of_the_systems_ls(tmp_path: Path) -> None:
         (("cp", "not-here", "m.vol:/"), "not-here: No such file or directory"),
         (
             ("cp", "m.vol", "m.vol:/no/where"),
-            "m.vol:/no/where: The directory above it does not exist (mkdir -p makes it)",
+            "m.vol:/no/where: The parent directory does not exist (create it with mkdir -p)",
         ),
-        (("cp", "m.vol", "m.vol:/no/"), "m.vol:/no/: No such directory (mkdir makes it)"),
-        (("cp", "m.vol:/here", "no/where"), "no/where: The directory above it does not exist (mkdir -p makes it)"),
+        (("cp", "m.vol", "m.vol:/no/"), "m.vol:/no/: No such directory (create it with mkdir)"),
+        (("cp", "m.vol:/here", "no/where"), "no/where: The parent directory does not exist (create it with mkdir -p)"),
         (("mv", "m.vol:/here", "m.vol:/no/x"), f"m.vol:/here -> m.vol:/no/x: {NOT_MADE_ABOVE}"),
-        (("mv", "m.vol:/here", "m.vol:/no/"), "m.vol:/here -> m.vol:/no/: No such directory (mkdir makes it)"),
+        (("mv", "m.vol:/here", "m.vol:/no/"), "m.vol:/here -> m.vol:/no/: No such directory (create it with mkdir)"),
         (("cat", "m.vol:/hree"), "m.vol:/hree: No such file or directory (did you mean m.vol:/here?)"),
         (("rm", "m.vol:/HERE"), "m.vol:/HERE: No such file or directory (did you mean m.vol:/here?)"),
         (("cp", "m.vol:/cafe/x", "."), "m.vol:/cafe/x: No such file or directory (did you mean m.vol:/café/x?)"),
         (("ls", "m.vol:/cafe\u0301"), "m.vol:/cafe\u0301: No such file or directory (did you mean m.vol:/café?)"),
         (
             ("ls", "m.vol:/*.jpg"),
-            "m.vol:/*.jpg: No such file or directory (a shell finds no names in a volume: write each, or mount it)",
+            "m.vol:/*.jpg: No such file or directory (the shell does not expand wildcards in a volume: name each"
+            " file, or mount it)",
         ),
         (("ls", "no.vol:/"), "no.vol: No such spec"),
         (("df", "nas:/photos"), "nas: No such spec (is gluster://nas/photos meant?)"),
         (("cat", "nas:/photos/a/b"), "nas: No such spec (is gluster://nas/photos:/a/b meant?)"),
         (("cp", "m.vol", "nas:/photos/"), "nas: No such spec (is gluster://nas/photos:/ meant?)"),
         (("ls", "m.vol:a/b"), "m.vol:a/b: No such file or directory (did you mean m.vol:/a/b?)"),
-        (("mkdir", "m.vol:/no/d"), "m.vol:/no/d: The directory above it does not exist (mkdir -p makes it)"),
+        (("mkdir", "m.vol:/no/d"), "m.vol:/no/d: The parent directory does not exist (create it with mkdir -p)"),
         (("ls", "gluster://host"), "gluster://host: Not the address of a spec: write gluster://HOST[:PORT]/ID"),
     ],
 )
@@ -227,15 +228,15 @@ def test_what_cannot_be_done_is_one_line_that_names_it(run: Runner, arguments: t
 @pytest.mark.parametrize(
     ("arguments", "complaint"),
     [
-        (("cat", "m.vol"), "m.vol: this is no path in a volume: write m.vol:/path"),
-        (("cp", "one", "two"), "both are local paths: write one of them as SPEC:/path"),
+        (("cat", "m.vol"), "m.vol is not a path in a volume\nhint: write m.vol:/path"),
+        (("cp", "one", "two"), "both are local paths\nhint: write one of them as SPEC:/path"),
         (("mv", "m.vol:/a", "n.vol:/a"), "mv works within one volume"),
         (("mv", "m.vol:/a"), "SPEC:/new"),
         (("ls", "--plugin", "nowhere:Nothing", "m.vol"), "cannot load nowhere:Nothing"),
         (("ls", "--set", "dir", "m.vol"), "write NAME=VALUE"),
-        (("ls", "--wait", "soon", "m.vol"), "argument --wait: 'soon' is no number of seconds"),
-        (("ls", "--wait", "nan", "m.vol"), "argument --wait: 'nan' is no number of seconds"),
-        (("ls", "--wait", "-1", "m.vol"), "argument --wait: '-1' is no number of seconds: write 0 or more"),
+        (("ls", "--wait", "soon", "m.vol"), "argument --wait: 'soon' is not a number of seconds"),
+        (("ls", "--wait", "nan", "m.vol"), "argument --wait: 'nan' is not a number of seconds"),
+        (("ls", "--wait", "-1", "m.vol"), "argument --wait: '-1' is not a number of seconds: write 0 or more"),
         (("ls",), "the following arguments are required"),
     ],
 )

@@ -140,7 +140,7 @@ def test_check_finds_bricks_that_share_a_directory(second: str, how: str, run: R
 
     assert (status, out) == (1, "")
     assert f"m.vol:7:19: the directory {second} {how} that of brick 'a'\n" in error
-    assert error.endswith("  hint: give each brick a directory of its own, beside the others\n")
+    assert error.endswith("  hint: give each brick its own directory, outside the others\n")
 
 
 def test_check_takes_bricks_beside_each_other(run: Runner, tmp_path: Path) -> None:
@@ -182,7 +182,7 @@ def test_a_spec_that_is_shown_with_a_password_comes_with_a_warning(run: Runner, 
         "  option auth.login.anna.password secret\n  subvolumes top\nend-volume\n"
     )
 
-    assert "this spec has a password: let nobody else read the file" in run("show", "--format", "vol", "s.vol")[2]
+    assert "this spec contains a password" in run("show", "--format", "vol", "s.vol")[2]
     assert run("show", "--format", "vol", "good.vol")[2] == ""
 
 

@@ -322,12 +322,12 @@ def test_a_copy_that_cannot_be_read_alone_is_refused_in_one_line(run: Runner, tm
     for places, told in (
         (
             ("--copy", "c", "m.vol:/x", "there"),
-            "m.vol has no copy 'c' (it has: a, b). A copy below a server can be read only",
+            "m.vol has no replica 'c' (it has: a, b)",
         ),
-        (("--copy", "a", "local", "m.vol:/x"), "local: --copy reads one copy of a volume: write SPEC:/path"),
+        (("--copy", "a", "local", "m.vol:/x"), "local: --copy reads one replica of a volume"),
         (
             ("--copy", "a", "m.vol:/x", "m.vol:/y"),
-            "m.vol:/y: with --copy the volume itself is not open",
+            "m.vol:/y: --copy cannot write to the same volume",
         ),
     ):
         status, out, error = run("cp", *places)

@@ -72,12 +72,12 @@ def test_a_name_that_cannot_be_one_is_a_wrong_command_line(
     status = main(["new", "--", name])
 
     assert (status, os.listdir(tmp_path)) == (2, [])
-    assert capsys.readouterr().err.startswith(f"volgraph: {name}: write a name in small letters")
+    assert capsys.readouterr().err.startswith(f"volgraph: invalid name: {name}")
 
 
 def test_a_program_is_not_named_like_a_module_of_python(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["new", "--program", "json"]) == 2
-    assert capsys.readouterr().err.startswith("volgraph: json: Python has a module of this name; choose another")
+    assert capsys.readouterr().err.startswith("volgraph: Python has a module named json")
 
 
 def test_what_is_there_already_is_left_alone(

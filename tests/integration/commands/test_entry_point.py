@@ -89,6 +89,6 @@ def test_a_plugin_that_takes_the_name_of_a_built_in_type_is_not_used_and_check_s
     assert checked.returncode == 0
     assert checked.stdout == f"{spec}: ok, 1 volume, top brick\n"
     assert checked.stderr == (
-        f"{spec}: warning: type storage/posix is the built-in one, not other:Posix of an installed package:"
+        f"{spec}: warning: the built-in type storage/posix hides other:Posix of an installed package:"
         " give that another name\n"
     )

@@ -150,7 +150,7 @@ def test_it_takes_the_spec_from_stdin_and_ends_when_nobody_uses_it(mirror_folder
 @pytest.mark.parametrize(
     ("words", "spec", "said"),
     [
-        (["-"], "", "there is nothing on stdin"),
+        (["-"], "", "stdin is empty"),
         (["-"], "volume m\n  type storage/posixx\nend-volume\n", "<stdin>:2:8: unknown type"),
         (["none.vol"], "", "No such spec"),
         (["--on-event", "no-such-program x", "m.vol"], "", "no such program"),

@@ -77,5 +77,6 @@ def test_unmount_names_the_next_step(tmp_path: Path, capsys: pytest.CaptureFixtu
     assert main(["unmount", str(tmp_path)]) == 1
     assert main(["unmount", "/proc"]) == 1
     assert capsys.readouterr().err == (
-        f"volgraph: {tmp_path}: nothing is mounted here\nvolgraph: /proc: this is a mount of type proc: type `umount`\n"
+        f"volgraph: {tmp_path}: nothing is mounted here\nvolgraph: /proc: not a volgraph mount: its type is proc\n"
+        "hint: run: umount /proc\n"
     )
