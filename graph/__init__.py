@@ -9,6 +9,7 @@ In reading order:
     helpers                     complete reads, writes and listings; inode contexts; invalidation; clock skew
     features, xdata             optional fast paths; xdata keys that several translators use
     admin, status, healing      the protocols of the control plane; problems and heal reports as data
+    walk                        reading the replicas below a node directly
     registry, link, graph       type names; from a spec to nodes; the lifecycle
     class_checks, reply_checks  diagnostics for plugin authors
     render, redaction           diagrams; hiding secrets

@@ -27,6 +27,7 @@ from typing import ClassVar, TypeAlias, TypeVar
 from ._attrs import define, field, frozen
 from .healing import Backlog, HealHistory, HealProgress, HealReport, HealRequest
 from .status import Problem
+from .status.text import with_remedies
 from .translator import State, Translator
 from .types import Gfid, Loc
 
@@ -133,8 +134,14 @@ HealListener: TypeAlias = Callable[[Gfid | None, bool, HealReport], object]
 class SelfHealing(Healable):
     """A mirror with a background healer of its own. `keep` polls any other `Healable`, and heals it when needed."""
 
-    auto_heal: bool = True
-    """Whether the background healer runs. A command that must change nothing clears this before the graph starts."""
+    @property
+    @abstractmethod
+    def auto_heal(self) -> bool:
+        """Whether the background healer is switched on."""
+
+    @abstractmethod
+    def disable_auto_heal(self) -> None:
+        """Switch the background healer off before the graph starts, so that a command controls all changes."""
 
     @abstractmethod
     def subscribe(self, listener: HealListener) -> Callable[[], None]:
@@ -158,6 +165,7 @@ class Refused(OSError):
     def __init__(self, code: int, problem: Problem) -> None:
         super().__init__(code, problem.message)
         self.problem = problem
+        with_remedies(self, problem.remedies)
 
     def __reduce__(self) -> tuple[type[OSError], tuple[object, ...]]:
         return Refused, (self.errno, self.problem)
@@ -176,7 +184,7 @@ class MemberInfo:
     """When it was last seen to become inactive, in seconds since the epoch."""
     may_be_newer: bool = False
     """It is missing, and may have been written on its own without the active members knowing."""
-    disk_id: bytes = b""
+    disk_id: str = ""
     """The identifier that the cluster has stored on its disk, if any."""
 
 
@@ -204,19 +212,19 @@ class Membership(ABC):
     async def prepare_eject(self, name: str) -> None:
         """Finish the work in flight on a child whose disk is about to be released.
 
-        Raise `Refused`, with EBUSY, if the cluster cannot do without the child.
+        Raise a `status.refusal` with EBUSY if the cluster cannot do without the child.
         """
 
     def members(self) -> Sequence[MemberInfo]:
         """Describe the members, without I/O. A child that is left out counts as active while it is up."""
         return ()
 
-    def is_new(self) -> bool:
-        """Return whether the cluster found only blank disks when it started, and has initialised them."""
-        return False
+    def log_missing(self) -> None:
+        """Log a `lost` event for each member that was offline from the start. A daemon calls this once."""
+        return
 
     async def check_accept(self, name: str) -> None:
-        """Raise `Refused` if accepting a child may lose data. `--anyway` skips this."""
+        """Raise a `status.refusal` if accepting a child may lose data. `--anyway` skips this."""
         return
 
     async def accept_member(self, name: str, join: bool) -> HealReport:

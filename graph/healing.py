@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import errno
 import math
 import os
 import stat
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from enum import StrEnum
+from typing import Self
 
 from ._attrs import define, field, frozen
 from .types import Gfid, Iatt
@@ -90,8 +92,6 @@ class HealCode(StrEnum):
     """A replica's file system cannot read the object."""
     BLOCKED = "blocked"
     """Another directory must be healed first, because an entry has to move there."""
-    NO_COMPLETE_COPY = "no-complete-copy"
-    """A split-brain in which only partial copies of a file are left."""
     UNSUPPORTED = "unsupported"
     """The item stands for a whole cluster, which does not implement `Healable`."""
 
@@ -168,7 +168,17 @@ class HealReport:
 
 # --- requests ---------------------------------------------------------------------------------------------------------
 
+SOURCE = "source="
 RULES = ("newest", "largest", "majority")
+RULE_FORMS = f"{SOURCE}CHILD, {', '.join(RULES[:-1])} or {RULES[-1]}"
+GLUSTERFS_RULES = {"mtime": "newest", "ctime": "newest", "size": "largest", "none": ""}
+"""Maps the values of GlusterFS's option favorite-child-policy to the rules here."""
+
+
+def invalid_rule(text: str, children: Collection[str]) -> OSError:
+    """Return the EINVAL error for a text that selects no version, listing the valid forms."""
+    names = ", ".join(children) or "none"
+    return OSError(errno.EINVAL, f"'{text}' selects no version: use {RULE_FORMS}; the children are {names}")
 
 
 @frozen
@@ -182,6 +192,21 @@ class Resolution:
     rule: str = ""
     source: str = ""
     discard: bool = False
+
+    @classmethod
+    def parse(cls, text: str, children: Collection[str], discard: bool = False) -> Self:
+        """Parse a rule. An empty one decides nothing. Raise EINVAL if it is invalid."""
+        text = GLUSTERFS_RULES.get(text, text)
+        if text in RULES or not text:
+            return cls(text, "", discard)
+        source = text.removeprefix(SOURCE)
+        if source == text or source not in children:
+            raise invalid_rule(text, children)
+        return cls("", source, discard)
+
+    @property
+    def decides(self) -> bool:
+        return bool(self.rule or self.source)
 
 
 def _ignore(report: HealReport) -> None:

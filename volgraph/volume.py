@@ -24,8 +24,7 @@ from .vfs.entry_ops import NO_OBJECT
 from .vfs.file_ops import VolumeFiles
 
 if TYPE_CHECKING:
-    from volgraph.translators.cluster.afr.heal.pending import Waiting
-    from volgraph.translators.cluster.afr.report import HealReport
+    from volgraph.graph.healing import Backlog, HealReport
 
     from . import admin
     from .admin.health import Health
@@ -55,7 +54,7 @@ class Volume(VolumeFiles):
                 "a Volume is opened: write `async with volgraph.open(SPEC)`, or `with volgraph.open_sync(SPEC)`"
             )
         super().__init__(graph, umask, label)
-        self._waiting: dict[str, Waiting] = {}
+        self._waiting: dict[str, Backlog] = {}
         self._probes: dict[str, Probe] = {}
         self._told: NodeStatus | None = None
 
@@ -175,7 +174,7 @@ class Volume(VolumeFiles):
             return await owner.heal(path, progress, rate=rate, **how)
         from . import admin
 
-        decided = admin.decisions(self.graph, resolve, discard)
+        decided = admin.parse_resolution(self.graph, resolve, discard)
         old: Sequence[admin.OldDiskEntries] = ()
         if accept is not None:
             old = await admin.entries_only_on(self.graph, accept)
@@ -196,15 +195,15 @@ class Volume(VolumeFiles):
         from . import admin
 
         await self._require(path)
-        reports = await admin.pending(self.graph)
+        report = await admin.pending(self.graph)
         self._waiting = await admin.waiting(self.graph.nodes)
-        return admin.narrowed(await admin.explained(self.graph, reports), path)
+        return admin.narrowed(report, path)
 
     @retry_stale
     async def _require(self, path: StrPath) -> None:
-        from .admin import require_path
+        from .admin.report import gfid_on_any_replica
 
-        await require_path(self.graph, path)
+        await gfid_on_any_replica(self.graph, path)
 
     async def probe(self) -> NodeStatus:
         """Measure the latency and space of every online brick, then return `status()`.

@@ -10,15 +10,15 @@ import pytest
 
 import volgraph
 from volgraph import Volume
-from volgraph.admin.report import paths_of
 from volgraph.graph import Gfid
+from volgraph.graph.walk import paths_of
 from volgraph.translators import Afr, Memory
 
 DIRECTORIES = 200
 
 
 async def names(volume: Volume) -> object:
-    return await paths_of(volume.graph, {Gfid(bytes(15) + b"\x07")})
+    return await paths_of(volume.graph.top, {Gfid(bytes(15) + b"\x07")})
 
 
 async def objects(volume: Volume) -> object:

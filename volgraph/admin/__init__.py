@@ -10,17 +10,23 @@ membership  operator decisions: resolve conflicts; accept, forget or eject a rep
 pools       `cluster/unify`: consistency checks, recovery from a mirror, drain and balance
 """
 
-from .heal import OldDiskEntries, Progress, add_restored_entries, entries_only_on, heal
-from .membership import accept, children_of_mirrors, children_of_unifies, decisions, eject, forget, without_self_heal
+from .heal import (
+    OldDiskEntries,
+    Progress,
+    add_restored_entries,
+    entries_only_on,
+    heal,
+    parse_resolution,
+    without_self_heal,
+)
+from .membership import accept, children_of_mirrors, children_of_unifies, eject, forget
 from .pools import balance, drain, look_over, undo_drain, unknown_to_unify
 from .report import (
-    explained,
     kept_out,
     latest_change,
     mirrors_up,
     narrowed,
     pending,
-    require_path,
     versions_kept,
     waiting,
     with_paths,
@@ -34,11 +40,9 @@ __all__ = [
     "balance",
     "children_of_mirrors",
     "children_of_unifies",
-    "decisions",
     "drain",
     "eject",
     "entries_only_on",
-    "explained",
     "forget",
     "heal",
     "kept_out",
@@ -46,8 +50,8 @@ __all__ = [
     "look_over",
     "mirrors_up",
     "narrowed",
+    "parse_resolution",
     "pending",
-    "require_path",
     "undo_drain",
     "unknown_to_unify",
     "versions_kept",

@@ -27,8 +27,8 @@ import attrs
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Graph, ReplyFuture, State, Translator, Xattrs, fail
 from volgraph.graph._attrs import define, field, frozen
 from volgraph.graph.graph import Branch
+from volgraph.graph.healing import HealItem, HealReport, NamedPath
 from volgraph.graph.xdata import HEAL_KEY
-from volgraph.translators.cluster.afr.report import HealItem, HealReport, NamedPath
 from volgraph.translators.protocol.client.client import Client
 
 from ..sharing.rpc import report_as_json, report_from_json
@@ -254,7 +254,7 @@ async def _heal_served(top: Translator, request: Request) -> HealReport:
     assert isinstance(whole, Graph)
     graph = whole.subgraph(top)
     with closing(Volume(graph)) as volume:
-        report = await heal(volume, request.path, request.verify, {}, rate=request.rate or math.inf, passes=1)
+        report = await heal(volume, request.path, request.verify, rate=request.rate or math.inf, passes=1)
     unavailable = list(_unavailable(status_of(top, {}, {})))
     report.pending += unavailable or [_about_volume(f"{name}: {what}") for name, what in (await advice(graph)).items()]
     return report

@@ -19,7 +19,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import anyio
 
 from volgraph.graph import Graph, State
+from volgraph.graph.admin import Remaining
 from volgraph.graph.errors import ReplicasDiffer
+from volgraph.graph.healing import HealCode, HealItem, HealReport
 from volgraph.volspec.errors import printable
 
 from ..admin import (
@@ -37,7 +39,6 @@ from ..admin import (
     without_self_heal,
 )
 from ..admin.health import commands_for_servers, commands_in, is_tiered, missing_children, progress_of
-from ..admin.membership import ONLY_FORMER_DISK, TAKES_THE_PLACE, Remaining
 from ..admin.pools import has_mirrored_pools
 from ..admin.probe import current_state
 from ..diagnosis import advice
@@ -78,7 +79,6 @@ from .heal_output import (
 
 if TYPE_CHECKING:
     from volgraph.graph.admin import Finding
-    from volgraph.translators.cluster.afr import HealItem, HealReport
 
 # --- --forget: permanently remove a mirror's replica or a unify's disk ------------------------------------------------
 
@@ -532,14 +532,6 @@ async def _accepted(
                 error.filename = f"{error.filename}; {known}"
             elif error.errno == errno.ENOTCONN and not re.search("cannot be filled|can be accepted", str(error)):
                 error.add_note("when it is back, type this command again")  # it went offline midway
-            anyway = words.command("heal", "--accept", args.accept, "--anyway")
-            if error.errno == errno.ENODATA and ONLY_FORMER_DISK in str(error):
-                error.add_note(f"Bring that disk back. Only if it is lost for good, or was restored: {anyway}")
-            if error.errno == errno.ENODATA and TAKES_THE_PLACE in str(error):
-                error.add_note(
-                    f"If another machine has that copy, leave {args.accept} out of this spec: two machines cannot each"
-                    f" mirror one server. If {args.accept} is to replace it: {anyway}"
-                )
             if error.errno in (errno.ENOSPC, errno.EDQUOT):
                 error.add_note(f"make some room there first, such as by {words.command('rm', path='/PATH')}")
             raise
@@ -561,7 +553,7 @@ def _what_helps(report: HealReport, away: Sequence[str], words: SpecWords, go_on
         yield f"before you decide, bring back {', '.join(away)}: a copy that is away may have the right version"
     if unwritable := _replicas_with_errno(report, errno.EROFS):
         yield f"{', '.join(unwritable)} cannot be written: {words.command('status')} says what helps; then heal again"
-    if _has_damage(report):
+    if any(item.code is HealCode.DAMAGED for item in report.failed):
         yield f"unmount the damaged disk, repair it with fsck, mount it again, and then: {words.command('heal')}"
     if failing := _replicas_with_eio(report):
         yield (
@@ -576,13 +568,6 @@ def _what_helps(report: HealReport, away: Sequence[str], words: SpecWords, go_on
     if full := _replicas_with_errno(report, errno.ENOSPC, errno.EDQUOT):
         room = words.command("rm", path="/PATH")
         yield f"{', '.join(full)} has no room: make some first, such as by {room}; then {go_on}"
-
-
-def _has_damage(report: HealReport) -> bool:
-    """Detect a damaged file system from the reason text, which also works for another process's report."""
-    from volgraph.translators.cluster.afr.report import DAMAGED_ON
-
-    return any(DAMAGED_ON in item.reason for item in report.failed)
 
 
 def _replicas_with_eio(report: HealReport) -> list[str]:

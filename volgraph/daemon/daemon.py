@@ -9,23 +9,20 @@ import logging
 import math
 import os
 import socket
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
-from functools import partial
-from typing import TYPE_CHECKING
 from weakref import WeakSet
 
 from volgraph.graph import Graph, State, Translator, children_first
 from volgraph.graph._attrs import frozen
+from volgraph.graph.admin import Membership, SelfHealing, find_all, members_of
 from volgraph.graph.translator import IN_SPEC
 
 from ..admin.health import commands_in
+from ..admin.report import unhealable
 from ..text import SpecWords
 from .events import EventHook, HealReporter, events_sent_to, tell
-from .schedule import ScrubSchedule, start_heal_triggers
-
-if TYPE_CHECKING:
-    from volgraph.translators.cluster.afr import Afr
+from .schedule import ScrubSchedule, healers_of
 
 # --- state events: volume down or up, replica quarantined -------------------------------------------------------------
 
@@ -35,11 +32,9 @@ ACCEPTING_SECONDS = 1.0
 
 async def log_state_changes(graph: Graph, spec: SpecWords, changed: Callable[[], object] = lambda: None) -> None:
     """Log state changes for as long as the graph runs. Call `changed` after each one."""
-    from volgraph.translators.cluster.afr import Afr
-
     down, kept_out = dict[Translator, set[str]](), dict[Translator, set[str]]()
     while True:
-        mirrors = graph.find(Afr)  # when a cluster changes, its mirrors are replaced
+        mirrors = list(healers_of(graph))  # when a cluster changes, its mirrors are replaced
         for afr in mirrors:
             before = kept_out.get(afr, set())
             if set(afr.kept_out) - before:
@@ -60,7 +55,7 @@ async def log_state_changes(graph: Graph, spec: SpecWords, changed: Callable[[],
         await graph.next_change()
 
 
-def _log_quarantine(afr: Afr, copy: str, spec: SpecWords) -> None:
+def _log_quarantine(afr: Translator, copy: str, spec: SpecWords) -> None:
     """Log a quarantine with the command that ends it, since only the operator can."""
     reason = afr.kept_out[copy]
     commands = list(commands_in(reason, [copy], spec))
@@ -135,14 +130,11 @@ async def kept(graph: Graph, plan: Plan) -> AsyncIterator[str]:
 
     Enter this right after the graph, with no `await` in between, or the first heals go unreported.
     """
-    manager, heals, on_event = (
-        ServiceManager(),
-        HealReporter(graph, plan.spec),
-        EventHook(plan.on_event, plan.spec.name),
-    )
+    manager, healers, on_event = ServiceManager(), healers_of(graph), EventHook(plan.on_event, plan.spec.name)
+    heals = HealReporter(graph, plan.spec, healers)
     with events_sent_to(on_event):
         async with _shown(graph, plan, heals) as url:
-            for daemon in (heals.run(), on_event.run(), _keep(graph, plan, manager, heals)):
+            for daemon in (heals.run(), on_event.run(), _keep(graph, plan, manager, healers, heals)):
                 graph.tasks.start_daemon(daemon)
             try:
                 yield url
@@ -170,31 +162,30 @@ async def _shown(graph: Graph, plan: Plan, heals: HealReporter) -> AsyncIterator
             server.stop()
 
 
-async def _keep(graph: Graph, plan: Plan, manager: ServiceManager, heals: HealReporter) -> None:
-    from volgraph.translators.cluster.afr import Afr
-
-    mirrors = graph.find(Afr)
-    start_heal_triggers(graph)
+async def _keep(
+    graph: Graph, plan: Plan, manager: ServiceManager, healers: Mapping[Translator, SelfHealing], heals: HealReporter
+) -> None:
+    for healer in healers.values():
+        graph.tasks.start_daemon(healer.watch())
     await graph.heard_from_all(plan.wait)
     manager.ready()
-    for afr in mirrors:
-        afr.absences.log_missing(afr.kept_out, partial(_why_missing, afr))
-        if not afr.self_heal_daemon:
-            log.warning("%s does not heal by itself: its option self-heal-daemon is off", afr.name)
+    for cluster in find_all(graph.nodes, Membership).values():
+        cluster.log_missing()
+    for item in unhealable(graph):
+        log.warning("%s", item.reason)
+    for node, healer in healers.items():
+        if not healer.auto_heal:
+            log.warning("%s does not heal automatically: its option self-heal-daemon is off", node.name)
         if plan.verify_every is not None:
-            graph.tasks.start_daemon(ScrubSchedule(afr, plan.verify_every, plan.rate).run())
+            graph.tasks.start_daemon(ScrubSchedule(node, healer, plan.verify_every, plan.rate).run())
     await heals.log_conflict_copies()
-    await log_state_changes(graph, plan.spec, lambda: manager.status(_status(graph, mirrors)))
+    await log_state_changes(graph, plan.spec, lambda: manager.status(_status(graph, healers)))
 
 
-def _why_missing(afr: Afr, name: str) -> str:
-    child = next(child for child in afr.children if child.name == name)
-    return child.down_reason or "no answer yet"
-
-
-def _status(graph: Graph, mirrors: Sequence[Afr]) -> str:
+def _status(graph: Graph, mirrors: Iterable[Translator]) -> str:
     """Return a one-line status, such as `photos is up, without b`."""
-    missing = [child.name for afr in mirrors for child in afr.children if afr.copies.index[child] not in afr.copies.up]
+    members = [member for node in mirrors for member in members_of(node).values()]
+    missing = [member.name for member in members if member.configured and not member.active]
     return f"{graph.top.name} is {graph.top.state.value}" + (f", without {', '.join(missing)}" if missing else "")
 
 

@@ -28,20 +28,17 @@ from collections import Counter, deque
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
-from typing import TYPE_CHECKING
 
 import anyio
 
-from volgraph.graph import Gfid, Graph, ReplyFuture
+from volgraph.graph import Gfid, Graph, ReplyFuture, Translator
 from volgraph.graph._attrs import define, field, frozen
+from volgraph.graph.admin import SelfHealing
+from volgraph.graph.healing import Conflict, HealItem, HealReport
 
-from ..admin import mirrors_up, unknown_to_unify, versions_kept, with_paths
+from ..admin import mirrors_up, unknown_to_unify, with_paths
 from ..admin.health import conflict_copies_notice
 from ..text import SpecWords
-
-if TYPE_CHECKING:
-    from volgraph.translators.cluster.afr import HealReport
-    from volgraph.translators.cluster.afr.report import Conflict, HealItem
 
 log = logging.getLogger("volgraph")
 
@@ -222,58 +219,53 @@ class HealReporter:
 
     graph: Graph
     spec: SpecWords
+    healers: Mapping[Translator, SelfHealing]
     conflicts: dict[tuple[str, Gfid, bytes], OpenConflict] = field(init=False, factory=dict)
-    """Keyed by afr name, gfid and, for an entry conflict, the entry's name."""
+    """Keyed by mirror name, gfid and, for an entry conflict, the entry's name."""
     _new: dict[str, UnreportedHeals] = field(init=False, factory=dict)
-    """Unreported results, by afr name."""
+    """Unreported results, by mirror name."""
     _nameless: dict[str, UnreportedHeals] = field(init=False, factory=dict)
     """The unreported results whose paths are being looked up."""
     _troubles: set[tuple[str, str]] = field(init=False, factory=set)
     """The errors that have been reported and still persist."""
     _versions: Counter[str] = field(init=False, factory=Counter)
-    """The last count of conflict copies, by afr name."""
+    """The last count of conflict copies, by mirror name."""
     _news: ReplyFuture[None] = field(init=False, factory=ReplyFuture)
 
     def __attrs_post_init__(self) -> None:
-        from volgraph.translators.cluster.afr import Afr
+        for node, healer in self.healers.items():
+            healer.subscribe(partial(self._heard, node.name))
 
-        for afr in self.graph.find(Afr):
-            afr.crawler.listeners.append(partial(self._heard, afr.name))
-
-    def _heard(self, afr: str, gfid: Gfid | None, compared: bool, report: HealReport) -> None:
-        new = self._new.setdefault(afr, UnreportedHeals())
+    def _heard(self, mirror: str, gfid: Gfid | None, compared: bool, report: HealReport) -> None:
+        new = self._new.setdefault(mirror, UnreportedHeals())
         new.healed += report.healed
         new.unlisted += report.unlisted
-        new.conflicts += self._new_conflicts(afr, gfid, compared, report)
+        new.conflicts += self._new_conflicts(mirror, gfid, compared, report)
         if gfid is None and not report.failed:
-            self._troubles = {trouble for trouble in self._troubles if trouble[0] != afr}
+            self._troubles = {trouble for trouble in self._troubles if trouble[0] != mirror}
         for item in report.failed:
-            if (afr, item.reason) not in self._troubles:
-                self._troubles.add((afr, item.reason))
+            if (mirror, item.reason) not in self._troubles:
+                self._troubles.add((mirror, item.reason))
                 new.failed.append(item)
         if new.healed or new.conflicts or new.failed:
             self._news.resolve(None)
 
-    def _new_conflicts(self, afr: str, gfid: Gfid | None, compared: bool, report: HealReport) -> list[OpenConflict]:
+    def _new_conflicts(self, mirror: str, gfid: Gfid | None, compared: bool, report: HealReport) -> list[OpenConflict]:
         """Record a report's conflicts and return the new ones. Drop known ones that this heal would have found."""
-        from volgraph.translators.cluster.afr.report import Conflict
-
         found = {
-            (afr, item.gfid, each.name): OpenConflict(item, each, compared)
+            (mirror, item.gfid, each.name): OpenConflict(item, each, compared)
             for item in report.split_brain
             for each in item.conflicts or (Conflict(item.reason),)
         }
         for key, known in list(self.conflicts.items()):
             looked_at = key[1] == gfid if gfid is not None else compared or not known.compared
-            if key[0] == afr and looked_at and key not in found:
+            if key[0] == mirror and looked_at and key not in found:
                 del self.conflicts[key]
         new = {key: conflict for key, conflict in found.items() if key not in self.conflicts}
         self.conflicts |= new
         return list(new.values())
 
     async def run(self) -> None:
-        from volgraph.translators.cluster.afr import HealReport
-
         clock = self.graph.seams.clock
         while True:
             await self._news
@@ -287,7 +279,7 @@ class HealReporter:
                 in_conflict = [each.item for each in new.conflicts]
                 with anyio.move_on_after(SEARCH_SECONDS):
                     await with_paths(self.graph, HealReport(new.healed, [], in_conflict, new.failed))
-            healed = {afr: [item for item in new.healed if item.path] for afr, new in self._nameless.items()}
+            healed = {mirror: [item for item in new.healed if item.path] for mirror, new in self._nameless.items()}
             self._log_all(self._nameless)
             await self._log_strays(healed)
             await self.log_conflict_copies()
@@ -298,31 +290,30 @@ class HealReporter:
         A file put on a brick out of band is replicated, but stays hidden: only the operator can confirm that it is not
         a file that was deleted long ago.
         """
-        for afr, items in healed.items():
+        for mirror, items in healed.items():
             with suppress(OSError):  # the namespace is offline; `volgraph heal` finds them too
-                if not (strays := await unknown_to_unify(self.graph, afr, items)):
+                if not (strays := await unknown_to_unify(self.graph, mirror, items)):
                     continue
                 names, command = [path_of(item) for item in strays], self.spec.command("heal", "--adopt")
                 more = f" and {len(names) - NAMED:,} more" if len(names) > NAMED else ""
-                text = (
-                    f"{afr} has {', '.join(names[:NAMED])}{more}, which the volume does not show. To enter: {command}"
-                )
+                shown = ", ".join(names[:NAMED]) + more
+                text = f"{mirror} has {shown}, which the volume does not show. To enter: {command}"
                 facts = {"count": str(len(names)), "paths": "\n".join(map(visible, names[:NAMED])), "command": command}
-                tell(logging.WARNING, text, "strays", mirror=afr, **facts)
+                tell(logging.WARNING, text, "strays", mirror=mirror, **facts)
 
     async def log_conflict_copies(self) -> None:
         """Warn if the number of conflict copies has grown.
 
         Otherwise an operator who reads only warnings would not learn that a file was edited on two replicas.
         """
-        for afr in mirrors_up(self.graph):
+        for mirror, healable in mirrors_up(self.graph).items():
             with suppress(OSError):  # a replica went offline; the next heal reports it
-                count = await versions_kept(afr)
-                if count > self._versions[afr.name]:
+                count = await healable.conflict_copies()
+                if count > self._versions[mirror.name]:
                     command = self.spec.command("heal", "--versions")
-                    text = f"{afr.name}: {conflict_copies_notice(count)}. To list them: {command}"
-                    tell(logging.WARNING, text, "versions", mirror=afr.name, count=str(count), command=command)
-                self._versions[afr.name] = count
+                    text = f"{mirror.name}: {conflict_copies_notice(count)}. To list them: {command}"
+                    tell(logging.WARNING, text, "versions", mirror=mirror.name, count=str(count), command=command)
+                self._versions[mirror.name] = count
 
     def log_remaining(self) -> None:
         """Report everything outstanding, before the volume is closed."""
@@ -333,25 +324,25 @@ class HealReporter:
         while news:
             self._tell(*news.popitem())
 
-    def _tell(self, afr: str, new: UnreportedHeals) -> None:
+    def _tell(self, mirror: str, new: UnreportedHeals) -> None:
         if new.healed:
-            self._log_healed(afr, new.healed, new.unlisted)
+            self._log_healed(mirror, new.healed, new.unlisted)
         for each in new.conflicts[:CONFLICT_EVENTS_MAX]:
             path, reason = each.path, each.conflict.reason
             command = self.spec.command("heal", "--info", path=path)
-            text = f"{afr} has a conflict at {path}: {reason}. To decide it: {command}"
-            tell(logging.WARNING, text, "conflict", mirror=afr, path=path, reason=reason, command=command)
+            text = f"{mirror} has a conflict at {path}: {reason}. To decide it: {command}"
+            tell(logging.WARNING, text, "conflict", mirror=mirror, path=path, reason=reason, command=command)
         others = len(new.conflicts) - CONFLICT_EVENTS_MAX
         if others > 0:
             command = self.spec.command("heal", "--info")
-            text = f"{afr} has {others:,} more conflicts. To see them: {command}"
-            tell(logging.WARNING, text, "conflict", mirror=afr, count=str(others), command=command)
+            text = f"{mirror} has {others:,} more conflicts. To see them: {command}"
+            tell(logging.WARNING, text, "conflict", mirror=mirror, count=str(others), command=command)
         for item in new.failed:
             path, reason = path_of(item), ERRNO.sub("", item.reason)
-            text = f"{afr} cannot heal {path} now: {reason}"
-            tell(logging.WARNING, text, "failing", mirror=afr, path=path, reason=reason)
+            text = f"{mirror} cannot heal {path} now: {reason}"
+            tell(logging.WARNING, text, "failing", mirror=mirror, path=path, reason=reason)
 
-    def _log_healed(self, afr: str, items: Iterable[HealItem], unlisted: int) -> None:
+    def _log_healed(self, mirror: str, items: Iterable[HealItem], unlisted: int) -> None:
         """Log one event for each set of healed replicas.
 
         In a single event, one file that came back from a restored disk would be lost among thousands that the disk
@@ -365,22 +356,22 @@ class HealReporter:
                 groups.setdefault(tuple(sorted(item.blamed)), []).append(item)
         *small, (copies, most) = sorted(groups.items(), key=lambda group: len(group[1]))
         for each, few in small:
-            self._log_group(afr, ", ".join(each), few, 0)
-        self._log_group(afr, ", ".join(copies), most, unlisted)
+            self._log_group(mirror, ", ".join(each), few, 0)
+        self._log_group(mirror, ", ".join(copies), most, unlisted)
         for copy, count in sorted(Counter(each.copy for item in items for each in item.removed).items()):
             what = f"{count:,} name{'' if count == 1 else 's'}"
-            text = f"{afr} has removed {what} on {copy} that the volume had removed"
-            tell(logging.INFO, text, "removed", mirror=afr, copy=copy, count=str(count))
+            text = f"{mirror} has removed {what} on {copy} that the volume had removed"
+            tell(logging.INFO, text, "removed", mirror=mirror, copy=copy, count=str(count))
 
-    def _log_group(self, afr: str, copies: str, items: Sequence[HealItem], unlisted: int) -> None:
+    def _log_group(self, mirror: str, copies: str, items: Sequence[HealItem], unlisted: int) -> None:
         """Log one `healed` event. Objects without a path are only counted; most have been deleted since."""
         names = list(dict.fromkeys(path_of(item) for item in items if item.path is not None))[:NAMED]
         count = len({item.gfid for item in items}) + unlisted
         what = ", ".join(names) or f"{count:,} object{'' if count == 1 else 's'}"
         more = f" and {count - len(names):,} more" if names and count > len(names) else ""
-        text = f"{afr} has healed {what}{more}{f' on {copies}' if copies else ''}"
+        text = f"{mirror} has healed {what}{more}{f' on {copies}' if copies else ''}"
         facts = {"copies": copies, "count": str(count), "paths": "\n".join(map(visible, names))}
-        tell(logging.INFO, text, "healed", mirror=afr, **facts)
+        tell(logging.INFO, text, "healed", mirror=mirror, **facts)
 
 
 def path_of(item: HealItem) -> str:

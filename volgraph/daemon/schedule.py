@@ -1,4 +1,4 @@
-"""When the daemon heals: periodic scrubs, and triggers for stale replicas.
+"""When the daemon heals: periodic scrubs, and a healer for mirrors that have none.
 
 A scrub is a throttled byte-for-byte comparison of all replicas, since a disk can lose or corrupt data silently. It may
 take days. Its position and completion time are stored on the bricks, so a restarted process keeps to the same schedule.
@@ -6,24 +6,23 @@ take days. Its position and completion time are stored on the bricks, so a resta
 
 from __future__ import annotations
 
-import errno
 import logging
 import math
-import os
+from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 import anyio
 
-from volgraph.graph import ROOT_LOC, Call, Gfid, Graph, Loc, State, Translator, children_first
+from volgraph.graph import Graph, State, Translator
 from volgraph.graph._attrs import define, field
-from volgraph.translators.cluster.afr.heal.throttle import PAUSE_SECONDS, Throttle
-from volgraph.translators.cluster.afr.replica_set import ReplicaSet
+from volgraph.graph.admin import Healable, HealListener, SelfHealing, find_all, members_of
+from volgraph.graph.healing import HealHistory, HealReport, HealRequest
 
 from .events import tell
 
-if TYPE_CHECKING:
-    from volgraph.translators.cluster.afr import Afr, HealReport
+log = logging.getLogger("volgraph")
+
+# --- scrubs -----------------------------------------------------------------------------------------------------------
 
 SLEEP_SECONDS = 3600.0
 """The longest sleep before the date is checked again, in case the clock was changed."""
@@ -35,7 +34,8 @@ SCRUB_RETRY_SECONDS = 60.0
 class ScrubSchedule:
     """The scrub schedule of one mirror."""
 
-    afr: Afr
+    node: Translator
+    mirror: SelfHealing
     every: float
     rate: float = math.inf
     """Bytes per second."""
@@ -45,190 +45,120 @@ class ScrubSchedule:
     async def run(self) -> None:
         while True:
             await self._wait_all_active(True)
-            await self.afr.crawler.rest()
+            await self.mirror.idle()
             left = await self._seconds_left()
             if left > 0:
-                await self.afr.seams.clock.sleep(min(left, SLEEP_SECONDS))
+                await self.node.seams.clock.sleep(min(left, SLEEP_SECONDS))
             else:
                 await self._compare()
 
     async def _seconds_left(self) -> float:
-        from volgraph.translators.cluster.afr.superblock import history_of
-
-        last = max((await history_of(self.afr)).compared_at, self._ended_at)
+        last = max((await self.mirror.history()).compared_at or 0.0, self._ended_at)
         return last + self.every - self._now()
 
     async def _compare(self) -> None:
         """Scrub until done, or until a replica goes offline. The next scrub starts with what is left."""
-
         report: HealReport | None = None
         async with anyio.create_task_group() as tasks:
 
             async def compare() -> None:
                 nonlocal report
                 with suppress(OSError):
-                    report = await self.afr.crawler.heal(None, True, pace=ScrubThrottle(self.rate))
+                    report = await self.mirror.heal(HealRequest(verify=True, rate=self.rate, background=True))
                 tasks.cancel_scope.cancel()
 
             tasks.start_soon(compare)
             await self._wait_all_active(False)
             tasks.cancel_scope.cancel()
         if report is None:
-            await self.afr.seams.clock.sleep(SCRUB_RETRY_SECONDS)
+            await self.node.seams.clock.sleep(SCRUB_RETRY_SECONDS)
             return
         self._ended_at = self._now()
         healed, conflicts = len(report.healed), len(report.split_brain)
-        text = f"{self.afr.name} has compared all files: {healed:,} healed, {conflicts:,} in conflict"
-        tell(logging.INFO, text, "verified", mirror=self.afr.name, healed=str(healed), conflicts=str(conflicts))
+        text = f"{self.node.name} has compared all files: {healed:,} healed, {conflicts:,} in conflict"
+        tell(logging.INFO, text, "verified", mirror=self.node.name, healed=str(healed), conflicts=str(conflicts))
 
     def _now(self) -> float:
-        return self.afr.seams.clock.time_ns() / 1e9
+        return self.node.seams.clock.time_ns() / 1e9
 
     async def _wait_all_active(self, up: bool) -> None:
         """Wait until all replicas are active or, if `up` is false, until one is not."""
-        while (len(self.afr.copies.up) == len(self.afr.children)) is not up:
-            await self.afr.graph.next_change()
+        while all(member.active for member in members_of(self.node).values() if member.configured) is not up:
+            await self.node.graph.next_change()
 
 
-# --- heal triggers ----------------------------------------------------------------------------------------------------
-# A healer wakes by itself when a child comes back, and when a child misses one of this client's changes. But other
-# clients may use the same bricks. If a replica misses one of their changes and they exit before healing it, the file
-# would stay under-replicated.
+# --- background heals -------------------------------------------------------------------------------------------------
 
-FULL = (os.strerror(errno.ENOSPC), os.strerror(errno.EDQUOT))
-LOOK_SECONDS = 5.0
-"""How often the bricks are polled for objects with pending counters."""
-SECONDS_PER_PENDING = 0.001
-"""Added to the polling interval per pending object: one second per thousand.
+POLL_SECONDS = 5.0
+"""How often a mirror without a healer of its own is asked for pending heals."""
 
-The interval must not depend on how long a poll took, or a busy machine or network would delay heals by minutes.
-"""
-AGAIN_SECONDS = 60.0
-"""The minimum time between heals triggered for one file.
 
-A file that is written continuously is dirty at every poll, and each heal would stall the writer.
-"""
-FULL_RETRY_SECONDS = 30.0
-"""The delay before retrying a heal that hit a full disk."""
-HEAL_RETRY_SECONDS = 600.0
-"""How often the healer retries what it could not heal."""
+def healers_of(graph: Graph) -> dict[Translator, SelfHealing]:
+    """Return a healer for each mirror: its own, or a `PollingHealer`."""
+    return {
+        node: mirror if isinstance(mirror, SelfHealing) else PollingHealer(node, mirror)
+        for node, mirror in find_all(graph.nodes, Healable).items()
+        if mirror.is_mirror
+    }
 
 
 def start_heal_triggers(graph: Graph) -> None:
-    """Start polling every mirror, for as long as the graph is open."""
-    from volgraph.translators.cluster.afr import Afr
-
-    for afr in graph.find(Afr):
-        graph.tasks.start_daemon(HealTrigger(afr).run())
+    """Have every mirror look for pending heals, for as long as the graph is open."""
+    for healer in healers_of(graph).values():
+        graph.tasks.start_daemon(healer.watch())
 
 
-@define(eq=False)
-class HealTrigger:
-    afr: Afr
-    _left: set[Gfid] = field(init=False, factory=set)
-    """The objects that the healer could not heal."""
-    _undecided: dict[Gfid, tuple[int, ...]] = field(init=False, factory=dict)
-    """The directories with entry conflicts, with their mtime on each replica."""
-    _no_room: set[Gfid] = field(init=False, factory=set)
-    """The members of `_left` that failed because a disk was full."""
-    _free: dict[str, int] = field(init=False, factory=dict)
-    """The free bytes of each brick after that failure."""
-    _woken: dict[Gfid, float] = field(init=False, factory=dict)
-    """When a heal was triggered for each pending object. Healed objects are dropped: any counters on them are new."""
+class PollingHealer(SelfHealing):
+    """The background healer of a plain `Healable`. It heals at intervals, and whenever a node changes state."""
 
-    def __attrs_post_init__(self) -> None:
-        self.afr.crawler.listeners.append(self._heard)
+    def __init__(self, node: Translator, mirror: Healable) -> None:
+        self._node, self._mirror = node, mirror
+        self._listeners: list[HealListener] = []
+        self._enabled = True
+        self._turn = anyio.Lock()
 
-    def _heard(self, gfid: Gfid | None, compared: bool, report: HealReport) -> None:
-        looked_at = self._left if gfid is None else {gfid}
-        full = {item.gfid for item in report.failed if any(text in item.reason for text in FULL)}
-        self._no_room = self._no_room - looked_at | full
-        self._left = self._left - looked_at | {
-            item.gfid for item in (*report.pending, *report.split_brain, *report.failed)
-        }
-        split = {item.gfid for item in report.split_brain if any(each.name for each in item.conflicts)}
-        for directory in looked_at - split if gfid is not None else self._undecided.keys() - split:
-            self._undecided.pop(directory, None)
-        self._undecided |= dict.fromkeys(split - self._undecided.keys(), ())
-        self._free = {}
-        for item in report.healed:
-            self._woken.pop(item.gfid, None)
+    @property
+    def auto_heal(self) -> bool:
+        return self._enabled
 
-    async def run(self) -> None:
-        clock, marked = self.afr.seams.clock, set[Gfid]()
-        pause, tried_at = LOOK_SECONDS, clock.monotonic()
-        while True:
-            await clock.sleep(pause)
-            now = clock.monotonic()
-            if self.afr.state is not State.UP or not self.afr.may_heal:
-                continue  # the healer wakes as soon as more children are up
-            for child in sorted(self.afr.copies.up):  # a disk may have been restored in place
-                self.afr.known.ask(child)
-            before = marked
-            with suppress(OSError):
-                marked = await self.afr.crawler.marked() or set()
-            recent = {gfid: at for gfid, at in self._woken.items() if gfid in marked and now - at < AGAIN_SECONDS}
-            self._woken = recent
-            # An object may be dirty because it is being changed right now. Count only those seen in two polls.
-            stale = (marked & before) - self._left - recent.keys()
-            waited = now - tried_at
-            if stale or waited >= HEAL_RETRY_SECONDS or (waited >= FULL_RETRY_SECONDS and await self._gained_space()):
-                self._woken |= dict.fromkeys(stale, now)
-                tried_at = now
-                self.afr.crawler.wake()
-            await self._recheck_entry_conflicts()
-            pause = LOOK_SECONDS + SECONDS_PER_PENDING * len(marked)
+    def disable_auto_heal(self) -> None:
+        self._enabled = False
 
-    async def _recheck_entry_conflicts(self) -> None:
-        """Heal each directory with an entry conflict again if it has changed on any replica.
+    def subscribe(self, listener: HealListener) -> Callable[[], None]:
+        self._listeners.append(listener)
+        return lambda: self._listeners.remove(listener)
 
-        Its pending counters stay until the operator decides, so they cannot signal a further conflict.
-        """
-        for directory, before in list(self._undecided.items()):
-            with suppress(OSError):
-                changed = await self._times_of(directory)
-                if changed != before:
-                    await self.afr.heal(directory)
-                    if directory in self._undecided:
-                        self._undecided[directory] = changed
+    async def pending(self) -> HealReport:
+        return await self._mirror.pending()
 
-    async def _times_of(self, directory: Gfid) -> tuple[int, ...]:
-        copies = [await child.lookup(Call(), Loc(directory)) for child in self.afr.copies.children_up()]
-        return tuple(copy.iatt.mtime_ns for copy in copies)
+    async def history(self) -> HealHistory:
+        return await self._mirror.history()
 
-    async def _gained_space(self) -> bool:
-        """Return whether any brick has gained free space since a heal hit a full disk."""
-        if not self._no_room:
-            return False
-        before, self._free = self._free, {}
-        for node in children_first(self.afr):
-            if not node.below and node.state is State.UP:
-                self._free[node.name] = await _free_bytes(node)
-        return any(free > before.get(name, math.inf) for name, free in self._free.items())
+    async def heal(self, request: HealRequest) -> HealReport:
+        async with self._turn:  # a scrub and a poll must not overlap
+            report = await self._mirror.heal(request)
+        for listener in self._listeners:
+            listener(None, request.verify, report)
+        return report
 
+    async def watch(self) -> None:
+        while self._enabled:
+            try:
+                if self._node.state is State.UP and not (await self.pending()).clean:
+                    await self.heal(HealRequest())
+            except OSError as error:
+                log.info("%s is not healed: %s", self._node.name, error)
+            except Exception:  # a plugin's bug must not stop the process that has the volume open
+                log.exception("%s is not healed", self._node.name)
+            await self._pause()
 
-async def _free_bytes(brick: Translator) -> int:
-    with suppress(OSError):
-        return (await brick.statfs(Call(), ROOT_LOC)).room
-    return 0
+    async def _pause(self) -> None:
+        async with anyio.create_task_group() as tasks:
 
+            async def end_on_change() -> None:
+                await self._node.graph.next_change()
+                tasks.cancel_scope.cancel()
 
-# --- scrub throttling -------------------------------------------------------------------------------------------------
-
-SHARE = 5
-"""A scrub works 1/SHARE of the time, so that clients barely notice it."""
-
-
-@define(eq=False)
-class ScrubThrottle(Throttle):
-    """Sleeps four times as long as it has worked, or longer if the rate limit requires."""
-
-    async def rest(self, afr: ReplicaSet) -> None:
-        clock = afr.seams.clock
-        if self._since is not None:
-            worked = clock.monotonic() - self._since
-            pause = max((SHARE - 1) * worked, self._ahead - worked)
-            if pause <= PAUSE_SECONDS:
-                return
-            await clock.sleep(pause)
-        self._ahead, self._since = 0.0, clock.monotonic()
+            tasks.start_soon(end_on_change)
+            await self._node.seams.clock.sleep(POLL_SECONDS)
+            tasks.cancel_scope.cancel()

@@ -17,7 +17,7 @@ import anyio
 
 from volgraph.graph import Graph, State
 from volgraph.graph._attrs import define
-from volgraph.graph.admin import STATE_DIRECTORY, LocalDisk, find_all
+from volgraph.graph.admin import STATE_DIRECTORY, Handover, LocalDisk, find_all
 from volgraph.graph.net.base import Connection, Listener, Receiver
 from volgraph.graph.runtime.mounts import may_hang
 from volgraph.graph.runtime.syscalls import Disk, folder_of, runtime_dir
@@ -110,12 +110,9 @@ class Door:
         """
         if not any(disk.was_interrupted for disk in find_all(self._graph.nodes, LocalDisk).values()):
             return
-        from volgraph.translators.cluster.afr import Afr
-
-        for afr in self._graph.find(Afr):
-            if afr.self_heal_daemon:
-                with suppress(OSError):  # the healer retries while clients are served
-                    await afr.crawler.finish_interrupted()
+        for mirror in find_all(self._graph.nodes, Handover).values():
+            with suppress(OSError):  # the healer retries while clients are served
+                await mirror.recover()
 
     async def _open_missing(self) -> None:
         for node, brick in find_all(self._graph.nodes, LocalDisk).items():

@@ -8,12 +8,12 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from volgraph.graph import Graph
+from volgraph.graph.admin import Remaining
 
 if TYPE_CHECKING:
     from volgraph.graph.admin import Finding, MigrationReport
-    from volgraph.translators.cluster.afr import HealReport
+    from volgraph.graph.healing import HealReport
 
-    from ..admin.membership import Remaining
     from ..errors import StrPath
     from ..status import NodeStatus
     from .client import OwnerClient
@@ -86,8 +86,6 @@ class OwnerProxy:
         return report
 
     async def forget(self, name: str, anyway: bool) -> Remaining:
-        from ..admin.membership import Remaining
-
         told = await self._ask("forget", {"name": name, "anyway": anyway})
         self._node.copies = await self._ask("copies")
         incomplete = {str(copy): [os.fsencode(path) for path in paths] for copy, paths in told["incomplete"].items()}

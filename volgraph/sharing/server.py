@@ -6,7 +6,7 @@ import errno
 import json
 import logging
 import os
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, ClassVar
 
@@ -14,12 +14,11 @@ import anyio
 import attrs
 
 from volgraph.graph import Event, Graph, State, Translator, children_first, fail
-from volgraph.graph.admin import LocalDisk, find_all
+from volgraph.graph.admin import Handover, LocalDisk, find_all
 from volgraph.graph.errors import errno_of
 from volgraph.graph.graph import exported_volume
 from volgraph.graph.net.base import Connection
 from volgraph.graph.types import Buffer
-from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.features.read_only import ReadOnly
 from volgraph.translators.protocol.server.server import Server
 from volgraph.translators.protocol.server.session import Session
@@ -131,21 +130,19 @@ async def _advice(volume: Volume, arguments: Mapping[str, Any], progress: Progre
     return await advice(volume.graph)
 
 
-def stale_replicas(mirrors: Iterable[Afr]) -> dict[str, dict[str, list[str]]]:
+def stale_replicas(mirrors: Mapping[Translator, Handover]) -> dict[str, Mapping[str, Sequence[str]]]:
     """Map each mirror and stale replica to the replicas that have the changes it missed.
 
     Only those replicas journal that fact. If they are offline when the next owner starts, only the clients of this
     owner can pass it on.
     """
-    return {afr.name: stale for afr in mirrors if (stale := afr.stale_replicas)}
+    return {node.name: stale for node, mirror in mirrors.items() if (stale := mirror.stale_replicas())}
 
 
 async def _inherit_stale(volume: Volume, arguments: Mapping[str, Any], progress: Progress) -> Any:
     """Take over `stale_replicas` of the previous owner."""
-    from volgraph.translators.cluster.afr import Afr
-
-    for afr in volume.graph.find(Afr):
-        afr.inherit_stale_replicas(arguments.get(afr.name, {}))
+    for node, mirror in find_all(volume.graph.nodes, Handover).items():
+        mirror.inherit_stale_replicas(arguments.get(node.name, {}))
 
 
 async def _release_bricks(volume: Volume, arguments: Mapping[str, Any], progress: Progress) -> Any:
@@ -275,12 +272,12 @@ class ControlServer(Server):
     session_type: ClassVar[type[Session]] = ControlSession
     listens: ClassVar[bool] = False
 
-    mirrors: Sequence[Afr] = attrs.field(init=False, default=())
+    mirrors: Mapping[Translator, Handover] = attrs.field(init=False, factory=dict)
 
     @classmethod
     def above(cls, graph: Graph) -> ControlServer:
         server = cls("door", [exported_volume(graph.top)])
-        server.mirrors = list(graph.find(Afr))
+        server.mirrors = find_all(graph.nodes, Handover)
         graph.put_above(server)
         server.process_uuid = graph.seams.new_gfid().text
         server.start_daemons()

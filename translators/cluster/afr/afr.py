@@ -51,6 +51,7 @@ from volgraph.graph.xdata import DRIFT_KEY, SETTLE_KEY, SUSPECT_KEY
 from volgraph.translators.common.missed_changes import MISSED_KEY, expected_by, expecting
 from volgraph.translators.storage.changelog import INDEX_GFID_OF_KEY
 
+from .admin import AfrAdmin
 from .assembly import Assembly
 from .changelog import NOBODY, hide_own, refuse_hidden, refuse_own, without_own
 from .heal.resync import trusted_from_above
@@ -69,6 +70,7 @@ from .scan import INDEX_AT, INDICES
 from .txn.inode_write import WHOLE, Span, change_attributes, change_counters, dated
 
 R = TypeVar("R")
+Q = TypeVar("Q")
 P = ParamSpec("P")
 T = TypeVar("T", Loc, Fd)
 
@@ -95,6 +97,10 @@ class Afr(Assembly):
     """
 
     gives_back_fds: ClassVar[bool] = True
+
+    def implementation(self, protocol: type[Q]) -> Q | None:
+        admin = AfrAdmin(self)
+        return admin if isinstance(admin, protocol) else super().implementation(protocol)
 
     # --- directory entries -------------------------------------------------------------------------------------
 

@@ -13,12 +13,13 @@ import attrs
 from volgraph.graph import Capability, Translator, children_first, option
 from volgraph.graph import options as kinds
 from volgraph.graph._attrs import frozen
+from volgraph.graph.healing import RULE_FORMS
 from volgraph.graph.registry import USE_GLUSTERFS
 from volgraph.translators.common.cluster import fits, pattern_warning
 
 from .changelog import NOBODY, Field, parse_key
 from .quorum import Quorum, quorum_of, risks_of
-from .reconcile.policy import FORMS, Policy
+from .reconcile.policy import Policy
 
 # --- per-file replica counts ------------------------------------------------------------------------------------------
 # The patterns of `option replicate *.pdf:3,*:2`.
@@ -231,7 +232,9 @@ class AfrSettings(Translator):
         try:
             Policy.parse(self.favorite_child_policy, names)
         except OSError:
-            found.append(("favorite-child-policy", f"'{self.favorite_child_policy}' decides nothing", f"write {FORMS}"))
+            found.append(
+                ("favorite-child-policy", f"'{self.favorite_child_policy}' decides nothing", f"write {RULE_FORMS}")
+            )
         found += self._arbiter_problems()
         found += [
             (None, f"{one} and {other} are one copy: {export}", SERVER_EACH) for one, other, export in self._twins()

@@ -13,6 +13,7 @@ from volgraph.graph.xdata import DRIFT_KEY, UNCHANGED
 from volgraph.translators.common.missed_changes import CLOCKS_DIFFER_NS, PreImage
 
 from .changelog import NOBODY, Changelog, Kind
+from .report import on_replicas
 
 R = TypeVar("R")
 
@@ -113,7 +114,7 @@ def naming_full_replica(name: str) -> Iterator[None]:
         yield
     except OSError as error:
         if error.errno in (errno.ENOSPC, errno.EDQUOT):
-            raise fail(error.errno, name) from error
+            raise on_replicas(fail(error.errno, name), [(name, error.errno)]) from error
         raise
 
 

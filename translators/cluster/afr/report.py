@@ -1,6 +1,9 @@
-"""Wording that several parts of afr put into heal reports."""
+"""What several parts of afr put into heal reports: wording, and the replica that an error came from."""
 
 from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import TypeVar
 
 from volgraph.graph import Iatt
 from volgraph.graph.healing import Conflict, HealItem, HealReport, NameChange, NamedPath, Version
@@ -12,6 +15,21 @@ DAMAGED_ON = "damaged on the disk of"
 MOVED_ELSEWHERE = "the directory that it moved to must be healed first"
 NOWHERE_WHOLE = "no disk has the whole file"
 """The reason for a split-brain in which only partial copies of a file are left."""
+
+
+E = TypeVar("E", bound=Exception)
+
+
+def on_replicas(error: E, errors: Iterable[tuple[str, int | None]]) -> E:
+    """Attach the replica names and errnos that caused an error, for `HealItem.errors`. Return the error."""
+    error.replica_errors = tuple((name, code) for name, code in errors if code)  # type: ignore[attr-defined]
+    return error
+
+
+def replica_errors(error: Exception) -> tuple[tuple[str, int], ...]:
+    """Return what `on_replicas` attached to an error, or else its own errno without a replica."""
+    own = (("", error.errno),) if isinstance(error, OSError) and error.errno else ()
+    return getattr(error, "replica_errors", own)
 
 
 def difference(one: str, first: Iatt, two: str, second: Iatt) -> str:

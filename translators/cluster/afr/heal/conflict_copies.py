@@ -30,6 +30,7 @@ from ..listing import COPYING, entries_of
 from ..locks.held import held
 from ..locks.internal import InodeLock
 from ..replica_set import ReplicaSet
+from ..report import on_replicas
 from .compare import BLOCK_BYTES, PATH_MAX, own_xattrs
 from .context import HealContext
 
@@ -228,7 +229,8 @@ async def save_data_as_conflict(healing: HealContext, child: int) -> Gfid:
         if error.errno not in (errno.ENOSPC, errno.EDQUOT):
             raise
         what = f"its version of {iatt.size:,} bytes is not kept beside on {healing.name(child)}"
-        raise OSError(error.errno, f"{what}: {os.strerror(error.errno)}") from error
+        failure = OSError(error.errno, f"{what}: {os.strerror(error.errno)}")
+        raise on_replicas(failure, [(healing.name(child), error.errno)]) from error
     healing.afr.copies.ask_again(place.parent)
     return place.parent
 

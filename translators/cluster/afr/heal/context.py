@@ -66,7 +66,7 @@ from ..quorum import Copy, Direction, conflict, direction, naming_full_replica, 
 from ..read.inspection import ABSENT, copies_of, look
 from ..reconcile.policy import Policy, Undecided
 from ..replica_set import ReplicaSet
-from ..report import DAMAGED_ON, Conflict, NameChange, NamedPath
+from ..report import DAMAGED_ON, Conflict, NameChange, NamedPath, on_replicas
 from ..scan import GfidLocator, find_on
 from .throttle import HealProgress, Throttle
 
@@ -423,7 +423,7 @@ class HealContext:
             if outcome.error is not None and outcome.errno not in ABSENT and not self.some_copies:
                 unsettled = settled and outcome.errno == errno.EBUSY
                 why = "its replicas must be healed first" if unsettled else outcome.error.strerror
-                raise HealDeferred(f"{self.name(number)}: {why}")
+                raise on_replicas(HealDeferred(f"{self.name(number)}: {why}"), [(self.name(number), outcome.errno)])
         if self.some_copies and self._locked_on is not None:
             outcomes = {number: outcome for number, outcome in outcomes.items() if number in self._locked_on}
         self.know(outcomes)

@@ -36,6 +36,7 @@ from volgraph.graph import (
 )
 from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import DAMAGED, ReplicasDiffer
+from volgraph.graph.healing import Conflict, HealCode, HealItem, HealReport, NameChange, NamedPath
 
 from ..changelog import ZEROS, Kind, Update
 from ..listing import PARKED_PREFIX
@@ -44,7 +45,7 @@ from ..reconcile.inode import detect_restored_counters, examine_contents, mark_v
 from ..reconcile.policy import Policy
 from ..replica_set import ReplicaSet
 from ..replicas import QUICK_BYTES_MAX
-from ..report import Conflict, HealItem, HealReport, NameChange, NamedPath
+from ..report import replica_errors
 from ..scan import INDICES, MISSED, UNDER_CHANGE, GfidLocator, index_of, path_of_directory, walk
 from ..superblock import Progress, heal_ended
 from .batch import BATCH_SECONDS, BYTES_MAX, can_batch_heal, heal_batch
@@ -701,7 +702,9 @@ class HealDaemon:
         try:
             await clear_move_counters(self.afr, self.afr.copies.own_call(), moved, heal_the_rest)
         except OSError as error:
-            run.outcome |= {each: (Result.FAILED, HealItem(each, reason=str(error))) for each in moved}
+            run.outcome |= {
+                each: (Result.FAILED, HealItem(each, reason=str(error), errors=replica_errors(error))) for each in moved
+            }
 
     async def _run_passes(self, run: HealSweep, waiting: set[Gfid]) -> None:
         """Heal these objects and any found along the way. Retry the rest while a pass makes progress."""
@@ -778,21 +781,24 @@ class HealDaemon:
         call = attrs.evolve(self.afr.copies.own_call(), attributes=False)
         healing = HealContext(self.afr, gfid, call, run, rests=rests, on_healed_along=turns.forget)
         reason, conflicts, damaged = "", tuple[Conflict, ...](), frozenset[int]()
+        code, errors = HealCode.NONE, tuple[tuple[str, int], ...]()
         run.waiting.discard(gfid)
         run.hindered.discard(gfid)
         try:
             result = await run_shielded(self.afr, heal_object(healing, turns.add), lambda: healing.seconds_left)
         except HealDeferred as error:
-            result, reason = Result.PENDING, str(error)
+            result, reason, errors = Result.PENDING, str(error), replica_errors(error)
             run.met_other_healer = run.met_other_healer or isinstance(error, HealBusy)
             if isinstance(error, HealBlocked):
+                code = HealCode.BLOCKED
                 run.waiting.add(gfid)
         except SplitBrain as error:
             result, reason, conflicts = Result.SPLIT, str(error), error.conflicts
         except Damaged as error:
             result, reason, damaged = Result.FAILED, error.reason, error.copies
+            code = HealCode.DAMAGED
         except OSError as error:
-            result, reason = Result.FAILED, str(error)
+            result, reason, errors = Result.FAILED, str(error), replica_errors(error)
         except Exception as fault:
             run.fault = self._faults.tell(fault, run.path_of(gfid) or gfid)
             result, reason = Result.FAILED, run.fault
@@ -814,7 +820,7 @@ class HealDaemon:
                 await self._log_remarks(gfid, remarks, item.path)
         if item.came_back and not run.is_requested:
             self._log_reappeared(item.path or await path_of_directory(self.afr, gfid), item.came_back)
-        item.reason, item.conflicts = reason, conflicts
+        item.reason, item.conflicts, item.code, item.errors = reason, conflicts, code, errors
         run.note(result, item)
         if gfid in run.unhealed and gfid not in run.waiting and healing.may_be_directory:
             run.hindered.add(gfid)
@@ -1052,7 +1058,7 @@ class HealDaemon:
             try:
                 removed = await remove_surplus(self.afr, gfid, number)
             except (HealDeferred, OSError) as error:
-                item.reason = str(error)
+                item.reason, item.errors = str(error), replica_errors(error)
                 (report.pending if isinstance(error, HealDeferred) else report.failed).append(item)
                 continue
             if removed:  # otherwise the replicas merely disagreed about the arbiters

@@ -57,7 +57,7 @@ from ..reconcile.inode import (
     was_written_later,
 )
 from ..replica_set import ReplicaSet
-from ..report import NOWHERE_WHOLE
+from ..report import NOWHERE_WHOLE, on_replicas
 from .compare import (
     BLOCK_BYTES,
     compare_bytes,
@@ -334,7 +334,8 @@ def _raise_for_unhealed(healing: HealContext, errors: Mapping[int, OSError]) -> 
     if errors:
         reasons = [f"{healing.name(child)}: {error.strerror or error}" for child, error in sorted(errors.items())]
         code = errors[min(errors)].errno or errno.EIO
-        raise OSError(code, f"not healed on {'; on '.join(reasons)}")
+        failure = OSError(code, f"not healed on {'; on '.join(reasons)}")
+        raise on_replicas(failure, [(healing.name(child), error.errno) for child, error in errors.items()])
 
 
 @define(eq=False)
@@ -513,7 +514,10 @@ class DataCopier:
         except OSError as error:
             if error.errno != errno.EIO or not is_disk(self.healing, self.source):
                 raise
-            raise OSError(errno.EIO, f"not read on {self.healing.name(self.source)}: {error.strerror}") from error
+            name = self.healing.name(self.source)
+            raise on_replicas(
+                OSError(errno.EIO, f"not read on {name}: {error.strerror}"), [(name, errno.EIO)]
+            ) from error
 
     async def _differing(self, offset: int, length: int) -> set[int]:
         """Return the sinks on which this block differs or may differ.

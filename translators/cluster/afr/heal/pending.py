@@ -14,8 +14,8 @@ from itertools import islice
 import anyio.lowlevel
 
 from volgraph.graph import ROOT_LOC, Answers, Gfid, Loc, LookedUp, Translator, children_first
-from volgraph.graph._attrs import field, frozen
 from volgraph.graph.errors import DAMAGED
+from volgraph.graph.healing import Backlog
 from volgraph.translators.common.missed_changes import LACKED
 from volgraph.translators.storage.changelog import COUNT_KEY, COUNT_VALUE
 
@@ -133,28 +133,6 @@ LOOKED_AT_MAX = 2000
 """The sample size from which larger totals are estimated. Gfids are random, so any subset is representative."""
 
 
-@frozen
-class Waiting:
-    """The heal backlog of one afr.
-
-    - `pending`: the total number of objects.
-    - `conflicts`: how many of them need the operator's decision.
-    - `unfinished`: how many were being changed when a process was killed, so that no replica is blamed.
-    - `missed`: by replica name, how many objects it has missed.
-    - `lacks`: by replica name, how many bytes of file data it lacks.
-    - `removes`: by replica name, how many entries a heal will remove, as far as that is cheap to find.
-    - `damaged`: by replica name, the paths that its file system cannot read.
-    """
-
-    pending: int = 0
-    conflicts: int = 0
-    unfinished: int = 0
-    missed: Mapping[str, int] = field(factory=dict)
-    lacks: Mapping[str, int] = field(factory=dict)
-    removes: Mapping[str, int] = field(factory=dict)
-    damaged: Mapping[str, Sequence[str]] = field(factory=dict)
-
-
 def is_local(afr: ReplicaSet) -> bool:
     """Return whether no replica is remote. On a server, a dirty flag may belong to another, live client."""
     return not any(node.remote for node in children_first(afr))
@@ -213,7 +191,7 @@ async def _has_name_in_conflict(afr: ReplicaSet, gfid: Gfid, copies: Mapping[int
     return False
 
 
-async def count(afr: ReplicaSet, candidates: Collection[Gfid], unmarked: Mapping[Gfid, Collection[int]]) -> Waiting:
+async def count(afr: ReplicaSet, candidates: Collection[Gfid], unmarked: Mapping[Gfid, Collection[int]]) -> Backlog:
     """Compute the backlog from the `candidates`, the objects that may have changelog counters.
 
     `unmarked` gives, by directory, the replicas that lack something in it although it may have no counters.
@@ -255,7 +233,7 @@ async def count(afr: ReplicaSet, candidates: Collection[Gfid], unmarked: Mapping
 
     all_missed = Counter({name: all_of(number) for name, number in missed.items()})
     all_missed.update(afr.copies.name_of(child) for children in unmarked.values() for child in children)
-    return Waiting(
+    return Backlog(
         all_of(marked) + len(unmarked),
         all_of(conflicts),
         all_of(left),

@@ -101,6 +101,25 @@ class Throttle:
         return min((now - self._paused) * CALLERS_SHARE, YIELD_SECONDS_MAX)
 
 
+SCRUB_SHARE = 5
+"""A scrub works 1/SCRUB_SHARE of the time, so that clients barely notice it."""
+
+
+@define(eq=False)
+class ScrubThrottle(Throttle):
+    """Sleeps four times as long as it has worked, or longer if the rate limit requires."""
+
+    async def rest(self, afr: ReplicaSet) -> None:
+        clock = afr.seams.clock
+        if self._since is not None:
+            worked = clock.monotonic() - self._since
+            pause = max((SCRUB_SHARE - 1) * worked, self._ahead - worked)
+            if pause <= PAUSE_SECONDS:
+                return
+            await clock.sleep(pause)
+        self._ahead, self._since = 0.0, clock.monotonic()
+
+
 # --- progress reporting -----------------------------------------------------------------------------------------------
 
 SECONDS_MIN = 2.0

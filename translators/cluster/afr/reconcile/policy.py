@@ -6,59 +6,23 @@ discards it.
 
 from __future__ import annotations
 
-import errno
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 
 from volgraph.graph import Iatt
-from volgraph.graph._attrs import frozen
-
-SOURCE = "source="
-RULES = ("newest", "largest", "majority")
-FORMS = f"{SOURCE}CHILD, {', '.join(RULES[:-1])} or {RULES[-1]}"
-GLUSTERFS = {"mtime": "newest", "ctime": "newest", "size": "largest", "none": ""}
-"""Maps the values of GlusterFS's option favorite-child-policy to the rules here."""
+from volgraph.graph.healing import Resolution
 
 CLOCKS_DIFFER_NS = 60 * 10**9
 """A timestamp further in the future than this is considered wrong, and is not compared."""
-
-
-def refused(text: str, children: Collection[str]) -> OSError:
-    """Return the EINVAL error for an invalid policy, listing the valid forms."""
-    return OSError(
-        errno.EINVAL, f"'{text}' decides nothing: write {FORMS}; the children are {', '.join(children) or 'none'}"
-    )
 
 
 class Undecided(Exception):
     """The policy cannot resolve this split-brain. The message says why."""
 
 
-@frozen
-class Policy:
-    """A rule for resolving split-brains.
+class Policy(Resolution):
+    """A resolution that afr can apply. With neither `source` nor `rule`, the operator has to decide."""
 
-    `source` is the name of the child that wins. If it is empty, `rule` decides; if both are empty, the operator has to.
-    With `discard`, losing versions are not saved.
-    """
-
-    rule: str = ""
-    source: str = ""
-    discard: bool = False
-
-    @classmethod
-    def parse(cls, text: str, children: Collection[str], discard: bool = False) -> Policy:
-        """Parse a policy. Raises EINVAL, listing the valid forms, if `text` is invalid."""
-        text = GLUSTERFS.get(text, text)
-        if text in RULES or not text:
-            return cls(text, "", discard)
-        source = text.removeprefix(SOURCE)
-        if source == text or source not in children:
-            raise refused(text, children)
-        return cls("", source, discard)
-
-    @property
-    def decides(self) -> bool:
-        return bool(self.rule or self.source)
+    __slots__ = ()
 
     def choose(
         self, versions: Mapping[int, Iatt], groups: Sequence[frozenset[int]], names: Sequence[str], now_ns: int
