@@ -67,7 +67,8 @@ def run(folder: Path, capsys: pytest.CaptureFixture[str]) -> Runner:
 
 
 def one_line(error: str) -> bool:
-    return error.startswith("volgraph") and error.count("\n") == 1 and error.endswith("\n")
+    """Return whether the text is one line that states a fact, followed by nothing but hints."""
+    return re.fullmatch(r"volgraph.*\n(hint: .*\n)*", error) is not None
 
 
 def test_the_table_has_every_command(run: Runner, capsys: pytest.CaptureFixture[str]) -> None:
@@ -97,22 +98,28 @@ def test_a_slip_is_one_line_that_names_what_was_meant(folder: Path, capsys: pyte
     )
     assert told("ls", "good.vol/d/e") == (1, "good.vol/d/e: Not a directory (did you mean good.vol:/d/e?)\n")
     assert told("cat", "good.vol/f") == (2, "good.vol/f is not a path in a volume\nhint: write good.vol:/f\n")
-    assert told("cp", "f", "good.vol/d")[1].startswith("both are local paths: write one of them as good.vol:/d, or")
+    assert told("cp", "f", "good.vol/d")[1].startswith(
+        "both are local paths\nhint: write one of them as good.vol:/d, or"
+    )
     assert "as gluster://nas/photos:/f, or" in told("cp", "f", "gluster://nas/photos/f")[1]
     assert told("cat", "gluster://nas/photos/d/f")[1].endswith("write gluster://nas/photos:/d/f\n")
     assert told("umount", "mnt") == (1, "mnt: nothing is mounted here\n")
-    assert told("cp", "f", "good.vol:")[1].startswith("both are local paths: write one of them as good.vol:/, or use")
+    assert told("cp", "f", "good.vol:")[1].startswith(
+        "both are local paths\nhint: write one of them as good.vol:/, or use"
+    )
     assert told("cp", "good.vol:/f", "good.vol:") == (
         2,
-        "cp: write good.vol:/ for a path in the volume, or ./good.vol: for a file here\n",
+        "good.vol: is ambiguous\nhint: write good.vol:/ for a path in the volume, or ./good.vol: for a local file\n",
     )
     spec = (folder / "good.vol").read_bytes()
     assert told("cp", "good.vol:/f", "good.vol") == (
         2,
-        "cp: write good.vol:/ for a path in the volume, or ./good.vol for a file here\n",
+        "good.vol is ambiguous\nhint: write good.vol:/ for a path in the volume, or ./good.vol for a local file\n",
     )
     assert (folder / "good.vol").read_bytes() == spec
-    assert told("cp", "f", "good.vol")[1].startswith("both are local paths: write one of them as good.vol:/, or use")
+    assert told("cp", "f", "good.vol")[1].startswith(
+        "both are local paths\nhint: write one of them as good.vol:/, or use"
+    )
     assert told("mkdir", "good.vol:d") == (2, "good.vol:d is not a path in a volume\nhint: write good.vol:/d\n")
     for command in ("eject", "drain", "mount"):
         assert told(command, "b", "good.vol") == (
@@ -211,9 +218,9 @@ def test_a_spec_that_is_none(command: str, run: Runner, folder: Path) -> None:
 def test_a_wrong_command_line(command: str, run: Runner) -> None:
     for more, said in (
         (("--no-such-option",), "--no-such-option"),
-        (("--set", "dir"), "--set dir: write NAME=VALUE"),
-        (("--set", "=x"), "--set =...: write NAME=VALUE"),
-        (("--set", "pw:secret"), "--set pw:...: write NAME=VALUE"),
+        (("--set", "dir"), "--set dir\nhint: write NAME=VALUE"),
+        (("--set", "=x"), "--set =...\nhint: write NAME=VALUE"),
+        (("--set", "pw:secret"), "--set pw:...\nhint: write NAME=VALUE"),
         (("--plugin", "nowhere:Nothing"), "cannot load nowhere:Nothing"),
         (("--dialect", "2"), "--dialect"),
         (("--bad\nname",), "--bad?name"),
