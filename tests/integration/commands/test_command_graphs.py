@@ -231,7 +231,7 @@ def test_a_type_is_explained_by_its_last_name_too(run: Runner, tmp_path: Path) -
     (tmp_path / "more.py").write_text(PLUGIN)
 
     assert run("explain", "afr") == run("explain", "cluster/afr")
-    assert run("explain", "posx")[2] == "volgraph: unknown type 'posx'; did you mean 'posix'?\n"
+    assert run("explain", "posx")[2] == "volgraph: unknown type 'posx'\nhint: did you mean 'posix'?\n"
     assert run("explain", "--plugin", "my/trace=more:Named", "trace") == (
         2,
         "",
@@ -251,7 +251,7 @@ def test_an_unknown_type_has_a_nearest_one(run: Runner) -> None:
     assert run("explain", "storage/posx") == (
         2,
         "",
-        "volgraph: unknown type 'storage/posx'; did you mean 'storage/posix'?\n",
+        "volgraph: unknown type 'storage/posx'\nhint: did you mean 'storage/posix'?\n",
     )
 
 
