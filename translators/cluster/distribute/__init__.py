@@ -20,8 +20,10 @@ Modules, in reading order:
     readdir       merges the children's listings
     entry_ops     create, remove and rename
     locks         the locks that are shared with GlusterFS clients, and the inode locks of callers
+    admin         what `volgraph heal` does across the children
 """
 
+from .admin import link_file_target
 from .distribute import Distribute
 
-__all__ = ["Distribute"]
+__all__ = ["Distribute", "link_file_target"]

@@ -59,6 +59,7 @@ from volgraph.translators.common.missed_changes import MISSED_KEY
 from volgraph.translators.storage.changelog import ENTRY_CHANGES_KEY
 
 from . import dir_ops, entry_ops
+from .admin import DistributeAdmin
 from .dir_heal import mds_child
 from .file_ops import (
     change_file,
@@ -169,6 +170,10 @@ class Distribute(Translator):
         patterns = [each for each in (self.extra_names, self.rsync_names) if each != NO_PATTERN]
         room = Room(self, self.kept_free, self.by_size)
         self.dht = Children(self, [re.compile(each.encode()) for each in patterns], self.leaving, room)
+
+    def implementation(self, protocol: type[R]) -> R | None:
+        admin = DistributeAdmin(self.dht)
+        return super().implementation(protocol) or (admin if isinstance(admin, protocol) else None)
 
     async def start(self) -> None:
         self.dht.owner_salt = self.seams.random.getrandbits(64).to_bytes(8, "big")

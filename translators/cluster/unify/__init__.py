@@ -33,7 +33,10 @@ Modules, in reading order:
     membership     disk ids, and verification of the members before they are used
     generation     generation numbers, which detect a rolled-back member
     dir_heal       repairs missing and misplaced directories
+    mirrors        what the unify asks of the mirrors above and below it
     under_afr      support for an afr above the unify
+    problems       quarantine causes, and every problem that `status` shows, with its remedies
+    admin          the control protocols: status, heal, check, accept, forget, drain and balance
     maintenance/   operator tasks: check, adopt, migrate, drain and balance
 """
 

@@ -3,25 +3,57 @@
 from __future__ import annotations
 
 import errno
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Collection, Iterator
+from contextlib import suppress
+from functools import partial
 
-from volgraph.graph import State
-from volgraph.graph.admin import Diagnosable, Refused
+import anyio.lowlevel
+
+from volgraph.graph import ROOT_GFID, Call, Gfid, Loc, State, Translator, children_first
+from volgraph.graph._attrs import frozen
+from volgraph.graph.admin import (
+    Checkable,
+    Diagnosable,
+    Finding,
+    Healable,
+    MemberInfo,
+    Membership,
+    MigrationProgress,
+    MigrationReport,
+    Rebalancing,
+    Replicating,
+    members_of,
+)
+from volgraph.graph.healing import HealReport, HealRequest
+from volgraph.graph.helpers import entries_of
 from volgraph.graph.status import Code, Problem
 from volgraph.graph.status.diagnosis import causes
 
-from . import problems
-from .maintenance.drain import rescuable_disk
+from . import membership, problems
+from .backlog import is_at
+from .maintenance import drain
+from .maintenance.adopt import follow_decision
+from .maintenance.fsck import ConsistencyCheck
 from .members import Members
+from .mirrors import mirrors_above
+from .problems import Cause
+from .scheduler import Scheduler
 
 
-class UnifyAdmin(Diagnosable):
-    """Implements the protocols of `volgraph.graph.admin` for one unify."""
+@frozen
+class UnifyAdmin(Diagnosable, Healable, Checkable, Membership, Rebalancing):
+    """Implements the protocols of `volgraph.graph.admin` for one unify. All state is in `Members`."""
 
-    def __init__(self, members: Members) -> None:
-        self._members = members
+    _members: Members
+    _scheduler: Scheduler
+    _refresh: Callable[[], Awaitable[None]]
+    """Verifies the members, replays the backlog and notifies the parents, after a membership change."""
+    _has_too_few: Callable[[Translator, bytes], bool] | None
+    """See `ConsistencyCheck.has_too_few`."""
 
-    # --- status -------------------------------------------------------------------------------------------------------
+    is_mirror = False
+
+    # --- Diagnosable --------------------------------------------------------------------------------------------------
 
     def diagnose(self) -> list[Problem]:
         """Quarantines come first, as the namespace cannot be rebuilt until they are resolved."""
@@ -39,11 +71,10 @@ class UnifyAdmin(Diagnosable):
         try:
             if verification is not None and verification.settled:
                 verification.result()
-        except Refused as error:
-            yield error.problem
         except OSError as error:
             if error.errno == errno.EIO:
-                yield Problem("unverified", self._members.name, str(error.filename or error.strerror))
+                other = Problem("unverified", self._members.name, str(error.filename or error.strerror))
+                yield self._members.namespace_fault or other
 
     def _disk_problems(self) -> Iterator[Problem]:
         members = self._members
@@ -54,7 +85,7 @@ class UnifyAdmin(Diagnosable):
             if child.name in members.emptied:
                 yield problems.drained(members.name, child.name)
                 continue
-            if rescuable_disk(members, child):
+            if drain.rescuable_disk(members, child):
                 yield problems.read_only_disk(members.name, child.name)
             if child.name in members.draining:
                 yield problems.draining(members.name, child.name)
@@ -68,3 +99,119 @@ class UnifyAdmin(Diagnosable):
             yield problems.duplicate_files(members.name)
         if members.has_too_few_copies:
             yield problems.too_few_replicas(members.name)
+
+    # --- Healable -----------------------------------------------------------------------------------------------------
+    # A unify has nothing pending of its own, as it replays its backlog when a child comes up. It takes part in the heal
+    # of the mirrors above and below it.
+
+    async def pending(self) -> HealReport:
+        return HealReport()
+
+    async def heal(self, request: HealRequest) -> HealReport:
+        return HealReport()
+
+    async def prepare(self, verify: bool) -> bool:
+        """Remove the entries of lost files that a mirror above has elsewhere. Return whether files may be lost.
+
+        These entries would prevent the mirror from copying the files back. Once they are gone, a full comparison
+        restores the files as if they had been deleted out of band. The unify reports the loss until the next `check`.
+        """
+        members, mirrors = self._members, list(self._active_above())
+        for mirror, replica in mirrors:
+            if verify or members.may_have_lost:
+                check = ConsistencyCheck(members, discard=True, spares=partial(mirror.other_replicas, replica))
+                with suppress(OSError):  # an offline disk may have the files
+                    await members.tasks.start(check.run())
+        return bool(mirrors) and members.may_have_lost
+
+    def _active_above(self) -> Iterator[tuple[Replicating, Translator]]:
+        """Yield each mirror above that is using this unify, with its replica that contains the unify."""
+        for node, mirror, replica in mirrors_above(self._members.unify):
+            if node.state is State.UP and members_of(node)[replica.name].active:
+                yield mirror, replica
+
+    async def resolved(self, mirror: Translator, entry: Loc) -> None:
+        for child in self._members.children:
+            if mirror in children_first(child):
+                with suppress(OSError):  # still in conflict, or only the mirror has it
+                    await follow_decision(self._members, child, entry)
+
+    async def finish(self, report: HealReport, verified: tuple[bytes, Gfid] | None) -> None:
+        """Look up every directory, and every entry that is listed without attributes. Failures are skipped.
+
+        A lookup creates the directories that a child lacks, and recovers interrupted operations. Below a mirror it is
+        an internal one, as the mirror's would be, so that it adopts nothing.
+        """
+        unify, todo = self._members.unify, [ROOT_GFID]
+        call = self._members.own_call() if any(mirrors_above(unify)) else Call()
+        while todo:
+            await anyio.lowlevel.checkpoint()  # yield to other tasks, since bricks may reply synchronously
+            directory = todo.pop()
+            with suppress(OSError):
+                for entry in await entries_of(unify, call, directory, attributes=True):
+                    if entry.iatt is None or entry.iatt.is_dir:
+                        with suppress(OSError):
+                            iatt = (await unify.lookup(call, Loc(parent=directory, name=entry.name))).iatt
+                            todo += [iatt.gfid] if iatt.is_dir else []
+
+    # --- Checkable ----------------------------------------------------------------------------------------------------
+
+    async def check(
+        self, below: bytes = b"/", *, adopt: bool = False, keep: str = "", change: bool = True, discard: bool = False
+    ) -> list[Finding]:
+        check = ConsistencyCheck(self._members, adopt, below, keep, change, discard, self._has_too_few)
+        return await self._members.tasks.start(check.run())
+
+    async def require_complete(self) -> None:
+        await membership.look_at_disks(self._members)
+        self._members.require_every_disk()
+
+    async def has_entry(self, gfid: Gfid) -> bool:
+        return await is_at(self._members, self._members.namespace, gfid, Loc(gfid))
+
+    # --- Membership ---------------------------------------------------------------------------------------------------
+
+    def members(self) -> list[MemberInfo]:
+        members = self._members
+        found = [
+            MemberInfo(each.name, members.is_active(each), disk_id=members.disk_of(each)) for each in members.children
+        ]
+        omitted = sorted(members.left_out)
+        return found + [MemberInfo(name, False, configured=False, disk_id=members.disks[name]) for name in omitted]
+
+    async def prepare_eject(self, name: str) -> None:
+        """Any child may go: its files are unavailable until it returns, and the backlog records what it misses."""
+
+    async def accept_member(self, name: str, join: bool) -> HealReport:
+        """Use the disk that is now at this child, although it is not the expected one.
+
+        The blame on an old disk is outdated, and a mirror above that trusted it would overwrite current versions. So it
+        is cleared first. Files that differ then become conflicts.
+        """
+        members = self._members
+        quarantine = members.kept_out.get(name)
+        if quarantine is not None and quarantine.cause in (Cause.REPLACED, Cause.ROLLED_BACK):
+            for mirror, _ in self._active_above():
+                await mirror.clear_blame(members.by_name[name])
+        await membership.accept(members, name)
+        await self._refresh()
+        return HealReport()
+
+    async def known_members(self) -> Collection[str]:
+        return await membership.known_names(self._members) if self._members.namespace.state is State.UP else ()
+
+    async def forget_member(self, name: str) -> None:
+        """Remove a dead disk. Its files are lost; their entries remain until they are removed."""
+        await membership.forget(self._members, name)
+        await self._refresh()
+
+    # --- Rebalancing --------------------------------------------------------------------------------------------------
+
+    async def drain(self, name: str, progress: MigrationProgress) -> MigrationReport:
+        return await drain.drain(self._members, self._scheduler, name, progress)
+
+    async def undo_drain(self, name: str) -> None:
+        await drain.undo_drain(self._members, name)
+
+    async def balance(self, progress: MigrationProgress, report: MigrationReport, fewer_copies: bool) -> None:
+        await drain.balance(self._members, self._scheduler, progress, report, fewer_copies)

@@ -35,7 +35,8 @@ from .attrs import ABSENT, DAMAGED_THERE, differing_type
 from .backlog import free_names, is_at, put_directory
 from .intents import locked
 from .locate import entry_at
-from .members import Members, staleness
+from .members import Members
+from .mirrors import staleness
 from .ondisk import LOST_AND_FOUND
 from .scheduler import LEAST_FREE
 from .transaction import change_names

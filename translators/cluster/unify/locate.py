@@ -40,8 +40,9 @@ from .attrs import ABSENT, merged, of_same_type, only_holder
 from .backlog import MOVED_KEY, Debt, Label, owe
 from .intents import Intent, IntentPending
 from .leases import Lease, unlock_with_retry
-from .members import Members, for_one_node, staleness
+from .members import Members, for_one_node
 from .membership import look_at_disks
+from .mirrors import staleness
 from .ondisk import is_hidden
 from .transaction import read_settled
 

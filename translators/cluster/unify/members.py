@@ -10,7 +10,7 @@ import itertools
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeAlias, TypeVar
+from typing import Any, Concatenate, ParamSpec, TypeAlias, TypeVar
 
 from volgraph.graph import (
     Call,
@@ -27,7 +27,7 @@ from volgraph.graph import (
     fan_out,
 )
 from volgraph.graph._attrs import define
-from volgraph.graph.admin import LocalDisk, Refused, find
+from volgraph.graph.admin import LocalDisk, find
 from volgraph.graph.graph import reached_only_through
 from volgraph.graph.runtime.seams import Clock
 from volgraph.graph.runtime.tasks import Tasks
@@ -36,11 +36,9 @@ from volgraph.graph.status.diagnosis import causes
 
 from . import problems
 from .leases import Lease, Leases
+from .mirrors import staleness
 from .ondisk import InternalKeys, Journal
 from .problems import Quarantine
-
-if TYPE_CHECKING:
-    from ..afr import Afr
 
 # --- failed disks -----------------------------------------------------------------------------------------------------
 # Treat a disk that has just failed as offline.
@@ -60,39 +58,6 @@ async def failed_as_offline(outcomes: list[Outcome[R]]) -> list[Outcome[R]]:
             if child.state is not State.UP:
                 outcomes[number] = Outcome(child, error=fail(errno.ENOTCONN, f"{child.name}: {child.down_reason}"))
     return outcomes
-
-
-# --- safety checks for mirror members ---------------------------------------------------------------------------------
-# A mirror replies like a single disk, even while a replica is missing or its replicas differ. So an irreversible step,
-# such as removing the old copy of a migrated file, queries the mirror first.
-
-
-def mirrors_in(member: Translator) -> list[Afr]:
-    """Return the mirrors within a member that are up, lowest first."""
-    if not member.below:
-        return []
-    from ..afr import Afr  # lazy import: many volumes have no afr
-
-    return [node for node in children_first(member) if isinstance(node, Afr) and node.state is State.UP]
-
-
-def staleness(member: Translator) -> Problem | None:
-    """Return why a member may be stale: a mirror in it is missing a replica that may have been written on its own."""
-    for mirror in mirrors_in(member):
-        copies = mirror.copies
-        wanted = {number for number in range(len(mirror.children)) if not mirror.known.is_unlisted(number)}
-        missing = sorted((wanted | copies.left_out) - copies.up)
-        if missing and not copies.quorum.overlaps:
-            return problems.stale_mirror(mirror.name, copies.name_of(missing[0]))
-    return None
-
-
-async def has_replica_conflict(member: Translator, gfid: Gfid) -> bool:
-    """Return whether a file's replicas conflict, comparing all bytes. A read might return the corrupted replica."""
-    for mirror in mirrors_in(member):
-        if (await mirror.heal(gfid, full=True)).split_brain:
-            return True
-    return False
 
 
 # --- in-process entry locks, for exclusive access ---------------------------------------------------------------------
@@ -236,6 +201,8 @@ class Members:
         """The children that are known to be outdated. None unless this process has rebuilt a lost namespace."""
         self.namespace_trusted = False
         """True once the namespace is known not to be lost (see `refuse_lost_namespace`)."""
+        self.namespace_fault: Problem | None = None
+        """Why the latest verification rejected the namespace, if it did."""
         self.owner_salt = b""
         """Random, so that the lock owners of two clients differ."""
         self._owners = itertools.count(1)
@@ -321,13 +288,13 @@ class Members:
         """Raise ENOTCONN unless all these nodes are active and none is a mirror that may be stale."""
         self.require_up(*nodes)
         for problem in filter(None, map(staleness, nodes)):
-            raise Refused(errno.ENOTCONN, problem)
+            raise problems.as_error(errno.ENOTCONN, problem)
 
     def require_every_disk(self) -> None:
         """Raise ENOTCONN unless every disk that may have files is available, including those not in the spec."""
         self.require_current(*self.nodes)
         if self.left_out:
-            raise Refused(errno.ENOTCONN, problems.left_out(min(self.left_out)))
+            raise problems.as_error(errno.ENOTCONN, problems.left_out(min(self.left_out)))
 
     def why_away(self, node: Translator) -> str:
         """State that a member is offline or quarantined, and why."""
@@ -421,22 +388,3 @@ def for_one_node(call: Call) -> Call:
     if not call.xdata or NOT_FOR_ONE_NODE.isdisjoint(call.xdata):
         return call
     return call.with_xdata({key: value for key, value in call.xdata.items() if key not in NOT_FOR_ONE_NODE})
-
-
-# --- replica counts ---------------------------------------------------------------------------------------------------
-# The number of replicas that a child keeps of a file: one on a single disk, two on a two-way mirror.
-
-
-def replica_count(node: Translator, name: bytes) -> int:
-    """Return the number of replicas of a file with this name. A server counts as one, as its graph is unknown."""
-    from ..afr import Afr  # lazy import: many volumes have no afr
-
-    below = [replica_count(each, name) for each in node.below]
-    if isinstance(node, Afr):
-        return sum(below[: node.wanted_copies.of(name)])
-    return min(below, default=1)
-
-
-def has_too_few(holder: Translator, wanted_on: Sequence[Translator], name: bytes) -> bool:
-    """Return whether every child in `wanted_on` would keep more replicas of the file than `holder` does."""
-    return replica_count(holder, name) < min(replica_count(child, name) for child in wanted_on)

@@ -43,16 +43,16 @@ from volgraph.graph import (
     fan_out,
 )
 from volgraph.graph._attrs import define, frozen
-from volgraph.graph.admin import Refused
 from volgraph.graph.helpers import NO_FILES, entries_of
 from volgraph.graph.replies import DIRECTORY
-from volgraph.graph.status import SPEC, Remedy, refusal
+from volgraph.graph.status import SPEC, Problem, Remedy, refusal
 from volgraph.translators.storage.changelog import AFR_PREFIX, ID_BYTES, ID_SUFFIX
 
 from . import problems
 from .generation import Notes, find_older, number_on_disk, start_generation_ahead, tell
 from .intents import hand_over, membership_locked
-from .members import Members, mirrors_in
+from .members import Members
+from .mirrors import mirrors_in
 from .ondisk import HIDDEN, InternalKeys
 from .problems import Cause, Quarantine
 
@@ -77,10 +77,16 @@ async def refuse_lost_namespace(members: Members) -> None:
             if child in down or await is_empty(child, call):
                 continue
             if await is_empty(members.namespace, call):  # another client may have created the first entry meanwhile
-                raise Refused(errno.EIO, problems.lost_namespace(members.name, child.name))
+                raise _rejected(members, problems.lost_namespace(members.name, child.name))
         if down:
             return
     members.namespace_trusted = True
+
+
+def _rejected(members: Members, fault: Problem) -> OSError:
+    """Record why the namespace cannot be used, for `status`, and return the EIO that fops raise."""
+    members.namespace_fault = fault
+    return problems.as_error(errno.EIO, fault)
 
 
 async def is_empty(node: Translator, call: Call, gfid: Gfid = ROOT_GFID) -> bool:
@@ -316,7 +322,7 @@ async def _refuse_older_namespace(members: Members, roots: Roots) -> None:
     replayed. An empty namespace is not rejected here, so that `heal --adopt` can rebuild it.
     """
     if roots.is_namespace_older and not await is_empty(members.namespace, members.own_call()):
-        raise Refused(errno.EIO, problems.older_namespace(members.name))
+        raise _rejected(members, problems.older_namespace(members.name))
 
 
 def _note_drained(members: Members, known: Collection[Disk]) -> None:
@@ -327,7 +333,7 @@ def _note_drained(members: Members, known: Collection[Disk]) -> None:
 def _wrong_disk(name: str, quarantine: Quarantine) -> OSError:
     """Return the error that refuses to use a child's disk."""
     problem = quarantine.problem(name)
-    return Refused(errno.EINVAL, attrs.evolve(problem, message=f"cannot use {name}: {problem.message}"))
+    return problems.as_error(errno.EINVAL, attrs.evolve(problem, message=f"cannot use {name}: {problem.message}"))
 
 
 async def accept(members: Members, name: str) -> None:
@@ -502,7 +508,7 @@ async def _refuse_swapped(members: Members, namespace: Xdata, children: Sequence
     for each in children if not namespace.get(key) else ():
         is_namespace = each.ok and (each.reply.xdata or {}).get(key) and not _id_of(members, each)
         if is_namespace and not await is_empty(each.child, members.own_call()):
-            raise Refused(errno.EIO, problems.swapped_namespace(members.name, each.child.name, members.namespace.name))
+            raise _rejected(members, problems.swapped_namespace(members.name, each.child.name, members.namespace.name))
 
 
 def _id_of(members: Members, outcome: Outcome[LookedUp]) -> str:
@@ -624,7 +630,7 @@ async def look_at_disks(members: Members) -> None:
 
 
 async def _look(members: Members) -> None:
-    members.looked, members.all_asked = members.generation, False
+    members.looked, members.all_asked, members.namespace_fault = members.generation, False, None
     # Run these concurrently to save network round trips.
     leases = members.tasks.start(members.leases.take_all(members.children_up))
     intents = members.tasks.start(hand_over(members))

@@ -8,7 +8,7 @@ from __future__ import annotations
 from enum import StrEnum
 
 from volgraph.graph._attrs import frozen
-from volgraph.graph.status import SPEC, Code, Impact, Problem, Remedy
+from volgraph.graph.status import SPEC, Code, Impact, Problem, Remedy, refusal
 
 
 def run(purpose: str, *words: str, after: str = "", urgent: bool = False) -> Remedy:
@@ -26,6 +26,11 @@ def accept(name: str, purpose: str = "only if the old disk is lost for good") ->
 
 def forget(name: str) -> Remedy:
     return run(f"only if {name} is lost for good", "heal", "--forget", name)
+
+
+def as_error(code: int, problem: Problem) -> OSError:
+    """Return the OSError for an errno that states a problem and carries its remedies."""
+    return refusal(code, problem.message, *problem.remedies)
 
 
 # --- quarantined children ---------------------------------------------------------------------------------------------

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import errno
 import logging
 import os
 from collections.abc import Awaitable, Collection, Coroutine, Mapping, Sequence
@@ -46,7 +45,7 @@ from volgraph.graph import (
     option,
 )
 from volgraph.graph import options as kinds
-from volgraph.graph.admin import Finding, MigrationProgress, MigrationReport, Refused
+from volgraph.graph.admin import MigrationProgress, MigrationReport
 from volgraph.graph.status import one_line
 from volgraph.graph.xdata import HOLDER_KEY, SUSPECT_KEY
 from volgraph.translators.common.cluster import pattern_warning, reply_of_all, total_space
@@ -55,17 +54,17 @@ from volgraph.translators.storage.missed_changes import is_meant
 from . import dir_heal, entry_ops, file_ops, readdir, under_afr
 from .admin import UnifyAdmin
 from .attrs import merged_xdata
-from .backlog import is_at, replay_backlog
+from .backlog import replay_backlog
 from .entry_ops import Create, Mknod, Symlink
 from .file_ops import FileOps
 from .generation import advance_generation, advance_periodically
 from .intents import IntentPending
 from .locate import Found, Opened, asks_for_truth, closed, find, glance, iatt_for, opened, place_of
 from .maintenance.adopt import adopt_replacement
-from .maintenance.drain import balance, drain, rescuable_disk, undo_drain
-from .maintenance.fsck import ConsistencyCheck, Spares
-from .members import Members, has_too_few
-from .membership import accept, forget, known_names, look_at_disks, note_too_few_copies
+from .maintenance.drain import rescuable_disk
+from .members import Members
+from .membership import look_at_disks, note_too_few_copies
+from .mirrors import has_too_few
 from .ondisk import listed, refuse_reserved
 from .problems import Cause
 from .scheduler import (
@@ -180,7 +179,8 @@ class Unify(FileOps):
     def __attrs_post_init__(self) -> None:
         self.members = Members(self, self.namespace)
         self._scheduler = Scheduler(self.members, self._policy(), self.read_only_subvolumes)
-        self._admin = UnifyAdmin(self.members)
+        too_few = self._has_too_few if self.scheduler == "switch" else None
+        self._admin = UnifyAdmin(self.members, self._scheduler, self._look_at_disks, too_few)
         if self.scheduler == "switch":
             self.members.before_new_name = self._note_if_too_few
 
@@ -304,56 +304,18 @@ class Unify(FileOps):
 
     def _trouble(self) -> str:
         """Return why the members failed verification, or "" if they did not or one is merely offline."""
-        look = self.members.looking
-        try:
-            if look is not None and look.settled:
-                look.result()
-        except Refused as error:
-            return one_line(error.problem.message, error.problem.remedies)
-        except OSError as error:
-            if error.errno == errno.EIO:
-                return str(error.filename or error.strerror)
-        return ""
+        return "; ".join(one_line(each.message, each.remedies) for each in self._admin._verification_errors())
 
-    async def look_over(
-        self, adopt: bool = False, below: bytes = b"/", keep: str = "", change: bool = True, discard: bool = False
-    ) -> list[Finding]:
-        """Compare the namespace with the children (see `ConsistencyCheck`).
-
-        With `adopt`, add orphans to the namespace. With `discard`, remove the names of lost files.
-        """
-        too_few = self._has_too_few if self.scheduler == "switch" else None
-        looking = ConsistencyCheck(self.members, adopt, below, keep, change, discard, too_few)
-        return await self.tasks.start(looking.run())
-
-    async def require_every_disk(self) -> None:
-        """Raise ENOTCONN if a disk that may have files is offline, and EIO if the namespace is lost."""
-        await look_at_disks(self.members)
-        self.members.require_every_disk()
-
-    async def discard_lost(self, spares: Spares) -> None:
-        """Remove the names of the lost files that the caller has elsewhere. Raise ENOTCONN if a disk is offline."""
-        await self.tasks.start(ConsistencyCheck(self.members, discard=True, spares=spares).run())
-
-    async def has_entered(self, gfid: Gfid) -> bool:
-        """Return whether the namespace has this object. An object that only a child has is invisible."""
-        return await is_at(self.members, self.members.namespace, gfid, Loc(gfid))
-
-    async def known_disks(self) -> list[str]:
-        """Return the names of the disks that belong to the volume, whether or not they are in the spec."""
-        return await known_names(self.members)
-
-    async def forget_disk(self, name: str) -> None:
-        """Remove a dead disk from the volume. Its files are lost; their names remain until they are removed."""
-        await forget(self.members, name)
-        await self._look_at_disks()
+    async def accept(self, name: str) -> None:
+        """Use the disk that is now at this child, although it is not the expected one."""
+        await self._admin.accept_member(name, join=False)
 
     async def drain(self, name: str, report: MigrationProgress = lambda moved: None) -> MigrationReport:
         """Migrate all files of a child to the other children."""
-        return await drain(self.members, self._scheduler, name, report)
+        return await self._admin.drain(name, report)
 
     async def undo_drain(self, name: str) -> None:
-        await undo_drain(self.members, name)
+        await self._admin.undo_drain(name)
 
     async def balance(
         self,
@@ -365,7 +327,9 @@ class Unify(FileOps):
 
         `moved` is earlier progress to add to. With `fewer_copies`, children that keep fewer replicas are also targets.
         """
-        return await balance(self.members, self._scheduler, report, moved or MigrationReport(), fewer_copies)
+        moved = moved or MigrationReport()
+        await self._admin.balance(report, moved, fewer_copies)
+        return moved
 
     def _has_too_few(self, holder: Translator, name: bytes) -> bool:
         """Return whether a new file with this name would get more replicas, regardless of which children are up."""
@@ -408,11 +372,6 @@ class Unify(FileOps):
             else one_line(problem.message, problem.remedies)
             for name, problem in texts.items()
         }
-
-    async def accept(self, name: str) -> None:
-        """Use the disk that is now at this child, although it is not the expected one."""
-        await accept(self.members, name)
-        await self._look_at_disks()
 
     @property
     def settled(self) -> bool:

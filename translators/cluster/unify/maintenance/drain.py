@@ -51,8 +51,9 @@ from ..backlog import (
 )
 from ..dir_heal import lost_and_found_objects, why_unreadable
 from ..locate import Found, entry_at, found_at, object_or_none
-from ..members import Members, has_replica_conflict, replica_count, staleness
+from ..members import Members
 from ..membership import look_at_disks, note_too_few_copies, read_draining, require_its_disk, set_draining
+from ..mirrors import domains_above, has_replica_conflict, replica_count, staleness
 from ..ondisk import STAGING, is_hidden
 from ..scheduler import Scheduler
 from ..transaction import change_names, read_settled
@@ -68,7 +69,6 @@ from .migrate import (
     MigrationLock,
     alone,
     clear_staging,
-    domains_above,
     have_same_bytes,
     sole_migration,
 )
@@ -397,12 +397,8 @@ def _no_target_error(members: Members, child: Translator, file: File) -> OSError
 
 
 async def balance(
-    members: Members,
-    scheduler: Scheduler,
-    report: MigrationProgress,
-    moved: MigrationReport,
-    fewer_copies: bool = False,
-) -> MigrationReport:
+    members: Members, scheduler: Scheduler, report: MigrationProgress, moved: MigrationReport, fewer_copies: bool
+) -> None:
     """Migrate files from children with above-average usage to emptier ones.
 
     Files that the policy would not place on their current child, as with `switch`, also move to where it would place
@@ -425,7 +421,6 @@ async def balance(
         await clear_staging(members)
     if not (moved.left or members.children_offline):
         await note_too_few_copies(members, False)
-    return moved
 
 
 @define

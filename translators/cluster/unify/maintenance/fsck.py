@@ -31,7 +31,7 @@ from ..backlog import Label, free_names, is_at, is_lost_and_found, label_of, mod
 from ..dir_heal import MisplacedDirectories, lost_and_found_objects, why_unreadable
 from ..intents import locked
 from ..locate import find
-from ..members import Members, staleness
+from ..members import Members
 from ..membership import (
     clear_lost,
     is_empty,
@@ -41,6 +41,7 @@ from ..membership import (
     note_too_few_copies,
     set_draining,
 )
+from ..mirrors import staleness
 from ..ondisk import STAGING, is_hidden
 from ..transaction import read_settled
 from ..under_afr import remembered

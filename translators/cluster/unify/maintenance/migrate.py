@@ -46,6 +46,7 @@ from ..intents import Intent, IntentPending, declare
 from ..leases import unlock_with_retry
 from ..locate import entry_at, find
 from ..members import Members
+from ..mirrors import domains_above
 from ..ondisk import STAGING
 from ..transaction import change_names, finish
 
@@ -457,18 +458,6 @@ CHANGED = "a program has changed its names meanwhile"
 
 def _same(one: Iatt, other: Iatt) -> bool:
     return (one.size, one.mtime_ns, one.ctime_ns) == (other.size, other.mtime_ns, other.ctime_ns)
-
-
-def domains_above(node: Translator) -> list[str]:
-    """Return the lock domains that the mirrors above `node` use for changes and for heals."""
-    from volgraph.translators.cluster.afr import Afr  # lazy import: many volumes have no afr
-
-    found: list[str] = []
-    for parent in node.parents:
-        if isinstance(parent, Afr):
-            found += [parent.name, f"{parent.name}:self-heal"]
-        found += domains_above(parent)
-    return found
 
 
 async def _replay_backlog(members: Members) -> None:

@@ -8,6 +8,7 @@ import pytest
 import volgraph
 from tests.support.cluster.unify_bench import Bench, Gate, breaches, error_of, unified
 from volgraph.graph import fail
+from volgraph.graph.admin import Checkable, find
 from volgraph.translators import Memory, Unify
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
@@ -74,7 +75,7 @@ async def test_a_disk_without_room_for_a_directory_says_so_and_can_be_drained() 
         for change in (vol.rename, vol.link):
             assert await error_of(change("/old/on-a", "/new/on-a")) == errno.ENOSPC
         await vol.rename("/old", "/new/old")
-        assert ["has no room" in each.note for each in await pool.look_over()] == [True]
+        assert [each.kind for each in await find(pool, Checkable).check()] == ["failed"]
         assert not (await pool.drain("a")).left
         assert await vol.read_bytes("/new/old/on-a") == b"text"
 

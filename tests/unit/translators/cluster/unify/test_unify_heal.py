@@ -9,7 +9,7 @@ import pytest
 from tests.support.cluster.unify_bench import ALL, Bench, Disks, breaches, but, filled, unified
 from volgraph.cli.heal_output import found_lines, is_left
 from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Graph, Loc, NewAttributes, Translator
-from volgraph.graph.admin import Finding
+from volgraph.graph.admin import Checkable, Finding, find
 from volgraph.graph.status.diagnosis import diagnose
 from volgraph.text import SpecWords
 from volgraph.translators.cluster.unify.maintenance.fsck import ConsistencyCheck
@@ -44,7 +44,7 @@ async def full_disk(store: MemoryStore, files: dict[str, bytes]) -> None:
 
 
 async def healed(bench: Bench, **how: object) -> list[Finding]:
-    return await bench.top.look_over(**how)
+    return await find(bench.top, Checkable).check(**how)
 
 
 async def test_where_all_is_well_nothing_is_found_and_nothing_changes() -> None:

@@ -10,6 +10,7 @@ import pytest
 
 from tests.support.cluster.unify_bench import Disks, Plan, breaches, error_of, unified
 from volgraph.graph import ROOT_GFID, Call, Gfid, Loc
+from volgraph.graph.admin import Checkable, find
 from volgraph.translators.cluster.unify.ondisk import JOURNAL, RECORD_BYTES
 from volgraph.translators.storage.memory import Memory
 from volgraph.translators.storage.memory.inode import PAGE
@@ -42,7 +43,7 @@ async def test_the_journal_is_there_while_a_program_changes_names_and_callers_do
         assert list(await bench.entries()) == ["a"]
         with pytest.raises(FileNotFoundError):
             await bench.find(ON_DISK[1:])
-        assert await bench.top.look_over() == []
+        assert await find(bench.top, Checkable).check() == []
     assert ON_DISK not in disks.namespace.image()
 
 

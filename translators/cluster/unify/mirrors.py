@@ -1,0 +1,69 @@
+"""What a unify asks of the mirrors above and below it, through the `Replicating` protocol.
+
+A mirror replies like a single disk, even while a replica is missing or its replicas differ. So an irreversible step,
+such as removing the old copy of a migrated file, queries the mirror first.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from volgraph.graph import Gfid, State, Translator, children_first
+from volgraph.graph.admin import Replicating, find_all
+from volgraph.graph.healing import HealRequest
+from volgraph.graph.status import Problem
+
+from . import problems
+
+# --- mirrors within a member ------------------------------------------------------------------------------------------
+
+
+def mirrors_in(member: Translator) -> dict[Translator, Replicating]:
+    """Return the mirrors within a member that are up, lowest first."""
+    if not member.below:
+        return {}
+    return find_all((node for node in children_first(member) if node.state is State.UP), Replicating)
+
+
+def staleness(member: Translator) -> Problem | None:
+    """Return why a member may be stale: a mirror in it is missing a replica that may have been written on its own."""
+    for node, mirror in mirrors_in(member).items():
+        if missing := mirror.missing_replicas():
+            return problems.stale_mirror(node.name, missing[0])
+    return None
+
+
+async def has_replica_conflict(member: Translator, gfid: Gfid) -> bool:
+    """Return whether a file's replicas conflict, comparing all bytes. A read might return the corrupted replica."""
+    for mirror in mirrors_in(member).values():
+        if (await mirror.heal(HealRequest(verify=True, scope={gfid: b""}))).split_brain:
+            return True
+    return False
+
+
+def replica_count(node: Translator, name: bytes) -> int:
+    """Return the number of replicas of a file with this name. A server counts as one, as its graph is unknown."""
+    if (mirror := find_all([node], Replicating).get(node)) is not None:
+        return sum(replica_count(child, name) for child in mirror.replicas_for(name))
+    return min((replica_count(each, name) for each in node.below), default=1)
+
+
+def has_too_few(holder: Translator, wanted_on: Sequence[Translator], name: bytes) -> bool:
+    """Return whether every child in `wanted_on` would keep more replicas of the file than `holder` does."""
+    return replica_count(holder, name) < min(replica_count(child, name) for child in wanted_on)
+
+
+# --- mirrors above the unify ------------------------------------------------------------------------------------------
+
+
+def mirrors_above(node: Translator) -> Iterator[tuple[Translator, Replicating, Translator]]:
+    """Yield each mirror above a node, nearest first: its node, its implementation, and its replica that has `node`."""
+    for parent, mirror in find_all(node.parents, Replicating).items():
+        yield parent, mirror, node
+    for parent in node.parents:
+        yield from mirrors_above(parent)
+
+
+def domains_above(node: Translator) -> list[str]:
+    """Return the lock domains that the mirrors above a node use for changes and for heals."""
+    return [domain for _, mirror, _ in mirrors_above(node) for domain in mirror.lock_domains()]
