@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 import anyio
 
 from volgraph.graph import Graph
+from volgraph.graph.status import SPEC, Remedy, hint
 from volgraph.volspec.errors import printable
 
 from ..admin import balance, drain, undo_drain, without_self_heal
@@ -35,31 +36,31 @@ if TYPE_CHECKING:
     from volgraph.graph.admin import MigrationReport
 
 ABOUT = (
-    "Programs can go on reading and writing the files meanwhile. If the command is stopped, type it again: it goes on"
-    " where it was. A file that stays gets a line with the reason, and the exit status is 1."
+    "Clients can keep reading and writing meanwhile. If the command is interrupted, run it again to resume. Each file"
+    " that cannot be moved is listed with the reason, and the exit status is then 1."
 )
 SHOWN = 20
 """The number of unmoved files that are listed per reason."""
 
 
 def register(commands: Any) -> None:
-    parser = add_command(commands, "drain", f"{ABOUT} From now on the disk gets no new files.")
+    parser = add_command(commands, "drain", f"{ABOUT} The disk gets no new files from then on.")
     parser.add_argument("spec", metavar="SPEC", help="the volume")
-    parser.add_argument("child", metavar="CHILD", help="the name that the disk has on the subvolumes line")
-    parser.add_argument("--undo", action="store_true", help="move nothing: let the disk get new files again")
+    parser.add_argument("child", metavar="CHILD", help="the disk's name on the subvolumes line")
+    parser.add_argument("--undo", action="store_true", help="move nothing, and place new files on the disk again")
     add_spec_options(parser)
     parser.set_defaults(run=lambda args: run(drain_command, args))
     parser = add_command(
         commands,
         "balance",
-        f"{ABOUT} Disks are even when none is fuller than all together by more than 5 %. With `scheduler switch`, files"
-        " also go to the disks of their pattern.",
+        f"{ABOUT} The disks are balanced when none is more than 5 % above the overall usage. With `scheduler switch`,"
+        " files also move to the disks of their pattern.",
     )
     parser.add_argument("spec", metavar="SPEC", help="the volume")
     parser.add_argument(
         "--fewer-copies",
         action="store_true",
-        help="move files also where they have fewer copies: from a mirror to a single disk, if their pattern names it",
+        help="also move files to disks that keep fewer replicas, such as from a mirror to a single disk",
     )
     add_spec_options(parser)
     parser.set_defaults(run=lambda args: run(balance_command, args))
@@ -67,41 +68,38 @@ def register(commands: Any) -> None:
 
 async def drain_command(args: argparse.Namespace) -> int:
     require_spec_first("drain", args.spec, args.child)
-    words = SpecWords(args.spec, spec_options_of(args))
+    spec = SpecWords(args.spec, spec_options_of(args))
+    resume = Remedy("to resume", ("volgraph", "drain", SPEC, args.child))
     async with _opened(args) as graph:
         if args.undo:
             await undo_drain(graph, args.child)
             print(printable(f"{args.child} gets new files again"))
             return 0
-        with (
-            _with_resume_hint(words.command("drain", after=args.child)),
-            _progress(f"{args.spec}: emptying {args.child}", has_end=True) as step,
-        ):
+        with _on_interrupt(resume, spec), _progress(f"{args.spec}: draining {args.child}", has_end=True) as step:
             moved = await drain(graph, args.child, step)
     _print(moved)
     if moved.left:
-        print(printable(f"{args.child} is not empty. To go on: {words.command('drain', after=args.child)}"))
+        print(printable(f"{args.child} is not empty"), hint(resume, spec), sep="\n")
         return 1
-    print(printable(f"{args.child} is empty: now leave it out of {args.spec}"))
-    print(printable(f"To use it again instead: {words.command('drain', '--undo', after=args.child)}"))
+    print(printable(f"{args.child} is empty"))
+    print(hint(Remedy(f"remove {args.child} from {SPEC}"), spec))
+    print(hint(Remedy("to use it again instead", ("volgraph", "drain", "--undo", SPEC, args.child)), spec))
     return 0
 
 
 async def balance_command(args: argparse.Namespace) -> int:
+    spec = SpecWords(args.spec, spec_options_of(args))
+    resume = Remedy("to resume", ("volgraph", "balance", SPEC))
     async with _opened(args) as graph:
-        words = SpecWords(args.spec, spec_options_of(args))
-        with (
-            _with_resume_hint(words.command("balance")),
-            _progress(f"{args.spec}: balancing", has_end=False) as step,
-        ):
+        with _on_interrupt(resume, spec), _progress(f"{args.spec}: balancing", has_end=False) as step:
             moved = await balance(graph, step, args.fewer_copies)
     _print(moved)
     if moved.more_copies:
-        files = "1 file stays" if moved.more_copies == 1 else f"{moved.more_copies:,} files stay"
-        print(f"{files} where more copies are kept than on the disks of the pattern.")
-        print(printable(f"To move them there all the same: {words.command('balance', '--fewer-copies')}"))
+        files = "1 file was" if moved.more_copies == 1 else f"{moved.more_copies:,} files were"
+        print(f"{files} not moved, because the disks of the pattern keep fewer replicas")
+        print(hint(Remedy("to move them anyway", ("volgraph", "balance", "--fewer-copies", SPEC)), spec))
     elif not moved.files and not moved.left:
-        print("No disk is fuller than the others by more than 5 %, or the spec lets its files go to no emptier one.")
+        print("no disk is more than 5 % above the overall usage, or the spec allows no emptier disk for its files")
     return 1 if moved.left else 0
 
 
@@ -123,12 +121,12 @@ def _print(moved: MigrationReport) -> None:
 
 
 @contextmanager
-def _with_resume_hint(command: str) -> Iterator[None]:
+def _on_interrupt(resume: Remedy, spec: SpecWords) -> Iterator[None]:
     """If the work is interrupted, print the command that resumes it."""
     try:
         yield
     except anyio.get_cancelled_exc_class():
-        print(printable(f"volgraph: stopped. To go on: {command}"), file=sys.stderr)
+        print("volgraph: interrupted", hint(resume, spec), sep="\n", file=sys.stderr)
         raise
 
 
@@ -138,19 +136,19 @@ def _progress(title: str, has_end: bool) -> Iterator[Callable[[MigrationReport],
 
     A balance has no known total (`has_end` is false), because that depends on the sizes of the files it encounters.
     """
-    with at_work(title) as say:
+    with at_work(title) as show:
         speed = Speed(time.monotonic)
 
         def step(moved: MigrationReport) -> None:
             rate, rest = speed.of(moved.bytes), max(moved.total_bytes - moved.bytes, 0)
             if not has_end:
-                say(f"{moved.files:,} files, {human(moved.bytes)}, {human(int(rate))}/s")
+                show(f"{moved.files:,} files, {human(moved.bytes)}, {human(int(rate))}/s")
                 return
             files, size = (
                 f"{moved.files:,} of {moved.total:,} files",
                 f"{human(moved.bytes)} of {human(moved.total_bytes)}",
             )
             left = f", {duration(rest / rate)} left" if rate else ""
-            say(f"{files}, {size}, {human(int(rate))}/s{left}")
+            show(f"{files}, {size}, {human(int(rate))}/s{left}")
 
         yield step

@@ -297,7 +297,7 @@ async def mds_child(children: Children, directory: Gfid) -> Translator:
         await look(children, children.own_call(), Loc(directory))
         known = children.known[directory]
     if known.counts is None:
-        children.require(children.all, "its copy of the directory may be the one that counts")
-        raise fail(errno.EIO, f"{children.name}: not all children have answered about {directory.text}")
-    children.require([known.counts], "its copy of the directory counts")
+        children.require(children.all, "may have the authoritative copy of the directory")
+        raise fail(errno.EIO, f"{children.name}: not all children replied to the lookup of {directory.text}")
+    children.require([known.counts], "has the authoritative copy of the directory")
     return known.counts

@@ -76,7 +76,7 @@ from .file_ops import (
 from .layout import RSYNC_NAMES, Room
 from .locks import InnerLocks
 from .lookup import find, found_by_gfid, lookup_along, place_of
-from .members import ABSENT, OWN_PREFIX, Children
+from .members import ABSENT, OWN_PREFIX, Children, offline
 from .readdir import PAGE_BYTES, Listing
 
 R = TypeVar("R")
@@ -94,7 +94,7 @@ def _is_pattern(text: str) -> str:
     except re.error as error:
         raise ValueError(f"'{text}' is not a regular expression: {error}") from None
     if text != NO_PATTERN and not found.groups:
-        raise ValueError(f"'{text}' has no brackets around the part that is hashed")
+        raise ValueError(f"'{text}' has no group around the part to hash")
     return text
 
 
@@ -104,54 +104,57 @@ pattern = kinds.OptionType("regular expression", _is_pattern, _is_pattern)
 
 @attrs.define(eq=False)
 class Distribute(Translator):
-    """Spread files over the children by the hashes of their names; each directory is on all children.
+    """Place each file on one child, chosen by the hash of its name. Each directory is on all children.
 
         volume photos-dht
           type cluster/distribute
           subvolumes photos-replicate-0 photos-replicate-1
         end-volume
 
-    What stands on the bricks is what GlusterFS's clients expect. So both use a volume at the same time, also while
-    GlusterFS moves files to new bricks.
+    The on-disk layout is that of GlusterFS, so clients of both can use a volume concurrently, even while GlusterFS
+    rebalances it.
 
-    While a child is away, everything works but what needs it, which ends with ENOTCONN:
+    While a child is offline, only the operations that need it fail, with ENOTCONN:
 
-    - its own files, and new names that belong there;
-    - moving and removing directories, as it has each of them, too;
-    - the attributes of directories, if it was the first one to have them;
-    - the end of a listing, after all names that are known: it may have more.
+    - access to its files, and new names that hash to it;
+    - renaming and removing directories, since it has a copy of each;
+    - changing the attributes of a directory whose authoritative copy it has;
+    - the end of a listing, after all known entries, since it may have more.
 
-    When it is back, it gets each directory that it lacks as soon as a client looks that up. With one child the node
-    costs nothing: its fops are the child's own.
+    When the child returns, each directory that it lacks is created on the next lookup. With a single child the node has
+    no overhead, as its fops are the child's own.
 
-    If a program dies while it renames a file over another one, one of these may be left:
+    If a client crashes while it renames one file over another, one of these may be left:
 
-    - both names, as with GlusterFS. They are two names of one file, with the new contents: remove the old name before
-      anything writes to it;
-    - the replaced file, which only GlusterFS's own mounts may still show. `volgraph mv` of the new one to another name,
-      and back, removes it.
+    - both names, as with GlusterFS. They are hard links to the new contents; remove the old name before anything writes
+      to it;
+    - the replaced file, which only GlusterFS's own mounts may still show. To remove it, rename the new file to another
+      name and back with `volgraph mv`.
 
-    If two children have different files of one name for any other reason, that of the child where the name belongs is
-    seen. Before the name is removed, moved or replaced, the other file is kept beside, as `x.conflict-CHILD-DATE`.
+    If two children have different files under one name for any other reason, clients see the one on the hashed child.
+    Before the name is removed, renamed or replaced, the other file is saved as `x.conflict-CHILD-DATE`.
     """
 
     rsync_names: str = option(
         pattern,
         default=RSYNC_NAMES,
         key="rsync-hash-regex",
-        help="temporary names, with brackets around the part that is hashed; none: hash each name whole",
+        help="pattern of temporary names, of which only the first group is hashed; `none` hashes whole names",
     )
     extra_names: str = option(
-        pattern, default=NO_PATTERN, key="extra-hash-regex", help="the same for another program; it is tried first"
+        pattern, default=NO_PATTERN, key="extra-hash-regex", help="like `rsync-hash-regex`, and tried before it"
     )
     kept_free: kinds.Share = option(
         kinds.share,
         default=kinds.Share(percent=10),
         key="min-free-disk",
-        help="a child with less free space gets no new files, while another one has more",
+        help="a child with less free space gets no new files while another child has more",
     )
     by_size: bool = option(
-        kinds.boolean, default=True, key="weighted-rebalance", help="larger children get more files in new directories"
+        kinds.boolean,
+        default=True,
+        key="weighted-rebalance",
+        help="in new directories, give larger children larger hash ranges",
     )
     leaving: tuple[str, ...] = option(
         kinds.words(), default=(), key="decommissioned-bricks", help="children that get no files in new directories"
@@ -210,7 +213,7 @@ class Distribute(Translator):
         if self.dht.up:
             self.rise(ChildUp(self) if self.state is not State.UP else ChildChanged(self))
         elif self.state is not State.DOWN:
-            self.rise(ChildDown(self, ", ".join(f"{child.name} down" for child in self.children)))
+            self.rise(ChildDown(self, offline(self.children)))
 
     # --- fops: entries; changes run in the graph's tasks, so they complete even if the caller is cancelled ------------
 

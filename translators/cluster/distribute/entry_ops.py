@@ -162,9 +162,9 @@ async def child_for_new(children: Children, loc: Loc) -> Translator:
     """Return the hashed child of a new name. Raise ENOTCONN if it is offline."""
     child = await hashed_child(children, loc.parent, loc.name)
     if child is None:
-        children.require(children.all, "the name may belong there")
-        raise fail(errno.EIO, f"{children.name}: no child takes the name {loc.name!r} in {loc.parent.text}")
-    children.require([child], f"the name {os.fsdecode(loc.name)!r} belongs there")
+        children.require(children.all, "may be the hashed child of the name")
+        raise fail(errno.EIO, f"{children.name}: no hash range covers the name {loc.name!r} in {loc.parent.text}")
+    children.require([child], f"is the hashed child of {os.fsdecode(loc.name)!r}")
     return child
 
 
@@ -509,7 +509,7 @@ async def _rename_directory(
     An empty directory at the new name remains on that name's hashed child until the rename replaces it there
     atomically. A client that looks it up before then recreates its other copies.
     """
-    children.require(children.all, "has the directory, too")
+    children.require(children.all, "also has the directory")
     before, after = await child_for_new(children, old), await child_for_new(children, new)
     links = {} if stands is None else await _links_in_replaced(children, old, new, found, stands)
     async with locked(children, *name_locks(before, old.parent, old.name), *name_locks(after, new.parent, new.name)):

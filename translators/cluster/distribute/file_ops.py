@@ -168,7 +168,7 @@ async def use_file(
 
 
 def _keeps_migrating_error(children: Children) -> OSError:
-    return fail(errno.EBUSY, f"{children.name}: the file is being moved again and again; try again")
+    return fail(errno.EBUSY, f"{children.name}: the file keeps migrating")
 
 
 async def settled(children: Children, call: Call, fd: Fd) -> Translator:

@@ -32,13 +32,14 @@ from volgraph.graph import (
 from volgraph.graph._attrs import define
 from volgraph.graph.errors import with_errno
 from volgraph.graph.features import PathHint, lookup_with_hint
+from volgraph.graph.status import Remedy, refusal
 from volgraph.translators.common.cluster import version_of
 
 from . import dir_heal
 from .dir_heal import gfid_at
 from .layout import LINK_MODE, LINKTO_KEY, child_for, has_migrating_mode, is_link, linkto_of, without_migrating_mode
 from .locks import locked, name_locks
-from .members import ABSENT, OWN_PREFIX, Answers, Children, as_root, asking, without_own
+from .members import ABSENT, OWN_PREFIX, Answers, Children, as_root, asking, offline, without_own
 
 # --- creating and removing link files ---------------------------------------------------------------------------------
 
@@ -87,7 +88,7 @@ async def make_link(children: Children, at: Translator, loc: Loc, file: Iatt, pl
         stands = await _object_at(children, at, loc)
         if stands is not None:
             if not is_link(stands.iatt, stands.xdata):
-                raise fail(errno.EEXIST, f"{at.name} has another file of that name")
+                raise fail(errno.EEXIST, f"{at.name} has a different file with this name")
             if stands.iatt.gfid == file.gfid and linkto_of(stands.xdata) == place.name:
                 return
             await at.unlink(children.own_call(), loc)
@@ -240,8 +241,8 @@ class Search:
         for child, outcome in self.answers.items():
             reply = outcome.value
             if reply is not None and is_link(reply.iatt, reply.xdata) and self.target_of(child) is None:
-                why = f"{linkto_of(reply.xdata)} has the file, and is not in the spec. Is it new? Open the volume again"
-                return fail(errno.EIO, f"{self.children.name}: {why}")
+                fact = f"the file is on {linkto_of(reply.xdata)}, which is not a child of {self.children.name}"
+                return refusal(errno.EIO, fact, Remedy("if it was added recently, reopen the volume"))
         away = self.children.away
         unsure = [child for child in self.answers if self.answers[child].errno == errno.ENOTCONN]
         targets = [self.target_of(child) for child in self.answers]
@@ -249,8 +250,7 @@ class Search:
         if not may_have and (hashed is None or hashed in away or hashed in unsure):
             may_have = [hashed] if hashed is not None else [*away, *unsure]
         if may_have:
-            names = " and ".join(child.name for child in may_have)
-            return OSError(errno.ENOTCONN, f"{names} cannot be reached, and may have it")
+            return OSError(errno.ENOTCONN, f"{offline(may_have)} and may have it")
         if errors and all(error.errno == errno.ESTALE for error in errors):
             return errors[0]
         return fail(errno.ENOENT, self.loc.name or self.loc.gfid.text)
@@ -304,7 +304,7 @@ async def find(
         raise fail(errno.ENOENT, loc.name)
     if found.hidden and (first is None or first.errno == errno.ENOTCONN):
         name = "a child" if hashed is None else hashed.name
-        raise OSError(errno.ENOTCONN, f"{name} cannot be reached, and knows which of two files has this name")
+        raise OSError(errno.ENOTCONN, f"two files have this name, and {name}, which decides, is offline")
     children.known[found.gfid].place = found.place
     if hashed is not None and hashed.state is State.UP and hashed is not found.place:
         await _repair_link(children, search, hashed, found)
@@ -456,7 +456,13 @@ async def clear_hidden(children: Children, call: Call, found: Found, loc: Loc) -
         await child.rename(own, at, beside)
         kept[gfid] = beside.name
         name, version = os.fsdecode(at.name), os.fsdecode(beside.name)
-        log.warning("%s: %s had another file called %r. It is kept as %r", children.name, child.name, name, version)
+        log.warning(
+            "%s: %s had a different file named %r; saved it as the conflict copy %r",
+            children.name,
+            child.name,
+            name,
+            version,
+        )
         with suppress(OSError):  # creates its link file, as any later lookup would
             await find_or_none(children, children.own_call(), beside)
     return kept
@@ -470,7 +476,7 @@ async def _free_name(children: Children, child: Translator, at: Loc) -> Loc:
         beside = Loc(parent=at.parent, name=version_of(at.name, tag if number == 1 else f"{tag}-{number}"))
         if await find_or_none(children, children.own_call(), beside) is None:
             return beside
-    raise fail(errno.EEXIST, "999 versions of this name are kept from today: remove some")
+    raise refusal(errno.EEXIST, "this name already has 999 conflict copies from today", Remedy("remove some of them"))
 
 
 async def settle_name(children: Children, loc: Loc) -> Kept:

@@ -112,12 +112,12 @@ class Children:
         """Return the children that are up, or raise ENOTCONN if there are none."""
         if up := self.up:
             return up
-        raise fail(errno.ENOTCONN, f"{self.name}: {', '.join(child.name for child in self.all)} down")
+        raise fail(errno.ENOTCONN, f"{self.name}: {offline(self.all)}")
 
     def require(self, children: Sequence[Translator], why: str) -> None:
-        """Raise ENOTCONN unless all these children are up."""
-        if away := [child.name for child in children if child.state is not State.UP]:
-            raise fail(errno.ENOTCONN, f"{self.name}: {', '.join(away)} down, and {why}")
+        """Raise ENOTCONN unless all these children are up. `why` completes "b is offline and ..."."""
+        if away := [child for child in children if child.state is not State.UP]:
+            raise fail(errno.ENOTCONN, f"{self.name}: {offline(away)} and {why}")
 
     def called(self, name: str) -> Translator | None:
         """Return the child with this name, as given in a link file, or None."""
@@ -153,6 +153,11 @@ class Children:
     def own_call(self, xdata: Mapping[str, Any] | None = None) -> Call:
         """Return a call for an internal fop, as root and with a unique lock owner."""
         return Call(pid=OWN_PID, lk_owner=self.owner_salt + next(self._owners).to_bytes(8, "big"), xdata=xdata)
+
+
+def offline(children: Sequence[Translator]) -> str:
+    """Return `b is offline` or `a, b are offline`."""
+    return f"{', '.join(child.name for child in children)} {'is' if len(children) == 1 else 'are'} offline"
 
 
 def as_root(call: Call) -> Call:
@@ -289,7 +294,7 @@ async def lookup_copies(children: Children, call: Call, loc: Loc, answers: Answe
             return copies
         answers = {}  # another client may have replaced the directory between two replies
     names = " and ".join(child.name for child in copies.replies)
-    raise fail(errno.EIO, f"{children.name}: {names} have different directories called {loc.name!r}")
+    raise fail(errno.EIO, f"{children.name}: {names} have different directories named {loc.name!r}")
 
 
 async def _ask_once(children: Children, call: Call, loc: Loc, answers: Answers) -> Copies:
@@ -309,6 +314,5 @@ def _why_none(children: Children, loc: Loc, found: Sequence[Outcome[LookedUp]]) 
         if error.errno not in ABSENT:
             return error
     if away := children.away:
-        names = ", ".join(child.name for child in away)
-        return fail(errno.ENOTCONN, f"{children.name}: {names} down, and may have the directory")
+        return fail(errno.ENOTCONN, f"{children.name}: {offline(away)} and may have the directory")
     return errors[0] if errors else fail(errno.ESTALE, loc.gfid.text)

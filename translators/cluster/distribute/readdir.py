@@ -17,7 +17,7 @@ from volgraph.graph.replies import DIRECTORY, FILE
 from .dir_heal import layout_of
 from .layout import Layout, child_for, has_link_mode, has_migrating_mode, linkto_of, without_migrating_mode
 from .lookup import find
-from .members import OF_FILES, Children, asking, without_own
+from .members import OF_FILES, Children, asking, offline, without_own
 
 ENTRY_BYTES = 24
 """The bytes that an entry takes from the caller's size limit, in addition to its name."""
@@ -134,7 +134,7 @@ class Listing:
             if entries and room < 0:
                 return Entries(entries)
             if reply.entries and reply.entries[-1].offset == behind:
-                raise fail(errno.EIO, f"{self.on[child].name}: a listing that does not go on")
+                raise fail(errno.EIO, f"{self.on[child].name}: the listing offset does not advance")
             files = [entry.name for entry in reply.entries if entry.kind != DIRECTORY]
             hashes = self.children.hashes_of(files if doubles is None else doubles.intersection(files))
             for entry in reply.entries:
@@ -209,9 +209,9 @@ class Listing:
             entries.append(Entry(entry.name, entry.offset, entry.kind, entry.gfid, *attributes))
         if plus:
             await self._refresh_attrs(call, fd, [entry for entry in entries if entry.iatt is None])
-        missing = [child.name for child in self.children.all if child not in (*self.on, *self.lacking)]
+        missing = [child for child in self.children.all if child not in (*self.on, *self.lacking)]
         if missing and not page and not entries:
-            raise OSError(errno.ENOTCONN, f"{' and '.join(missing)} cannot be reached, and may have more of its files")
+            raise OSError(errno.ENOTCONN, f"{offline(missing)} and may have more entries")
         return Entries(page + entries, end=not missing and len(entries) == len(left))
 
     def _is_another(self, name: bytes, gfid: Gfid) -> bool:

@@ -32,7 +32,7 @@ Every directory is on all disks. A full disk must not make a mkdir fail on the o
 SET_ID = stat.S_ISUID | stat.S_ISGID
 """A write clears these bits, and only the holder sees it. So they count only if set on both holder and namespace."""
 
-DAMAGED_THERE = "the disk finds it damaged: unmount the disk, repair it with fsck, and mount it again"
+DAMAGED_THERE = "the file system reports it as corrupt; unmount the disk, run fsck, and mount it again"
 
 PARENT_LOCKS = "glusterfs.parent-entrylk"
 
@@ -78,7 +78,7 @@ def only_holder(gfid: Gfid, outcomes: Sequence[Outcome[LookedUp]]) -> Outcome[Lo
     holders = [outcome for outcome in outcomes if outcome.value is not None and outcome.value.iatt.gfid == gfid]
     if len(holders) > 1:
         names = " and ".join(holder.child.name for holder in holders)
-        raise fail(errno.EIO, f"{gfid.text} is on {names}: a file belongs on one child")
+        raise fail(errno.EIO, f"{gfid.text} is duplicated on {names}")
     if holders:
         return holders[0]
     require_conclusive(outcomes)
@@ -90,7 +90,7 @@ def require_conclusive(outcomes: Iterable[Outcome[LookedUp]]) -> None:
     unsure = [outcome for outcome in outcomes if outcome.errno not in NOT_OURS and not outcome.ok]
     down = [outcome.child.name for outcome in unsure if outcome.errno == errno.ENOTCONN]
     if down:
-        raise fail(errno.ENOTCONN, f"down, and may have the object: {', '.join(down)}")
+        raise fail(errno.ENOTCONN, f"the object may be on an offline child: {', '.join(down)}")
     for outcome in unsure:
         why = DAMAGED_THERE if outcome.errno in DAMAGED else outcome.error
         raise fail(errno.EIO, f"{outcome.child.name}: {why}") from outcome.error
@@ -105,7 +105,7 @@ def of_same_type(entry: Iatt, holder: Outcome[LookedUp]) -> LookedUp:
 
 
 def differing_type(entry: Iatt, child: str) -> OSError:
-    return fail(errno.EIO, f"{entry.gfid.text} has another type on {child} than in the namespace")
+    return fail(errno.EIO, f"{entry.gfid.text} has a different type on {child} than in the namespace")
 
 
 # --- POSIX ACLs -------------------------------------------------------------------------------------------------------

@@ -213,7 +213,7 @@ async def owe(members: Members, debt: Debt) -> None:
         except OSError as error:
             if error.errno not in ABSENT:
                 raise
-    raise fail(errno.EBUSY, f"{members.name}: other clients keep paying debts; try again")
+    raise fail(errno.EBUSY, f"{members.name}: other clients keep replaying the backlog")
 
 
 async def _folder(members: Members) -> Gfid:
@@ -514,7 +514,7 @@ async def _fix_old_name(
 
 def _warn_of_edit(members: Members, child: Translator, at: Loc) -> None:
     name = os.fsdecode(at.name)
-    log.warning("%s: the old %r on %s stays, as it was edited there (heal shows it)", members.name, name, child.name)
+    log.warning("%s: keeping the old %r on %s, which was edited out of band", members.name, name, child.name)
 
 
 async def drop_old_copy(members: Members, child: Translator, gfid: Gfid, loc: Loc) -> None:

@@ -23,14 +23,14 @@ from volgraph.graph import (
     NewAttributes,
     Outcome,
     Translator,
-    fail,
     fan_out,
 )
 from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import DAMAGED, UNUSABLE
 from volgraph.graph.helpers import entries_of
+from volgraph.graph.status import refusal
 
-from . import attrs
+from . import attrs, problems
 from .attrs import ABSENT, DAMAGED_THERE, differing_type
 from .backlog import free_names, is_at, put_directory
 from .intents import locked
@@ -74,7 +74,8 @@ async def explained(members: Members, child: Translator, directory: Gfid, error:
         (there,) = await fan_out((child,), Translator.lookup, members.own_call(), Loc(directory))
         is_lacking = there.errno in ABSENT and await is_at(members, members.namespace, directory, Loc(directory))
         if is_lacking and await _is_full(members, child):
-            return fail(errno.ENOSPC, f"{child.name} has no room for the directory (balance makes some)")
+            balance = problems.run("to free space on it", "balance")
+            return refusal(errno.ENOSPC, f"{child.name} has no space for the directory", balance)
     return error
 
 
@@ -182,11 +183,14 @@ class MisplacedDirectories:
 # object back. Until then the files in such a directory remain readable, and a drain that overlooked them would report
 # the disk as empty.
 
+UNREADABLE = {**UNUSABLE, **dict.fromkeys(DAMAGED, DAMAGED_THERE)}
+"""The lookup errors that concern a single entry, each with its explanation."""
 
-async def why_unreadable(members: Members, child: Translator, loc: Loc) -> str:
-    """Return why a child's entry is damaged or unusable, or "" if it is neither."""
+
+async def unreadable_errno(members: Members, child: Translator, loc: Loc) -> int | None:
+    """Return the key in `UNREADABLE` if a child's entry is corrupt or unusable, or None if it is neither."""
     (there,) = await fan_out((child,), Translator.lookup, members.own_call(), loc)
-    return DAMAGED_THERE if there.errno in DAMAGED else UNUSABLE.get(there.errno, "")
+    return there.errno if there.errno in UNREADABLE else None
 
 
 async def lost_and_found_objects(members: Members, child: Translator) -> list[tuple[Loc, Iatt]]:

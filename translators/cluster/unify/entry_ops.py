@@ -175,7 +175,7 @@ class NewFile:
     async def _put_beside_mover(self, child: Translator) -> Made:
         await read_draining(self.members)
         if child.name in self.members.draining:
-            raise fail(errno.ENOSPC, f"{child.name} is being emptied")
+            raise fail(errno.ENOSPC, f"{child.name} is being drained")
         return await self.put(child)
 
     async def _put_elsewhere(

@@ -135,8 +135,7 @@ def find_older(members: Members, numbers: Mapping[Translator, int]) -> None:
     older = [child for child in single if 0 < numbers[child] < max(numbers.values())]
     for child in older:
         log.warning(
-            "%s: %s has an older state than other disks (was it away, or restored from a backup?): its files may be "
-            "old versions, or ones that were deleted since",
+            "%s: %s is older than the other disks: it was offline or restored, and may have stale or deleted files",
             *(members.name, child.name),
         )
     members.older = [child.name for child in older]

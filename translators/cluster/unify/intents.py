@@ -104,7 +104,7 @@ def create_intent(loc: Loc) -> bytes:
 
 
 def _damaged() -> OSError:
-    return fail(errno.EIO, "an intent in the namespace is damaged, or a later version of volgraph has written it")
+    return fail(errno.EIO, "an intent in the namespace is corrupt, or was written by a later version of volgraph")
 
 
 class IntentPending(Exception):

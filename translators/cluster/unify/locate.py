@@ -282,7 +282,7 @@ async def _ask_children(members: Members, call: Call, loc: Loc, entry: LookedUp)
                 held = of_same_type(entry.iatt, holder)
                 disk = members.disk_of(holder.child)
                 if label is not None and label.disk != disk and label.outdates(held.iatt, holder.child, disk):
-                    why = f"{members.name}: the file is lost, and {holder.child.name} has an old copy (heal uses it)"
+                    why = f"{members.name}: the file is lost; heal can restore the old version on {holder.child.name}"
                     left = (holder.child,) if asked.named else ()
                     return Found(entry, trouble=fail(errno.EIO, why), is_lost=not left, twins=left, label=label)
                 replaced_on = next((child for child in (known, holder.child) if child in others), None)
@@ -400,7 +400,7 @@ async def _search(members: Members, call: Call, target: Loc | Fd, wind: Wind[R])
                 return await members.tasks.start(_with_lock(members, target, gfid, place, found.label, wind))
         except _Moved:
             continue
-    raise fail(errno.EBUSY, f"{members.name}: the file is being moved again and again; try again")
+    raise fail(errno.EBUSY, f"{members.name}: the file keeps migrating")
 
 
 class _Moved(Exception):
@@ -482,7 +482,7 @@ async def _at_removed(members: Members, fd: Fd, wind: Wind[R]) -> R:
     place = state.lease.place
     if not state.lease.held:
         if await _has_moved(members, fd, place):
-            raise fail(errno.ESTALE, f"{fd.gfid.text} was moved to another disk, and removed there")
+            raise fail(errno.ESTALE, f"{fd.gfid.text} was migrated to another disk and then removed")
         state.lease = Lease(place)  # an unlinked file is never migrated
     return await wind(place, Loc(fd.gfid))
 
@@ -526,7 +526,7 @@ async def _wait_for_lock(
         with suppress(OSError):
             await undo(asked.place)
         answer = None
-    raise fail(errno.EBUSY, f"{members.name}: the file is being moved again and again; try again")
+    raise fail(errno.EBUSY, f"{members.name}: the file keeps migrating")
 
 
 def _place(members: Members, call: Call, target: Loc | Fd) -> Awaitable[Lease]:

@@ -13,8 +13,9 @@ from collections.abc import Iterator
 from contextlib import suppress
 from struct import Struct
 
-from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Entries, Fd, Gfid, Loc, Translator, fail
+from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Entries, Fd, Gfid, Loc, Translator
 from volgraph.graph.helpers import write_in_full
+from volgraph.graph.status import refusal
 
 
 class InternalKeys:
@@ -76,7 +77,7 @@ def refuse_reserved(call: Call, new: Loc) -> None:
     Calls from translators (negative pid) are allowed.
     """
     if new.name in RESERVED and new.parent == ROOT_GFID and call.pid >= 0:
-        raise fail(errno.EPERM, f"{os.fsdecode(new.name)}: a cluster/unify needs this name itself; choose another one")
+        raise refusal(errno.EPERM, f"the name {os.fsdecode(new.name)} is reserved by cluster/unify")
 
 
 async def listed(namespace: Translator, attributes: bool, call: Call, fd: Fd, size: int, offset: int) -> Entries:

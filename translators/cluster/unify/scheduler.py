@@ -182,7 +182,7 @@ def cases_of(text: str) -> list[Case]:
         pattern, colon, names = part.rpartition(":")
         children = tuple(name.strip() for name in names.split(","))
         if not colon or not pattern.strip() or not all(children):
-            raise ValueError(f"'{part}' is no pattern with its children")
+            raise ValueError(f"'{part}' is not of the form PATTERN:CHILD,...")
         cases.append(Case(pattern.strip(), children))
     return cases
 
@@ -207,13 +207,13 @@ def policy_named(name: str) -> Policy:
         return POLICIES[name]
     entry = _declared().get(name)
     if entry is None:
-        raise ValueError(f"there is no scheduler '{name}'")
+        raise ValueError(f"unknown scheduler '{name}'")
     try:
         loaded = entry.load()
     except Exception as error:  # a plug-in may raise anything
         raise ValueError(f"scheduler '{name}': cannot load {entry.value}: {type(error).__name__}: {error}") from error
     if not callable(loaded):
-        raise ValueError(f"scheduler '{name}': {entry.value} is no function")
+        raise ValueError(f"scheduler '{name}': {entry.value} is not callable")
     return partial(_ask_plugin, name, loaded)
 
 
@@ -225,10 +225,10 @@ def _ask_plugin(
         chosen = list(policy(rooms, name, directory, chance))
         if all(room in rooms for room in chosen):
             return chosen
-        why = "it returns more than the children that it was given"
+        why = "it returned a child that it was not offered"
     except Exception as error:  # a plug-in may raise anything
         why = f"{type(error).__name__}: {error}"
-    raise fail(errno.EIO, f"scheduler '{scheduler}' fails: {why}")
+    raise fail(errno.EIO, f"scheduler '{scheduler}' failed: {why}")
 
 
 # --- applying a policy ------------------------------------------------------------------------------------------------
@@ -284,7 +284,7 @@ class Scheduler:
         members = self.members
         chosen = self.policy(offered, loc.name, loc.parent, self.chance) if offered else ()
         if not chosen:
-            raise fail(errno.ENOTCONN, f"{members.name}: no child that may get this file is up")
+            raise fail(errno.ENOTCONN, f"{members.name}: no eligible child for this file is online")
         if members.last_size > self._least_free:
             chosen = sorted(chosen, key=self._is_nearly_full)
         return [members.by_name[room.name] for room in chosen]

@@ -138,7 +138,7 @@ async def read_settled(members: Members, work: Callable[[], Awaitable[R]]) -> R:
         except IntentPending as unsettled:
             met = unsettled
         await members.tasks.start(settle(members, met.gfid, met.intent))
-    raise fail(errno.EBUSY, f"{members.name}: other clients keep changing the names of this object; try again")
+    raise fail(errno.EBUSY, f"{members.name}: other clients keep changing the names of this object")
 
 
 async def change_names(members: Members, locs: tuple[Loc, ...], work: Callable[[], Awaitable[R]]) -> R:
@@ -163,7 +163,7 @@ async def change_names(members: Members, locs: tuple[Loc, ...], work: Callable[[
             except IntentPending as unsettled:
                 met = unsettled
         await settle(members, met.gfid, met.intent)
-    raise fail(errno.EBUSY, f"{members.name}: other clients keep changing these names; try again")
+    raise fail(errno.EBUSY, f"{members.name}: other clients keep changing these names")
 
 
 async def settle(members: Members, gfid: Gfid, intent: Intent) -> None:

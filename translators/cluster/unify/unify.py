@@ -66,7 +66,7 @@ from .members import Members
 from .membership import look_at_disks, note_too_few_copies
 from .mirrors import has_too_few
 from .ondisk import listed, refuse_reserved
-from .problems import Cause
+from .problems import Cause, too_few_replicas
 from .scheduler import (
     POLICIES,
     Policy,
@@ -95,9 +95,7 @@ SELF_HEAL_OFF = ("off", "no", "false", "disable", "0")
 SELF_HEAL_ON = ("on", "yes", "true", "enable", "1", "foreground", "background")
 
 
-TOO_FEW = "fewer copies than its pattern asks for, as a file that is renamed stays on its disk (balance makes them)"
-
-CASES_HINT = "write patterns with their children, such as *.jpg:a;*.mp3:b,c"
+CASES_HINT = "list patterns and their children, such as *.jpg:a;*.mp3:b,c"
 
 
 def _scheduler_known(name: str) -> str:
@@ -109,7 +107,7 @@ def _scheduler_known(name: str) -> str:
 
 @attrs.define(eq=False)
 class Unify(FileOps):
-    """Show the files of many children as one tree; each file is on one of them, each directory on all.
+    """Present the files of many children as one tree. Each file is on one child, and each directory on all.
 
         volume one
           type cluster/unify
@@ -117,39 +115,40 @@ class Unify(FileOps):
           subvolumes left right
         end-volume
 
-    The namespace is a volume of its own, with every directory, and with an empty stand-in for every file under the same
-    gfid. The namespace decides which names exist, and has their types, modes and owners. A file's xattrs and locks are
-    on the child that holds the file, a directory's are on the namespace. So an afr can stand below a unify or above it.
+    The namespace is a separate volume. It has every directory, and for every file an empty entry with the same gfid. It
+    decides which entries exist, and stores their types, modes and owners. A file's xattrs and locks are on the child
+    that stores the file, and a directory's are on the namespace. So an afr can be below or above a unify.
 
-    A new file goes to the first child that takes it; `scheduler` puts them in order. An unmounted disk counts as a
-    child that is down.
+    A new file goes to the first child that accepts it, in the order that `scheduler` chooses. A child whose disk is not
+    mounted counts as offline.
 
-    A unify is up while the namespace and at least one child are up. While a child is down, its files cannot be read or
-    written, but listed, moved and removed. Names change under entry locks on the namespace. If a client dies in the
-    middle of a change, the next lookup completes or undoes the change, as an xattr on the namespace says.
+    A unify is up while the namespace and at least one child are up. The files of an offline child can be listed,
+    renamed and removed, but not read or written. Entry operations take entry locks on the namespace and record an
+    intent there. If a client crashes midway, the next lookup completes or rolls back the operation.
     """
 
-    namespace: Translator = option(kinds.volume, help="the volume that holds the names; not one of the subvolumes")
+    namespace: Translator = option(kinds.volume, help="the volume that stores the directory tree; not a subvolume")
     scheduler: str = option(
         kinds.OptionType(" | ".join(POLICIES), _scheduler_known),
         default="free",
-        help="which child gets a new file: see unify.md; also a function of the plug-in group `volgraph.schedulers`",
+        help="the placement policy for new files (see unify.md), or an entry point in the group `volgraph.schedulers`",
     )
     local: tuple[str, ...] = option(
         kinds.words(),
         default=(),
         key="nufa.local-volume-name",
-        help="for `nufa`: the children that come first, in place of those on this machine",
+        help="for `nufa`: the preferred children; by default those on this machine",
     )
     cases: str = option(
         kinds.text,
         default="",
         key="switch.case",
-        help="for `switch`: patterns of names, each with its children, as in `*.jpg:a;*.mp3:b,c`. Capital letters"
-        " make no difference",
+        help="for `switch`: case-insensitive name patterns and their children, as in `*.jpg:a;*.mp3:b,c`",
     )
     self_heal: str = option(
-        kinds.one_of(*SELF_HEAL_ON, *SELF_HEAL_OFF), default="on", help="make directories that a child lacks, on lookup"
+        kinds.one_of(*SELF_HEAL_ON, *SELF_HEAL_OFF),
+        default="on",
+        help="on lookup, create the directories that a child lacks",
     )
     read_only_subvolumes: tuple[str, ...] = option(
         kinds.words(),
@@ -200,7 +199,7 @@ class Unify(FileOps):
         found: list[tuple[str | None, str, str]] = []
         names = [child.name for child in self.children]
         if self.namespace in self.children:
-            found.append(("namespace", "the namespace is one of the subvolumes", "give it a volume of its own"))
+            found.append(("namespace", "the namespace is one of the subvolumes", "use a separate volume for it"))
         try:
             cases = cases_of(self.cases)
         except ValueError as error:
@@ -213,9 +212,9 @@ class Unify(FileOps):
         named += [("rr.read-only-subvolumes", name) for name in self.read_only_subvolumes]
         for key, name in named:
             if name not in names:
-                found.append((key, f"'{name}' is no child", f"one of {', '.join(names)}"))
+                found.append((key, f"'{name}' is not a child", f"one of {', '.join(names)}"))
         if set(names) <= set(self.read_only_subvolumes):
-            found.append(("rr.read-only-subvolumes", "leaves no child for new files", "leave one out"))
+            found.append(("rr.read-only-subvolumes", "leaves no child for new files", "remove one from the list"))
         return found
 
     def warnings(self) -> Sequence[str]:
@@ -345,7 +344,8 @@ class Unify(FileOps):
         replica.
         """
         if not self.members.has_too_few_copies and self._has_too_few(holder, name):
-            log.warning("%s: %r gets %s", self.name, os.fsdecode(name), TOO_FEW)
+            fact = f"{os.fsdecode(name)!r} stays on {holder.name}, with fewer replicas than its pattern requires"
+            log.warning("%s: %s", self.name, one_line(fact, too_few_replicas(self.name).remedies))
             with suppress(OSError):  # the next heal sets the flag
                 await note_too_few_copies(self.members, True)
 

@@ -26,7 +26,6 @@ from volgraph.graph import (
     State,
     Translator,
     children_first,
-    fail,
     fan_out,
 )
 from volgraph.graph._attrs import define, field
@@ -49,7 +48,7 @@ from ..backlog import (
     replay_backlog,
     set_label,
 )
-from ..dir_heal import lost_and_found_objects, why_unreadable
+from ..dir_heal import UNREADABLE, lost_and_found_objects, unreadable_errno
 from ..locate import Found, entry_at, found_at, object_or_none
 from ..members import Members
 from ..membership import look_at_disks, note_too_few_copies, read_draining, require_its_disk, set_draining
@@ -59,14 +58,15 @@ from ..scheduler import Scheduler
 from ..transaction import change_names, read_settled
 from .fsck import ConsistencyCheck
 from .migrate import (
-    CHANGED,
     NEXT_TARGET,
+    ON_TWO_DISKS,
     ROUNDS,
     CannotMigrate,
     Copy,
     File,
     Migration,
     MigrationLock,
+    NamesChanged,
     alone,
     clear_staging,
     have_same_bytes,
@@ -82,11 +82,11 @@ from .migrate import (
 #
 # A killed drain leaves at most a duplicate, which the next drain finds identical and reuses.
 
-GIVE_UP = "heal --forget gives it up, with the disk"
-NOT_READ = f"the disk cannot read it: try fsck; {GIVE_UP}"
-SAVED_ANEW = "it was replaced out of band: copy it from the disk to a safe place first, then into the volume"
-OLD_COPY = f"the file is lost, and this is an old copy: copy it from the disk if you want it; {GIVE_UP}"
-NOT_USED = f"the volume does not use this file: copy it from the disk if you want it; {GIVE_UP}"
+GIVE_UP = "heal --forget gives it up along with the disk"
+NOT_READ = f"the disk cannot read it; try fsck, or {GIVE_UP}"
+SAVED_ANEW = "it was replaced out of band; copy it from the disk to a safe place, then into the volume"
+OLD_COPY = f"the file is lost, and this is an old version; copy it from the disk if you need it, or {GIVE_UP}"
+NOT_USED = f"it is not in the volume; copy it from the disk if you need it, or {GIVE_UP}"
 
 
 def rescuable_disk(members: Members, child: Translator) -> LocalDisk | None:
@@ -145,7 +145,7 @@ class Rescue:
                 self.moved.files += len(names)
             except (CannotMigrate, OSError) as error:
                 self.members.require_up(self.members.namespace)
-                if str(error) != CHANGED and getattr(error, "errno", 0) not in ABSENT:
+                if not isinstance(error, NamesChanged) and getattr(error, "errno", 0) not in ABSENT:
                     self._left[names[0].gfid] = Unmoved(names[0].path, getattr(error, "strerror", None) or str(error))
             self.report(self.moved)
         return bool(files)
@@ -195,7 +195,7 @@ class Rescue:
             if iatt is None or iatt.gfid not in owed:
                 left.append(Unmoved(path, NOT_USED))
             elif (found := await self._found(iatt.gfid, path)) is not None and found.holder is None:
-                left.append(Unmoved(path, CHANGED))
+                left.append(Unmoved(path, str(NamesChanged())))
         return left
 
     async def _names_on(self, node: Translator) -> list[tuple[Loc, bytes, Iatt | None]]:
@@ -247,7 +247,7 @@ class Rescue:
         for child in members.children_up:
             if await is_at(members, child, gfid, Loc(gfid)):
                 if iatt.is_file and not await have_same_bytes(members, self._disk, gfid, child, gfid):
-                    raise CannotMigrate(f"{child.name} has another version of it: move one of the two to a safe place")
+                    raise CannotMigrate(f"{child.name} has another version; move one of them to a safe place")
                 await self._switch(names, child)
                 return child
         for target in await self.targets(names[0]):
@@ -304,7 +304,7 @@ class Rescue:
             for loc in locs:
                 found = await object_or_none(members, call, loc)
                 if found is None or found.gfid != gfid or found.entry.iatt.nlink != len(locs):
-                    raise CannotMigrate(CHANGED)
+                    raise NamesChanged
             for loc in locs:
                 await owe(members, Debt(gfid, members.disk_of(self.child), loc))
                 if not await is_at(members, target, gfid, loc):
@@ -469,7 +469,7 @@ def child_named(members: Members, name: str) -> Translator:
     found = next((child for child in members.children if child.name == name), None)
     if found is None:
         names = ", ".join(child.name for child in members.children)
-        raise fail(errno.EINVAL, f"{members.name} has no child '{name}'; it has {names}")
+        raise refusal(errno.EINVAL, f"{members.name} has no child '{name}'", Remedy(f"use one of {names}"))
     return found
 
 
@@ -499,6 +499,8 @@ class Migrator:
     """Number of concurrent migrations. `balance` uses 1, as each decision depends on the previous move."""
     _linked: dict[Gfid, list[File]] = field(factory=dict)
     """Hard-linked files for which not all names have been seen yet."""
+    _has_raced: bool = False
+    """In this pass a client has changed the names of a file that was to migrate."""
     _ended: OSError | None = None
     """The error that ended the migration."""
     _listed: dict[Gfid, int | None] = field(factory=dict)
@@ -519,22 +521,23 @@ class Migrator:
         before, was_quiet, is_lost = len(self.moved.left), self.moved.total == self.moved.files, False
         for _ in range(ROUNDS):
             del self.moved.left[before:]
-            files = self.moved.files
+            files, self._has_raced = self.moved.files, False
             async with alone(self.members, self.source) as mover:
                 odd = await self._move_all(mover)
-            is_lost, stays = not mover.holds, {each.why for each in self.moved.left[before:]}
+            is_lost, stays = not mover.holds, self.moved.left[before:]
             is_quiet = not (is_lost or stays or self.moved.files > files) and await self._is_as_listed()
             if is_quiet and was_quiet:  # report `odd`: files may have been added out of band meanwhile
                 told = {each.path for each in self.moved.left}
                 self.moved.left += [each for each in odd if each.path not in told]
                 return
-            if stays and not is_lost and CHANGED not in stays:
+            if stays and not is_lost and not self._has_raced:
                 return
             was_quiet = is_quiet
         if is_lost:
-            raise fail(errno.ENOTCONN, f"{self.source.name} comes and goes: type the command again when it stays")
+            retry = Remedy("run the command again when it is stable")
+            raise refusal(errno.ENOTCONN, f"{self.source.name} keeps going offline", retry)
         if not self.moved.left[before:]:
-            self.moved.left.append(Unmoved(b"/", "programs keep changing names: type the command again"))
+            self.moved.left.append(Unmoved(b"/", "clients keep changing directory entries; run the command again"))
 
     async def _measure(self) -> list[Unmoved]:
         """Count the files and bytes to migrate. Return the entries that need a heal first."""
@@ -568,7 +571,7 @@ class Migrator:
         if self._ended is not None:
             raise self._ended
         for names in self._linked.values():
-            self.moved.left.append(Unmoved(names[0].path, CHANGED))
+            self._skip(names[0], NamesChanged())
         return odd
 
     async def _is_as_listed(self) -> bool:
@@ -599,7 +602,7 @@ class Migrator:
         try:
             await self._move_to_first(mover, names)
         except CannotMigrate as reason:
-            self.moved.left.append(Unmoved(file.path, str(reason)))
+            self._skip(file, reason)
         except OSError as error:
             if State.UP is not self.members.namespace.state or self.source not in self.members.children_up:
                 self._ended = self._ended or error
@@ -609,12 +612,16 @@ class Migrator:
             room.release()
         self.report(self.moved)
 
+    def _skip(self, file: File, reason: CannotMigrate) -> None:
+        self._has_raced |= isinstance(reason, NamesChanged)
+        self.moved.left.append(Unmoved(file.path, str(reason)))
+
     async def _move_to_first(self, mover: MigrationLock, names: Sequence[File]) -> None:
         """Migrate a file to the first candidate that accepts it."""
         first_error: OSError | None = None
         targets = await self.targets(names[0])
         if targets and await has_replica_conflict(self.source, names[0].gfid):
-            raise CannotMigrate(f"its copies on {self.source.name} differ: heal shows how to decide")
+            raise CannotMigrate(f"its replicas in {self.source.name} conflict; run heal to resolve that")
         for target in targets:
             before = self.moved.bytes
             relocation = Migration(mover, names[0].gfid, [file.loc for file in names], target, self._copied)
@@ -656,24 +663,24 @@ class Migrator:
                 known = await self._in_namespace(loc)
                 if known is None and is_lost_and_found(loc):
                     for there, _ in await lost_and_found_objects(members, self.source):
-                        yield Unmoved(path + b"/" + there.name, "fsck has put it there: heal moves it back")
+                        yield Unmoved(path + b"/" + there.name, "fsck moved it here; run heal to move it back")
                     continue
                 held = await self._on_source(entry, loc)
                 if known is None or held is None or known.iatt.gfid != held.gfid:
-                    if held is None and (why := await why_unreadable(members, self.source, loc)):
-                        yield Unmoved(path, why)
+                    if held is None and (code := await unreadable_errno(members, self.source, loc)):
+                        yield Unmoved(path, UNREADABLE[code])
                     elif held is None or not await is_at(members, members.namespace, held.gfid, Loc(held.gfid)):
-                        yield Unmoved(path, "only this disk has it: heal --adopt enters it")
+                        yield Unmoved(path, "it is not in the namespace; run heal --adopt to add it")
                     elif held.is_dir:  # a full disk has not applied the rename yet
                         todo.append((held.gfid, path))
                     else:
-                        yield Unmoved(path, "the volume has it under another name: heal tells")
+                        yield Unmoved(path, "the namespace has it under another name; run heal")
                 elif known.iatt.is_dir:
                     with suppress(OSError):
                         await dir_heal.compare(members, loc, known.iatt)
                     todo.append((known.iatt.gfid, path))
                 elif (label := Label.of(members, known)) and label.disk != members.disk_of(self.source):
-                    yield Unmoved(path, "another disk has it, too: heal tells")
+                    yield Unmoved(path, ON_TWO_DISKS)
                 else:
                     yield File(loc, path, known.iatt.gfid, held.size, known.iatt.nlink)
 

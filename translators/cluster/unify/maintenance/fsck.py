@@ -18,7 +18,7 @@ from time import localtime, strftime
 from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Entry, Gfid, Iatt, Loc, State, Translator
 from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import Finding
-from volgraph.graph.errors import UNUSABLE
+from volgraph.graph.errors import DAMAGED
 from volgraph.graph.helpers import entries_of
 from volgraph.graph.replies import DIRECTORY
 from volgraph.graph.status import SPEC, Remedy, one_line
@@ -26,9 +26,9 @@ from volgraph.graph.xdata import NAMELESS_KEY
 from volgraph.translators.common.cluster import Remembered, is_conflict_copy
 
 from .. import dir_heal
-from ..attrs import ABSENT, DAMAGED_THERE
+from ..attrs import ABSENT
 from ..backlog import Label, free_names, is_at, is_lost_and_found, label_of, mode_and_owner, replay_backlog, write_label
-from ..dir_heal import MisplacedDirectories, lost_and_found_objects, why_unreadable
+from ..dir_heal import UNREADABLE, MisplacedDirectories, lost_and_found_objects, unreadable_errno
 from ..intents import locked
 from ..locate import find
 from ..members import Members
@@ -54,7 +54,7 @@ from .adopt import (
     is_replaced_out_of_band,
     present_ones_first,
 )
-from .migrate import clear_staging, difference, sole_migration
+from .migrate import Difference, clear_staging, difference, sole_migration
 
 log = logging.getLogger("volgraph.unify")
 
@@ -65,7 +65,7 @@ FOUND_ONCE = ("adopted", "empty")
 Spares = Callable[[Gfid, Loc], Awaitable[Mapping[str, Iatt]]]
 """Returns the replicas that a mirror above has of a lost file, keyed by the xattrs that would blame them."""
 
-NOT_MOVED = "that disk still has it under its old name: if it is full, remove a file of it"
+NOT_MOVED = "the disk still has it under its old name; if the disk is full, free some space on it"
 
 
 @define
@@ -91,6 +91,8 @@ class ConsistencyCheck:
     found: list[Finding] = field(factory=list)
     _missing: dict[Gfid, list[tuple[Loc, bytes, Label | None]]] = field(factory=dict)
     """Files that no child has under the right name, with the loc, path and label for each such name."""
+    _has_corruption: bool = False
+    """The file system of a child has reported a corrupt entry."""
     _too_few: int = 0
     """Number of files with too few replicas."""
     _elsewhere: dict[Gfid, list[tuple[Translator, Loc, bytes]]] = field(factory=dict)
@@ -176,7 +178,7 @@ class ConsistencyCheck:
         if self.change and (self._too_few or (is_complete and "failed" not in kinds)):
             with suppress(OSError):
                 await note_too_few_copies(members, bool(self._too_few))
-        if self.change and any(each.note == DAMAGED_THERE for each in self.found):
+        if self.change and self._has_corruption:
             with suppress(OSError):
                 await note_lost(members)
         if is_complete and kinds.isdisjoint(("lost", "failed")):
@@ -384,14 +386,14 @@ class ConsistencyCheck:
 
         Copies that differ are removed only if the operator has `decided` about this particular file.
         """
-        members, differing = self.members, dict[Translator, str]()
+        members, differing = self.members, dict[Translator, Difference | None]()
         async with locked(members, (loc,)):
             if not await is_at(members, kept, gfid, loc):
                 return  # it has just migrated
             for child in holders:
                 if child is kept:
                     continue
-                what = "" if decided or not self.change else await difference(members, gfid, kept, child)
+                what = None if decided or not self.change else await difference(members, gfid, kept, child)
                 if self.change and not what:
                     await child.unlink(members.own_call(), loc)
                 else:
@@ -403,8 +405,9 @@ class ConsistencyCheck:
                     await members.namespace.setattr(members.own_call(), Loc(gfid), mode_and_owner(held))
         if differing:
             versions = [await self._version_on(child, loc) for child in (kept, *differing)]
-            others = [f"the same bytes, but other {what}" for what in set(differing.values()) - {"", "bytes"}]
-            note = "; ".join([f"{kept.name} has the one that is read", *sorted(others), *versions])
+            minor = set(differing.values()) - {None, Difference.CONTENTS}
+            others = [f"same contents, different {what}" for what in minor]
+            note = "; ".join([f"reads use the version on {kept.name}", *sorted(others), *versions])
             self._report("double", path, (kept, *differing), note)
 
     async def _version_on(self, child: Translator, loc: Loc) -> str:
@@ -431,9 +434,10 @@ class ConsistencyCheck:
             loc, at = Loc(parent=directory, name=name), _inside(path, name)
             if loc == STAGING or (known is None and is_lost_and_found(loc)):
                 continue
-            if entry.iatt is None and (why := await why_unreadable(self.members, child, loc)):
-                is_foreign = known is None and why == UNUSABLE[errno.EXDEV]
-                self._report("skipped" if is_foreign else "failed", at, (child,), why)
+            if entry.iatt is None and (code := await unreadable_errno(self.members, child, loc)):
+                is_mount_point = known is None and code == errno.EXDEV
+                self._has_corruption |= code in DAMAGED and self._is_wanted(at)
+                self._report("skipped" if is_mount_point else "failed", at, (child,), UNREADABLE[code])
                 continue
             if known is not None and entry.iatt is None and await self._is_listed_blindly(child, loc, known[0]):
                 continue
@@ -460,11 +464,11 @@ class ConsistencyCheck:
         members = self.members
         if self.change:
             if is_new := await adopt_replacement(members, child, loc, gfid, self.adopt and self._is_wanted(path)):
-                self._report("adopted", path, (child,), "in the place of the file that had this name")
+                self._report("adopted", path, (child,), "replaces the file that had this name")
             return is_new
         old = await read_settled(members, lambda: find(members, members.own_call(), loc))
         if is_new := await is_replaced_out_of_band(members, child, loc, old):
-            self._report("stray", path, (child,), "it was saved anew on that disk: any heal enters it")
+            self._report("stray", path, (child,), "replaced out of band; the next heal adopts it")
             self._saved_anew.add(gfid)
         return is_new
 
@@ -492,7 +496,9 @@ class ConsistencyCheck:
                 if await self._is_lost(gfid, loc):
                     note = "" if label is None else f"{label.size:,} bytes"
                     if self.members.left_out:
-                        note = f"perhaps on {' or '.join(sorted(self.members.left_out))}, which the spec does not name"
+                        note = (
+                            f"perhaps on {' or '.join(sorted(self.members.left_out))}, which is missing from the spec"
+                        )
                     if self.change or self.discard:
                         with suppress(OSError):
                             await note_lost(self.members)
@@ -518,7 +524,7 @@ class ConsistencyCheck:
                 async with locked(members, (loc,)):
                     if await is_at(members, members.namespace, gfid, loc):
                         await child.link(members.own_call({NAMELESS_KEY: 1}), Loc(gfid), loc)
-                        self._report("adopted", path, (child,), "that disk had lost only its name")
+                        self._report("adopted", path, (child,), "only its directory entry was lost")
 
     async def _adopt_extra_links(self) -> None:
         """Report or adopt the names that a known file has on a child but not in the namespace.
@@ -544,10 +550,10 @@ class ConsistencyCheck:
                         self._report("adopted", path, (child,), await adopt(members, child, loc))
                         changed[loc.parent] = path.rpartition(b"/")[0] or b"/"
                     elif holder is not None:
-                        note = f"a copy, perhaps an old one, of a file that {holder.name} has under another name"
+                        note = f"a possibly stale copy of a file that {holder.name} has under another name"
                         self._report("stray", path, (child,), note)
                     else:
-                        self._report("stray", path, (child,), "another name of a file of the volume")
+                        self._report("stray", path, (child,), "a hard link to a file in the volume")
                 except OSError as error:
                     self._report("failed", path, (child,), str(error))
         for directory, path in changed.items():  # the name may be on another child than the file
@@ -567,8 +573,8 @@ class ConsistencyCheck:
         found = await read_settled(members, lambda: find(members, members.own_call(), loc))
         known = await remembered(members, found)
         if known is not None and all(known.is_newer_than(*each) for each in spares.items()):
-            where = f"its newest version ({_version(known)}) was on a lost disk of {members.name} alone"
-            log.warning("%s goes back in time: %s", os.fsdecode(path), where)
+            where = f"its newest version ({_version(known)}) was only on a lost disk of {members.name}"
+            log.warning("%s is rolled back: %s", os.fsdecode(path), where)
 
     async def _discard(self, gfid: Gfid, loc: Loc) -> bool:
         """Remove the name of a lost file, and return whether it was removed.

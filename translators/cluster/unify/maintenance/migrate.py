@@ -17,6 +17,7 @@ import os
 import stat
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
+from enum import StrEnum
 from functools import partial
 
 import anyio
@@ -38,6 +39,7 @@ from volgraph.graph import (
 )
 from volgraph.graph._attrs import define, frozen
 from volgraph.graph.helpers import entries_of, read_in_full, write_in_full
+from volgraph.graph.status import Remedy, refusal
 from volgraph.translators.common.cluster import UPPER_LAYER_XATTRS, range_checksums
 
 from ..attrs import ABSENT
@@ -160,7 +162,7 @@ class Copy:
             if (self.made is self.fd if key.startswith(UPPER_LAYER_XATTRS) else not key.startswith(INTERNAL_PREFIXES))
         }
         if any(key.startswith("trusted.afr.") and any(value) for key, value in xattrs.items()):
-            raise fail(errno.EBUSY, "a mirror has not healed it yet")
+            raise fail(errno.EBUSY, "the file has a pending heal")
         await self.target.setattr(call, loc, NewAttributes(uid=iatt.uid, gid=iatt.gid))
         if xattrs:
             await self.target.setxattr(call, loc, xattrs)
@@ -231,6 +233,13 @@ class CannotMigrate(Exception):
     """The file cannot be migrated. The message gives the reason."""
 
 
+class NamesChanged(CannotMigrate):
+    """A client has renamed, linked or removed the file meanwhile, so another pass may succeed."""
+
+    def __init__(self) -> None:
+        super().__init__("it was renamed or linked during the migration")
+
+
 @define(eq=False)
 class MigrationLock:
     """The exclusive lock on a child's root. While it is held, clients look up a file's location before each call."""
@@ -268,7 +277,8 @@ async def _lock_exclusively(members: Members, source: Translator, call: Call) ->
             return losses
         with suppress(OSError):
             await leases.lock(call, source, LockCommand.SET, LockType.UNLOCK)
-    raise fail(errno.ETIMEDOUT, f"{source.name}: a program that uses the volume does not answer; end it")
+    stop = Remedy("stop the client that uses the volume and does not respond")
+    raise refusal(errno.ETIMEDOUT, f"a client did not release its lease on {source.name}", stop)
 
 
 @asynccontextmanager
@@ -282,8 +292,8 @@ async def sole_migration(members: Members) -> AsyncIterator[None]:
     try:
         await lock(LockType.WRITE)
     except BlockingIOError:
-        text = f"{members.name}: another drain or balance is at work; wait until it has ended"
-        raise fail(errno.EBUSY, text) from None
+        wait = Remedy("wait until it has finished")
+        raise refusal(errno.EBUSY, f"another drain or balance is running on {members.name}", wait) from None
     try:
         yield
     finally:
@@ -334,7 +344,7 @@ class Migration:
                     if len(self.names) > 1:
                         await members.tasks.start(_replay_backlog(members))
                     return
-            raise CannotMigrate("a program writes it all the time: stop the program, or try again later")
+            raise CannotMigrate("it is written continuously; stop the writer, or retry later")
         finally:
             copy.close()
             with anyio.CancelScope(shield=True), suppress(OSError):
@@ -352,15 +362,15 @@ class Migration:
                 entry = await entry_at(members, members.own_call(), loc)
             except OSError as error:
                 if error.errno in ABSENT:
-                    raise CannotMigrate(CHANGED) from None
+                    raise NamesChanged from None
                 raise
             if entry.iatt.gfid != self.gfid or entry.iatt.nlink != len(self.names):
-                raise CannotMigrate(CHANGED)
+                raise NamesChanged
             if not await is_at(members, self.source, self.gfid, loc):  # it was replaced out of band
-                raise CannotMigrate(CHANGED)
+                raise NamesChanged
         label = Label.of(members, entry)
         if label is not None and label.disk != members.disk_of(self.source):
-            raise CannotMigrate("another disk has it, too: heal tells")
+            raise CannotMigrate(ON_TWO_DISKS)
         if label is None:
             held = (await self.source.lookup(members.own_call(), Loc(self.gfid))).iatt
             await set_label(members, self.gfid, self.source, held)
@@ -381,7 +391,7 @@ class Migration:
                     await copy.catch_up(now.size)
                     if not copy.is_whole:
                         raise CannotMigrate(
-                            f"{self.source.name} reads fewer than its {now.size} bytes: check that disk"
+                            f"{self.source.name} returns fewer than its {now.size} bytes; check that disk"
                         )
                 await copy.take_attributes(now)
                 await self._commit(copy, now)
@@ -407,7 +417,7 @@ class Migration:
                 with anyio.move_on_after(MIRROR_SECONDS) as limit:
                     await members.tasks.start(lock(domain, LockCommand.WAIT, LockType.WRITE))
                 if limit.cancelled_caught:
-                    raise CannotMigrate("the mirror above is changing it: try again later")
+                    raise CannotMigrate("the mirror above is changing it; retry later")
             held.append(members.leases.domain)
             await lock(members.leases.domain, LockCommand.WAIT, LockType.WRITE)
             await self._refuse_locked_file(call)
@@ -419,7 +429,7 @@ class Migration:
     async def _refuse_locked_file(self, call: Call) -> None:
         in_the_way = (await self.source.lk(call, Fd(self.gfid), LockCommand.GET, Flock(LockType.WRITE))).flock
         if in_the_way.type != LockType.UNLOCK:
-            raise CannotMigrate("a program has locked it: end the program, or try again later")
+            raise CannotMigrate("a process has locked it; stop that process, or retry later")
 
     async def _commit(self, copy: Copy, iatt: Iatt) -> None:
         """Run steps 3 to 6 of the table above."""
@@ -433,7 +443,7 @@ class Migration:
         try:
             # A link locks only its new name, so one may have been created just before the intent.
             if (await members.namespace.lookup(members.own_call(), Loc(self.gfid))).iatt.nlink != len(self.names):
-                raise CannotMigrate(CHANGED)
+                raise NamesChanged
             for loc in self.names:
                 await displacing_orphan(members, self.target, loc, lambda loc=loc: self._name_copy(copy, loc))  # type: ignore[misc]
             await self.target.unlink(copy.call, copy.staged)
@@ -442,7 +452,7 @@ class Migration:
             # that the connection to the child is still the same.
             await copy.state()
             if not self.mover.holds:
-                raise fail(errno.EAGAIN, f"{self.source.name} was away for a moment")
+                raise fail(errno.EAGAIN, f"{self.source.name} went offline during the migration")
             await set_label(members, self.gfid, self.target, iatt)
             if iatt.is_file:  # the label must be durable before the old copy is removed
                 await members.namespace.fsync(members.own_call(), Fd(self.gfid, os.O_RDWR), 0)
@@ -453,7 +463,7 @@ class Migration:
         return await self.target.link(copy.call, Loc(self.gfid), loc)
 
 
-CHANGED = "a program has changed its names meanwhile"
+ON_TWO_DISKS = "another disk also has it; run heal to compare the two"
 
 
 def _same(one: Iatt, other: Iatt) -> bool:
@@ -481,16 +491,22 @@ async def have_same_bytes(members: Members, one: Translator, gfid: Gfid, other: 
         offset += len(data)
 
 
-async def difference(members: Members, gfid: Gfid, one: Translator, other: Translator) -> str:
-    """Describe how the copies of a file on two children differ. Return "" if at most their timestamps do."""
+class Difference(StrEnum):
+    CONTENTS = "contents"
+    PERMISSIONS = "mode or owner"
+    XATTRS = "extended attributes"
+
+
+async def difference(members: Members, gfid: Gfid, one: Translator, other: Translator) -> Difference | None:
+    """Return how the copies of a file on two children differ, or None if at most their timestamps do."""
     call, loc = members.own_call(), Loc(gfid)
     first, second = [(await child.lookup(call, loc)).iatt for child in (one, other)]
     if first.is_file and not await have_same_bytes(members, one, gfid, other, gfid):
-        return "bytes"
+        return Difference.CONTENTS
     if mode_and_owner(first) != mode_and_owner(second):
-        return "mode or owner"
+        return Difference.PERMISSIONS
     ours, theirs = [await _xattrs_of_users(members, child, loc) for child in (one, other)]
-    return "extended attributes" if ours != theirs else ""
+    return Difference.XATTRS if ours != theirs else None
 
 
 async def _xattrs_of_users(members: Members, child: Translator, loc: Loc) -> dict[str, bytes]:
@@ -506,11 +522,11 @@ async def compare_with_known(members: Members, child: Translator, loc: Loc, stra
             return ""
         is_as_long = known.iatt.size == stray.size
         if is_as_long and await have_same_bytes(members, known.holder, known.gfid, child, stray.gfid):
-            return "with the same bytes"
+            return "with the same contents"
     except (OSError, IntentPending):
         return ""
     if stray.mtime_ns == known.iatt.mtime_ns:
-        return "with other bytes"
+        return "with different contents"
     return f"{'newer' if stray.mtime_ns > known.iatt.mtime_ns else 'older'} than the file that keeps the name"
 
 
