@@ -19,7 +19,7 @@ from volgraph.admin import drain, look_over
 from volgraph.admin.health import health_of
 from volgraph.graph import ROOT_GFID, Call, Loc, State
 from volgraph.translators import Afr, Posix, Unify
-from volgraph.translators.cluster.unify.intents import Intent, declare
+from volgraph.translators.cluster.unify.intents import Intent, write_intent
 from volgraph.translators.storage.posix.disk.diagnose import CHANGING_CALLS, CHANGING_FLAGS
 
 FILES = {f"/d/{number}": b"%d" % number * 3000 for number in range(6)}
@@ -214,7 +214,7 @@ def test_a_create_that_was_cut_off_stops_no_drain(is_made: bool) -> None:
     with volgraph.open_sync(top := pool()) as vol:
         loc = Loc(parent=vol._portal.call(looked_up, top, b"d"), name=b"0")
         gfid = vol._portal.call(looked_up, top, b"0", loc.parent)
-        vol._portal.call(declare, top.members, gfid, Intent.of(loc))
+        vol._portal.call(write_intent, top.members, gfid, Intent.of(loc))
     if not is_made:
         os.unlink("a/d/0")
     with failing() as vol:

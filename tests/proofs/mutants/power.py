@@ -83,7 +83,7 @@ def a_unify_says_nothing_of_its_nodes() -> AbstractContextManager[object]:
     async def shown(members: object, call: Call, entry: LookedUp) -> LookedUp:
         return entry
 
-    return mock.patch.object(under_afr, "shown", shown)
+    return mock.patch.object(under_afr, "with_unclean_flag", shown)
 
 
 Above = Callable[[Sequence[Translator], Sequence[Translator]], Translator]

@@ -22,7 +22,7 @@ from hypothesis import strategies as st
 from tests.support.cases import soak_except
 from tests.support.cluster.unify_bench import Bench, Disks, Plan, breaches, error_of, unified
 from volgraph.graph import ROOT_GFID, Gfid
-from volgraph.translators.cluster.unify.intents import Intent, IntentPending, declare
+from volgraph.translators.cluster.unify.intents import Intent, IntentPending, write_intent
 from volgraph.translators.cluster.unify.transaction import settle
 
 pytestmark = pytest.mark.anyio
@@ -232,9 +232,9 @@ async def test_an_object_bears_one_intent_at_a_time() -> None:
         await bench.write("a", b"A")
         gfid = (await bench.find("a")).gfid
         first, second = Intent(ROOT_GFID, b"a"), Intent(ROOT_GFID, b"x")
-        await declare(bench.top.members, gfid, first)
+        await write_intent(bench.top.members, gfid, first)
         with pytest.raises(IntentPending) as caught:
-            await declare(bench.top.members, gfid, second)
+            await write_intent(bench.top.members, gfid, second)
         assert caught.value.intent == first
 
 
@@ -243,10 +243,10 @@ async def test_an_intent_that_was_settled_meanwhile_is_left_alone_and_so_is_a_ne
         await bench.write("a", b"A")
         gfid = (await bench.find("a")).gfid
         newer = Intent(ROOT_GFID, b"a")
-        await declare(bench.top.members, gfid, newer)
+        await write_intent(bench.top.members, gfid, newer)
         await settle(bench.top.members, gfid, Intent(ROOT_GFID, b"x"))
         with pytest.raises(IntentPending) as caught:
-            await declare(bench.top.members, gfid, newer)
+            await write_intent(bench.top.members, gfid, newer)
         assert caught.value.intent == newer
 
 

@@ -136,7 +136,7 @@ class Bench(Paths):
 
     async def settled(self) -> None:
         """What the unify does by itself when a member comes up is done."""
-        await self.top._look_at_disks()
+        await self.top._refresh_members()
 
     def holders(self, path: str) -> list[int]:
         """The children that have something at a path."""

@@ -5,7 +5,7 @@ Terms used in this package:
 - hashed child: the child whose range in the parent directory's layout contains the hash of a name.
 - link file: an empty file on the hashed child that points to the child with the data.
 - copy of a directory: its instance on one child. Every directory exists on all children.
-- MDS child (`counts`): the child whose copy of a directory is authoritative for attributes and locks.
+- MDS child (`mds`): the child whose copy of a directory is authoritative for attributes and locks.
 - migration: GlusterFS's rebalance moving a file to another child. This translator follows it, but never starts one.
 
 Modules, in reading order:

@@ -42,7 +42,7 @@ class DistributeAdmin(Healable):
 
         Only the directories in which the report has healed an entry are scanned, plus the whole `verified` tree.
         """
-        if len(self.children.all) == 1 or self.children.away:
+        if len(self.children.all) == 1 or self.children.offline:
             return
         paths = {bytes(item.path): item.gfid for item in report.healed if item.path is not None}
         changed = {parent: paths[parent] for parent in set(map(os.path.dirname, paths)) if parent in paths}

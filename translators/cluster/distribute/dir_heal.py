@@ -40,7 +40,7 @@ from .members import (
     Copies,
     changes_missed,
     lookup_copies,
-    rights,
+    permissions,
 )
 
 
@@ -132,7 +132,7 @@ QUOTA_LIMITS = ("trusted.glusterfs.quota.limit-set", "trusted.glusterfs.quota.li
 """A new copy of a directory also gets these. Without them its brick would let every client exceed the quota."""
 
 
-async def mend(children: Children, loc: Loc, copies: Copies, *, wait: bool) -> None:
+async def repair(children: Children, loc: Loc, copies: Copies, *, wait: bool) -> None:
     """Heal a directory. This takes locks, so it must run in the graph's tasks.
 
     Unless `wait` is true, raise EAGAIN if another client holds one of the locks.
@@ -140,18 +140,18 @@ async def mend(children: Children, loc: Loc, copies: Copies, *, wait: bool) -> N
     if copies.missing:
         await finish_rename(children, loc, copies, wait=wait)
         await _make_missing(children, loc, copies, wait)
-    counts = copies.counts
-    if counts is None:
+    mds = copies.mds
+    if mds is None:
         return
-    right = copies.replies[counts].iatt
+    right = copies.replies[mds].iatt
     for child, reply in copies.replies.items():
-        if rights(reply.iatt) != rights(right):
+        if permissions(reply.iatt) != permissions(right):
             await _set_permissions(children, child, right)
-    if copies.everyone_answered:
+    if copies.all_replied:
         if copies.lack_xattrs:
-            await _copy_xattrs(children, copies, counts)
+            await _copy_xattrs(children, copies, mds)
         if not is_complete(copies.layout):
-            await settle_layout(children, copies.gfid, REPAIRED, counts, wait=wait)
+            await settle_layout(children, copies.gfid, REPAIRED, mds, wait=wait)
 
 
 def _place(loc: Loc) -> Loc:
@@ -178,7 +178,7 @@ async def _make_missing(children: Children, loc: Loc, copies: Copies, wait: bool
         now = await lookup_copies(children, children.own_call(), place, {})
         if now.gfid != gfid:
             return
-        source = now.counts or next(iter(now.replies))
+        source = now.mds or next(iter(now.replies))
         right, xattrs = now.replies[source].iatt, await _xattrs(children, source, gfid)
         limits = await _quota_limits(children, source, gfid)
         for child in now.missing:
@@ -189,7 +189,7 @@ async def _make_missing(children: Children, loc: Loc, copies: Copies, wait: bool
             await child.setxattr(children.own_call(), Loc(gfid), {**xattrs, LAYOUT_KEY: NO_RANGE.pack()})
             for key, limit in limits.items():
                 await child.setxattr(children.own_call(), Loc(gfid), {key: limit})
-        if now.everyone_answered and not now.are_marked:  # the missing copy was the MDS copy
+        if now.all_replied and not now.are_marked:  # the missing copy was the MDS copy
             await source.setxattr(children.own_call(), Loc(gfid), {MDS_KEY: NO_CHANGE_MISSED})
 
 
@@ -206,8 +206,8 @@ async def _xattrs(children: Children, child: Translator, gfid: Gfid) -> Mapping[
 
 async def _quota_limits(children: Children, child: Translator, gfid: Gfid) -> Mapping[str, bytes]:
     """Return a directory's quota limits. A brick reports them only if they are requested by name."""
-    told = (await child.lookup(children.own_call(dict.fromkeys(QUOTA_LIMITS, 0)), Loc(gfid))).xdata or {}
-    return {key: bytes(told[key]) for key in QUOTA_LIMITS if key in told}
+    reported = (await child.lookup(children.own_call(dict.fromkeys(QUOTA_LIMITS, 0)), Loc(gfid))).xdata or {}
+    return {key: bytes(reported[key]) for key in QUOTA_LIMITS if key in reported}
 
 
 async def _copy_xattrs(children: Children, copies: Copies, source: Translator) -> None:
@@ -224,24 +224,24 @@ async def _copy_xattrs(children: Children, copies: Copies, source: Translator) -
     await count_missed(children, source, gfid, -changes_missed(copies.replies[source]))
 
 
-async def count_missed(children: Children, counts: Translator, directory: Gfid, change: int) -> None:
+async def count_missed(children: Children, mds: Translator, directory: Gfid, change: int) -> None:
     """Add `change` to the `MDS_KEY` counter, which is zero if all copies have the same xattrs."""
     added = {MDS_KEY: (change % (1 << 32)).to_bytes(4, "big")}
-    await counts.xattrop(children.own_call(), Loc(directory), XattropKind.ADD_ARRAY, added)
+    await mds.xattrop(children.own_call(), Loc(directory), XattropKind.ADD_ARRAY, added)
 
 
 async def settle_layout(
-    children: Children, directory: Gfid, number: int, counts: Translator, *, wait: bool = True
+    children: Children, directory: Gfid, number: int, mds: Translator, *, wait: bool = True
 ) -> None:
     """Write a new layout for a directory, unless it has a complete one. An offline child gets no range."""
-    async with locked(children, layout_lock(counts, directory), wait=wait):
+    async with locked(children, layout_lock(mds, directory), wait=wait):
         copies = await lookup_copies(children, children.own_call(), Loc(directory), {})
         layout = copies.layout
         if not is_complete(layout):
-            await children.room.ask(children.own_call())
+            await children.free_space.ask(children.own_call())
             taking = [child for child in copies.replies if child not in children.leaving] or [*copies.replies]
-            taking = [child for child in taking if not children.room.is_full(child)] or taking
-            sizes = {child: children.room.size(child) for child in taking}
+            taking = [child for child in taking if not children.free_space.is_full(child)] or taking
+            sizes = {child: children.free_space.size(child) for child in taking}
             layout = new_layout(sizes, hash_of(directory) % len(taking), number)
             for child in copies.replies:
                 part = layout.get(child, NO_RANGE)
@@ -253,7 +253,7 @@ async def settle_layout(
 # Look up and cache a directory's attributes, layout and MDS child.
 
 
-async def look(children: Children, call: Call, loc: Loc, answers: Answers | None = None) -> LookedUp:
+async def lookup_directory(children: Children, call: Call, loc: Loc, answers: Answers | None = None) -> LookedUp:
     """Look up a directory, healing its copies first if necessary.
 
     `answers` has the replies that were already received. Raises the same errors as `lookup_copies`.
@@ -261,10 +261,10 @@ async def look(children: Children, call: Call, loc: Loc, answers: Answers | None
     copies = await lookup_copies(children, call, loc, answers or {})
     if not copies.are_healthy:
         with suppress(OSError):  # a problem on one child must not hide the directory
-            await children.tasks.start(mend(children, loc, copies, wait=not holds_locks.get()))
+            await children.tasks.start(repair(children, loc, copies, wait=not holds_locks.get()))
         copies = await lookup_copies(children, call, loc, {})
     known = children.known[copies.gfid]
-    known.layout, known.counts = copies.layout, copies.counts
+    known.layout, known.mds = copies.layout, copies.mds
     if loc.named:
         known.parent, known.name = loc.parent, loc.name
     return copies.joined
@@ -281,7 +281,7 @@ async def layout_of(children: Children, directory: Gfid) -> Layout:
 async def read_layout(children: Children, directory: Gfid) -> Layout:
     """Read the current layout from the children."""
     try:
-        await look(children, children.own_call(), Loc(directory))
+        await lookup_directory(children, children.own_call(), Loc(directory))
     except FileNotFoundError as error:
         raise fail(errno.ESTALE, directory.text) from error
     return children.known[directory].layout or {}
@@ -293,11 +293,11 @@ async def mds_child(children: Children, directory: Gfid) -> Translator:
     That child has the directory's locks, and is included in every change of its attributes.
     """
     known = children.known.known(directory)
-    if known is None or known.counts is None:
-        await look(children, children.own_call(), Loc(directory))
+    if known is None or known.mds is None:
+        await lookup_directory(children, children.own_call(), Loc(directory))
         known = children.known[directory]
-    if known.counts is None:
+    if known.mds is None:
         children.require(children.all, "may have the authoritative copy of the directory")
         raise fail(errno.EIO, f"{children.name}: not all children replied to the lookup of {directory.text}")
-    children.require([known.counts], "has the authoritative copy of the directory")
-    return known.counts
+    children.require([known.mds], "has the authoritative copy of the directory")
+    return known.mds

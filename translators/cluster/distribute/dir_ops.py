@@ -21,19 +21,19 @@ from volgraph.graph import (
 )
 
 from .dir_heal import count_missed, mds_child
-from .members import ABSENT, MDS_KEY, Children, asking, joined, rights
+from .members import ABSENT, MDS_KEY, Children, asking, joined, permissions
 
 Change = Callable[[Translator, Call], Awaitable[Acknowledged]]
 
 
 async def stat(children: Children, call: Call, directory: Gfid) -> Attributes:
     """Return the merged attributes. As in a lookup, mode and owner are those of the MDS child if it is online."""
-    outcomes = await fan_out(children.some_up(), Translator.stat, call, Loc(directory))
+    outcomes = await fan_out(children.require_any_up(), Translator.stat, call, Loc(directory))
     replies = {outcome.child: outcome.value for outcome in outcomes if outcome.value is not None}
     if not replies:
         raise _first_error(outcomes)
     first, copies = next(iter(replies.values())), [reply.iatt for reply in replies.values()]
-    if len(set(map(rights, copies))) > 1:
+    if len(set(map(permissions, copies))) > 1:
         with suppress(OSError):
             first = replies.get(await mds_child(children, directory), first)
     return Attributes(joined(first.iatt, copies), first.xdata)

@@ -73,10 +73,10 @@ from .file_ops import (
     wherever,
     write,
 )
-from .layout import RSYNC_NAMES, Room
+from .layout import RSYNC_NAMES, FreeSpace
 from .locks import InnerLocks
 from .lookup import find, found_by_gfid, lookup_along, place_of
-from .members import ABSENT, OWN_PREFIX, Children, offline
+from .members import ABSENT, OWN_PREFIX, Children, are_offline
 from .readdir import PAGE_BYTES, Listing
 
 R = TypeVar("R")
@@ -171,8 +171,8 @@ class Distribute(Translator):
 
     def __attrs_post_init__(self) -> None:
         patterns = [each for each in (self.extra_names, self.rsync_names) if each != NO_PATTERN]
-        room = Room(self, self.kept_free, self.by_size)
-        self.dht = Children(self, [re.compile(each.encode()) for each in patterns], self.leaving, room)
+        free_space = FreeSpace(self, self.kept_free, self.by_size)
+        self.dht = Children(self, [re.compile(each.encode()) for each in patterns], self.leaving, free_space)
 
     def implementation(self, protocol: type[R]) -> R | None:
         admin = DistributeAdmin(self.dht)
@@ -213,7 +213,7 @@ class Distribute(Translator):
         if self.dht.up:
             self.rise(ChildUp(self) if self.state is not State.UP else ChildChanged(self))
         elif self.state is not State.DOWN:
-            self.rise(ChildDown(self, offline(self.children)))
+            self.rise(ChildDown(self, are_offline(self.children)))
 
     # --- fops: entries; changes run in the graph's tasks, so they complete even if the caller is cancelled ------------
 
@@ -364,7 +364,7 @@ class Distribute(Translator):
 
     async def opendir(self, call: Call, loc: Loc, fd: Fd) -> Acknowledged:
         """Open a directory on all children that are up. One from which it was removed out of band lists nothing."""
-        outcomes = await fan_out(self.dht.some_up(), Translator.opendir, call, Loc(loc.gfid), fd)
+        outcomes = await fan_out(self.dht.require_any_up(), Translator.opendir, call, Loc(loc.gfid), fd)
         refused = [outcome for outcome in outcomes if outcome.errno not in {0, errno.ENOTCONN, *ABSENT}]
         on = [outcome.child for outcome in outcomes if outcome.ok]
         lacking = [outcome.child for outcome in outcomes if outcome.errno in ABSENT]
@@ -477,7 +477,7 @@ class Distribute(Translator):
 
     async def inodelk(self, call: Call, domain: str, loc: Loc, command: LockCommand, flock: Flock) -> Acknowledged:
         at = Loc(loc.gfid)
-        if flock.type == LockType.UNLOCK and await self._inner_locks.give_back(call, domain, at, command, flock):
+        if flock.type == LockType.UNLOCK and await self._inner_locks.release(call, domain, at, command, flock):
             return Acknowledged()
         if flock.type == LockType.UNLOCK or command == LockCommand.GET:
             return await self._at_holder(call, at, lambda child: child.inodelk(call, domain, at, command, flock))

@@ -29,7 +29,7 @@ from volgraph.graph import (
     fan_out,
 )
 
-from .dir_heal import layout_of, look, path_on, read_layout, settle_layout
+from .dir_heal import layout_of, lookup_directory, path_on, read_layout, settle_layout
 from .file_ops import open_file, opened
 from .layout import LAYOUT_KEY, LINKTO_KEY, MADE, is_link
 from .locks import file_lock, locked, name_locks
@@ -171,8 +171,8 @@ async def child_for_new(children: Children, loc: Loc) -> Translator:
 async def _make_file(children: Children, call: Call, loc: Loc, make: Make) -> tuple[Translator, Made]:
     """Create a file on its hashed child or, if that is nearly full, on the emptiest child, with a link file."""
     hashed, gfid = await child_for_new(children, loc), call.asked("gfid-req")
-    await children.room.ask(children.own_call())
-    place = children.room.instead_of(hashed)
+    await children.free_space.ask(children.own_call())
+    place = children.free_space.instead_of(hashed)
     if place is None or not isinstance(gfid, bytes):
         return await _make(children, call, loc, make)
     async with locked(children, *name_locks(hashed, loc.parent, loc.name)):
@@ -223,7 +223,7 @@ async def mkdir(children: Children, call: Call, loc: Loc, mode: int, umask: int)
                 await _undo_mkdir(children, loc, [first, *(each.child for each in outcomes if each.ok)])
                 raise outcome.error
     known = children.known[made.iatt.gfid]
-    known.counts, known.parent, known.name = first, loc.parent, loc.name
+    known.mds, known.parent, known.name = first, loc.parent, loc.name
     await settle_layout(children, made.iatt.gfid, MADE, first)
     return made
 
@@ -258,7 +258,7 @@ async def unlink(children: Children, call: Call, loc: Loc, xflags: int) -> Remov
         search = Search(children, call.with_xdata(None), loc)
         if place is not None:  # its unlink shows whether it still has the file
             await search.ask(child for child in children.all if child is not place)
-            if search.all_lack_it and not children.away:
+            if search.all_lack_it and not children.offline:
                 return await place.unlink(call, loc, xflags)
         found = await find(children, call.with_xdata(None), loc, everywhere=True, answers=search.answers)
         if found.place is None:
@@ -283,7 +283,7 @@ def _last_place(children: Children, loc: Loc) -> Translator | None:
     under the lock.
     """
     known = children.known.known(loc.gfid)
-    return None if known is None or children.away else known.place
+    return None if known is None or children.offline else known.place
 
 
 async def remove_name(call: Call, where: Iterable[Translator], loc: Loc) -> None:
@@ -313,7 +313,7 @@ async def rmdir(children: Children, call: Call, loc: Loc, xflags: int) -> Remove
                 refused = error
     if refused is not None:
         with suppress(OSError):
-            await look(children, children.own_call(), loc)  # recreates the copies that were removed
+            await lookup_directory(children, children.own_call(), loc)  # recreates the copies that were removed
         raise refused
     return removed
 
@@ -350,19 +350,19 @@ async def _rename(children: Children, call: Call, old: Loc, new: Loc) -> Renamed
         except OSError as error:
             if error.errno not in ABSENT:  # if absent, the file may have migrated: look it up
                 raise
-    found, stands = await _find_both(children, plain, old, new)
-    if stands is not None:
-        if stands.gfid == found.gfid:  # two links to one file, or the same name twice
+    found, existing = await _find_both(children, plain, old, new)
+    if existing is not None:
+        if existing.gfid == found.gfid:  # two links to one file, or the same name twice
             if (await find(children, plain, old)).gfid != found.gfid:  # ENOENT: another client has just renamed it
                 raise _Changed
             return await _unchanged(children, call, found, old, new)
-        if found.place is None and stands.place is not None:
+        if found.place is None and existing.place is not None:
             raise fail(errno.ENOTDIR, os.fsdecode(new.name))
-        if found.place is not None and stands.place is None:
+        if found.place is not None and existing.place is None:
             raise fail(errno.EISDIR, os.fsdecode(new.name))
     if found.place is None:
-        return await _rename_directory(children, call, old, new, found, stands)
-    return await _rename_file(children, call, old, new, found.place, found.gfid, stands)
+        return await _rename_directory(children, call, old, new, found, existing)
+    return await _rename_file(children, call, old, new, found.place, found.gfid, existing)
 
 
 async def _find_both(
@@ -370,15 +370,15 @@ async def _find_both(
 ) -> tuple[Found, Found | None]:
     """Look up both names concurrently. Raise ESTALE if one has another gfid than the caller expects."""
     coming = children.tasks.start(find_or_none(children, call, new))
-    found, stands = await find(children, call, old, everywhere=everywhere), await coming
+    found, existing = await find(children, call, old, everywhere=everywhere), await coming
     found.require_expected(old)
-    if stands is not None:
-        stands.require_expected(new)
-    return found, stands
+    if existing is not None:
+        existing.require_expected(new)
+    return found, existing
 
 
 async def _unchanged(children: Children, call: Call, found: Found, old: Loc, new: Loc) -> Renamed:
-    parents = [await look(children, children.own_call(), Loc(loc.parent)) for loc in (old, new)]
+    parents = [await lookup_directory(children, children.own_call(), Loc(loc.parent)) for loc in (old, new)]
     one, two = (parent.iatt for parent in parents)
     return Renamed(found.iatt, one, one, two, two)
 
@@ -387,7 +387,7 @@ async def _unchanged(children: Children, call: Call, found: Found, old: Loc, new
 
 
 async def _rename_file(
-    children: Children, call: Call, old: Loc, new: Loc, place: Translator, gfid: Gfid, stands: Found | None
+    children: Children, call: Call, old: Loc, new: Loc, place: Translator, gfid: Gfid, existing: Found | None
 ) -> Renamed:
     """Rename a file that was last seen on `place`.
 
@@ -396,23 +396,23 @@ async def _rename_file(
     """
     before, after = await child_for_new(children, old), await child_for_new(children, new)
     locks = [file_lock(place, gfid)]
-    if stands is not None and stands.place is not None:
-        locks.append(file_lock(stands.place, stands.gfid))
+    if existing is not None and existing.place is not None:
+        locks.append(file_lock(existing.place, existing.gfid))
     async with locked(
         children, *locks, *name_locks(before, old.parent, old.name), *name_locks(after, new.parent, new.name)
     ):
-        expected = place, gfid, stands and stands.gfid
-        found, stands = await _find_both(children, children.own_call(), old, new, everywhere=True)
-        if expected != (found.place, found.gfid, stands and stands.gfid):
+        expected = place, gfid, existing and existing.gfid
+        found, existing = await _find_both(children, children.own_call(), old, new, everywhere=True)
+        if expected != (found.place, found.gfid, existing and existing.gfid):
             raise _Changed
-        replaced = None if stands is None else stands.place
+        replaced = None if existing is None else existing.place
         await clear_hidden(children, call, found, old)
         left_at_old, left_at_new = {*found.others}, set[Translator]()
-        if stands is not None and replaced is not None:
-            await clear_hidden(children, call, stands, new)
-            left_at_new = {replaced, *stands.others} - {place, after}
+        if existing is not None and replaced is not None:
+            await clear_hidden(children, call, existing, new)
+            left_at_new = {replaced, *existing.others} - {place, after}
             if replaced is not place:
-                await mark_replaced(children, replaced, stands.gfid, found.gfid)
+                await mark_replaced(children, replaced, existing.gfid, found.gfid)
         if after is place:
             renamed = await place.rename(call, old, new)
         elif replaced is None:
@@ -502,7 +502,7 @@ async def _link_over(children: Children, own: Call, place: Translator, found: Fo
 
 
 async def _rename_directory(
-    children: Children, call: Call, old: Loc, new: Loc, found: Found, stands: Found | None
+    children: Children, call: Call, old: Loc, new: Loc, found: Found, existing: Found | None
 ) -> Renamed:
     """Rename a directory on all children or on none. An offline child would keep it at the old path.
 
@@ -511,16 +511,16 @@ async def _rename_directory(
     """
     children.require(children.all, "also has the directory")
     before, after = await child_for_new(children, old), await child_for_new(children, new)
-    links = {} if stands is None else await _links_in_replaced(children, old, new, found, stands)
+    links = {} if existing is None else await _links_in_replaced(children, old, new, found, existing)
     async with locked(children, *name_locks(before, old.parent, old.name), *name_locks(after, new.parent, new.name)):
         now = [await find_or_none(children, children.own_call(), loc) for loc in (old, new)]
-        if [found.gfid, stands and stands.gfid] != [each and each.gfid for each in now]:
+        if [found.gfid, existing and existing.gfid] != [each and each.gfid for each in now]:
             raise _Changed
         order = list(dict.fromkeys([after, before, *children.all]))
         replies: list[Renamed] = []
         try:
-            if stands is not None:
-                await remove_links(children, stands.gfid, links)
+            if existing is not None:
+                await remove_links(children, existing.gfid, links)
                 outcomes = await fan_out([child for child in order if child is not after], Translator.rmdir, call, new)
                 _raise_unless_gone(outcomes)
             for child in order:
@@ -530,9 +530,9 @@ async def _rename_directory(
                 with suppress(OSError):
                     if (await moved.lookup(children.own_call(), _place(new))).iatt.gfid == found.gfid:
                         await moved.rename(as_root(call), _place(new), _place(old))
-            if stands is not None:
+            if existing is not None:
                 with suppress(OSError):
-                    await _recreate_directory(children, after, new, stands)
+                    await _recreate_directory(children, after, new, existing)
             raise
     known = children.known[found.gfid]
     known.parent, known.name = new.parent, new.name
@@ -546,14 +546,14 @@ def _raise_unless_gone(outcomes: Iterable[Outcome[Removed]]) -> None:
 
 
 async def _links_in_replaced(
-    children: Children, old: Loc, new: Loc, found: Found, stands: Found
+    children: Children, old: Loc, new: Loc, found: Found, existing: Found
 ) -> Mapping[Translator, list[bytes]]:
     """Return `links_in_empty` for the directory at the new name. Raise EINVAL if it is inside the source directory."""
     try:
-        return await links_in_empty(children, stands.gfid)
+        return await links_in_empty(children, existing.gfid)
     except OSError as error:
         if error.errno == errno.ENOTEMPTY:
-            moved, replaced = [await path_on(children, children.all[0], each.gfid) for each in (found, stands)]
+            moved, replaced = [await path_on(children, children.all[0], each.gfid) for each in (found, existing)]
             if moved and replaced and replaced.startswith(moved + b"/"):
                 raise fail(errno.EINVAL, os.fsdecode(new.name)) from error
         raise
@@ -566,4 +566,4 @@ async def _recreate_directory(children: Children, after: Translator, new: Loc, r
         making = children.own_call({"gfid-req": iatt.gfid, MDS_KEY: NO_CHANGE_MISSED})
         await after.mkdir(making, place, iatt.mode & 0o7777, 0)
         await after.setattr(children.own_call(), Loc(iatt.gfid), NewAttributes(iatt.mode & 0o7777, iatt.uid, iatt.gid))
-    await look(children, children.own_call(), place)
+    await lookup_directory(children, children.own_call(), place)

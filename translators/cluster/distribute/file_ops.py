@@ -268,8 +268,8 @@ async def reader(children: Children, gfid: Gfid) -> Translator:
     found = await found_by_gfid(children, children.own_call(), gfid)
     if found.place is not None:
         return found.place
-    counts = children.known[gfid].counts
-    return counts if counts is not None and counts.state is State.UP else children.some_up()[0]
+    mds = children.known[gfid].mds
+    return mds if mds is not None and mds.state is State.UP else children.require_any_up()[0]
 
 
 def place_of_fd(children: Children, fd: Fd) -> Translator:

@@ -143,15 +143,15 @@ def hashes_of(names: Sequence[bytes]) -> dict[bytes, int]:
         lanes = int.from_bytes(b"\1\0\0\0\0\0\0\0" * len(some), "little")
         state = BEGINNING[0] * lanes, BEGINNING[1] * lanes
         for start in range(0, blocks * BLOCK_BYTES, BLOCK_BYTES):
-            state = _tea_mix(state, _side_by_side([name[start : start + BLOCK_BYTES] for name in some]), ROUNDS, lanes)
+            state = _tea_mix(state, _pack_lanes([name[start : start + BLOCK_BYTES] for name in some]), ROUNDS, lanes)
         last = [_last_block(name[blocks * BLOCK_BYTES :], len(name)) for name in some]
-        left, right = _tea_mix(state, _side_by_side(last), LAST_ROUNDS, lanes)
+        left, right = _tea_mix(state, _pack_lanes(last), LAST_ROUNDS, lanes)
         hashes = struct.unpack(f"<{len(some)}Q", (left ^ right).to_bytes(8 * len(some), "little"))
         found.update(zip(some, hashes, strict=True))
     return found
 
 
-def _side_by_side(blocks: Sequence[bytes]) -> Key:
+def _pack_lanes(blocks: Sequence[bytes]) -> Key:
     """Pack the first words of all blocks into one integer, the second words into another, and so on.
 
     Each word gets a 64-bit lane, so that additions and shifts do not spill into other lanes.
@@ -207,7 +207,7 @@ ASK_SECONDS = 10.0
 """How long the children's free space is cached."""
 
 
-class Room:
+class FreeSpace:
     """A cache of the children's statfs replies."""
 
     def __init__(self, node: Translator, kept_free: Share, by_size: bool) -> None:

@@ -62,7 +62,7 @@ class Lock:
             command = LockCommand.WAIT if wait else LockCommand.SET
             await self.child.inodelk(call, self.domain, Loc(self.gfid), command, Flock(self.type))
 
-    async def give_back(self, call: Call) -> None:
+    async def release(self, call: Call) -> None:
         if self.name is not None:
             unlock = EntryLockCommand.UNLOCK
             await self.child.entrylk(call, self.domain, Loc(self.gfid), self.name, unlock, self.type)
@@ -110,11 +110,11 @@ async def locked(children: Children, *locks: Lock, wait: bool = True) -> AsyncIt
             if first is not None:
                 if not wait:
                     raise fail(errno.EAGAIN, os.fsdecode(first.name or b""))
-                await _give_back(children, call, held)
+                await _release(children, call, held)
         yield
     finally:
         holds_locks.reset(before)
-        await _give_back(children, call, held)
+        await _release(children, call, held)
 
 
 async def _try_locks(children: Children, call: Call, locks: list[Lock], held: list[Lock]) -> Lock | None:
@@ -133,7 +133,7 @@ async def _try_locks(children: Children, call: Call, locks: list[Lock], held: li
     return refused[0][0] if refused else None
 
 
-async def _give_back(children: Children, call: Call, held: list[Lock]) -> None:
+async def _release(children: Children, call: Call, held: list[Lock]) -> None:
     asked = [children.tasks.start(_unlocked(call, lock)) for lock in held]
     held.clear()
     for answer in asked:
@@ -143,7 +143,7 @@ async def _give_back(children: Children, call: Call, held: list[Lock]) -> None:
 async def _unlocked(call: Call, lock: Lock) -> None:
     for _ in range(UNLOCKS_MAX):
         try:
-            await lock.give_back(call)
+            await lock.release(call)
             break
         except OSError as error:
             if error.errno in GONE:
@@ -180,7 +180,7 @@ class InnerLocks:
                 self._keep(owner, left)
             raise
 
-    async def give_back(self, call: Call, domain: str, at: Loc, command: LockCommand, flock: Flock) -> bool:
+    async def release(self, call: Call, domain: str, at: Loc, command: LockCommand, flock: Flock) -> bool:
         """Release locks on the children that granted them. Return False if none is recorded for this owner."""
         owner = call.client, call.lk_owner, domain, at.gfid
         held = self._taken.get(owner, [])

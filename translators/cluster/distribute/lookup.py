@@ -39,7 +39,7 @@ from . import dir_heal
 from .dir_heal import gfid_at
 from .layout import LINK_MODE, LINKTO_KEY, child_for, has_migrating_mode, is_link, linkto_of, without_migrating_mode
 from .locks import locked, name_locks
-from .members import ABSENT, OWN_PREFIX, Answers, Children, as_root, asking, offline, without_own
+from .members import ABSENT, OWN_PREFIX, Answers, Children, are_offline, as_root, asking, without_own
 
 # --- creating and removing link files ---------------------------------------------------------------------------------
 
@@ -85,11 +85,11 @@ async def make_link(children: Children, at: Translator, loc: Loc, file: Iatt, pl
         except FileExistsError:
             if attempt == ATTEMPTS_MAX - 1:
                 raise
-        stands = await _object_at(children, at, loc)
-        if stands is not None:
-            if not is_link(stands.iatt, stands.xdata):
+        existing = await _object_at(children, at, loc)
+        if existing is not None:
+            if not is_link(existing.iatt, existing.xdata):
                 raise fail(errno.EEXIST, f"{at.name} has a different file with this name")
-            if stands.iatt.gfid == file.gfid and linkto_of(stands.xdata) == place.name:
+            if existing.iatt.gfid == file.gfid and linkto_of(existing.xdata) == place.name:
                 return
             await at.unlink(children.own_call(), loc)
         elif await _object_at(children, at, Loc(file.gfid)) is not None:
@@ -104,8 +104,8 @@ async def make_link(children: Children, at: Translator, loc: Loc, file: Iatt, pl
 
 async def remove_link(children: Children, at: Translator, loc: Loc, gfid: Gfid | None = None) -> bool:
     """Remove a link file, but never anything else. Return False if there is none, or it has another gfid."""
-    stands = await _object_at(children, at, loc)
-    if stands is None or not is_link(stands.iatt, stands.xdata) or gfid not in (None, stands.iatt.gfid):
+    existing = await _object_at(children, at, loc)
+    if existing is None or not is_link(existing.iatt, existing.xdata) or gfid not in (None, existing.iatt.gfid):
         return False
     await at.unlink(children.own_call(), Loc(parent=loc.parent, name=loc.name))
     return True
@@ -185,7 +185,7 @@ class Search:
         reply = None if child is None or child not in self.answers else self.answers[child].value
         if reply is None or not is_link(reply.iatt, reply.xdata):
             return None
-        return self.children.called(linkto_of(reply.xdata))
+        return self.children.named(linkto_of(reply.xdata))
 
     def gfid_on(self, child: Translator) -> Gfid | None:
         reply = self.answers[child].value if child in self.answers else None
@@ -215,7 +215,7 @@ class Search:
         place = next((child for child in (hashed, self.target_of(hashed)) if child in having), having[0])
         reply = self.answers[place].value
         assert reply is not None
-        target = self.children.called(linkto_of(reply.xdata))
+        target = self.children.named(linkto_of(reply.xdata))
         gfid = reply.iatt.gfid
         hidden = [child for child in having if self.gfid_on(child) != gfid]
         others = [
@@ -243,14 +243,14 @@ class Search:
             if reply is not None and is_link(reply.iatt, reply.xdata) and self.target_of(child) is None:
                 fact = f"the file is on {linkto_of(reply.xdata)}, which is not a child of {self.children.name}"
                 return refusal(errno.EIO, fact, Remedy("if it was added recently, reopen the volume"))
-        away = self.children.away
+        offline = self.children.offline
         unsure = [child for child in self.answers if self.answers[child].errno == errno.ENOTCONN]
         targets = [self.target_of(child) for child in self.answers]
-        may_have = [target for target in targets if target is not None and (target in away or target in unsure)]
-        if not may_have and (hashed is None or hashed in away or hashed in unsure):
-            may_have = [hashed] if hashed is not None else [*away, *unsure]
+        may_have = [target for target in targets if target is not None and (target in offline or target in unsure)]
+        if not may_have and (hashed is None or hashed in offline or hashed in unsure):
+            may_have = [hashed] if hashed is not None else [*offline, *unsure]
         if may_have:
-            return OSError(errno.ENOTCONN, f"{offline(may_have)} and may have it")
+            return OSError(errno.ENOTCONN, f"{are_offline(may_have)} and may have it")
         if errors and all(error.errno == errno.ESTALE for error in errors):
             return errors[0]
         return fail(errno.ENOENT, self.loc.name or self.loc.gfid.text)
@@ -260,7 +260,7 @@ async def hashed_child(children: Children, directory: Gfid, name: bytes) -> Tran
     """Return the hashed child of a name, or None if it is offline and its hash range is unknown."""
     name_hash = children.hash_of(name)
     child = child_for(await dir_heal.layout_of(children, directory), name_hash)
-    if child is None and not children.away:  # the cached layout predates the return of a child
+    if child is None and not children.offline:  # the cached layout predates the return of a child
         child = child_for(await dir_heal.read_layout(children, directory), name_hash)
     return child
 
@@ -358,7 +358,7 @@ async def find_object(children: Children, call: Call, gfid: Gfid) -> Found:
 
 
 async def _directory(children: Children, call: Call, loc: Loc, answers: Answers) -> Found:
-    return Found(await dir_heal.look(children, call, loc, answers))
+    return Found(await dir_heal.lookup_directory(children, call, loc, answers))
 
 
 async def found_by_gfid(children: Children, call: Call, gfid: Gfid) -> Found:
@@ -395,18 +395,18 @@ async def lookup_along(children: Children, call: Call, way: PathHint) -> LookedU
         hashed = child_for(directory.layout, children.hash_of(last.name))
     if hashed is None or hashed.state is not State.UP:
         return await lookup_with_hint(children.node, call, way)
-    told: Outcome[LookedUp] = Outcome(hashed)
+    reported: Outcome[LookedUp] = Outcome(hashed)
     try:
-        told.value = await hashed.lookup_along(asking(call), way)
+        reported.value = await hashed.lookup_along(asking(call), way)
     except FileNotFoundError as error:
-        told.error = error
+        reported.error = error
     except OSError as error:
         if error.errno != errno.ENOTCONN:
             raise
         return await lookup_with_hint(children.node, call, way)
-    if told.value is not None and (answer := reply_from_hashed(children, hashed, told.value)) is not None:
+    if reported.value is not None and (answer := reply_from_hashed(children, hashed, reported.value)) is not None:
         return answer
-    return (await find(children, call, last, answers={hashed: told})).answer
+    return (await find(children, call, last, answers={hashed: reported})).answer
 
 
 # --- name collisions --------------------------------------------------------------------------------------------------
@@ -452,10 +452,10 @@ async def clear_hidden(children: Children, call: Call, found: Found, loc: Loc) -
         if was_replaced or await _is_replaced(children, found.place, found.gfid, gfid):
             await child.unlink(own, at)
             continue
-        beside = await _free_name(children, child, at)
-        await child.rename(own, at, beside)
-        kept[gfid] = beside.name
-        name, version = os.fsdecode(at.name), os.fsdecode(beside.name)
+        candidate = await _free_name(children, child, at)
+        await child.rename(own, at, candidate)
+        kept[gfid] = candidate.name
+        name, version = os.fsdecode(at.name), os.fsdecode(candidate.name)
         log.warning(
             "%s: %s had a different file named %r; saved it as the conflict copy %r",
             children.name,
@@ -464,7 +464,7 @@ async def clear_hidden(children: Children, call: Call, found: Found, loc: Loc) -
             version,
         )
         with suppress(OSError):  # creates its link file, as any later lookup would
-            await find_or_none(children, children.own_call(), beside)
+            await find_or_none(children, children.own_call(), candidate)
     return kept
 
 
@@ -473,9 +473,9 @@ async def _free_name(children: Children, child: Translator, at: Loc) -> Loc:
     day = time.strftime("%Y-%m-%d", time.gmtime(children.node.seams.clock.time_ns() // 10**9))
     tag = f".conflict-{child.name.replace('/', '-')[:64]}-{day}"
     for number in range(1, 1000):
-        beside = Loc(parent=at.parent, name=version_of(at.name, tag if number == 1 else f"{tag}-{number}"))
-        if await find_or_none(children, children.own_call(), beside) is None:
-            return beside
+        candidate = Loc(parent=at.parent, name=version_of(at.name, tag if number == 1 else f"{tag}-{number}"))
+        if await find_or_none(children, children.own_call(), candidate) is None:
+            return candidate
     raise refusal(errno.EEXIST, "this name already has 999 conflict copies from today", Remedy("remove some of them"))
 
 

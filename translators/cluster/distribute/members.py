@@ -32,7 +32,7 @@ from volgraph.graph import (
 from volgraph.graph._attrs import define
 from volgraph.graph.runtime.tasks import Tasks
 
-from .layout import LAYOUT_KEY, LINKTO_KEY, Layout, Range, Room, hash_of, hashed_part, hashes_of, is_complete
+from .layout import LAYOUT_KEY, LINKTO_KEY, FreeSpace, Layout, Range, hash_of, hashed_part, hashes_of, is_complete
 
 MDS_KEY = "trusted.glusterfs.dht.mds"
 """The xattr that marks the authoritative (MDS) copy of a directory.
@@ -66,7 +66,7 @@ class Known:
     """The child that has the file."""
     layout: Layout | None = None
     """The layout of a directory."""
-    counts: Translator | None = None
+    mds: Translator | None = None
     """For a directory: the MDS child, whose attributes win if the copies differ."""
     parent: Gfid | None = None
     name: bytes = b""
@@ -77,7 +77,7 @@ class Children:
     """The state of a distribute that all modules of this package share."""
 
     def __init__(
-        self, node: Translator, patterns: Iterable[re.Pattern[bytes]], leaving: Collection[str], room: Room
+        self, node: Translator, patterns: Iterable[re.Pattern[bytes]], leaving: Collection[str], free_space: FreeSpace
     ) -> None:
         self.node = node
         """The translator. It is the key in `Fd.slots` for every fd that is opened through it."""
@@ -85,7 +85,7 @@ class Children:
         self.all = node.children
         self.leaving = [child for child in node.children if child.name in leaving]
         """The children that are being decommissioned."""
-        self.room = room
+        self.free_space = free_space
         self.known: Inodes[Known] = Inodes(Known)
         self.owner_salt = b""
         """Random, so that the lock owners of two clients differ."""
@@ -105,21 +105,21 @@ class Children:
         return [child for child in self.all if child.state is State.UP]
 
     @property
-    def away(self) -> list[Translator]:
+    def offline(self) -> list[Translator]:
         return [child for child in self.all if child.state is not State.UP]
 
-    def some_up(self) -> list[Translator]:
+    def require_any_up(self) -> list[Translator]:
         """Return the children that are up, or raise ENOTCONN if there are none."""
         if up := self.up:
             return up
-        raise fail(errno.ENOTCONN, f"{self.name}: {offline(self.all)}")
+        raise fail(errno.ENOTCONN, f"{self.name}: {are_offline(self.all)}")
 
     def require(self, children: Sequence[Translator], why: str) -> None:
         """Raise ENOTCONN unless all these children are up. `why` completes "b is offline and ..."."""
-        if away := [child for child in children if child.state is not State.UP]:
-            raise fail(errno.ENOTCONN, f"{self.name}: {offline(away)} and {why}")
+        if offline := [child for child in children if child.state is not State.UP]:
+            raise fail(errno.ENOTCONN, f"{self.name}: {are_offline(offline)} and {why}")
 
-    def called(self, name: str) -> Translator | None:
+    def named(self, name: str) -> Translator | None:
         """Return the child with this name, as given in a link file, or None."""
         return self._by_name.get(name)
 
@@ -155,8 +155,8 @@ class Children:
         return Call(pid=OWN_PID, lk_owner=self.owner_salt + next(self._owners).to_bytes(8, "big"), xdata=xdata)
 
 
-def offline(children: Sequence[Translator]) -> str:
-    """Return `b is offline` or `a, b are offline`."""
+def are_offline(children: Sequence[Translator]) -> str:
+    """Return `b is are_offline` or `a, b are are_offline`."""
     return f"{', '.join(child.name for child in children)} {'is' if len(children) == 1 else 'are'} offline"
 
 
@@ -186,7 +186,7 @@ def without_own(xdata: Xdata | None) -> Xdata | None:
 ABSENT = frozenset((errno.ENOENT, errno.ESTALE))
 """The errors of a child that lacks an object or its parent directory."""
 
-LOOKS_MAX = 4
+LOOKUPS_MAX = 4
 """Number of lookups before differing gfids are reported as an error."""
 
 Answers = Mapping[Translator, Outcome[LookedUp]]
@@ -209,7 +209,7 @@ class Copies:
         return next(iter(self.replies.values())).iatt.gfid
 
     @property
-    def everyone_answered(self) -> bool:
+    def all_replied(self) -> bool:
         return len(self.replies) + len(self.missing) == len(self.children.all)
 
     @property
@@ -223,7 +223,7 @@ class Copies:
         return any(MDS_KEY in (reply.xdata or {}) for reply in self.replies.values())
 
     @property
-    def counts(self) -> Translator | None:
+    def mds(self) -> Translator | None:
         """The MDS child, or None if it is offline and so cannot be identified.
 
         It is included in every change of the directory's attributes, so its copy is right if the copies differ.
@@ -232,15 +232,15 @@ class Copies:
         if marked:
             return marked[0]
         first = self.children.all[0]
-        return first if first in self.replies and (self.everyone_answered or self.gfid == ROOT_GFID) else None
+        return first if first in self.replies and (self.all_replied or self.gfid == ROOT_GFID) else None
 
     @property
     def attrs_match(self) -> bool:
         """Whether all copies have the same mode and owner. Also true if the MDS child is unknown."""
-        if self.counts is None:
+        if self.mds is None:
             return True
-        right = rights(self.replies[self.counts].iatt)
-        return all(rights(reply.iatt) == right for reply in self.replies.values())
+        right = permissions(self.replies[self.mds].iatt)
+        return all(permissions(reply.iatt) == right for reply in self.replies.values())
 
     @property
     def lack_xattrs(self) -> bool:
@@ -252,12 +252,12 @@ class Copies:
         """Whether there is nothing that could be healed now."""
         if self.missing or not self.attrs_match:
             return False
-        return not self.everyone_answered or (is_complete(self.layout) and not self.lack_xattrs)
+        return not self.all_replied or (is_complete(self.layout) and not self.lack_xattrs)
 
     @property
     def joined(self) -> LookedUp:
         """The merged reply that callers see."""
-        first = self.replies[self.counts or next(iter(self.replies))]
+        first = self.replies[self.mds or next(iter(self.replies))]
         xdata = {key: value for reply in self.replies.values() for key, value in (reply.xdata or {}).items()}
         iatt = joined(first.iatt, [reply.iatt for reply in self.replies.values()])
         return LookedUp(iatt, first.postparent, without_own({**xdata, **(first.xdata or {})}))
@@ -265,11 +265,11 @@ class Copies:
 
 def changes_missed(reply: LookedUp) -> int:
     """Return the counter in `MDS_KEY`, which is negative while other copies may have missed xattr changes."""
-    told = (reply.xdata or {}).get(MDS_KEY)
-    return int.from_bytes(told, "big", signed=True) if isinstance(told, bytes) and len(told) == 4 else 0
+    reported = (reply.xdata or {}).get(MDS_KEY)
+    return int.from_bytes(reported, "big", signed=True) if isinstance(reported, bytes) and len(reported) == 4 else 0
 
 
-def rights(iatt: Iatt) -> tuple[int, int, int]:
+def permissions(iatt: Iatt) -> tuple[int, int, int]:
     """Return the attributes that must be equal on all copies: mode, owner and group."""
     return iatt.mode, iatt.uid, iatt.gid
 
@@ -288,7 +288,7 @@ async def lookup_copies(children: Children, call: Call, loc: Loc, answers: Answe
     Raise ENOENT, ESTALE or ENOTDIR as a lookup does, ENOTCONN if an offline child may have the directory, and EIO if
     the children have different directories.
     """
-    for _ in range(LOOKS_MAX):
+    for _ in range(LOOKUPS_MAX):
         copies = await _ask_once(children, call, loc, answers)
         if all(reply.iatt.gfid == copies.gfid for reply in copies.replies.values()):
             return copies
@@ -302,10 +302,10 @@ async def _ask_once(children: Children, call: Call, loc: Loc, answers: Answers) 
     by_child = {**answers, **{outcome.child: outcome for outcome in more}}
     found = [by_child[child] for child in children.all if child in by_child]
     replies = {outcome.child: outcome.value for outcome in found if outcome.value is not None}
-    folders = {child: reply for child, reply in replies.items() if reply.iatt.is_dir}
-    if not folders:
+    directories = {child: reply for child, reply in replies.items() if reply.iatt.is_dir}
+    if not directories:
         raise fail(errno.ENOTDIR, loc.name or loc.gfid.text) if replies else _why_none(children, loc, found)
-    return Copies(children, folders, [outcome.child for outcome in found if outcome.errno in ABSENT])
+    return Copies(children, directories, [outcome.child for outcome in found if outcome.errno in ABSENT])
 
 
 def _why_none(children: Children, loc: Loc, found: Sequence[Outcome[LookedUp]]) -> OSError:
@@ -313,6 +313,6 @@ def _why_none(children: Children, loc: Loc, found: Sequence[Outcome[LookedUp]]) 
     for error in errors:
         if error.errno not in ABSENT:
             return error
-    if away := children.away:
-        return fail(errno.ENOTCONN, f"{children.name}: {offline(away)} and may have the directory")
+    if offline := children.offline:
+        return fail(errno.ENOTCONN, f"{children.name}: {are_offline(offline)} and may have the directory")
     return errors[0] if errors else fail(errno.ESTALE, loc.gfid.text)

@@ -17,7 +17,7 @@ from volgraph.graph.replies import DIRECTORY, FILE
 from .dir_heal import layout_of
 from .layout import Layout, child_for, has_link_mode, has_migrating_mode, linkto_of, without_migrating_mode
 from .lookup import find
-from .members import OF_FILES, Children, asking, offline, without_own
+from .members import OF_FILES, Children, are_offline, asking, without_own
 
 ENTRY_BYTES = 24
 """The bytes that an entry takes from the caller's size limit, in addition to its name."""
@@ -59,12 +59,12 @@ async def _part(child: Translator, call: Call, fd: Fd, size: int, offset: int) -
         return await child.readdir(call, fd, size, offset)
 
 
-async def _doubles(coming: Collection[ReplyFuture[Entries]]) -> set[bytes] | None:
+async def _duplicates(coming: Collection[ReplyFuture[Entries]]) -> set[bytes] | None:
     """Return the names that several children have, or None unless every child has returned its whole listing.
 
     Only these names need to be hashed, and hashing takes a tenth of the time of a listing.
     """
-    met, doubles = set[bytes](), set[bytes]()
+    met, duplicates = set[bytes](), set[bytes]()
     for answer in coming:
         try:
             reply = await answer
@@ -73,9 +73,9 @@ async def _doubles(coming: Collection[ReplyFuture[Entries]]) -> set[bytes] | Non
         if not reply.end:
             return None
         names = {entry.name for entry in reply.entries}
-        doubles |= names & met
+        duplicates |= names & met
         met |= names
-    return doubles if coming else None
+    return duplicates if coming else None
 
 
 class Listing:
@@ -116,12 +116,12 @@ class Listing:
                 coming = {place: start(_names(node, call, fd, size, 0)) for place, node in enumerate(self.on)}
         if not 0 <= offset < len(self._behind):
             return Entries([], end=True)
-        self._go_back(offset)
+        self._rewind(offset)
         layout = await layout_of(self.children, fd.gfid)
-        doubles = await _doubles(coming.values())
+        duplicates = await _duplicates(coming.values())
         child, behind = self._behind[offset]
         entries: list[Entry] = []
-        room = size
+        free_space = size
         while child < len(self.on):
             answer = coming.pop(child, None)
             try:
@@ -130,13 +130,13 @@ class Listing:
                 if entries:  # the request for the next page gets the error
                     return Entries(entries)
                 raise
-            room -= _bytes_of(reply.entries)
-            if entries and room < 0:
+            free_space -= _bytes_of(reply.entries)
+            if entries and free_space < 0:
                 return Entries(entries)
             if reply.entries and reply.entries[-1].offset == behind:
                 raise fail(errno.EIO, f"{self.on[child].name}: the listing offset does not advance")
             files = [entry.name for entry in reply.entries if entry.kind != DIRECTORY]
-            hashes = self.children.hashes_of(files if doubles is None else doubles.intersection(files))
+            hashes = self.children.hashes_of(files if duplicates is None else duplicates.intersection(files))
             for entry in reply.entries:
                 behind = entry.offset
                 if (shown := self._shown_as(entry, plus)) is None:
@@ -155,7 +155,7 @@ class Listing:
                 return Entries(entries)
         return await self._rest(call, fd, size, entries, plus=plus, is_first=not offset)
 
-    def _go_back(self, offset: int) -> None:
+    def _rewind(self, offset: int) -> None:
         """Forget the entries after `offset`, as the caller is listing them again."""
         if offset < len(self._behind) - 1:
             del self._behind[offset + 1 :]
@@ -211,7 +211,7 @@ class Listing:
             await self._refresh_attrs(call, fd, [entry for entry in entries if entry.iatt is None])
         missing = [child for child in self.children.all if child not in (*self.on, *self.lacking)]
         if missing and not page and not entries:
-            raise OSError(errno.ENOTCONN, f"{offline(missing)} and may have more entries")
+            raise OSError(errno.ENOTCONN, f"{are_offline(missing)} and may have more entries")
         return Entries(page + entries, end=not missing and len(entries) == len(left))
 
     def _is_another(self, name: bytes, gfid: Gfid) -> bool:

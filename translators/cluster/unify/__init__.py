@@ -4,23 +4,23 @@ Terms used in this package:
 
 - member: a child, or the namespace.
 - namespace entry: the empty placeholder that the namespace keeps for each file, under the same name and gfid.
-- holder: the child that stores a file's data.
-- label: an xattr on the namespace entry with the holder's disk id and the file's size and mtime.
+- data child: the child that stores a file's data.
+- location record: an xattr on the namespace entry with the data child's disk id and the file's size and mtime.
 - intent: a write-ahead record of a multi-step operation.
-- backlog (`Debt`): the operations that a child missed, to be replayed later.
+- backlog (`BacklogEntry`): the operations that a child missed, to be replayed later.
 - orphan: an object on a child that the namespace does not list.
-- quarantined (`kept_out`): up, but not used, for example because the wrong disk is mounted.
-- offline (`away`): down or quarantined.
-- exclusive access (`Members.is_alone`): every change to the members goes through this unify.
+- quarantined: up, but not used, for example because the wrong disk is mounted.
+- offline: down or quarantined.
+- exclusive access (`Members.is_exclusive`): every change to the members goes through this unify.
 - generation number: an on-disk counter that detects a rolled-back member.
-- epoch (`Members.generation`): an in-memory counter that invalidates what is cached about the members.
+- epoch (`Members.epoch`): an in-memory counter that invalidates what is cached about the members.
 
 Modules, in reading order:
 
     unify          the translator: fops, options and up/down state
     members        member state, and the cache of object locations
     ondisk         internal xattr keys, reserved root entries and the intent journal
-    locate         finds the holder of a file and routes fops to it, also during migration
+    locate         finds the data child of a file and routes fops to it, also during migration
     attrs          merges the members' replies; ACLs
     file_ops       data, xattr, lock and attribute fops
     readdir        directory listings
@@ -29,7 +29,7 @@ Modules, in reading order:
     intents        write-ahead records and entry locks
     transaction    runs entry operations, and recovers them after a failed step or a client crash
     leases         placement leases, which keep cached locations valid
-    backlog        labels, and the operations that offline children missed
+    backlog        location records, and the operations that offline children missed
     membership     disk ids, and verification of the members before they are used
     generation     generation numbers, which detect a rolled-back member
     dir_heal       repairs missing and misplaced directories

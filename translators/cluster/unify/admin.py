@@ -32,7 +32,7 @@ from volgraph.graph.status.diagnosis import causes
 from . import membership, problems
 from .backlog import is_at
 from .maintenance import drain
-from .maintenance.adopt import follow_decision
+from .maintenance.adopt import follow_resolution
 from .maintenance.fsck import ConsistencyCheck
 from .members import Members
 from .mirrors import mirrors_above
@@ -58,7 +58,7 @@ class UnifyAdmin(Diagnosable, Healable, Checkable, Membership, Rebalancing):
     def diagnose(self) -> list[Problem]:
         """Quarantines come first, as the namespace cannot be rebuilt until they are resolved."""
         members = self._members
-        found = [quarantine.problem(name) for name, quarantine in members.kept_out.items()]
+        found = [quarantine.problem(name) for name, quarantine in members.quarantined.items()]
         if members.namespace.state is not State.UP and Code.BLANK in [each.code for each in causes(members.namespace)]:
             found.append(problems.blank_namespace(members.namespace.name))
         if members.unify.state is State.UP:
@@ -67,7 +67,7 @@ class UnifyAdmin(Diagnosable, Healable, Checkable, Membership, Rebalancing):
 
     def _verification_errors(self) -> Iterator[Problem]:
         """Yield why the members failed their last verification, unless one was merely offline."""
-        verification = self._members.looking
+        verification = self._members.verification
         try:
             if verification is not None and verification.settled:
                 verification.result()
@@ -134,7 +134,7 @@ class UnifyAdmin(Diagnosable, Healable, Checkable, Membership, Rebalancing):
         for child in self._members.children:
             if mirror in children_first(child):
                 with suppress(OSError):  # still in conflict, or only the mirror has it
-                    await follow_decision(self._members, child, entry)
+                    await follow_resolution(self._members, child, entry)
 
     async def finish(self, report: HealReport, verified: tuple[bytes, Gfid] | None) -> None:
         """Look up every directory, and every entry that is listed without attributes. Failures are skipped.
@@ -163,7 +163,7 @@ class UnifyAdmin(Diagnosable, Healable, Checkable, Membership, Rebalancing):
         return await self._members.tasks.start(check.run())
 
     async def require_complete(self) -> None:
-        await membership.look_at_disks(self._members)
+        await membership.verify_members(self._members)
         self._members.require_every_disk()
 
     async def has_entry(self, gfid: Gfid) -> bool:
@@ -189,7 +189,7 @@ class UnifyAdmin(Diagnosable, Healable, Checkable, Membership, Rebalancing):
         is cleared first. Files that differ then become conflicts.
         """
         members = self._members
-        quarantine = members.kept_out.get(name)
+        quarantine = members.quarantined.get(name)
         if quarantine is not None and quarantine.cause in (Cause.REPLACED, Cause.ROLLED_BACK):
             for mirror, _ in self._active_above():
                 await mirror.clear_blame(members.by_name[name])

@@ -1,7 +1,7 @@
 """Object attributes: merging the replies of the namespace and the children, and keeping their ACLs equal.
 
 The functions that merge replies are pure. In them, `entry` is always the namespace's reply for an object, and `held`
-the reply of the file's holder.
+the reply of the file's data child.
 """
 
 from __future__ import annotations
@@ -23,16 +23,16 @@ ABSENT = frozenset((errno.ENOENT, errno.ESTALE, errno.ENOTDIR))
 NOT_OURS = ABSENT | {errno.ENODATA}
 """Adds ENODATA: the node has an object without a gfid under this name, which was created out of band."""
 
-NO_ROOM = frozenset((errno.ENOSPC, errno.EDQUOT))
+NO_SPACE = frozenset((errno.ENOSPC, errno.EDQUOT))
 """The errors of a full disk.
 
 Every directory is on all disks. A full disk must not make a mkdir fail on the others, so it gets the directory later.
 """
 
 SET_ID = stat.S_ISUID | stat.S_ISGID
-"""A write clears these bits, and only the holder sees it. So they count only if set on both holder and namespace."""
+"""A write clears these bits on the data child only. So they count only if the namespace and that child have them."""
 
-DAMAGED_THERE = "the file system reports it as corrupt; unmount the disk, run fsck, and mount it again"
+CORRUPT_ENTRY = "the file system reports it as corrupt; unmount the disk, run fsck, and mount it again"
 
 PARENT_LOCKS = "glusterfs.parent-entrylk"
 
@@ -41,7 +41,7 @@ PARENT_LOCKS = "glusterfs.parent-entrylk"
 
 
 def merged(entry: Iatt, held: Iatt) -> Iatt:
-    """Return the attributes of a file: mode and owner from the namespace, the rest from the holder."""
+    """Return the attributes of a file: mode and owner from the namespace, the rest from the data child."""
     one, other = entry.st, held.st  # hot path: runs for every file in a listing
     if (
         one.st_mode == other.st_mode
@@ -60,27 +60,27 @@ def merged_or_none(entry: Iatt | None, held: Iatt | None) -> Iatt | None:
 
 
 def merged_xdata(entry: Xdata | None, held: Xdata | None) -> Xdata | None:
-    """Return the xdata for the lookup of a file: the holder's, with the entry locks reported by the namespace."""
+    """Return the xdata for the lookup of a file: the data child's, with the entry locks reported by the namespace."""
     if entry is not None and PARENT_LOCKS in entry:
         return {**(held or {}), PARENT_LOCKS: entry[PARENT_LOCKS]}
     return held
 
 
-# --- identifying the holder -------------------------------------------------------------------------------------------
+# --- identifying the data child ---------------------------------------------------------------------------------------
 
 
-def only_holder(gfid: Gfid, outcomes: Sequence[Outcome[LookedUp]]) -> Outcome[LookedUp] | None:
+def only_data_child(gfid: Gfid, outcomes: Sequence[Outcome[LookedUp]]) -> Outcome[LookedUp] | None:
     """Return the only outcome that has this gfid, or None if every child certainly lacks the object.
 
     Raise EIO if two children have the object. Raise ENOTCONN or EIO if only a child that is down or failing may have
     it.
     """
-    holders = [outcome for outcome in outcomes if outcome.value is not None and outcome.value.iatt.gfid == gfid]
-    if len(holders) > 1:
-        names = " and ".join(holder.child.name for holder in holders)
+    data_children = [outcome for outcome in outcomes if outcome.value is not None and outcome.value.iatt.gfid == gfid]
+    if len(data_children) > 1:
+        names = " and ".join(data_child.child.name for data_child in data_children)
         raise fail(errno.EIO, f"{gfid.text} is duplicated on {names}")
-    if holders:
-        return holders[0]
+    if data_children:
+        return data_children[0]
     require_conclusive(outcomes)
     return None
 
@@ -92,16 +92,16 @@ def require_conclusive(outcomes: Iterable[Outcome[LookedUp]]) -> None:
     if down:
         raise fail(errno.ENOTCONN, f"the object may be on an offline child: {', '.join(down)}")
     for outcome in unsure:
-        why = DAMAGED_THERE if outcome.errno in DAMAGED else outcome.error
+        why = CORRUPT_ENTRY if outcome.errno in DAMAGED else outcome.error
         raise fail(errno.EIO, f"{outcome.child.name}: {why}") from outcome.error
 
 
-def of_same_type(entry: Iatt, holder: Outcome[LookedUp]) -> LookedUp:
-    """Return the holder's reply. Raise EIO if the file type differs from that in the namespace."""
-    assert holder.value is not None
-    if holder.value.iatt.kind != entry.kind:
-        raise differing_type(entry, holder.child.name)
-    return holder.value
+def of_same_type(entry: Iatt, data_child: Outcome[LookedUp]) -> LookedUp:
+    """Return the data child's reply. Raise EIO if the file type differs from that in the namespace."""
+    assert data_child.value is not None
+    if data_child.value.iatt.kind != entry.kind:
+        raise differing_type(entry, data_child.child.name)
+    return data_child.value
 
 
 def differing_type(entry: Iatt, child: str) -> OSError:
@@ -109,8 +109,8 @@ def differing_type(entry: Iatt, child: str) -> OSError:
 
 
 # --- POSIX ACLs -------------------------------------------------------------------------------------------------------
-# An ACL is evaluated together with mode and owner, so it is stored wherever they are. A file's ACL is on its holder and
-# in the namespace. A directory's ACLs are in the namespace and on all children, where new files inherit the default
+# An ACL is evaluated together with mode and owner, so it is stored wherever they are. A file's ACL is on its data child
+# and in the namespace. A directory's ACLs are in the namespace and on all children, where new files inherit the default
 # ACL.
 
 KEYS = frozenset((ACCESS, DEFAULT))
@@ -123,8 +123,8 @@ async def set_everywhere(
 ) -> Acknowledged:
     """Await `at_place`, which changes the ACLs on `place`, then apply `lists` to the other members that store them."""
     reply = await at_place
-    taking_part = [child for child in members.children if child.name not in members.kept_out]
-    others = taking_part if place is members.namespace else [members.namespace]
+    not_quarantined = [child for child in members.children if child.name not in members.quarantined]
+    others = not_quarantined if place is members.namespace else [members.namespace]
     outcomes = await _follow(others, call.with_xdata(None), gfid, lists)
     failed = [each.error for each in outcomes if each.error is not None and each.errno not in ABSENT]
     if failed and place is not members.namespace:

@@ -1,7 +1,7 @@
-"""Support for offline children: file labels, the backlog of missed operations, and its replay.
+"""Support for offline children: file location records, the backlog of missed operations, and its replay.
 
-A label is an xattr on a file's namespace entry that records the file's disk, size and mtime. It lets the file be
-listed, renamed and removed while its disk is offline.
+A location record is an xattr on a file's namespace entry that records the file's disk, size and mtime. It lets the file
+be listed, renamed and removed while its disk is offline.
 
 The backlog records the operations that a child missed, and `replay_backlog` replays them when the child returns. A
 backlog entry is written before the name changes in the namespace. It only says where to look, and the namespace decides
@@ -54,18 +54,18 @@ from .ondisk import BACKLOG_DIR
 MOVED_KEY = "trusted.volgraph.moved"
 """The xattr that flags the old copy of a migrated file. Only an fd opened before the migration can still see it."""
 
-_LABEL = struct.Struct(">B16sQq")
+_LOCATION = struct.Struct(">B16sQq")
 _VERSION = 1
-START_BYTES = 17
+PREFIX_BYTES = 17
 _TIME_MAX = (1 << 63) - 1
 
 
 @define
-class Label:
-    """The contents of a label.
+class LocationRecord:
+    """The contents of a location record.
 
-    `disk` is the holder's disk id in hexadecimal. Size and mtime are as of the last flush or fsync after a write, or
-    the last call that set them.
+    `disk` is the data child's disk id in hexadecimal. Size and mtime are as of the last flush or fsync after a write,
+    or the last call that set them.
     """
 
     disk: str
@@ -76,27 +76,27 @@ class Label:
         return _encoded(self.disk, self.size, self.mtime_ns)
 
     @classmethod
-    def of(cls, members: Members, entry: LookedUp) -> Label | None:
-        """Return the label of a namespace entry, or None if it has none or a later version of volgraph wrote it."""
-        raw = bytes((entry.xdata or {}).get(members.keys.label) or b"")
-        if len(raw) != _LABEL.size or raw[0] != _VERSION:
+    def of(cls, members: Members, entry: LookedUp) -> LocationRecord | None:
+        """Return the record on a namespace entry, or None if it has none or a later version of volgraph wrote it."""
+        raw = bytes((entry.xdata or {}).get(members.keys.location) or b"")
+        if len(raw) != _LOCATION.size or raw[0] != _VERSION:
             return None
-        _, disk, size, mtime_ns = _LABEL.unpack(raw)
+        _, disk, size, mtime_ns = _LOCATION.unpack(raw)
         return cls(disk.hex(), size, mtime_ns)
 
-    def outdates(self, file: Iatt, holder: Translator, its_disk: str) -> bool:
+    def outdates(self, file: Iatt, data_child: Translator, its_disk: str) -> bool:
         """Return whether the volume has had a later version than `file`.
 
-        If the label names another disk, `file` was left behind by a migration, and any difference in size or mtime
-        counts. Otherwise, and on a mirror or a server, only an earlier mtime counts, as the replicas of a mirror record
-        slightly different times for one write.
+        If the location record names another disk, `file` was left behind by a migration, and any difference in size or
+        mtime counts. Otherwise, and on a mirror or a server, only an earlier mtime counts, as the replicas of a mirror
+        record slightly different times for one write.
         """
-        if its_disk != self.disk and self.mtime_ns and file.is_file and not (holder.below or holder.remote):
+        if its_disk != self.disk and self.mtime_ns and file.is_file and not (data_child.below or data_child.remote):
             return (self.size, self.mtime_ns) != (file.size, file.mtime_ns)
         return self.mtime_ns - file.mtime_ns > (0 if file.size != self.size else CLOCKS_DIFFER_NS)
 
     def on(self, entry: Iatt) -> Iatt:
-        """Return the namespace attributes `entry` with the size and mtime of the label.
+        """Return the namespace attributes `entry` with the size and mtime of the location record.
 
         A file that was never written keeps the times of its entry. A cleanup job would take an mtime of 1970 at face
         value.
@@ -111,48 +111,50 @@ class Label:
 def _encoded(disk: str, size: int, mtime_ns: int) -> bytes:
     if not -_TIME_MAX <= mtime_ns <= _TIME_MAX:  # file systems also accept times after the year 2262
         mtime_ns = _TIME_MAX if mtime_ns > 0 else -_TIME_MAX
-    return _LABEL.pack(_VERSION, bytes.fromhex(disk), size, mtime_ns)
+    return _LOCATION.pack(_VERSION, bytes.fromhex(disk), size, mtime_ns)
 
 
-def start_of_label(disk: str) -> bytes:
-    """Return the first `START_BYTES` of every label that names `disk`. Listings match this to avoid decoding labels."""
-    return Label(disk).encode()[:START_BYTES]
+def location_prefix(disk: str) -> bytes:
+    """Return the first `PREFIX_BYTES` of every record that names `disk`. Listings match this to avoid decoding."""
+    return LocationRecord(disk).encode()[:PREFIX_BYTES]
 
 
 @lru_cache(maxsize=1024)
-def label_of_new_file(disk: str) -> bytes:
-    return Label(disk).encode()
+def new_file_location(disk: str) -> bytes:
+    return LocationRecord(disk).encode()
 
 
-def set_label(members: Members, gfid: Gfid, holder: Translator, iatt: Iatt) -> Awaitable[Acknowledged]:
-    """Write a label from the holder's attributes. The holder must have a disk id."""
+def set_location(members: Members, gfid: Gfid, data_child: Translator, iatt: Iatt) -> Awaitable[Acknowledged]:
+    """Write a location record from the data child's attributes. The data child must have a disk id."""
     members.change.resolve(None)
-    label = _encoded(members.disk_of(holder), iatt.st.st_size, iatt.st.st_mtime_ns)
-    return members.namespace.setxattr(members.brief, Loc(gfid), {members.keys.label: label})
+    location = _encoded(members.disk_of(data_child), iatt.st.st_size, iatt.st.st_mtime_ns)
+    return members.namespace.setxattr(members.bare_call, Loc(gfid), {members.keys.location: location})
 
 
-async def write_label(members: Members, gfid: Gfid, holder: Translator, iatt: Iatt) -> None:
-    """Best-effort `set_label`. If it fails, the next flush or `volgraph heal` writes the label."""
-    if members.disk_of(holder):
+async def write_location(members: Members, gfid: Gfid, data_child: Translator, iatt: Iatt) -> None:
+    """Best-effort `set_location`. If it fails, the next flush or `volgraph heal` writes the location record."""
+    if members.disk_of(data_child):
         with suppress(OSError):
-            await set_label(members, gfid, holder, iatt)
+            await set_location(members, gfid, data_child, iatt)
 
 
-async def label_of(members: Members, gfid: Gfid) -> Label | None:
-    """Read a file's current label. Raise ENOENT or ESTALE if the file is not in the namespace."""
-    return Label.of(members, await members.namespace.lookup(members.own_call({members.keys.label: 0}), Loc(gfid)))
+async def location_of(members: Members, gfid: Gfid) -> LocationRecord | None:
+    """Read a file's current location record. Raise ENOENT or ESTALE if the file is not in the namespace."""
+    return LocationRecord.of(
+        members, await members.namespace.lookup(members.own_call({members.keys.location: 0}), Loc(gfid))
+    )
 
 
-async def label_written(members: Members, fd: Fd, holder: Translator) -> None:
-    """Update the label after a flush of a file that was written."""
+async def record_written(members: Members, fd: Fd, data_child: Translator) -> None:
+    """Update the location record after a flush of a file that was written."""
     with suppress(OSError):
-        await label_filled(members, fd.gfid, holder, (await holder.fstat(members.brief, fd)).iatt)
+        await record_filled(members, fd.gfid, data_child, (await data_child.fstat(members.bare_call, fd)).iatt)
 
 
-async def label_filled(members: Members, gfid: Gfid, holder: Translator, iatt: Iatt) -> None:
-    """Count a newly written file against its holder's free space, and update its label."""
-    members.count_filled(holder, iatt.size)
-    await write_label(members, gfid, holder, iatt)
+async def record_filled(members: Members, gfid: Gfid, data_child: Translator, iatt: Iatt) -> None:
+    """Count a newly written file against its data child's free space, and update its location record."""
+    members.count_filled(data_child, iatt.size)
+    await write_location(members, gfid, data_child, iatt)
 
 
 # --- backlog entries --------------------------------------------------------------------------------------------------
@@ -164,11 +166,11 @@ NO_NAME = Loc()
 ATTEMPTS_MAX = 5
 """Maximum attempts to write an entry. Another client that has just emptied the backlog may remove its directory."""
 
-_DEBT = struct.Struct(">B16s16s16s16sB")
+_ENTRY = struct.Struct(">B16s16s16s16sB")
 
 
 @frozen
-class Debt:
+class BacklogEntry:
     """One backlog entry.
 
     `disk` is the id of the offline disk, or "" if any offline disk may have the object. `at` is the old location on
@@ -184,15 +186,15 @@ class Debt:
 
     def encode(self) -> bytes:
         at, to, disk = self.at, self.to or NO_NAME, bytes.fromhex(self.disk) or NULL_GFID
-        return _DEBT.pack(_VERSION, self.gfid, disk, at.parent, to.parent, len(at.name)) + at.name + to.name
+        return _ENTRY.pack(_VERSION, self.gfid, disk, at.parent, to.parent, len(at.name)) + at.name + to.name
 
     @classmethod
-    def decode(cls, raw: bytes) -> Debt | None:
+    def decode(cls, raw: bytes) -> BacklogEntry | None:
         """Decode an entry. Return None for one that a later version of volgraph wrote; it is left untouched."""
-        if len(raw) < _DEBT.size or raw[0] != _VERSION:
+        if len(raw) < _ENTRY.size or raw[0] != _VERSION:
             return None
-        _, gfid, disk, at, to, length = _DEBT.unpack_from(raw)
-        old, new = raw[_DEBT.size : _DEBT.size + length], raw[_DEBT.size + length :]
+        _, gfid, disk, at, to, length = _ENTRY.unpack_from(raw)
+        old, new = raw[_ENTRY.size : _ENTRY.size + length], raw[_ENTRY.size + length :]
         target = Loc(parent=Gfid(to), name=new) if new else None
         return cls(Gfid(gfid), "" if disk == NULL_GFID else disk.hex(), Loc(parent=Gfid(at), name=old), target)
 
@@ -201,14 +203,16 @@ class Debt:
         return tuple(loc for loc in (self.at, self.to) if loc is not None and loc.name)
 
 
-async def owe(members: Members, debt: Debt) -> None:
+async def add_to_backlog(members: Members, missed_op: BacklogEntry) -> None:
     """Write a backlog entry. The caller holds the entry locks of the names, and has not changed the names yet."""
     for _ in range(ATTEMPTS_MAX):
-        name = f"{debt.gfid.hex()}.{members.unify.seams.new_gfid().hex()}".encode()
-        call = members.own_call({"gfid-req": members.unify.seams.new_gfid(), members.keys.debt: debt.encode()})
+        name = f"{missed_op.gfid.hex()}.{members.unify.seams.new_gfid().hex()}".encode()
+        call = members.own_call(
+            {"gfid-req": members.unify.seams.new_gfid(), members.keys.backlog_entry: missed_op.encode()}
+        )
         try:
-            folder = await _folder(members)
-            await members.namespace.mknod(call, Loc(parent=folder, name=name), stat.S_IFREG | 0o600, 0, 0)
+            directory = await _ensure_directory(members)
+            await members.namespace.mknod(call, Loc(parent=directory, name=name), stat.S_IFREG | 0o600, 0, 0)
             return
         except OSError as error:
             if error.errno not in ABSENT:
@@ -216,7 +220,7 @@ async def owe(members: Members, debt: Debt) -> None:
     raise fail(errno.EBUSY, f"{members.name}: other clients keep replaying the backlog")
 
 
-async def _folder(members: Members) -> Gfid:
+async def _ensure_directory(members: Members) -> Gfid:
     """Return the gfid of the backlog directory, creating the directory if necessary."""
     call = members.own_call({"gfid-req": members.unify.seams.new_gfid()})
     with suppress(FileExistsError):
@@ -225,11 +229,13 @@ async def _folder(members: Members) -> Gfid:
 
 
 async def add_for_children(
-    members: Members, gfid: Gfid, away: Sequence[Translator], at: Loc = NO_NAME, to: Loc | None = None
+    members: Members, gfid: Gfid, offline: Sequence[Translator], at: Loc = NO_NAME, to: Loc | None = None
 ) -> None:
-    """Write one backlog entry for each child in `away`."""
-    for child in away:
-        await owe(members, Debt(gfid, members.disk_of(child), Loc(parent=at.parent, name=at.name), to))
+    """Write one backlog entry for each child in `offline`."""
+    for child in offline:
+        await add_to_backlog(
+            members, BacklogEntry(gfid, members.disk_of(child), Loc(parent=at.parent, name=at.name), to)
+        )
 
 
 async def follow(members: Members, gfid: Gfid, to: Loc) -> None:
@@ -238,13 +244,13 @@ async def follow(members: Members, gfid: Gfid, to: Loc) -> None:
     Otherwise replay would look for the object under a name that it no longer has, and it would be left as an orphan.
     """
     try:
-        debts = await read_backlog(members, await backlog_directory(members), gfid)
+        backlog = await read_backlog(members, await backlog_directory(members), gfid)
     except OSError as error:
         if error.errno not in ABSENT:
             raise
         return  # the backlog is empty
-    for debt in debts.values():
-        await owe(members, Debt(gfid, debt.disk, to, debt.to))
+    for missed_op in backlog.values():
+        await add_to_backlog(members, BacklogEntry(gfid, missed_op.disk, to, missed_op.to))
 
 
 async def backlog_directory(members: Members) -> Gfid:
@@ -252,18 +258,18 @@ async def backlog_directory(members: Members) -> Gfid:
     return (await members.namespace.lookup(members.own_call(), BACKLOG_DIR)).iatt.gfid
 
 
-async def read_backlog(members: Members, folder: Gfid, gfid: Gfid | None = None) -> dict[bytes, Debt]:
+async def read_backlog(members: Members, directory: Gfid, gfid: Gfid | None = None) -> dict[bytes, BacklogEntry]:
     """Return the backlog entries by file name: all of them, or only those for `gfid`."""
-    found: dict[bytes, Debt] = {}
-    for entry in await entries_of(members.namespace, members.own_call(), folder):
+    found: dict[bytes, BacklogEntry] = {}
+    for entry in await entries_of(members.namespace, members.own_call(), directory):
         if gfid is not None and not entry.name.startswith(gfid.hex().encode()):
             continue
         with suppress(FileNotFoundError):
-            call = members.own_call({members.keys.debt: 0})
-            reply = await members.namespace.lookup(call, Loc(parent=folder, name=entry.name))
-            debt = Debt.decode(bytes((reply.xdata or {}).get(members.keys.debt) or b""))
-            if debt is not None:
-                found[entry.name] = attrs.evolve(debt, written_ns=reply.iatt.mtime_ns)
+            call = members.own_call({members.keys.backlog_entry: 0})
+            reply = await members.namespace.lookup(call, Loc(parent=directory, name=entry.name))
+            missed_op = BacklogEntry.decode(bytes((reply.xdata or {}).get(members.keys.backlog_entry) or b""))
+            if missed_op is not None:
+                found[entry.name] = attrs.evolve(missed_op, written_ns=reply.iatt.mtime_ns)
     return found
 
 
@@ -284,7 +290,7 @@ async def displacing_orphan(members: Members, child: Translator, loc: Loc, work:
     try:
         return await work()
     except FileExistsError:
-        await make_way(members, child, loc)
+        await rename_aside(members, child, loc)
     return await work()
 
 
@@ -298,11 +304,11 @@ async def free_names(
     found: list[Loc | None] = []
     for outcome in await fan_out(children, Translator.lookup, members.own_call(), loc):
         if outcome.errno == errno.ENODATA or (outcome.value is not None and outcome.value.iatt.gfid not in ours):
-            found.append(await make_way(members, outcome.child, loc))
+            found.append(await rename_aside(members, outcome.child, loc))
     return [each for each in found if each is not None]
 
 
-async def make_way(members: Members, child: Translator, loc: Loc) -> Loc | None:
+async def rename_aside(members: Members, child: Translator, loc: Loc) -> Loc | None:
     """Free a name on `child` by renaming its object, as from `film.mkv` to `film.from-b.mkv`. Return the new loc.
 
     An empty directory, or the old copy of a migrated file, is removed instead, and None is returned.
@@ -402,64 +408,68 @@ async def replay_backlog(members: Members) -> int:
     directory only once that exists.
     """
     try:
-        folder = await backlog_directory(members)
+        directory = await backlog_directory(members)
     except FileNotFoundError:
         return 0
     before, last = -1, False
-    while debts := await read_backlog(members, folder):
+    while backlog := await read_backlog(members, directory):
         if last:
             break
-        last, before = len(debts) == before, len(debts)
-        due = {debt.gfid for debt in debts.values() if not (debt.disk and members.is_offline(debt.disk))}
+        last, before = len(backlog) == before, len(backlog)
+        due = {
+            missed_op.gfid
+            for missed_op in backlog.values()
+            if not (missed_op.disk and members.is_offline(missed_op.disk))
+        }
         if not due:  # stop early: the drain of a failing disk leaves one entry per file
             break
-        for gfid, names in _by_object(debts).items():
+        for gfid, names in _by_object(backlog).items():
             if gfid not in due:
                 continue
             try:
-                await _replay_object(members, folder, gfid, {name: debts[name] for name in names})
+                await _replay_object(members, directory, gfid, {name: backlog[name] for name in names})
             except OSError as error:
                 if last and error.errno == errno.ENOTEMPTY:  # a removed directory contains orphans
-                    await _remove_backlog_entries(members, folder, names)
-    if not debts:
+                    await _remove_backlog_entries(members, directory, names)
+    if not backlog:
         with suppress(OSError):  # ENOTEMPTY: another client has added an entry
             await members.namespace.rmdir(members.own_call(), BACKLOG_DIR)
-    return len(debts)
+    return len(backlog)
 
 
-async def _remove_backlog_entries(members: Members, folder: Gfid, names: Collection[bytes]) -> None:
+async def _remove_backlog_entries(members: Members, directory: Gfid, names: Collection[bytes]) -> None:
     for name in names:
         with suppress(OSError):
-            await members.namespace.unlink(members.own_call(), Loc(parent=folder, name=name))
+            await members.namespace.unlink(members.own_call(), Loc(parent=directory, name=name))
 
 
-def _by_object(debts: dict[bytes, Debt]) -> dict[Gfid, list[bytes]]:
+def _by_object(backlog: dict[bytes, BacklogEntry]) -> dict[Gfid, list[bytes]]:
     names: dict[Gfid, list[bytes]] = defaultdict(list)
-    for name, debt in debts.items():
-        names[debt.gfid].append(name)
+    for name, missed_op in backlog.items():
+        names[missed_op.gfid].append(name)
     return names
 
 
-async def _replay_object(members: Members, folder: Gfid, gfid: Gfid, debts: dict[bytes, Debt]) -> None:
+async def _replay_object(members: Members, directory: Gfid, gfid: Gfid, backlog: dict[bytes, BacklogEntry]) -> None:
     """Replay all backlog entries for one object."""
-    names = [loc for debt in debts.values() for loc in debt.names]
+    names = [loc for missed_op in backlog.values() for loc in missed_op.names]
     known = {parent for parent in {loc.parent for loc in names} if await _at(members, members.namespace, Loc(parent))}
-    targets = [debt.to for debt in debts.values() if debt.to is not None]
-    latest_ns = max(debt.written_ns for debt in debts.values())
+    targets = [missed_op.to for missed_op in backlog.values() if missed_op.to is not None]
+    latest_ns = max(missed_op.written_ns for missed_op in backlog.values())
     async with locked(members, tuple(loc for loc in names if loc.parent in known)):
         entry = await _at(members, members.namespace, Loc(gfid))
-        for name, debt in sorted(debts.items(), key=lambda each: each[1].to is None):  # renames first
+        for name, missed_op in sorted(backlog.items(), key=lambda each: each[1].to is None):  # renames first
             for child in members.children_up:
                 if entry is not None and entry.is_dir:
                     await _make_directory(members, child, entry, targets)
-                if debt.at.name:
-                    await _fix_old_name(members, child, debt, targets, latest_ns)
+                if missed_op.at.name:
+                    await _fix_old_name(members, child, missed_op, targets, latest_ns)
                 if entry is not None and (held := await _at(members, child, Loc(gfid))) is not None:
                     wanted = entry if entry.is_dir else merged(entry, held)
                     await child.setattr(members.own_call(), Loc(gfid), mode_and_owner(wanted))
-            if not members.is_offline(debt.disk):
+            if not members.is_offline(missed_op.disk):
                 members.change.resolve(None)
-                await members.namespace.unlink(members.own_call(), Loc(parent=folder, name=name))
+                await members.namespace.unlink(members.own_call(), Loc(parent=directory, name=name))
 
 
 async def _make_directory(members: Members, child: Translator, entry: Iatt, targets: Collection[Loc]) -> None:
@@ -479,19 +489,19 @@ async def _make_directory(members: Members, child: Translator, entry: Iatt, targ
 
 
 async def _fix_old_name(
-    members: Members, child: Translator, debt: Debt, targets: Collection[Loc], owed_ns: int
+    members: Members, child: Translator, missed_op: BacklogEntry, targets: Collection[Loc], recorded_ns: int
 ) -> None:
     """Rename or remove an object that this child has under an old name.
 
     An object that occupies the new name is renamed aside. It may itself be renamed or removed in the next pass.
     """
-    gfid, at = debt.gfid, debt.at
+    gfid, at = missed_op.gfid, missed_op.at
     there = await _at(members, child, at)
     if there is None or there.gfid != gfid:
         return
-    slack_ns = TICK_NS if members.is_alone else CLOCKS_DIFFER_NS
-    is_edited = there.is_file and min(there.mtime_ns, there.ctime_ns) > owed_ns + slack_ns
-    if debt.to is None and await _has_migrated(members, child, gfid):
+    slack_ns = TICK_NS if members.is_exclusive else CLOCKS_DIFFER_NS
+    is_edited = there.is_file and min(there.mtime_ns, there.ctime_ns) > recorded_ns + slack_ns
+    if missed_op.to is None and await _has_migrated(members, child, gfid):
         if is_edited:
             _warn_of_edit(members, child, at)
         else:
@@ -524,18 +534,18 @@ async def drop_old_copy(members: Members, child: Translator, gfid: Gfid, loc: Lo
 
 
 async def _has_migrated(members: Members, child: Translator, gfid: Gfid) -> bool:
-    """Return whether the label names another child and that child has the file. Raise ENOTCONN if it is offline."""
+    """Return whether the file is recorded on another child, and is there. Raise ENOTCONN if that child is offline."""
     try:
-        label = await label_of(members, gfid)
+        location = await location_of(members, gfid)
     except OSError as error:
         if error.errno in ABSENT:
             return False
         raise
-    holder = None if label is None else members.child_with(label.disk)
-    if holder is None or holder is child:
+    data_child = None if location is None else members.child_with(location.disk)
+    if data_child is None or data_child is child:
         return False
-    members.require_up(holder)
-    return await _at(members, holder, Loc(gfid)) is not None
+    members.require_up(data_child)
+    return await _at(members, data_child, Loc(gfid)) is not None
 
 
 async def _at(members: Members, node: Translator, loc: Loc) -> Iatt | None:

@@ -31,7 +31,7 @@ from volgraph.graph.helpers import entries_of
 from volgraph.graph.status import refusal
 
 from . import attrs, problems
-from .attrs import ABSENT, DAMAGED_THERE, differing_type
+from .attrs import ABSENT, CORRUPT_ENTRY, differing_type
 from .backlog import free_names, is_at, put_directory
 from .intents import locked
 from .locate import entry_at
@@ -48,8 +48,8 @@ async def compare(members: Members, loc: Loc, entry: Iatt) -> None:
     This runs once per epoch, as a child can miss changes only while it is down. If the heal fails, the next lookup
     retries.
     """
-    state, generation = members.inodes[entry.gfid], members.generation
-    if state.compared == generation:
+    state, epoch = members.inodes[entry.gfid], members.epoch
+    if state.compared == epoch:
         return
     up, asked = members.children_up, members.own_call(dict.fromkeys(attrs.KEYS, 0))
     outcomes = await fan_out(up, Translator.lookup, asked, Loc(entry.gfid))
@@ -59,7 +59,7 @@ async def compare(members: Members, loc: Loc, entry: Iatt) -> None:
         outcomes = await fan_out(up, Translator.lookup, asked, Loc(entry.gfid))
     await attrs.heal(members, entry.gfid, outcomes)
     if all(outcome.ok for outcome in outcomes):
-        state.compared = generation
+        state.compared = epoch
 
 
 async def explained(members: Members, child: Translator, directory: Gfid, error: OSError) -> OSError:
@@ -183,7 +183,7 @@ class MisplacedDirectories:
 # object back. Until then the files in such a directory remain readable, and a drain that overlooked them would report
 # the disk as empty.
 
-UNREADABLE = {**UNUSABLE, **dict.fromkeys(DAMAGED, DAMAGED_THERE)}
+UNREADABLE = {**UNUSABLE, **dict.fromkeys(DAMAGED, CORRUPT_ENTRY)}
 """The lookup errors that concern a single entry, each with its explanation."""
 
 
@@ -198,15 +198,17 @@ async def lost_and_found_objects(members: Members, child: Translator) -> list[tu
     found, call = list[tuple[Loc, Iatt]](), members.own_call()
     # Listing the directory needs a gfid. Do not assign one on a full disk: storing it would fail, and so would later
     # listings of the root.
-    has_room = (await child.statfs(call, ROOT_LOC)).room
-    asking = Call(pid=call.pid, xdata={"gfid-req": members.unify.seams.new_gfid()} if has_room else None)
+    has_space = (await child.statfs(call, ROOT_LOC)).room
+    asking = Call(pid=call.pid, xdata={"gfid-req": members.unify.seams.new_gfid()} if has_space else None)
     (there,) = await fan_out((child,), Translator.lookup, asking, LOST_AND_FOUND)
     if there.errno in (errno.ENOENT, errno.ENODATA):
         return found
     with suppress(NotADirectoryError, PermissionError):
-        folder = there.reply.iatt.gfid
-        if not await is_at(members, members.namespace, folder, Loc(folder)):  # otherwise it is an ordinary directory
-            for entry in await entries_of(child, call, folder, True):
+        directory = there.reply.iatt.gfid
+        if not await is_at(
+            members, members.namespace, directory, Loc(directory)
+        ):  # otherwise it is an ordinary directory
+            for entry in await entries_of(child, call, directory, True):
                 if (iatt := entry.iatt) and await is_at(members, members.namespace, iatt.gfid, Loc(iatt.gfid)):
-                    found.append((Loc(parent=folder, name=entry.name), iatt))
+                    found.append((Loc(parent=directory, name=entry.name), iatt))
     return found

@@ -4,14 +4,14 @@ Each takes several steps on the namespace and the children, in this order:
 
 - New file: the namespace entry first, then the file on one child (see `NewFile`).
 - New directory: the namespace first, then all children.
-- Removal: the holder first (for a directory, all children), then the namespace.
+- Removal: the data child first (for a directory, all children), then the namespace.
 
 So they leave no name on a child that the namespace lacks, unless the backlog records it. Rename has its own order.
 
-These fops raise ENOTCONN before the first step if the namespace, or a holder that they need, is down. An offline child
-that misses a mkdir, rmdir or unlink gets a backlog entry. If a later step fails, the operation is rolled back where
-that is safe. If the client crashes midway, the next client that sees the intent completes or rolls back the operation
-(see `settle`).
+These fops raise ENOTCONN before the first step if the namespace, or a data child that they need, is down. An offline
+child that misses a mkdir, rmdir or unlink gets a backlog entry. If a later step fails, the operation is rolled back
+where that is safe. If the client crashes midway, the next client that sees the intent completes or rolls back the
+operation (see `settle`).
 """
 
 from __future__ import annotations
@@ -43,25 +43,25 @@ from volgraph.graph.features import CONTENTS_KEY, InlineFile
 from volgraph.translators.common.cluster import first_error
 from volgraph.translators.common.missed_changes import expected_by, refuse_others
 
-from .attrs import ABSENT, NO_ROOM, merged
+from .attrs import ABSENT, NO_SPACE, merged
 from .backlog import (
     add_for_children,
     displacing_orphan,
     free_names,
-    label_filled,
-    label_of_new_file,
+    new_file_location,
     put_directory,
-    write_label,
+    record_filled,
+    write_location,
 )
 from .dir_heal import explained, heal_missing
-from .intents import Intent, create_intent, declare, withdraw
+from .intents import Intent, create_intent, remove_intent, write_intent
 from .leases import Lease
 from .locate import (
     Found,
     backlog_file,
+    children_with_name,
     entry_at,
     follow_open_files,
-    holders_at,
     lost,
     object_at,
     object_or_none,
@@ -123,10 +123,10 @@ class NewFile:
         self.scheduler.placed(children[0])
         child, gfid, intent = children[0], wanted_gfid(call), create_intent(loc)
         xdata: dict[str, bytes] = {"gfid-req": gfid}
-        if not (members.is_alone and await journal.add(gfid, intent)):
+        if not (members.is_exclusive and await journal.add(gfid, intent)):
             xdata[members.keys.intent] = intent
         if disk := members.disks.get(child.name):
-            xdata[members.keys.label] = label_of_new_file(disk)
+            xdata[members.keys.location] = new_file_location(disk)
         try:
             entry = await self.enter(call.with_xdata(xdata))
         except OSError as error:
@@ -140,20 +140,20 @@ class NewFile:
             if not members.leases.has_all:
                 children = await self._leased_first(children)
             try:
-                holder, made = children[0], await self._put_safely(children[0])
+                data_child, made = children[0], await self._put_safely(children[0])
             except OSError as refusal:
-                holder, made = await self._put_elsewhere(children, gfid, refusal)
+                data_child, made = await self._put_elsewhere(children, gfid, refusal)
         except OSError as error:
             await self._undo(gfid, error)
             raise
         if CONTENTS_KEY in (call.xdata or ()):  # no flush follows
-            await label_filled(members, gfid, holder, made.iatt)
-        elif holder is not child:
-            await write_label(members, gfid, holder, made.iatt)
-        await (journal.remove(gfid) if gfid in journal.under_way else withdraw(members, gfid))
-        if holder is not child:
-            self.scheduler.placed(holder)
-        self.when_made(gfid, holder, members.remember_place(gfid, holder, since))
+            await record_filled(members, gfid, data_child, made.iatt)
+        elif data_child is not child:
+            await write_location(members, gfid, data_child, made.iatt)
+        await (journal.remove(gfid) if gfid in journal.in_progress else remove_intent(members, gfid))
+        if data_child is not child:
+            self.scheduler.placed(data_child)
+        self.when_made(gfid, data_child, members.remember_place(gfid, data_child, since))
         return Made(merged(entry.iatt, made.iatt), entry.preparent, entry.postparent, made.xdata)
 
     async def _leased_first(self, children: Sequence[Translator]) -> Sequence[Translator]:
@@ -166,13 +166,13 @@ class NewFile:
         leases = self.members.leases
         lease = leases.known_since(child, leases.number)
         if lease is None:
-            return self._put_beside_mover(child)
+            return self._put_without_lease(child)
         answer = self.put(child)
         if isinstance(answer, ReadyReply):
             return answer
         return lease.counted(answer, partial(self._put_safely, child))
 
-    async def _put_beside_mover(self, child: Translator) -> Made:
+    async def _put_without_lease(self, child: Translator) -> Made:
         await read_draining(self.members)
         if child.name in self.members.draining:
             raise fail(errno.ENOSPC, f"{child.name} is being drained")
@@ -222,7 +222,7 @@ class NewFile:
 
 @define(eq=False)
 class Create(NewFile):
-    """The create fop. Without O_EXCL, an existing file is opened on its holder."""
+    """The create fop. Without O_EXCL, an existing file is opened on its data child."""
 
     flags: int
     mode: int
@@ -246,17 +246,17 @@ class Create(NewFile):
         found = await object_at(members, call.with_xdata(None), loc)
         if found.is_dir:
             raise fail(errno.EISDIR, loc.name)
-        if found.holder is None:
-            raise found.trouble or lost(members, found.gfid)
-        holder, parent, xdata = found.holder, found.entry.postparent, None
+        if found.data_child is None:
+            raise found.failure or lost(members, found.gfid)
+        data_child, parent, xdata = found.data_child, found.entry.postparent, None
         if found.named:
-            made = await holder.create(call, loc, self.flags | os.O_CREAT, self.mode, self.umask, fd)
+            made = await data_child.create(call, loc, self.flags | os.O_CREAT, self.mode, self.umask, fd)
             held, xdata = made.iatt, made.xdata
         else:  # the child missed a rename, and has the old name until the backlog is replayed
             fd.gfid = found.gfid
-            await holder.open(call, Loc(found.gfid), self.flags & ~os.O_CREAT, fd)
-            held = (await holder.fstat(members.own_call(), fd)).iatt
-        self.when_made(held.gfid, holder, members.leases.known_since(holder, since))
+            await data_child.open(call, Loc(found.gfid), self.flags & ~os.O_CREAT, fd)
+            held = (await data_child.fstat(members.own_call(), fd)).iatt
+        self.when_made(held.gfid, data_child, members.leases.known_since(data_child, since))
         return Made(merged(found.entry.iatt, held), parent, parent, xdata)
 
 
@@ -316,22 +316,22 @@ async def link(members: Members, call: Call, old: Loc, new: Loc) -> Made:
             raise fail(errno.EPERM, old.name)
         if existing is not None:
             raise fail(errno.EEXIST, new.name)
-        if found.holder is None:
-            raise found.trouble or lost(members, found.gfid)
-        members.require_up(found.holder)
+        if found.data_child is None:
+            raise found.failure or lost(members, found.gfid)
+        members.require_up(found.data_child)
         if members.before_new_name is not None and found.iatt.is_file:
-            await members.before_new_name(found.holder, new.name)
+            await members.before_new_name(found.data_child, new.name)
         intent = Intent.of(new)
-        await declare(members, found.gfid, intent)
+        await write_intent(members, found.gfid, intent)
         try:
             entry = await members.namespace.link(call, old, new)
-            holder = found.holder
-            made = await displacing_orphan(members, holder, new, lambda: holder.link(call, old, new))
+            data_child = found.data_child
+            made = await displacing_orphan(members, data_child, new, lambda: data_child.link(call, old, new))
         except OSError as error:
             with suppress(OSError):
                 await finish(members, found.gfid, intent)
-            raise await explained(members, found.holder, new.parent, error) from None
-        await withdraw(members, found.gfid)
+            raise await explained(members, found.data_child, new.parent, error) from None
+        await remove_intent(members, found.gfid)
         return Made(merged(entry.iatt, made.iatt), entry.preparent, entry.postparent, made.xdata)
 
     return await change_names(members, (new,), work)
@@ -350,29 +350,29 @@ async def unlink(members: Members, call: Call, loc: Loc, xflags: int) -> Removed
         if found.is_dir:
             raise fail(errno.EISDIR, loc.name)
         refuse_others(expected_by(call), found.gfid)
-        holders = holders_at(found)
-        if found.trouble is not None and found.is_offline and pre_image_request(call) is not None:
-            raise found.trouble  # an afr above needs the description of the removed file
+        data_children = children_with_name(found)
+        if found.failure is not None and found.is_offline and pre_image_request(call) is not None:
+            raise found.failure  # an afr above needs the description of the removed file
         if found.gfid in members.open_files:
             await follow_open_files(members, found.gfid)
-        for twin in found.twins:
-            await twin.unlink(members.own_call(), loc)
+        for duplicate in found.duplicates:
+            await duplicate.unlink(members.own_call(), loc)
         if not found.named:
             await backlog_file(members, found, loc)
-        if found.holder is None or not holders:
+        if found.data_child is None or not data_children:
             return with_pre_images(await members.namespace.unlink(call, loc, xflags))
-        members.require_up(found.holder)
+        members.require_up(found.data_child)
         intent = Intent.of(loc)
-        await declare(members, found.gfid, intent)
+        await write_intent(members, found.gfid, intent)
         try:
-            held = await found.holder.unlink(call, loc, xflags)
+            held = await found.data_child.unlink(call, loc, xflags)
             removed = await members.namespace.unlink(call, loc, xflags)
         except OSError:
             with suppress(OSError):
                 await finish(members, found.gfid, intent)
             raise
         if found.iatt.nlink > 1:
-            await withdraw(members, found.gfid)
+            await remove_intent(members, found.gfid)
         else:
             members.journal.drop(found.gfid)
         return with_pre_images(removed, held)
@@ -398,7 +398,7 @@ async def mkdir(members: Members, call: Call, loc: Loc, mode: int, umask: int) -
             if outcome.errno == errno.EEXIST:
                 await put_directory(members, outcome, with_gfid, loc, mode, umask)
         # A child that is offline or full, or lacks the parent directory, gets the directory later.
-        missed = {errno.ENOTCONN, *ABSENT, *(NO_ROOM if any(each.ok for each in outcomes) else ())}
+        missed = {errno.ENOTCONN, *ABSENT, *(NO_SPACE if any(each.ok for each in outcomes) else ())}
         later = [each for each in outcomes if each.errno in missed]
         error = first_error(each for each in outcomes if each not in later)
         if error is not None:
@@ -408,7 +408,7 @@ async def mkdir(members: Members, call: Call, loc: Loc, mode: int, umask: int) -
         with suppress(OSError):  # a lookup also creates the directory
             await add_for_children(members, gfid, [each.child for each in later], to=loc)
         members.remember_place(gfid, members.namespace, members.leases.number)
-        members.inodes[gfid].compared = -1 if later else members.generation
+        members.inodes[gfid].compared = -1 if later else members.epoch
         return made
 
     return await change_names(members, (loc,), work)
@@ -438,12 +438,12 @@ async def rmdir(members: Members, call: Call, loc: Loc, xflags: int) -> Removed:
         if not await is_empty(members.namespace, members.own_call(), found.gfid):
             raise fail(errno.ENOTEMPTY, loc.name)
         outcomes = await members.ask_children(Translator.rmdir, call, loc, xflags)
-        away = [outcome.child for outcome in outcomes if outcome.errno == errno.ENOTCONN]
-        error = first_error(each for each in outcomes if each.errno not in ABSENT and each.child not in away)
+        offline = [outcome.child for outcome in outcomes if outcome.errno == errno.ENOTCONN]
+        error = first_error(each for each in outcomes if each.errno not in ABSENT and each.child not in offline)
         try:
             if error is not None:
                 raise error
-            await add_for_children(members, found.gfid, away, loc)
+            await add_for_children(members, found.gfid, offline, loc)
             return await members.namespace.rmdir(call, loc, xflags)
         except OSError:
             with suppress(OSError):
@@ -454,15 +454,15 @@ async def rmdir(members: Members, call: Call, loc: Loc, xflags: int) -> Removed:
 
 
 # --- rename -----------------------------------------------------------------------------------------------------------
-# A rename is applied first in the namespace, then on the holder (for a directory, on all children). A replaced file
+# A rename is applied first in the namespace, then on the data child (for a directory, on all children). A replaced file
 # goes last.
 #
 # The intent has both names and the gfid of the replaced object. Once the namespace has applied the rename, every client
 # sees the object under its new name. The data is found by gfid, whichever name it still has on the child.
 #
-# If a holder then fails and nothing was replaced, the rename is rolled back. A rename that replaced an object cannot be
-# rolled back, as the namespace has lost the replaced entry. The next client that sees the intent completes it; a full
-# holder applies it once it has free space.
+# If a data child then fails and nothing was replaced, the rename is rolled back. A rename that replaced an object
+# cannot be rolled back, as the namespace has lost the replaced entry. The next client that sees the intent completes
+# it; a full data child applies it once it has free space.
 
 
 async def rename(members: Members, call: Call, old: Loc, new: Loc) -> Renamed:
@@ -474,21 +474,21 @@ async def rename(members: Members, call: Call, old: Loc, new: Loc) -> Renamed:
         refuse_others(expected_by(call), None if target is None else target.gfid, source.gfid)
         if target is not None and target.gfid == source.gfid:
             return await _stay(members, call, old, new, source, target)
-        movers = members.children_up if source.is_dir else holders_at(source)
-        members.require_up(*movers, *(() if target is None else holders_at(target)))
+        renaming = members.children_up if source.is_dir else children_with_name(source)
+        members.require_up(*renaming, *(() if target is None else children_with_name(target)))
         for each in filter(None, (source, target)):
-            if each.trouble is not None and each.is_offline and pre_image_request(call) is not None:
-                raise each.trouble  # an afr above needs the description of the previous object
+            if each.failure is not None and each.is_offline and pre_image_request(call) is not None:
+                raise each.failure  # an afr above needs the description of the previous object
         if target is not None:
             await follow_open_files(members, target.gfid)
         ours = {source.gfid} if target is None else {source.gfid, target.gfid}
-        await free_names(members, movers, new, ours)
+        await free_names(members, renaming, new, ours)
         await _backlog_rename(members, old, new, source, target)
         if members.before_new_name is not None and source.entry.iatt.is_file:
-            holder = source.holder or members.child_with(source.label.disk if source.label else "")
-            if holder is not None:
-                await members.before_new_name(holder, new.name)
-        return await _move(members, call, old, new, source, target, movers)
+            data_child = source.data_child or members.child_with(source.location.disk if source.location else "")
+            if data_child is not None:
+                await members.before_new_name(data_child, new.name)
+        return await _move(members, call, old, new, source, target, renaming)
 
     return await change_names(members, (old, new), work)
 
@@ -496,11 +496,11 @@ async def rename(members: Members, call: Call, old: Loc, new: Loc) -> Renamed:
 async def _stay(members: Members, call: Call, old: Loc, new: Loc, source: Found, target: Found) -> Renamed:
     """Handle a rename between two names of one object, which changes nothing.
 
-    The holder is still called if an afr requests a description of the file, as only the holder can supply it.
+    The data child is still called if an afr requests a description of the file, as only the data child can supply it.
     """
     moved, held = await members.namespace.rename(call, old, new), list[Renamed]()
-    if source.holder is not None and source.named and target.named and pre_image_request(call) is not None:
-        held.append(await source.holder.rename(call, old, new))
+    if source.data_child is not None and source.named and target.named and pre_image_request(call) is not None:
+        held.append(await source.data_child.rename(call, old, new))
     reply = _reply(moved, source, held)
     return with_pre_images(reply) if source.held is None and not source.is_dir else reply
 
@@ -523,27 +523,27 @@ async def _move(
     new: Loc,
     source: Found,
     target: Found | None,
-    movers: Sequence[Translator],
+    renaming: Sequence[Translator],
 ) -> Renamed:
     intent = Intent.move(old, new, NULL_GFID if target is None else target.gfid)
-    await declare(members, source.gfid, intent)
+    await write_intent(members, source.gfid, intent)
     try:
         moved = await members.namespace.rename(call, old, new)
     except OSError:
         with suppress(OSError):
             await finish(members, source.gfid, intent)
         raise
-    outcomes = await fan_out(movers, Translator.rename, call, old, new)
+    outcomes = await fan_out(renaming, Translator.rename, call, old, new)
     if any(each.ok for each in outcomes) if source.is_dir else target is not None:
         # Like an offline disk, a full one applies the rename later. So does one that has returned and still lacks the
         # old name.
-        later = [each.child for each in outcomes if each.errno in {*NO_ROOM, *ABSENT}]
+        later = [each.child for each in outcomes if each.errno in {*NO_SPACE, *ABSENT}]
         if source.is_dir:  # so does a disk that has just failed
             failed = await failed_as_offline([each for each in outcomes if each.errno != errno.ENOTCONN])
             later += [each.child for each in failed if each.errno == errno.ENOTCONN]
         await add_for_children(members, source.gfid, later, old, new)
         outcomes = [each for each in outcomes if each.child not in later]
-        movers = [each.child for each in outcomes]
+        renaming = [each.child for each in outcomes]
     error = first_error(outcomes)
     held: list[Removed | Renamed] = [outcome.value for outcome in outcomes if outcome.value is not None]
     if error is not None:
@@ -556,25 +556,25 @@ async def _move(
             await finish(members, source.gfid, intent)
         except OSError:
             raise error from None
-    for holder in () if target is None or target.is_dir or error is not None else holders_at(target):
-        if holder in movers:
+    for data_child in () if target is None or target.is_dir or error is not None else children_with_name(target):
+        if data_child in renaming:
             continue
         try:
-            held.append(await holder.unlink(members.own_call(pre_image_request(call)), new))
+            held.append(await data_child.unlink(members.own_call(pre_image_request(call)), new))
         except OSError:
             return _reply(moved, source, held)  # the intent stays: the next client to see it removes the old file
-    await withdraw(members, source.gfid)
+    await remove_intent(members, source.gfid)
     return _reply(moved, source, held)
 
 
 def _reply(moved: Renamed, source: Found, held: Sequence[Removed | Renamed]) -> Renamed:
-    """Return the namespace's reply, completed for a file with data from the holders.
+    """Return the namespace's reply, completed for a file with data from the data children.
 
     They supply the attributes, and the descriptions of the files previously at the two names.
     """
     if source.held is None:
-        if source.label is not None:
-            moved.iatt = source.label.on(moved.iatt)
+        if source.location is not None:
+            moved.iatt = source.location.on(moved.iatt)
         return moved
     moved.iatt = merged(moved.iatt, source.held.iatt)
     return with_pre_images(moved, *held)

@@ -1,8 +1,8 @@
 """The fops on an existing object: data, xattrs, locks and attributes.
 
-A single member serves the data, xattrs and locks of an object: a file's holder, or the namespace for a directory. A
+A single member serves the data, xattrs and locks of an object: a file's data child, or the namespace for a directory. A
 directory's attributes also come from the namespace. A file's mode and owner come from the namespace, and the rest from
-its holder.
+its data child.
 """
 
 from __future__ import annotations
@@ -45,25 +45,25 @@ from volgraph.graph import (
 
 from . import attrs as access_lists
 from .attrs import ABSENT, SET_ID, merged, merged_or_none
-from .backlog import NO_NAME, label_written, write_label
+from .backlog import NO_NAME, record_written, write_location
 from .leases import Lease
 from .locate import (
     Found,
     Opened,
     Wind,
-    asks_for_truth,
     at_fd,
     at_loc,
     backlog_file,
     flushed,
     found_at,
     iatt_for,
+    is_from_translator,
     opened,
     place_of,
     wait_for_lock,
 )
 from .members import Members, for_one_node
-from .membership import look_at_disks
+from .membership import verify_members
 from .under_afr import noting_blame
 
 R = TypeVar("R")
@@ -80,7 +80,7 @@ LS_XATTRS = access_lists.KEYS | {"security.selinux"}
 
 @attrs.define(eq=False)
 class FileOps(Translator):
-    """The part of `Unify` that forwards fops unchanged: to a file's holder, or to the namespace for a directory."""
+    """The part of `Unify` that forwards fops unchanged: to a file's data child, or to the namespace for a directory."""
 
     members: Members = attrs.field(init=False, repr=False)
 
@@ -96,24 +96,24 @@ class FileOps(Translator):
         return at_fd(self.members, call, fd, wind)
 
     def _writing(self, call: Call, fd: Fd, wind: Wind[R]) -> Awaitable[R]:
-        """Like `_at_fd`, for a fop that modifies data. The next flush or fsync then updates the label."""
+        """Like `_at_fd`, for a fop that modifies data. The next flush or fsync then updates the location record."""
         self.members.written.add(fd.gfid)
         return at_fd(self.members, call, fd, wind)
 
     async def readlink(self, call: Call, loc: Loc, size: int) -> Target:
-        """Read a symlink. If the holder is offline, read the namespace entry, which has the same target."""
+        """Read a symlink. If the data child is offline, read the namespace entry, which has the same target."""
         try:
             return await self._at_loc(call, loc, lambda place, loc: place.readlink(call, loc, size))
         except OSError as error:
-            if error.errno != errno.ENOTCONN or asks_for_truth(call):
+            if error.errno != errno.ENOTCONN or is_from_translator(call):
                 raise
         return await self.members.namespace.readlink(call, loc, size)
 
-    # --- fops: data, all on the holder --------------------------------------------------------------------------------
+    # --- fops: data, all on the data child ----------------------------------------------------------------------------
 
     async def open(self, call: Call, loc: Loc, flags: int, fd: Fd) -> Acknowledged:
         """Open a file, and record the node on which the fd is open, as the file may migrate."""
-        await look_at_disks(self.members)
+        await verify_members(self.members)
         since = self.members.leases.number
 
         async def open_at(place: Translator, loc: Loc) -> Acknowledged:
@@ -176,7 +176,7 @@ class FileOps(Translator):
         async def cut(place: Translator, loc: Loc) -> Changed:
             changed = await place.truncate(call, loc, size)
             if changed.post is not None:
-                await write_label(self.members, loc.gfid, place, changed.post)
+                await write_location(self.members, loc.gfid, place, changed.post)
             return changed
 
         return await at_loc(self.members, call, loc, cut)
@@ -217,31 +217,31 @@ class FileOps(Translator):
         )
 
     def flush(self, call: Call, fd: Fd) -> Awaitable[Acknowledged]:
-        async def flush_and_label(place: Translator, _: Loc) -> Acknowledged:
+        async def flush_and_record(place: Translator, _: Loc) -> Acknowledged:
             reply = await place.flush(call, fd)
             flushed(self.members, fd.gfid)
-            await label_written(self.members, fd, place)
+            await record_written(self.members, fd, place)
             return reply
 
         if fd.gfid in self.members.written:
-            return self._at_fd(call, fd, flush_and_label)
+            return self._at_fd(call, fd, flush_and_record)
         return self._at_fd(call, fd, lambda place, _: place.flush(call, fd))
 
     def fsync(self, call: Call, fd: Fd, datasync: int = 0) -> Awaitable[Changed]:
-        """Sync a file, and update its label if it was written.
+        """Sync a file, and update its location record if it was written.
 
         Otherwise the file would appear empty while its disk is offline, and SQLite treats an empty journal as absent.
         """
 
-        async def sync_and_label(place: Translator, _: Loc) -> Changed:
+        async def sync_and_record(place: Translator, _: Loc) -> Changed:
             reply = await place.fsync(call, fd, datasync)
             with suppress(OSError):
-                iatt = reply.post or (await place.fstat(self.members.brief, fd)).iatt
-                await write_label(self.members, fd.gfid, place, iatt)
+                iatt = reply.post or (await place.fstat(self.members.bare_call, fd)).iatt
+                await write_location(self.members, fd.gfid, place, iatt)
             return reply
 
         if fd.gfid in self.members.written:
-            return self._at_fd(call, fd, sync_and_label)
+            return self._at_fd(call, fd, sync_and_record)
         return self._at_fd(call, fd, lambda place, _: place.fsync(call, fd, datasync))
 
     # --- fops: extended attributes -----------------------------------------------------------------------------------
@@ -251,7 +251,7 @@ class FileOps(Translator):
         try:
             return self._without_own(await self._at_loc(call, loc, lambda place, loc: place.getxattr(call, loc, name)))
         except OSError as error:
-            if error.errno != errno.ENOTCONN or name not in LS_XATTRS or asks_for_truth(call):
+            if error.errno != errno.ENOTCONN or name not in LS_XATTRS or is_from_translator(call):
                 raise
         return await self.members.namespace.getxattr(call, loc, name)
 
@@ -368,35 +368,35 @@ async def stat(members: Members, call: Call, loc: Loc) -> Attributes:
     place, gfid = members.known_place(loc.gfid), loc.gfid
     if place is None:
         found = await found_at(members, call, loc)
-        place, gfid = found.holder, found.gfid
+        place, gfid = found.data_child, found.gfid
         if place is None and not found.is_dir:
             return Attributes(iatt_for(call, found))
     if place is None or place is members.namespace:
         return await members.namespace.stat(call, Loc(gfid))
-    at_holder = at_loc(members, call, Loc(gfid), lambda place, loc: place.stat(for_one_node(call), loc))
-    return await _with_entry(members, call, gfid, at_holder)
+    at_data_child = at_loc(members, call, Loc(gfid), lambda place, loc: place.stat(for_one_node(call), loc))
+    return await _with_entry(members, call, gfid, at_data_child)
 
 
 async def fstat(members: Members, call: Call, fd: Fd) -> Attributes:
     if fd.is_dir:
         return await members.namespace.fstat(call, fd)
-    at_holder = at_fd(members, call, fd, lambda place, _: place.fstat(for_one_node(call), fd))
-    return await _with_entry(members, call, fd.gfid, at_holder)
+    at_data_child = at_fd(members, call, fd, lambda place, _: place.fstat(for_one_node(call), fd))
+    return await _with_entry(members, call, fd.gfid, at_data_child)
 
 
-async def _with_entry(members: Members, call: Call, gfid: Gfid, at_holder: Awaitable[Attributes]) -> Attributes:
-    """Stat the namespace entry concurrently with `at_holder`, and merge the replies.
+async def _with_entry(members: Members, call: Call, gfid: Gfid, at_data_child: Awaitable[Attributes]) -> Attributes:
+    """Stat the namespace entry concurrently with `at_data_child`, and merge the replies.
 
-    An open file that has lost its last name has no entry. The holder's reply is then returned unchanged.
+    An open file that has lost its last name has no entry. The data child's reply is then returned unchanged.
     """
-    at_holder = started(at_holder, members.tasks)
+    at_data_child = started(at_data_child, members.tasks)
     try:
         entry = await members.namespace.stat(call.with_xdata(None), Loc(gfid))
     except OSError as error:
         if error.errno not in ABSENT:
             raise
-        return await at_holder
-    held = await at_holder
+        return await at_data_child
+    held = await at_data_child
     return Attributes(merged(entry.iatt, held.iatt), held.xdata)
 
 
@@ -404,12 +404,12 @@ async def setattr(members: Members, call: Call, loc: Loc, new: NewAttributes) ->
     if members.known_place(loc.gfid) is None:
         found = await found_at(members, call, loc)
         can_wait = new == _mode_and_owner(new) and not (new.mode or 0) & SET_ID
-        if found.is_offline and can_wait and not asks_for_truth(call):
+        if found.is_offline and can_wait and not is_from_translator(call):
             return await _set_deferred(members, call, found, new)
     place, gfid = await place_of(members, call, loc)
     set_one = _set_directory if place is members.namespace else _set_file
     at_place = at_loc(
-        members, call, Loc(gfid), lambda place, loc: _labelled(members, place, gfid, new, place.setattr(call, loc, new))
+        members, call, Loc(gfid), lambda place, loc: _recorded(members, place, gfid, new, place.setattr(call, loc, new))
     )
     return await set_one(members, call, gfid, at_place, new)
 
@@ -417,30 +417,33 @@ async def setattr(members: Members, call: Call, loc: Loc, new: NewAttributes) ->
 async def fsetattr(members: Members, call: Call, fd: Fd, new: NewAttributes) -> Changed:
     set_one = _set_directory if fd.is_dir else _set_file
     at_place = at_fd(
-        members, call, fd, lambda place, _: _labelled(members, place, fd.gfid, new, place.fsetattr(call, fd, new))
+        members, call, fd, lambda place, _: _recorded(members, place, fd.gfid, new, place.fsetattr(call, fd, new))
     )
     return await set_one(members, call, fd.gfid, at_place, new)
 
 
-async def _labelled(
+async def _recorded(
     members: Members, place: Translator, gfid: Gfid, new: NewAttributes, change: Awaitable[Changed]
 ) -> Changed:
-    """Await `change`, and write a new size or mtime to the label: rsync sets the mtime after closing the file.
+    """Await `change`, and record a new size or mtime: rsync sets the mtime after closing the file.
 
-    The caller must keep the file from migrating meanwhile, or the label could name a disk that the file has left.
+    The caller must keep the file from migrating meanwhile, or the location record could name a disk that the file has
+    left.
     """
     changed = await change
     if place is not members.namespace and (new.mtime_ns is not None or new.size is not None):
         with suppress(OSError):
-            await write_label(members, gfid, place, changed.post or (await place.stat(members.brief, Loc(gfid))).iatt)
+            await write_location(
+                members, gfid, place, changed.post or (await place.stat(members.bare_call, Loc(gfid))).iatt
+            )
     return changed
 
 
 async def _set_file(
-    members: Members, call: Call, gfid: Gfid, at_holder: Awaitable[Changed], new: NewAttributes
+    members: Members, call: Call, gfid: Gfid, at_data_child: Awaitable[Changed], new: NewAttributes
 ) -> Changed:
-    """Change the holder, then the namespace. If the namespace fails, clients still see the old mode and owner."""
-    changed = await at_holder
+    """Change the data child, then the namespace. If the namespace fails, clients still see the old mode and owner."""
+    changed = await at_data_child
     shared = _mode_and_owner(new)
     if shared.empty:
         return changed
@@ -455,10 +458,10 @@ async def _set_file(
 
 
 async def _set_deferred(members: Members, call: Call, found: Found, new: NewAttributes) -> Changed:
-    """Set mode and owner in the namespace, and add a backlog entry for the offline holder."""
+    """Set mode and owner in the namespace, and add a backlog entry for the offline data child."""
     await backlog_file(members, found, NO_NAME)
     changed = await members.namespace.setattr(call.with_xdata(None), Loc(found.gfid), new)
-    post = changed.post if found.label is None or changed.post is None else found.label.on(changed.post)
+    post = changed.post if found.location is None or changed.post is None else found.location.on(changed.post)
     return Changed(None if changed.pre is None else iatt_for(call, found), post)
 
 

@@ -44,27 +44,27 @@ NEW_NAMESPACE = 1 << 20
 """A rebuilt namespace starts this far ahead, as the old one may have a higher number than all disks."""
 
 _NUMBER = struct.Struct(">Q")
-_NOTE = struct.Struct(">8sQ")
+_PER_DISK = struct.Struct(">8sQ")
 """A prefix of a disk id, and the disk's number. Kept short: on ext4, all xattrs of a root share 4 KiB."""
 _NUMBER_MAX = 1 << 62
 
 
 @frozen
-class Notes:
+class Generations:
     """The generation numbers stored on the root of the namespace: its own, and one per disk."""
 
     own: int = 0
     of_disks: Mapping[bytes, int] = field(factory=dict)
 
     @classmethod
-    def read(cls, members: Members, xdata: Xdata | None) -> Notes:
+    def read(cls, members: Members, xdata: Xdata | None) -> Generations:
         raw = _raw(xdata, members.keys.generation_record)
-        if len(raw) % _NOTE.size != _NUMBER.size:
+        if len(raw) % _PER_DISK.size != _NUMBER.size:
             return cls()
-        return cls(_number(raw[: _NUMBER.size]), dict(_NOTE.iter_unpack(raw[_NUMBER.size :])))
+        return cls(_number(raw[: _NUMBER.size]), dict(_PER_DISK.iter_unpack(raw[_NUMBER.size :])))
 
     def encode(self) -> bytes:
-        return _NUMBER.pack(self.own) + b"".join(_NOTE.pack(*each) for each in self.of_disks.items())
+        return _NUMBER.pack(self.own) + b"".join(_PER_DISK.pack(*each) for each in self.of_disks.items())
 
     def of(self, disk: str) -> int:
         """Return the lowest number that the disk with this id may have."""
@@ -73,7 +73,7 @@ class Notes:
 
 def number_on_disk(members: Members, xdata: Xdata | None) -> int:
     """Return the generation number from the xdata of a lookup of a child's root."""
-    return _number(_raw(xdata, members.keys.milestone))
+    return _number(_raw(xdata, members.keys.generation))
 
 
 def _raw(xdata: Xdata | None, key: str) -> bytes:
@@ -104,34 +104,37 @@ async def advance_periodically(members: Members) -> None:
 
 async def advance_generation(members: Members) -> None:
     """Advance the generation number if anything has changed. A failed write is left to the next advance."""
-    if not members.take_change() or not members.knows_its_disks or not _passes(members.namespace):
+    if not members.take_change() or not members.is_verified or not _is_local_disk(members.namespace):
         return
     with suppress(OSError):
         async with membership_locked(members):
             asking = members.own_call({members.keys.generation_record: 0})
-            before = Notes.read(members, (await members.namespace.lookup(asking, ROOT_LOC)).xdata)
-            notes = attrs.evolve(before, own=before.own + 1)
-            await _write(members, notes)
+            before = Generations.read(members, (await members.namespace.lookup(asking, ROOT_LOC)).xdata)
+            generations = attrs.evolve(before, own=before.own + 1)
+            await _write(members, generations)
             await synced(members.namespace)
-            if not members.knows_its_disks:  # a disk may have been swapped meanwhile
+            if not members.is_verified:  # a disk may have been swapped meanwhile
                 return
-            disks = [child for child in members.children_up if members.disk_of(child) and _passes(child)]
-            noted = {_short(id): notes.of(id) for id in members.disks.values() if id}
-            noted |= {_short(members.disk_of(child)): notes.own for child in await tell(members, disks, notes.own)}
-            await _write(members, Notes(notes.own, noted))
+            disks = [child for child in members.children_up if members.disk_of(child) and _is_local_disk(child)]
+            noted = {_short(id): generations.of(id) for id in members.disks.values() if id}
+            noted |= {
+                _short(members.disk_of(child)): generations.own
+                for child in await write_generation(members, disks, generations.own)
+            }
+            await _write(members, Generations(generations.own, noted))
 
 
-def _passes(member: Translator) -> bool:
+def _is_local_disk(member: Translator) -> bool:
     return not any(node.remote or len(node.below) > 1 for node in children_first(member))
 
 
 def find_older(members: Members, numbers: Mapping[Translator, int]) -> None:
-    """Set `members.older` and `members.doubtful` before the namespace is rebuilt.
+    """Set `members.older` and `members.maybe_outdated` before the namespace is rebuilt.
 
     Only the lost namespace knew whether a disk with a lower number was merely offline. If the numbers are inconclusive,
     mirrors are trusted over single disks, as they are offline less often.
     """
-    single = [child for child in numbers if _passes(child)]
+    single = [child for child in numbers if _is_local_disk(child)]
     older = [child for child in single if 0 < numbers[child] < max(numbers.values())]
     for child in older:
         log.warning(
@@ -139,32 +142,34 @@ def find_older(members: Members, numbers: Mapping[Translator, int]) -> None:
             *(members.name, child.name),
         )
     members.older = [child.name for child in older]
-    members.doubtful = [child.name for child in older or (single if len(single) < len(numbers) else ())]
+    members.maybe_outdated = [child.name for child in older or (single if len(single) < len(numbers) else ())]
 
 
-async def start_generation_ahead(members: Members, highest: int, disks: Sequence[Translator]) -> Notes:
+async def start_generation_ahead(members: Members, highest: int, disks: Sequence[Translator]) -> Generations:
     """Start a rebuilt namespace far enough ahead that these disks reject every earlier namespace."""
-    notes = Notes(highest + NEW_NAMESPACE)
-    await _write(members, notes)
+    generations = Generations(highest + NEW_NAMESPACE)
+    await _write(members, generations)
     await synced(members.namespace)
-    await tell(members, disks, notes.own)
-    return notes
+    await write_generation(members, disks, generations.own)
+    return generations
 
 
-async def tell(members: Members, disks: Sequence[Translator], number: int) -> list[Translator]:
+async def write_generation(members: Members, disks: Sequence[Translator], number: int) -> list[Translator]:
     """Write the generation number to these children, and return those on which it is durable."""
 
-    async def told(child: Translator) -> bool:
+    async def reported(child: Translator) -> bool:
         try:
-            await child.setxattr(members.own_call(), ROOT_LOC, {members.keys.milestone: _NUMBER.pack(number)})
+            await child.setxattr(members.own_call(), ROOT_LOC, {members.keys.generation: _NUMBER.pack(number)})
             await synced(child)
         except OSError:
             return False
         return True
 
-    answers = {child: members.tasks.start(told(child)) for child in disks}
+    answers = {child: members.tasks.start(reported(child)) for child in disks}
     return [child for child, answer in answers.items() if await answer]
 
 
-async def _write(members: Members, notes: Notes) -> None:
-    await members.namespace.setxattr(members.own_call(), ROOT_LOC, {members.keys.generation_record: notes.encode()})
+async def _write(members: Members, generations: Generations) -> None:
+    await members.namespace.setxattr(
+        members.own_call(), ROOT_LOC, {members.keys.generation_record: generations.encode()}
+    )

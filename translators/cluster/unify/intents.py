@@ -116,13 +116,13 @@ class IntentPending(Exception):
         self.intent = intent
 
 
-async def declare(members: Members, gfid: Gfid, intent: Intent) -> None:
+async def write_intent(members: Members, gfid: Gfid, intent: Intent) -> None:
     """Write an intent to the namespace entry or the journal. Raise `IntentPending` if the object already has one."""
     raw, state = intent.encode(), members.inodes[gfid]
-    if (known := members.journal.under_way.get(gfid)) is not None:
+    if (known := members.journal.in_progress.get(gfid)) is not None:
         raise IntentPending(gfid, Intent.decode(known))
     # A migration intent is never journaled: calls on a migrating file look for it on the namespace entry.
-    for_journal = members.is_alone and not state.has_intent and not intent.disks
+    for_journal = members.is_exclusive and not state.has_intent and not intent.disks
     state.has_intent = True
     if for_journal and await members.journal.add(gfid, raw):
         return
@@ -132,12 +132,12 @@ async def declare(members: Members, gfid: Gfid, intent: Intent) -> None:
         raise IntentPending(gfid, await intent_on(members, gfid) or intent) from None
 
 
-async def withdraw(members: Members, gfid: Gfid) -> None:
+async def remove_intent(members: Members, gfid: Gfid) -> None:
     """Remove the intent of a completed operation.
 
     A failure is ignored: the next client that sees the intent finds nothing left to do, and removes it.
     """
-    if gfid in members.journal.under_way:
+    if gfid in members.journal.in_progress:
         await members.journal.remove(gfid)
     else:
         try:
@@ -155,11 +155,11 @@ async def intent_on(members: Members, gfid: Gfid) -> Intent | None:
         if error.errno in ABSENT:
             return None
         raise
-    raw = members.journal.under_way.get(gfid) or (entry.xdata or {}).get(members.keys.intent)
+    raw = members.journal.in_progress.get(gfid) or (entry.xdata or {}).get(members.keys.intent)
     return Intent.decode(raw) if raw else None
 
 
-async def hand_over(members: Members) -> None:
+async def recover_journal(members: Members) -> None:
     """Move the intents in an earlier process's journal to their namespace entries, where all clients see them."""
     left = await members.journal.left()
     if left is None:
@@ -193,7 +193,7 @@ def locked(members: Members, locs: tuple[Loc, ...]) -> AbstractAsyncContextManag
     """Return a context manager that locks these names. They are locked in sorted order to avoid deadlock."""
     names = [(loc.parent, loc.name) for loc in locs]
     in_order = names if len(names) == 1 else sorted(set(names))
-    return (_LocalLockGuard if members.is_alone else _NamespaceLockGuard)(members, in_order)
+    return (_LocalLockGuard if members.is_exclusive else _NamespaceLockGuard)(members, in_order)
 
 
 # These are classes because every entry operation uses them, and a generator-based context manager costs twice as much.
@@ -251,7 +251,7 @@ class _LocalLockGuard:
 
     def _unlock(self) -> None:
         for name in self._held:
-            self._locks.give(name)
+            self._locks.release(name)
 
 
 @asynccontextmanager

@@ -40,7 +40,7 @@ R = TypeVar("R")
 
 log = logging.getLogger("volgraph.unify")
 
-ASK_AGAIN_SECONDS = 1.0
+RETRY_SECONDS = 1.0
 """Minimum interval between attempts to take a lease that a migration holds."""
 
 
@@ -77,7 +77,7 @@ class Lease:
     """Sequence number; later leases have higher numbers."""
     call: Call | None = None
     """Identifies the lock owner."""
-    under_way: int = 0
+    in_progress: int = 0
     """Number of in-flight calls on files of the child."""
     idle: ReplyFuture[None] | None = None
     """If set, resolved when no call is in flight any more."""
@@ -91,7 +91,7 @@ class Lease:
         if isinstance(answer, ReadyReply):
             return answer
         if isinstance(answer, ReplyFuture):
-            self.under_way += 1
+            self.in_progress += 1
             answer.when_settled(self._answered)
             return answer
         return self._run(answer, otherwise)
@@ -101,15 +101,15 @@ class Lease:
             if isinstance(answer, Coroutine):
                 discard(answer)
             return await otherwise()
-        self.under_way += 1
+        self.in_progress += 1
         try:
             return await answer
         finally:
             self._answered()
 
     def _answered(self) -> None:
-        self.under_way -= 1
-        if not self.under_way and self.idle is not None:
+        self.in_progress -= 1
+        if not self.in_progress and self.idle is not None:
             self.idle.resolve(None)
 
 
@@ -125,7 +125,7 @@ class Leases:
         self.number = 0
         """The sequence number of the newest lease."""
         self._held = {namespace: Lease(namespace)}
-        self._ask_again: dict[Translator, float] = {}
+        self._retry_at: dict[Translator, float] = {}
         self.losses = Counter[Translator]()
         """Per child, how often its locks may have been lost because it, or a node below it, went up or down."""
         self._disturbed = 0
@@ -151,9 +151,9 @@ class Leases:
         now = self._unify.seams.clock.monotonic()
         if child in self._held:
             return True
-        if now < self._ask_again.get(child, 0.0) or child.state is not State.UP:
+        if now < self._retry_at.get(child, 0.0) or child.state is not State.UP:
             return False
-        self._ask_again[child] = now + ASK_AGAIN_SECONDS
+        self._retry_at[child] = now + RETRY_SECONDS
         call, disturbed = self._own_call(), self._disturbed
         with suppress(OSError):
             await self.lock(call, child, LockCommand.SET, LockType.READ)
@@ -174,13 +174,13 @@ class Leases:
             return
         self._disturbed += 1
         self.losses[child] += 1
-        self._ask_again.pop(child, None)
+        self._retry_at.pop(child, None)
         if (lease := self._held.pop(child, None)) is not None:
             lease.held = False
             if child.state is State.UP:
-                self._unify.tasks.start(self._give_back(lease))
+                self._unify.tasks.start(self._release(lease))
 
-    def heard(self, event: Contention) -> bool:
+    def on_contention(self, event: Contention) -> bool:
         """Release a lease whose lock a migration has requested. Return False for events of other lock domains."""
         if event.domain != self.domain:
             return False
@@ -189,12 +189,12 @@ class Leases:
         self._disturbed += 1
         if (lease := self._held.pop(event.source, None)) is not None:
             lease.held = False
-            self._ask_again[lease.place] = self._unify.seams.clock.monotonic() + ASK_AGAIN_SECONDS
-            self._unify.tasks.start(self._give_back(lease))
+            self._retry_at[lease.place] = self._unify.seams.clock.monotonic() + RETRY_SECONDS
+            self._unify.tasks.start(self._release(lease))
         return True
 
-    async def _give_back(self, lease: Lease) -> None:
-        if lease.under_way:
+    async def _release(self, lease: Lease) -> None:
+        if lease.in_progress:
             lease.idle = ReplyFuture()
             await lease.idle
         assert lease.call is not None

@@ -1,8 +1,8 @@
 """Find the member that serves an object, and route fops to it.
 
 Every file has a namespace entry: an empty placeholder with the same type, name and gfid. The entry determines that the
-name exists, and has the file's mode and owner. The holder is the one child that has the file itself: data, size, times,
-xattrs and locks. A directory has no holder; the namespace serves it.
+name exists, and has the file's mode and owner. The data child is the one child that has the file itself: data, size,
+times, xattrs and locks. A directory has no data child; the namespace serves it.
 """
 
 from __future__ import annotations
@@ -36,17 +36,17 @@ from volgraph.graph._attrs import define
 from volgraph.graph.errors import ReplicasDiffer
 from volgraph.graph.translator import NO_OBJECT
 
-from .attrs import ABSENT, merged, of_same_type, only_holder
-from .backlog import MOVED_KEY, Debt, Label, owe
+from .attrs import ABSENT, merged, of_same_type, only_data_child
+from .backlog import MOVED_KEY, BacklogEntry, LocationRecord, add_to_backlog
 from .intents import Intent, IntentPending
 from .leases import Lease, unlock_with_retry
 from .members import Members, for_one_node
-from .membership import look_at_disks
+from .membership import verify_members
 from .mirrors import staleness
 from .ondisk import is_hidden
 from .transaction import read_settled
 
-LOOKS_MAX = 3
+LOOKUPS_MAX = 3
 """Number of searches for a file that no child has, before it is considered lost."""
 
 
@@ -56,26 +56,26 @@ class Found:
 
     entry: LookedUp
     """The namespace's reply."""
-    holder: Translator | None = None
+    data_child: Translator | None = None
     """None for a directory, and for a file that no child has."""
     held: LookedUp | None = None
-    """The holder's reply."""
+    """The data child's reply."""
     named: bool = False
-    """Whether the holder has the file under the name of the lookup."""
-    trouble: OSError | None = None
-    """Why a file has no holder: its child is offline, no child has it, or two children have it."""
+    """Whether the data child has the file under the name of the lookup."""
+    failure: OSError | None = None
+    """Why a file has no data child: its child is offline, no child has it, or two children have it."""
     is_lost: bool = False
     """True if every child certainly lacks the file."""
-    twins: Sequence[Translator] = ()
+    duplicates: Sequence[Translator] = ()
     """The children that have a copy of the file, if none of the copies is authoritative."""
     replaced_on: Translator | None = None
-    """The holder, or the child named by the label, if it has a different object under this name.
+    """The data child, or the child named by the location record, if it has a different object under this name.
 
     See `is_replaced_out_of_band`.
     """
 
-    label: Label | None = None
-    """The label from a file's namespace entry."""
+    location: LocationRecord | None = None
+    """The location record from a file's namespace entry."""
 
     @property
     def gfid(self) -> Gfid:
@@ -84,7 +84,7 @@ class Found:
     @property
     def is_offline(self) -> bool:
         """Whether the file is on an offline child."""
-        return self.trouble is not None and self.trouble.errno == errno.ENOTCONN
+        return self.failure is not None and self.failure.errno == errno.ENOTCONN
 
     @property
     def is_dir(self) -> bool:
@@ -99,7 +99,7 @@ class Found:
 
 
 async def place_of(members: Members, call: Call, loc: Loc) -> tuple[Translator, Gfid]:
-    """Return the node that serves an object (a file's holder, or the namespace for a directory) and its gfid.
+    """Return the node that serves an object (a file's data child, or the namespace for a directory) and its gfid.
 
     Raise ENOENT or ESTALE if the object does not exist, and EIO if no child has the file or two have it.
     """
@@ -107,14 +107,14 @@ async def place_of(members: Members, call: Call, loc: Loc) -> tuple[Translator, 
     if place is not None:
         return place, loc.gfid
     found = await found_at(members, call, loc)
-    if found.trouble is not None:
-        raise found.trouble
-    return found.holder or members.namespace, found.gfid
+    if found.failure is not None:
+        raise found.failure
+    return found.data_child or members.namespace, found.gfid
 
 
 async def found_at(members: Members, call: Call, loc: Loc) -> Found:
     """Look up `loc`, first recovering any interrupted operation on the object. Raise ENOENT or ESTALE if absent."""
-    await look_at_disks(members)
+    await verify_members(members)
     plain, loc = call.with_xdata(None), loc if loc.gfid == NULL_GFID else Loc(loc.gfid)
     try:
         return await read_settled(members, lambda: find(members, plain, loc))
@@ -131,16 +131,16 @@ async def entry_at(members: Members, call: Call, loc: Loc) -> LookedUp:
     """Look up `loc` in the namespace only."""
     if is_hidden(loc):
         raise fail(errno.ENOENT, loc.name)
-    asked = {**(for_one_node(call).xdata or {}), members.keys.intent: 0, members.keys.label: 0}
+    asked = {**(for_one_node(call).xdata or {}), members.keys.intent: 0, members.keys.location: 0}
     entry = await members.namespace.lookup(call.with_xdata(asked), loc)
-    intent = members.journal.under_way.get(entry.iatt.gfid) or (entry.xdata or {}).get(members.keys.intent)
+    intent = members.journal.in_progress.get(entry.iatt.gfid) or (entry.xdata or {}).get(members.keys.intent)
     if intent:
         raise IntentPending(entry.iatt.gfid, Intent.decode(intent))
     return entry
 
 
 async def object_at(members: Members, call: Call, loc: Loc) -> Found:
-    """Look up `loc` in the namespace and, for a file, on its holder."""
+    """Look up `loc` in the namespace and, for a file, on its data child."""
     if (place := members.settled_place(loc.gfid)) is not None:
         found = await _from_cache(place, members, for_one_node(call), loc)
         if found is not None:
@@ -151,12 +151,12 @@ async def object_at(members: Members, call: Call, loc: Loc) -> Found:
         members.remember_place(entry.iatt.gfid, members.namespace, since)
         return Found(entry)
     found = await _ask_children(members, for_one_node(call), loc, entry)
-    members.remember_place(entry.iatt.gfid, found.holder if found.replaced_on is None else None, since)
+    members.remember_place(entry.iatt.gfid, found.data_child if found.replaced_on is None else None, since)
     return found
 
 
 async def _from_cache(place: Translator, members: Members, call: Call, loc: Loc) -> Found | None:
-    """Fast path of `object_at` for an object with a cached location and no intent: request no intent or label.
+    """Fast path of `object_at` for an object with a cached location and no intent: request no internal xattrs.
 
     Return None if the object is no longer there.
     """
@@ -189,9 +189,9 @@ async def find(members: Members, call: Call, loc: Loc) -> Found:
 
     Another client may be removing the file concurrently, so the lookup is retried before the file is considered lost.
     """
-    for _ in range(LOOKS_MAX):
+    for _ in range(LOOKUPS_MAX):
         found = await object_at(members, call, loc)
-        if found.trouble is None or found.is_offline:
+        if found.failure is None or found.is_offline:
             break
     return found
 
@@ -199,46 +199,46 @@ async def find(members: Members, call: Call, loc: Loc) -> Found:
 def iatt_for(call: Call, found: Found) -> Iatt:
     """Return the attributes to report to the caller.
 
-    If the holder cannot supply them, they come from the namespace and the label, so that the name can still be listed,
-    renamed and removed. The error is raised instead in these cases:
+    If the data child cannot supply them, they come from the namespace and the location record, so that the name can
+    still be listed, renamed and removed. The error is raised instead in these cases:
 
     - The caller is an afr above, which may have another replica.
-    - The file is offline and has no label: a size of 0 would make applications take it for empty.
+    - The file is offline and has no location record: a size of 0 would make applications take it for empty.
     - The name is in conflict on a mirror. That is EIO here, as it is on the mirror.
     """
-    if found.trouble is None:
+    if found.failure is None:
         return found.iatt
-    if asks_for_truth(call) or isinstance(found.trouble, ReplicasDiffer):
-        raise found.trouble
-    if found.is_offline and found.entry.iatt.is_file and found.label is None:
-        raise found.trouble
-    return found.entry.iatt if found.label is None else found.label.on(found.entry.iatt)
+    if is_from_translator(call) or isinstance(found.failure, ReplicasDiffer):
+        raise found.failure
+    if found.is_offline and found.entry.iatt.is_file and found.location is None:
+        raise found.failure
+    return found.entry.iatt if found.location is None else found.location.on(found.entry.iatt)
 
 
-def asks_for_truth(call: Call) -> bool:
+def is_from_translator(call: Call) -> bool:
     return call.pid < 0 or any(key.startswith("trusted.") for key in call.xdata or ())
 
 
-def holders_at(found: Found) -> Sequence[Translator]:
+def children_with_name(found: Found) -> Sequence[Translator]:
     """Return the children that have the file under the looked-up name. Raise EIO if that is unknown.
 
-    That is the holder, or else `found.twins`. It is empty if the file is lost or offline, or if the holder still has it
-    under an old name.
+    That is the data child, or else `found.duplicates`. It is empty if the file is lost or offline, or if the data child
+    still has it under an old name.
     """
-    if found.trouble is not None and not (found.is_lost or found.is_offline or found.twins):
-        raise found.trouble
-    return (found.holder,) if found.holder is not None and found.named else found.twins
+    if found.failure is not None and not (found.is_lost or found.is_offline or found.duplicates):
+        raise found.failure
+    return (found.data_child,) if found.data_child is not None and found.named else found.duplicates
 
 
 async def backlog_file(members: Members, found: Found, at: Loc, to: Loc | None = None) -> None:
-    """Before a file's name changes, add a backlog entry if its holder is offline or has it under an old name."""
-    if found.is_dir or (found.holder is not None and found.named) or found.is_lost or found.twins:
+    """Before a file's name changes, add a backlog entry if its data child is offline or has it under an old name."""
+    if found.is_dir or (found.data_child is not None and found.named) or found.is_lost or found.duplicates:
         return
-    if found.holder is not None:
-        disk = members.disk_of(found.holder)
+    if found.data_child is not None:
+        disk = members.disk_of(found.data_child)
     else:
-        disk = found.label.disk if found.label is not None else ""
-    await owe(members, Debt(found.gfid, disk, Loc(parent=at.parent, name=at.name), to))
+        disk = found.location.disk if found.location is not None else ""
+    await add_to_backlog(members, BacklogEntry(found.gfid, disk, Loc(parent=at.parent, name=at.name), to))
 
 
 def lost(members: Members, gfid: Gfid) -> OSError:
@@ -250,16 +250,16 @@ def lost(members: Members, gfid: Gfid) -> OSError:
 
 
 async def _ask_children(members: Members, call: Call, loc: Loc, entry: LookedUp) -> Found:
-    """Search for a file: on the expected holder first, then on all children by name, then on all by gfid.
+    """Search for a file: on the expected data child first, then on all children by name, then on all by gfid.
 
-    A problem on a child never hides the name. It is returned in `Found.trouble`.
+    A problem on a child never hides the name. It is returned in `Found.failure`.
     """
-    known, label = members.known_place(entry.iatt.gfid), Label.of(members, entry)
-    if known is None and label is not None:
-        known = members.child_with(label.disk)
+    known, location = members.known_place(entry.iatt.gfid), LocationRecord.of(members, entry)
+    if known is None and location is not None:
+        known = members.child_with(location.disk)
         if known is not None and known in members.children_offline:
             offline = members.offline_error([known], f"{members.name} cannot reach the file")
-            return Found(entry, trouble=offline, label=label)
+            return Found(entry, failure=offline, location=location)
     attempts: list[tuple[Callable[..., Awaitable[list[Outcome[LookedUp]]]], Loc]] = [(members.ask_children, loc)]
     if known is not None:  # ask it first: another child may have an incomplete copy
         places = (loc, Loc(entry.iatt.gfid)) if loc.named else (loc,)
@@ -267,7 +267,7 @@ async def _ask_children(members: Members, call: Call, loc: Loc, entry: LookedUp)
     if loc.named:
         attempts.append((members.ask_children, Loc(entry.iatt.gfid)))
     gfid = entry.iatt.gfid
-    trouble: OSError | None = None
+    failure: OSError | None = None
     others = set[Translator]()  # children that have a different object under the name of a regular file
     for ask, asked in attempts:
         outcomes = await ask(Translator.lookup, call, asked)
@@ -275,25 +275,35 @@ async def _ask_children(members: Members, call: Call, loc: Loc, entry: LookedUp)
             others.update(each.child for each in outcomes if _is_another(gfid, each))
         for each in outcomes:
             if each.child is known and isinstance(each.error, ReplicasDiffer):  # a gfid lookup would pick one side
-                return Found(entry, trouble=each.error, label=label)
+                return Found(entry, failure=each.error, location=location)
         try:
-            holder = only_holder(gfid, outcomes)
-            if holder is not None:
-                held = of_same_type(entry.iatt, holder)
-                disk = members.disk_of(holder.child)
-                if label is not None and label.disk != disk and label.outdates(held.iatt, holder.child, disk):
-                    why = f"{members.name}: the file is lost; heal can restore the old version on {holder.child.name}"
-                    left = (holder.child,) if asked.named else ()
-                    return Found(entry, trouble=fail(errno.EIO, why), is_lost=not left, twins=left, label=label)
-                replaced_on = next((child for child in (known, holder.child) if child in others), None)
-                return Found(entry, holder.child, held, asked.named, replaced_on=replaced_on, label=label)
+            data_child = only_data_child(gfid, outcomes)
+            if data_child is not None:
+                held = of_same_type(entry.iatt, data_child)
+                disk = members.disk_of(data_child.child)
+                if (
+                    location is not None
+                    and location.disk != disk
+                    and location.outdates(held.iatt, data_child.child, disk)
+                ):
+                    why = (
+                        f"{members.name}: the file is lost; heal can restore the old version on {data_child.child.name}"
+                    )
+                    left = (data_child.child,) if asked.named else ()
+                    return Found(
+                        entry, failure=fail(errno.EIO, why), is_lost=not left, duplicates=left, location=location
+                    )
+                replaced_on = next((child for child in (known, data_child.child) if child in others), None)
+                return Found(entry, data_child.child, held, asked.named, replaced_on=replaced_on, location=location)
         except OSError as error:
-            trouble = error
+            failure = error
             having = [each.child for each in outcomes if each.value is not None and each.value.iatt.gfid == gfid]
             if having:
-                return Found(entry, trouble=trouble, twins=having if len(having) > 1 else (), label=label)
-    is_lost, replaced_on = trouble is None, known if known in others else None
-    return Found(entry, trouble=trouble or lost(members, gfid), is_lost=is_lost, replaced_on=replaced_on, label=label)
+                return Found(entry, failure=failure, duplicates=having if len(having) > 1 else (), location=location)
+    is_lost, replaced_on = failure is None, known if known in others else None
+    return Found(
+        entry, failure=failure or lost(members, gfid), is_lost=is_lost, replaced_on=replaced_on, location=location
+    )
 
 
 def _is_another(gfid: Gfid, outcome: Outcome[LookedUp]) -> bool:
@@ -348,7 +358,7 @@ def closed(members: Members, fd: Fd) -> None:
 
 
 def flushed(members: Members, gfid: Gfid) -> None:
-    """Mark a file as clean just before its label is written. A later write through any fd marks it dirty again."""
+    """Mark a file as clean just before its location record is written. Any later write marks it dirty again."""
     members.written.discard(gfid)
     for fd in members.open_files.get(gfid, ()):
         fd.slots[members.unify].noted = False
@@ -378,7 +388,7 @@ def _at(members: Members, call: Call, target: Loc | Fd, lease: Lease | None, win
 
 async def _search(members: Members, call: Call, target: Loc | Fd, wind: Wind[R]) -> R:
     """Locate the object, and call the fop there."""
-    await look_at_disks(members)
+    await verify_members(members)
     for _ in range(ATTEMPTS_MAX):
         since = members.leases.number
         try:
@@ -387,9 +397,9 @@ async def _search(members: Members, call: Call, target: Loc | Fd, wind: Wind[R])
             if not isinstance(target, Fd) or error.errno not in ABSENT:
                 raise
             return await _at_removed(members, target, wind)
-        if found.trouble is not None:
-            raise found.trouble
-        place, gfid = found.holder or members.namespace, found.gfid
+        if found.failure is not None:
+            raise found.failure
+        place, gfid = found.data_child or members.namespace, found.gfid
         lease = members.leases.known_since(place, since)
         try:
             if lease is not None:
@@ -397,7 +407,7 @@ async def _search(members: Members, call: Call, target: Loc | Fd, wind: Wind[R])
                     await _follow(members, target, place, since)
                 return await lease.counted(wind(place, Loc(gfid)), _raise_moved)
             if not await members.leases.take(place):  # with a new lease, look the file up again under it
-                return await members.tasks.start(_with_lock(members, target, gfid, place, found.label, wind))
+                return await members.tasks.start(_with_lock(members, target, gfid, place, found.location, wind))
         except _Moved:
             continue
     raise fail(errno.EBUSY, f"{members.name}: the file keeps migrating")
@@ -412,7 +422,7 @@ async def _raise_moved() -> Any:
 
 
 async def _with_lock(
-    members: Members, target: Loc | Fd, gfid: Gfid, place: Translator, label: Label | None, wind: Wind[R]
+    members: Members, target: Loc | Fd, gfid: Gfid, place: Translator, location: LocationRecord | None, wind: Wind[R]
 ) -> R:
     """Call the fop under a lock that prevents migration. Runs to completion even if the caller is cancelled."""
     owner = members.own_call()
@@ -425,10 +435,10 @@ async def _with_lock(
     except OSError as error:
         raise _Moved if error.errno in ABSENT else error from None
     try:
-        asked = members.own_call({members.keys.label: 0, members.keys.intent: 0})
+        asked = members.own_call({members.keys.location: 0, members.keys.intent: 0})
         entry = await members.namespace.lookup(asked, Loc(gfid))
-        intent, now = (entry.xdata or {}).get(members.keys.intent), Label.of(members, entry)
-        if (intent and Intent.decode(bytes(intent)).disks) or (now and now.disk) != (label and label.disk):
+        intent, now = (entry.xdata or {}).get(members.keys.intent), LocationRecord.of(members, entry)
+        if (intent and Intent.decode(bytes(intent)).disks) or (now and now.disk) != (location and location.disk):
             raise _Moved
         if isinstance(target, Fd):
             await _follow(members, target, place, members.leases.number)
@@ -532,10 +542,10 @@ async def _wait_for_lock(
 def _place(members: Members, call: Call, target: Loc | Fd) -> Awaitable[Lease]:
     """Locate the object. If `target` is an fd, it is open at that location afterwards."""
 
-    def told(place: Translator, _: Loc) -> ReadyReply[Lease]:
+    def reported(place: Translator, _: Loc) -> ReadyReply[Lease]:
         return ReadyReply(Lease(place, held=False))
 
-    return at_fd(members, call, target, told) if isinstance(target, Fd) else at_loc(members, call, target, told)
+    return at_fd(members, call, target, reported) if isinstance(target, Fd) else at_loc(members, call, target, reported)
 
 
 # --- synchronous path resolution --------------------------------------------------------------------------------------
@@ -547,7 +557,7 @@ def glance(members: Members, call: Call, loc: Loc, path: bytes) -> Iatt | None:
     Return None, which forces a lookup, if the object may have an intent, or if it is a directory that has not been
     compared across the children since one of them came up. The comparison is not required while a child is offline.
     """
-    if not (members.knows_its_disks and members.is_alone):
+    if not (members.is_verified and members.is_exclusive):
         return None
     entry = members.namespace.glance(call, loc, path)
     if entry is None or entry is NO_OBJECT:
@@ -556,7 +566,7 @@ def glance(members: Members, call: Call, loc: Loc, path: bytes) -> Iatt | None:
     if place is None:
         return None
     if entry.is_dir:
-        is_compared = members.inodes[entry.gfid].compared == members.generation
+        is_compared = members.inodes[entry.gfid].compared == members.epoch
         return entry if is_compared or members.children_offline else None
     held = place.glance(call, loc, path)
     if held is None or held.gfid != entry.gfid or held.kind != entry.kind:

@@ -90,12 +90,12 @@ class LocalEntryLocks:
             await turn
         except BaseException:
             if turn.settled:  # cancelled just as the lock was granted
-                self.give(name)
+                self.release(name)
             else:
                 waiting.remove(turn)
             raise
 
-    def give(self, name: Name) -> None:
+    def release(self, name: Name) -> None:
         """Release a lock, and pass it to the longest waiter, if any."""
         if waiting := self._waiting[name]:
             waiting.popleft().resolve(None)
@@ -123,14 +123,14 @@ class InodeState:
     """Cached facts about one object, which save lookups in later fops."""
 
     lease: Lease | None = None
-    """The lease on the node that serves the object: a file's holder, or the namespace for a directory.
+    """The lease on the node that serves the object: a file's data child, or the namespace for a directory.
 
     The location is valid only while the lease is held, as no file migrates during that time.
     """
     compared: int = -1
     """For a directory: the epoch in which the children were last compared with the namespace."""
-    holders_known: bool = False
-    """For a directory: the last page of a listing needed no labels, so the next one does not request them."""
+    locations_known: bool = False
+    """For a directory: the last page of a listing needed no location records, so the next one does not request them."""
     has_intent: bool = False
     """An operation on the object is in progress or was interrupted."""
     only_listed: bool = False
@@ -152,13 +152,13 @@ class Members:
         self.keys = InternalKeys(unify.name)
         self.inodes: Inodes[InodeState] = Inodes(InodeState)
         self.leases = Leases(unify, namespace, self.own_call)
-        self.brief = Call(pid=OWN_PID, attributes=False)
+        self.bare_call = Call(pid=OWN_PID, attributes=False)
         """The call for internal fops that take no lock and need no attributes in the reply."""
-        self.journal = Journal(unify, namespace, self.brief)
+        self.journal = Journal(unify, namespace, self.bare_call)
         self.open_files: dict[Gfid, set[Fd]] = {}
         """The fds of each file that are open through the unify."""
         self.written: set[Gfid] = set()
-        """Files with unflushed writes, whose labels may be out of date."""
+        """Files with unflushed writes, whose location records may be out of date."""
         self.filled = Counter[Translator]()
         """Per child, the total size of the files written and flushed since the last free-space query."""
         self.filled_in_all = 0
@@ -167,15 +167,15 @@ class Members:
         """The size of the last file that was written and flushed; an estimate for the next one."""
         self.change: ReplyFuture[None] = ReplyFuture()
         """Resolved by the first change since the generation number was last advanced (see `advance_generation`)."""
-        self.generation = 0
+        self.epoch = 0
         """The epoch. Incremented whenever a member comes up, as it may have missed changes while it was down."""
-        self.turns = 0
+        self.state_changes = 0
         """Incremented whenever a member goes up or down."""
-        self.looking: ReplyFuture[None] | None = None
-        """The latest run of `look_at_disks`, which may have finished."""
-        self.looked = -1
+        self.verification: ReplyFuture[None] | None = None
+        """The latest run of `verify_members`, which may have finished."""
+        self.verified_epoch = -1
         """The epoch in which that run began."""
-        self.all_asked = False
+        self.all_identified = False
         """Whether every child that was up then has reported its disk id. False while the run is in progress."""
         self.disks: dict[str, str] = {}
         """The disk id of each child by name, where known."""
@@ -188,14 +188,14 @@ class Members:
         self.has_too_few_copies = False
         """Some files are on a single disk although their pattern names a mirror: they predate it or were renamed."""
         self.before_new_name: Callable[[Translator, bytes], Awaitable[None]] | None = None
-        """Called with the holder and the new name before a file is renamed or linked."""
+        """Called with the data child and the new name before a file is renamed or linked."""
         self.may_have_duplicates = False
         """A heal found different versions of a file on two children, and no later heal has found the volume clean."""
-        self.kept_out: dict[str, Quarantine] = {}
+        self.quarantined: dict[str, Quarantine] = {}
         """The reason for each quarantine, by child name. A quarantined child is up but not used."""
         self.readers: dict[Translator, Translator] = {}
         """For each offline child whose files are being rescued, the node that reads its disk."""
-        self.doubtful: Collection[str] = ()
+        self.maybe_outdated: Collection[str] = ()
         """During a namespace rebuild: the names of the children that may be outdated."""
         self.older: Collection[str] | None = None
         """The children that are known to be outdated. None unless this process has rebuilt a lost namespace."""
@@ -209,7 +209,7 @@ class Members:
         self.own_locks = LocalEntryLocks()
 
     @cached_property
-    def is_alone(self) -> bool:
+    def is_exclusive(self) -> bool:
         """Whether all changes to the members go through this unify. If so, its cached state is never stale."""
         return reached_only_through(self.unify) and not any(node.remote for node in children_first(self.unify))
 
@@ -217,7 +217,7 @@ class Members:
     def own_disks(self) -> Collection[Translator]:
         """The children that consist of a single disk. Empty unless access is exclusive."""
         single = {child for child in self.children if all(len(node.below) < 2 for node in children_first(child))}
-        return single if self.is_alone else ()
+        return single if self.is_exclusive else ()
 
     @cached_property
     def tasks(self) -> Tasks:
@@ -228,8 +228,8 @@ class Members:
         return self.unify.seams.clock
 
     @property
-    def knows_its_disks(self) -> bool:
-        return self.looked == self.generation and self.all_asked and self.namespace_trusted
+    def is_verified(self) -> bool:
+        return self.verified_epoch == self.epoch and self.all_identified and self.namespace_trusted
 
     def take_change(self) -> bool:
         """Return whether anything has changed since the last call."""
@@ -249,12 +249,12 @@ class Members:
     @property
     def children_up(self) -> list[Translator]:
         """The active children: up and not quarantined."""
-        return [child for child in self.children if child.state is State.UP and child.name not in self.kept_out]
+        return [child for child in self.children if child.state is State.UP and child.name not in self.quarantined]
 
     @property
     def children_offline(self) -> list[Translator]:
         """The offline children: down or quarantined."""
-        return [child for child in self.children if child.state is not State.UP or child.name in self.kept_out]
+        return [child for child in self.children if child.state is not State.UP or child.name in self.quarantined]
 
     def disk_of(self, child: Translator) -> str:
         """Return the child's disk id, or "" if it has none."""
@@ -272,11 +272,11 @@ class Members:
 
     def is_offline(self, disk: str) -> bool:
         """Return whether the disk with this id is offline, and so may return. For "", whether any child is."""
-        away = self.children_offline
-        return bool(away) if not disk else self.child_with(disk) in away
+        offline = self.children_offline
+        return bool(offline) if not disk else self.child_with(disk) in offline
 
     def is_active(self, node: Translator) -> bool:
-        return node.state is State.UP and node.name not in self.kept_out
+        return node.state is State.UP and node.name not in self.quarantined
 
     def require_up(self, *nodes: Translator) -> None:
         """Raise ENOTCONN unless all these nodes are active. Operations check this before their first step."""
@@ -296,22 +296,24 @@ class Members:
         if self.left_out:
             raise problems.as_error(errno.ENOTCONN, problems.left_out(min(self.left_out)))
 
-    def why_away(self, node: Translator) -> str:
+    def why_offline(self, node: Translator) -> str:
         """State that a member is offline or quarantined, and why."""
-        if (quarantine := self.kept_out.get(node.name)) is not None:
+        if (quarantine := self.quarantined.get(node.name)) is not None:
             return f"{node.name} is quarantined: {quarantine.problem(node.name).message}"
         return f"{node.name} is offline{f' ({node.down_reason})' if node.down_reason else ''}"
 
     def offline_error(self, nodes: Sequence[Translator], fact: str = "", *more: Remedy) -> OSError:
         """Return ENOTCONN for offline members, with the remedies that bring them back. `fact` is what has failed."""
-        found = [self.kept_out[node.name].problem(node.name) for node in nodes if node.name in self.kept_out]
+        found = [self.quarantined[node.name].problem(node.name) for node in nodes if node.name in self.quarantined]
         found += [problem for node in nodes for problem in causes(node)]
         remedies = [remedy for problem in found for remedy in problem.remedies]
-        return refusal(errno.ENOTCONN, f"{fact or self.name}: {', '.join(map(self.why_away, nodes))}", *remedies, *more)
+        return refusal(
+            errno.ENOTCONN, f"{fact or self.name}: {', '.join(map(self.why_offline, nodes))}", *remedies, *more
+        )
 
     def set_quarantined(self, reasons: dict[str, Quarantine]) -> None:
         """Quarantine exactly these children, and invalidate the cached locations on them."""
-        self.kept_out = reasons
+        self.quarantined = reasons
         for child in self.children:
             if child.name in reasons:
                 self.leases.lose(child)
@@ -324,13 +326,15 @@ class Members:
         A quarantined child is not called, and yields ENOTCONN like one that is down. Its empty disk would claim to have
         no files.
         """
-        if not self.kept_out:
+        if not self.quarantined:
             return await failed_as_offline(await fan_out(self.children, fop, *args, **kwargs))
-        away = {child: self.why_away(child) for child in self.children if child.name in self.kept_out}  # a snapshot
-        asked = [child for child in self.children if child not in away]
+        offline = {
+            child: self.why_offline(child) for child in self.children if child.name in self.quarantined
+        }  # a snapshot
+        asked = [child for child in self.children if child not in offline]
         answers = iter(await failed_as_offline(await fan_out(asked, fop, *args, **kwargs)))
         return [
-            Outcome(child, error=fail(errno.ENOTCONN, away[child])) if child in away else next(answers)
+            Outcome(child, error=fail(errno.ENOTCONN, offline[child])) if child in offline else next(answers)
             for child in self.children
         ]
 
@@ -354,7 +358,7 @@ class Members:
         That is the case if its last operation completed and no other process can have started one since.
         """
         state = self.inodes.known(gfid)
-        is_settled = state is not None and not (state.has_intent or state.only_listed) and self.is_alone
+        is_settled = state is not None and not (state.has_intent or state.only_listed) and self.is_exclusive
         return self.known_place(gfid) if is_settled else None
 
     def remember_place(self, gfid: Gfid, place: Translator | None, since: int) -> Lease | None:
@@ -366,9 +370,9 @@ class Members:
         state.lease, state.only_listed = self.leases.known_since(place, since), False
         return state.lease
 
-    def count_filled(self, holder: Translator, size: int) -> None:
-        """Count a newly written file against the free space of its holder."""
-        self.filled[holder] += size
+    def count_filled(self, data_child: Translator, size: int) -> None:
+        """Count a newly written file against the free space of its data child."""
+        self.filled[data_child] += size
         self.filled_in_all += size
         self.last_size = size
 

@@ -49,8 +49,8 @@ from volgraph.graph.status import SPEC, Problem, Remedy, refusal
 from volgraph.translators.storage.changelog import AFR_PREFIX, ID_BYTES, ID_SUFFIX
 
 from . import problems
-from .generation import Notes, find_older, number_on_disk, start_generation_ahead, tell
-from .intents import hand_over, membership_locked
+from .generation import Generations, find_older, number_on_disk, start_generation_ahead, write_generation
+from .intents import membership_locked, recover_journal
 from .members import Members
 from .mirrors import mirrors_in
 from .ondisk import HIDDEN, InternalKeys
@@ -150,7 +150,7 @@ async def inherit_id(members: Members, child: Translator, missed: Collection[str
     """If `child`, which has no id, is a mirror with a `missed` id on one replica, give it that id and return True."""
     if child not in mirrors_in(child):
         return False
-    keys = members.keys.disk_id, members.keys.milestone
+    keys = members.keys.disk_id, members.keys.generation
     up = [copy for copy in child.children if copy.state is State.UP]
     outcomes = await fan_out(up, Translator.lookup, members.own_call(dict.fromkeys(keys, 0)), ROOT_LOC)
     roots = [each.reply.xdata or {} for each in outcomes if each.ok]
@@ -179,10 +179,10 @@ class Disk:
 
 
 @define
-class Verdict:
+class IdComparison:
     """The result of comparing the ids of the children that are up with the disk list."""
 
-    kept_out: dict[str, Quarantine]
+    quarantined: dict[str, Quarantine]
     """The reason for each quarantine, by child name."""
     renamed: dict[str, str]
     """The new child name of each renamed disk, by id."""
@@ -196,7 +196,7 @@ class Roots:
 
     known: list[Disk] | None
     """The disk list of the namespace."""
-    notes: Notes
+    generations: Generations
     found: dict[str, str]
     """The id of each child that is up; "" if it has none."""
     numbers: dict[str, int]
@@ -208,18 +208,18 @@ class Roots:
     def is_namespace_older(self) -> bool:
         ids = {disk.id for disk in self.known or ()}
         ours = [name for name, id in self.found.items() if id and (self.known is None or id in ids)]
-        return any(self.numbers[name] > self.notes.own for name in ours)
+        return any(self.numbers[name] > self.generations.own for name in ours)
 
     @property
     def older_disks(self) -> list[str]:
         ids = {disk.id for disk in self.known or ()}
-        return [name for name, id in self.found.items() if id in ids and self.numbers[name] < self.notes.of(id)]
+        return [name for name, id in self.found.items() if id in ids and self.numbers[name] < self.generations.of(id)]
 
 
-def judge(known: Sequence[Disk], found: Mapping[str, str]) -> Verdict:
+def compare_ids(known: Sequence[Disk], found: Mapping[str, str]) -> IdComparison:
     """Compare the disk list with `found`, which maps each child that is up to the id on its root, or to ""."""
     names = {disk.id: disk.name for disk in known}
-    verdict = Verdict({}, {}, [])
+    comparison = IdComparison({}, {}, [])
     at: dict[str, str] = {}
     # A cloned disk has the same id as the original. The child with the recorded name wins.
     for name, id in sorted(found.items(), key=lambda item: names.get(item[1]) != item[0]):
@@ -227,20 +227,20 @@ def judge(known: Sequence[Disk], found: Mapping[str, str]) -> Verdict:
             continue
         if id in at:
             is_awaited = any(disk.name == name and disk.id and disk.id not in found.values() for disk in known)
-            verdict.kept_out[name] = Quarantine(Cause.CLONED if is_awaited else Cause.SAME_DISK, at[id])
+            comparison.quarantined[name] = Quarantine(Cause.CLONED if is_awaited else Cause.SAME_DISK, at[id])
             continue
         at[id] = name
         if names[id] != name:
-            verdict.renamed[id] = name
+            comparison.renamed[id] = name
     taken = {disk.name for disk in known if disk.id and disk.id not in at}
     for name, id in found.items():
         if id and id in names:
             continue
         if name in taken:
-            verdict.kept_out[name] = Quarantine(Cause.REPLACED if id else Cause.BLANK)
+            comparison.quarantined[name] = Quarantine(Cause.REPLACED if id else Cause.BLANK)
         else:
-            verdict.new.append(name)
-    return verdict
+            comparison.new.append(name)
+    return comparison
 
 
 def encoded(disks: Collection[Disk]) -> bytes:
@@ -268,24 +268,24 @@ def decoded(raw: object) -> list[Disk] | None:
         raise fail(errno.EIO, "the disk list in the namespace is corrupt") from None
 
 
-async def recognise(members: Members) -> None:
+async def identify_children(members: Members) -> None:
     """Determine which children are active. Raise EIO if the namespace is outdated.
 
     A child whose root cannot be read is quarantined until it can be.
     """
     roots = await _with_inherited_ids(members, await _read(members))
-    known, verdict = roots.known, judge(roots.known or (), roots.found)
-    if verdict.new or verdict.renamed or roots.is_namespace_older:
+    known, comparison = roots.known, compare_ids(roots.known or (), roots.found)
+    if comparison.new or comparison.renamed or roots.is_namespace_older:
         async with membership_locked(members):
             roots = await _read(members)  # another client may have changed the list or the generation number
             await _refuse_older_namespace(members, roots)
-            known, verdict = await _enter(members, roots)
+            known, comparison = await _enter(members, roots)
     reasons = dict.fromkeys(roots.older_disks, Quarantine(Cause.ROLLED_BACK))
-    reasons |= {name: await _refined(members, name, quarantine) for name, quarantine in verdict.kept_out.items()}
+    reasons |= {name: await _refined(members, name, quarantine) for name, quarantine in comparison.quarantined.items()}
     members.set_quarantined(reasons | roots.unreadable)
     members.disks = {disk.name: disk.id for disk in known or ()}
     _note_drained(members, known or ())
-    members.all_asked = not roots.unreadable
+    members.all_identified = not roots.unreadable
 
 
 async def _refined(members: Members, name: str, quarantine: Quarantine) -> Quarantine:
@@ -301,15 +301,15 @@ async def _refined(members: Members, name: str, quarantine: Quarantine) -> Quara
     if not keys:
         return quarantine
     (root,) = await fan_out((child,), Translator.lookup, members.own_call(dict.fromkeys(keys, 0)), ROOT_LOC)
-    told = (root.reply.xdata or {}) if root.ok else {}
-    return next((Quarantine(Cause.OTHER_POOL, other) for key, other in keys.items() if told.get(key)), quarantine)
+    reported = (root.reply.xdata or {}) if root.ok else {}
+    return next((Quarantine(Cause.OTHER_POOL, other) for key, other in keys.items() if reported.get(key)), quarantine)
 
 
 async def _with_inherited_ids(members: Members, roots: Roots) -> Roots:
     """Give each mirror that has replaced a disk the id of that disk. Return the updated roots."""
     for name in [name for name, id in roots.found.items() if not id]:
-        away = [disk for disk in roots.known or () if disk.id and disk.id not in roots.found.values()]
-        missed = [disk.id for disk in away if disk.name == name or disk.name not in members.by_name]
+        offline = [disk for disk in roots.known or () if disk.id and disk.id not in roots.found.values()]
+        missed = [disk.id for disk in offline if disk.name == name or disk.name not in members.by_name]
         if missed and await inherit_id(members, members.by_name[name], missed):
             roots = await _read(members)
     return roots
@@ -346,7 +346,7 @@ async def accept(members: Members, name: str) -> None:
         if name not in found:
             raise members.offline_error([members.by_name[name]])
         is_copy = False
-        if (quarantine := judge(known, found).kept_out.get(name)) is not None:
+        if (quarantine := compare_ids(known, found).quarantined.get(name)) is not None:
             quarantine = await _refined(members, name, quarantine)
             is_copy = quarantine.cause is Cause.CLONED
             if is_copy and await _share_storage(members, name, quarantine.detail):
@@ -354,22 +354,22 @@ async def accept(members: Members, name: str) -> None:
             if quarantine.cause in (Cause.SAME_DISK, Cause.OTHER_POOL):
                 raise _wrong_disk(name, quarantine)
         await _refuse_older_namespace(members, roots)
-        if judge(known, found).renamed.get(found[name]) == name:  # one replica of a mirror
+        if compare_ids(known, found).renamed.get(found[name]) == name:  # one replica of a mirror
             await note_lost(members)
             await _write(members, [attrs.evolve(each, name=name) if each.id == found[name] else each for each in known])
         if name in roots.older_disks and not is_copy:
             await note_lost(members)
-            await _catch_up(members, name, roots.notes)
+            await _catch_up(members, name, roots.generations)
         elif is_copy or found[name] not in [disk.id for disk in known if disk.id]:
             if other := (await sibling_replicas(members, [name])).get(name):
                 raise _wrong_disk(name, Quarantine(Cause.SAME_MIRROR, other))
             if any(disk.name == name and disk.id for disk in known):
                 await note_lost(members)
             if roots.numbers[name]:
-                await _catch_up(members, name, roots.notes)
+                await _catch_up(members, name, roots.generations)
             id = await _give_id(members, name)
             await _write(members, [*(disk for disk in known if disk.name != name), Disk(id, name)])
-    members.generation += 1
+    members.epoch += 1
 
 
 async def _share_storage(members: Members, one: str, other: str) -> bool:
@@ -385,11 +385,11 @@ async def _share_storage(members: Members, one: str, other: str) -> bool:
 
 async def require_its_disk(members: Members, name: str, disk: Translator) -> None:
     """Raise EINVAL unless `disk`, a node outside the unify, has the id of child `name` and is not rolled back."""
-    asking = members.own_call(dict.fromkeys((members.keys.disk_id, members.keys.milestone), 0))
+    asking = members.own_call(dict.fromkeys((members.keys.disk_id, members.keys.generation), 0))
     (root,) = await fan_out((disk,), Translator.lookup, asking, ROOT_LOC)
-    id, notes = _id_of(members, root), Notes.read(members, await _on_namespace(members))
+    id, generations = _id_of(members, root), Generations.read(members, await _on_namespace(members))
     is_known = bool(id) and id == members.disks.get(name)
-    if not is_known or number_on_disk(members, root.reply.xdata) < notes.of(id):
+    if not is_known or number_on_disk(members, root.reply.xdata) < generations.of(id):
         problem = Quarantine(Cause.ROLLED_BACK if is_known else Cause.REPLACED).problem(name)
         raise refusal(errno.EINVAL, f"cannot drain {name}: {problem.message}", problems.mount(name))
 
@@ -429,7 +429,7 @@ async def forget(members: Members, name: str) -> None:
         if Disk(members.disks.get(name, ""), name, draining=True, emptied=True) not in known:
             await note_lost(members)
         await _write(members, [disk for disk in known if disk.name != name])
-    members.generation += 1
+    members.epoch += 1
 
 
 async def read_draining(members: Members) -> None:
@@ -446,7 +446,7 @@ async def _on_namespace(members: Members) -> Xdata:
     found = (await members.namespace.lookup(asking, ROOT_LOC)).xdata or {}
     members.may_have_lost = bool(found.get(members.keys.lost))
     members.has_too_few_copies = bool(found.get(members.keys.few))
-    members.may_have_duplicates = bool(found.get(members.keys.doubles))
+    members.may_have_duplicates = bool(found.get(members.keys.duplicates))
     return found
 
 
@@ -467,7 +467,7 @@ async def note_too_few_copies(members: Members, are_too_few: bool) -> None:
 
 async def note_duplicates(members: Members, are_there: bool) -> None:
     """Record whether two children have different versions of some file, for later processes to report."""
-    members.may_have_duplicates = await _note(members, members.keys.doubles, members.may_have_duplicates, are_there)
+    members.may_have_duplicates = await _note(members, members.keys.duplicates, members.may_have_duplicates, are_there)
 
 
 async def _note(members: Members, key: str, before: bool, now: bool) -> bool:
@@ -488,14 +488,14 @@ async def _read(members: Members) -> Roots:
     The namespace is read first: the generation number it records for a disk is a lower bound for every later read of
     that disk.
     """
-    told = await _on_namespace(members)
+    reported = await _on_namespace(members)
     up = [child for child in members.children if child.state is State.UP]
-    asking = members.own_call(dict.fromkeys((members.keys.disk_id, members.keys.milestone, members.keys.disk_list), 0))
+    asking = members.own_call(dict.fromkeys((members.keys.disk_id, members.keys.generation, members.keys.disk_list), 0))
     outcomes = await fan_out(up, Translator.lookup, asking, ROOT_LOC)
-    await _refuse_swapped(members, told, outcomes)
+    await _refuse_swapped(members, reported, outcomes)
     return Roots(
-        decoded(told.get(members.keys.disk_list)),
-        Notes.read(members, told),
+        decoded(reported.get(members.keys.disk_list)),
+        Generations.read(members, reported),
         {each.child.name: _id_of(members, each) for each in outcomes if each.ok},
         {each.child.name: number_on_disk(members, each.reply.xdata) for each in outcomes if each.ok},
         {each.child.name: Quarantine(Cause.UNREADABLE, str(each.error)) for each in outcomes if not each.ok},
@@ -516,49 +516,49 @@ def _id_of(members: Members, outcome: Outcome[LookedUp]) -> str:
     return bytes(raw).hex() if isinstance(raw, (bytes, bytearray, memoryview)) else ""
 
 
-async def _enter(members: Members, roots: Roots) -> tuple[list[Disk], Verdict]:
+async def _enter(members: Members, roots: Roots) -> tuple[list[Disk], IdComparison]:
     """Update the disk list, and assign ids to new children.
 
     The id is written to the child before the list is updated: a child whose id is not in the list is treated as new
     again. A child that cannot store an id, such as a read-only one, is active without one.
     """
-    known, found, notes = roots.known, roots.found, roots.notes
-    verdict = judge(known or (), found)
+    known, found, generations = roots.known, roots.found, roots.generations
+    comparison = compare_ids(known or (), found)
     if known is None and len(found) < len(members.children):
-        return [], Verdict({}, {}, [])
+        return [], IdComparison({}, {}, [])
     for disk in known or ():
-        name = verdict.renamed.get(disk.id)
+        name = comparison.renamed.get(disk.id)
         if name is not None and await is_single_replica(members, members.by_name[name]):
-            verdict.kept_out[name] = Quarantine(Cause.SINGLE_REPLICA, disk.name)
-            del verdict.renamed[disk.id]
-    copies = await sibling_replicas(members, verdict.new) if verdict.new else {}
-    verdict.kept_out |= {name: Quarantine(Cause.SAME_MIRROR, other) for name, other in copies.items()}
+            comparison.quarantined[name] = Quarantine(Cause.SINGLE_REPLICA, disk.name)
+            del comparison.renamed[disk.id]
+    copies = await sibling_replicas(members, comparison.new) if comparison.new else {}
+    comparison.quarantined |= {name: Quarantine(Cause.SAME_MIRROR, other) for name, other in copies.items()}
     if known is None and copies:  # an id on one of them would make the mirror's replicas differ
-        return [], verdict
+        return [], comparison
     awaited = {disk.name for disk in known or () if disk.id and disk.id not in found.values()} - members.by_name.keys()
-    for name in verdict.new:  # a mirror that is to inherit a disk's id must not get a new one
+    for name in comparison.new:  # a mirror that is to inherit a disk's id must not get a new one
         if not found[name] and any(copy.name in awaited for copy in members.by_name[name].children):
-            verdict.kept_out.setdefault(name, Quarantine(Cause.BLANK))
-    unmounted = await _unmounted(members, verdict.new, known, found)
-    verdict.kept_out.update(dict.fromkeys(unmounted, Quarantine(Cause.BLANK)))
-    is_built_anew = roots.is_namespace_older or (known is None and any(found.values()))
-    if is_built_anew:
-        used = [members.by_name[name] for name, id in found.items() if id and name not in verdict.kept_out]
+            comparison.quarantined.setdefault(name, Quarantine(Cause.BLANK))
+    unmounted = await _unmounted(members, comparison.new, known, found)
+    comparison.quarantined.update(dict.fromkeys(unmounted, Quarantine(Cause.BLANK)))
+    is_rebuilt = roots.is_namespace_older or (known is None and any(found.values()))
+    if is_rebuilt:
+        used = [members.by_name[name] for name, id in found.items() if id and name not in comparison.quarantined]
         find_older(members, {child: roots.numbers[child.name] for child in used})
         with suppress(OSError):
-            notes = await start_generation_ahead(members, max(notes.own, *roots.numbers.values()), used)
-    disks = [attrs.evolve(disk, name=verdict.renamed.get(disk.id, disk.name)) for disk in known or () if disk.id]
+            generations = await start_generation_ahead(members, max(generations.own, *roots.numbers.values()), used)
+    disks = [attrs.evolve(disk, name=comparison.renamed.get(disk.id, disk.name)) for disk in known or () if disk.id]
     disks += [Disk("", name) for name in unmounted]
-    for name in verdict.new:
-        if name not in verdict.kept_out:
+    for name in comparison.new:
+        if name not in comparison.quarantined:
             with suppress(OSError):
-                if not is_built_anew and not notes.of(found[name]) <= roots.numbers[name] <= notes.own:
-                    await _catch_up(members, name, notes)
+                if not is_rebuilt and not generations.of(found[name]) <= roots.numbers[name] <= generations.own:
+                    await _catch_up(members, name, generations)
                 disks.append(Disk(found[name] or await _give_id(members, name), name))
     if disks != known:
         with suppress(OSError):
             await _write(members, disks)
-    return disks, verdict
+    return disks, comparison
 
 
 async def _unmounted(
@@ -588,9 +588,9 @@ async def _unmounted(
     return empty if lost or DIRECTORY in entries.values() else []
 
 
-async def _catch_up(members: Members, name: str, notes: Notes) -> None:
+async def _catch_up(members: Members, name: str, generations: Generations) -> None:
     """Set the disk's generation number to that of the namespace, so that it is neither older nor newer."""
-    if not await tell(members, [members.by_name[name]], notes.own):
+    if not await write_generation(members, [members.by_name[name]], generations.own):
         raise refusal(
             errno.EROFS, f"cannot write to {name}", Remedy("make its disk writable, and free some space on it")
         )
@@ -613,30 +613,30 @@ async def _write(members: Members, disks: Collection[Disk]) -> None:
 # This runs once after each time that a member comes up, as a disk can be swapped only while its member is down.
 
 
-async def look_at_disks(members: Members) -> None:
+async def verify_members(members: Members) -> None:
     """Verify the members if necessary. Concurrent callers share one run. Raise EIO if the namespace is lost."""
-    if members.knows_its_disks:
+    if members.is_verified:
         return
     while True:
-        if members.looking is None or members.looking.settled:
-            members.looking = members.tasks.start(_look(members))
+        if members.verification is None or members.verification.settled:
+            members.verification = members.tasks.start(_verify(members))
         try:
-            await members.looking
+            await members.verification
         except OSError:
-            if members.looked == members.generation:
+            if members.verified_epoch == members.epoch:
                 raise
-        if members.looked == members.generation:  # otherwise a member has come up meanwhile
+        if members.verified_epoch == members.epoch:  # otherwise a member has come up meanwhile
             return
 
 
-async def _look(members: Members) -> None:
-    members.looked, members.all_asked, members.namespace_fault = members.generation, False, None
+async def _verify(members: Members) -> None:
+    members.verified_epoch, members.all_identified, members.namespace_fault = members.epoch, False, None
     # Run these concurrently to save network round trips.
     leases = members.tasks.start(members.leases.take_all(members.children_up))
-    intents = members.tasks.start(hand_over(members))
+    intents = members.tasks.start(recover_journal(members))
     try:
         await refuse_lost_namespace(members)
-        await recognise(members)
+        await identify_children(members)
     finally:
         await leases
         await intents

@@ -48,9 +48,9 @@ def replica_count(node: Translator, name: bytes) -> int:
     return min((replica_count(each, name) for each in node.below), default=1)
 
 
-def has_too_few(holder: Translator, wanted_on: Sequence[Translator], name: bytes) -> bool:
-    """Return whether every child in `wanted_on` would keep more replicas of the file than `holder` does."""
-    return replica_count(holder, name) < min(replica_count(child, name) for child in wanted_on)
+def has_too_few(data_child: Translator, wanted_on: Sequence[Translator], name: bytes) -> bool:
+    """Return whether every child in `wanted_on` would keep more replicas of the file than `data_child` does."""
+    return replica_count(data_child, name) < min(replica_count(child, name) for child in wanted_on)
 
 
 # --- mirrors above the unify ------------------------------------------------------------------------------------------

@@ -22,15 +22,15 @@ class InternalKeys:
     def __init__(self, unify: str) -> None:
         self.intent = f"trusted.volgraph.{unify}.intent"
         """On a namespace entry: the operation in progress (see `Intent`)."""
-        self.label = f"trusted.volgraph.{unify}.label"
-        """On a file's namespace entry: its disk, size and mtime (see `Label`)."""
+        self.location = f"trusted.volgraph.{unify}.label"
+        """On a file's namespace entry: its disk, size and mtime (see `LocationRecord`)."""
         self.blames = f"trusted.volgraph.{unify}.blames."
         """On a file's namespace entry, as a prefix to an afr key: the file has pending counters under that key."""
-        self.debt = f"trusted.volgraph.{unify}.debt"
-        """On a backlog entry (see `Debt`)."""
+        self.backlog_entry = f"trusted.volgraph.{unify}.debt"
+        """On a backlog entry (see `BacklogEntry`)."""
         self.disk_id = f"trusted.volgraph.disk.{unify}"
         """On the root of a child: its disk id."""
-        self.milestone = f"trusted.volgraph.disk-milestone.{unify}"
+        self.generation = f"trusted.volgraph.disk-milestone.{unify}"
         """On the root of a child: its generation number."""
         self.probe = f"trusted.volgraph.disk-probe.{unify}"
         """On the root of a child, briefly: detects two children that are the same directory."""
@@ -42,12 +42,20 @@ class InternalKeys:
         """Present while `Members.may_have_lost` is true."""
         self.few = f"trusted.volgraph.disks-few.{unify}"
         """Present while `Members.has_too_few_copies` is true."""
-        self.doubles = f"trusted.volgraph.disks-doubles.{unify}"
+        self.duplicates = f"trusted.volgraph.disks-doubles.{unify}"
         """Present while `Members.may_have_duplicates` is true."""
-        self.of_namespace = (self.disk_list, self.lost, self.few, self.doubles, self.generation_record)
+        self.of_namespace = (self.disk_list, self.lost, self.few, self.duplicates, self.generation_record)
         """All keys on the root of the namespace."""
         self.all = frozenset(
-            (self.intent, self.label, self.debt, self.disk_id, self.milestone, self.probe, *self.of_namespace)
+            (
+                self.intent,
+                self.location,
+                self.backlog_entry,
+                self.disk_id,
+                self.generation,
+                self.probe,
+                *self.of_namespace,
+            )
         )
         """The keys that callers can neither read nor change."""
 
@@ -110,7 +118,7 @@ async def _is_left_out(namespace: Translator, name: bytes) -> bool:
 # take several times as long to write. Each operation in progress has one record in the journal.
 #
 # If the process crashes, the journal remains. Before the next process reads any name, it moves the intents to their
-# objects (see `hand_over`), where they are recovered like any other.
+# objects (see `recover_journal`), where they are recovered like any other.
 
 RECORD_BYTES = 1024
 """Size of a record slot. It is enough for an intent, which has at most two names."""
@@ -120,10 +128,10 @@ _EMPTY = _HEAD.pack(NULL_GFID, 0)
 
 
 class Journal:
-    """The journal of this process. `under_way` maps each gfid to its encoded intent."""
+    """The journal of this process. `in_progress` maps each gfid to its encoded intent."""
 
     def __init__(self, unify: Translator, namespace: Translator, call: Call) -> None:
-        self.under_way: dict[Gfid, bytes] = {}
+        self.in_progress: dict[Gfid, bytes] = {}
         self._unify = unify
         self._namespace = namespace
         self._call = call
@@ -141,7 +149,7 @@ class Journal:
     async def add(self, gfid: Gfid, intent: bytes) -> bool:
         """Journal an intent. Return False if that fails: the caller must then write the intent to the object."""
         place = self._free.pop() if self._free else next(self._numbers)
-        self._places[gfid], self.under_way[gfid] = place, intent
+        self._places[gfid], self.in_progress[gfid] = place, intent
         try:
             file = self._file or await self._made()
             record = _HEAD.pack(gfid, len(intent)) + intent
@@ -164,7 +172,7 @@ class Journal:
 
     async def remove(self, gfid: Gfid) -> None:
         """Erase the record of a completed operation. If that fails, the next process finds nothing left to do."""
-        del self.under_way[gfid]
+        del self.in_progress[gfid]
         place = self._places.pop(gfid)
         try:
             if self._file is not None:
@@ -175,7 +183,7 @@ class Journal:
 
     def drop(self, gfid: Gfid) -> None:
         """Free the record of an object that no longer exists. There is no need to erase it."""
-        if self.under_way.pop(gfid, None) is not None:
+        if self.in_progress.pop(gfid, None) is not None:
             self._free.append(self._places.pop(gfid))
 
     # --- startup and shutdown -----------------------------------------------------------------------------------------
@@ -203,7 +211,7 @@ class Journal:
         if self._file is None:
             return
         self._namespace.release(self._file)
-        if not self.under_way:
+        if not self.in_progress:
             with suppress(OSError):
                 await self.discard()
 

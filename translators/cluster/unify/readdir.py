@@ -1,7 +1,7 @@
-"""readdirp: the names come from the namespace, so none is ever missing, and file attributes from the holders.
+"""readdirp: the names come from the namespace, so none is ever missing, and file attributes from the data children.
 
-Only one child is queried for each file, however many children there are. The cached location or else the label says
-which.
+Only one child is queried for each file, however many children there are. The cached location or else the location
+record says which.
 """
 
 from __future__ import annotations
@@ -31,12 +31,12 @@ from volgraph.graph import (
 from volgraph.graph._attrs import define
 from volgraph.graph.helpers import LISTING_BYTES
 
-from .attrs import merged, only_holder
-from .backlog import START_BYTES, start_of_label
+from .attrs import merged, only_data_child
+from .backlog import PREFIX_BYTES, location_prefix
 from .members import Members, for_one_node
 from .ondisk import listed
 
-AT_ONCE_MAX = 64
+CONCURRENT_LOOKUPS = 64
 """Maximum number of concurrent lookups."""
 LISTING_THRESHOLD = 4
 """From this many files per child, listing the children is cheaper than looking up each file."""
@@ -49,59 +49,62 @@ class Wanted:
     """A file whose attributes have not been fetched yet."""
 
     entry: Entry
-    holder: Translator | None
+    data_child: Translator | None
     """None if all children must be queried."""
     coming: Awaitable[Attributes] | None = None
-    """The holder's pending reply, if the request was already sent."""
+    """The data child's pending reply, if the request was already sent."""
 
 
 async def readdirp(members: Members, call: Call, fd: Fd, size: int, offset: int) -> Entries:
     """Return one page of a listing, with attributes.
 
-    An entry has no attributes if its holder is down or lacks the file. A lookup of the name then reports the reason.
+    An entry has no attributes if its data child is down or lacks the file. A lookup of the name then reports the
+    reason.
     """
     directory, since = members.inodes[fd.gfid], members.leases.number
-    asking, labelled = for_one_node(call), dict[Gfid, Translator]()
-    if directory.holders_known:
+    asking, recorded = for_one_node(call), dict[Gfid, Translator]()
+    if directory.locations_known:
         page = await listed(members.namespace, True, call, fd, size, offset)
     else:
-        for_labels = call.with_xdata({**(call.xdata or {}), members.keys.label: 0})
-        page = await listed(members.namespace, True, for_labels, fd, size, offset)
-        labelled = _take_labels(members, page.entries)
-    left = _from_own_disks(members, asking, fd.gfid, page.entries, labelled)
-    directory.holders_known = not labelled and all(each.holder is not None for each in left)
+        for_locations = call.with_xdata({**(call.xdata or {}), members.keys.location: 0})
+        page = await listed(members.namespace, True, for_locations, fd, size, offset)
+        recorded = _take_locations(members, page.entries)
+    left = _from_own_disks(members, asking, fd.gfid, page.entries, recorded)
+    directory.locations_known = not recorded and all(each.data_child is not None for each in left)
     if left and page.end and not offset:  # single-page directories only: the children list in another order
         left = _from_listings(left, await _held(asking, fd.gfid, _worth_listing(members, left)))
-    for start in range(0, len(left), AT_ONCE_MAX):
-        asked = [(each.entry, _asked(members, asking, fd.gfid, each)) for each in left[start : start + AT_ONCE_MAX]]
+    for start in range(0, len(left), CONCURRENT_LOOKUPS):
+        asked = [
+            (each.entry, _asked(members, asking, fd.gfid, each)) for each in left[start : start + CONCURRENT_LOOKUPS]
+        ]
         for entry, answers in asked:
             await _take(entry, answers)
-    leases = {child: members.leases.known_since(child, since) for child in set(labelled.values())}
-    for entry in page.entries if labelled else ():
-        if entry.iatt is not None and (holder := labelled.get(entry.iatt.gfid)) is not None:
+    leases = {child: members.leases.known_since(child, since) for child in set(recorded.values())}
+    for entry in page.entries if recorded else ():
+        if entry.iatt is not None and (data_child := recorded.get(entry.iatt.gfid)) is not None:
             state = members.inodes[entry.iatt.gfid]
-            state.lease, state.only_listed = leases[holder], True
+            state.lease, state.only_listed = leases[data_child], True
     return page
 
 
-def _take_labels(members: Members, entries: Sequence[Entry]) -> dict[Gfid, Translator]:
-    """Strip the labels from `entries`, and return the holders that they name for files with no cached location.
+def _take_locations(members: Members, entries: Sequence[Entry]) -> dict[Gfid, Translator]:
+    """Strip the location records from `entries`, and return the data child of each file with no cached location.
 
-    The label names the authoritative copy even during a migration.
+    The location record names the authoritative copy even during a migration.
     """
-    by_disk = {start_of_label(disk): child for child in _taking_part(members) if (disk := members.disk_of(child))}
-    holders, key = dict[Gfid, Translator](), members.keys.label
+    by_disk = {location_prefix(disk): child for child in _not_quarantined(members) if (disk := members.disk_of(child))}
+    data_children, key = dict[Gfid, Translator](), members.keys.location
     for entry in entries:
-        if (told := entry.xdata) and key in told:
-            entry.xdata = members.without_own(told) if len(told) > 1 else None
-            holder = by_disk.get(label[:START_BYTES]) if type(label := told[key]) is bytes else None
-            if holder is not None and entry.iatt is not None and members.known_lease(entry.iatt.gfid) is None:
-                holders[entry.iatt.gfid] = holder
-    return holders
+        if (reported := entry.xdata) and key in reported:
+            entry.xdata = members.without_own(reported) if len(reported) > 1 else None
+            data_child = by_disk.get(location[:PREFIX_BYTES]) if type(location := reported[key]) is bytes else None
+            if data_child is not None and entry.iatt is not None and members.known_lease(entry.iatt.gfid) is None:
+                data_children[entry.iatt.gfid] = data_child
+    return data_children
 
 
 def _from_own_disks(
-    members: Members, call: Call, directory: Gfid, entries: Sequence[Entry], labelled: Mapping[Gfid, Translator]
+    members: Members, call: Call, directory: Gfid, entries: Sequence[Entry], recorded: Mapping[Gfid, Translator]
 ) -> list[Wanted]:
     """Fill in the attributes of the files on `members.own_disks`, and return the remaining files.
 
@@ -112,21 +115,21 @@ def _from_own_disks(
         iatt = entry.iatt
         if iatt is None or iatt.st.st_mode & _KIND == S_IFDIR:
             continue  # the namespace's attributes are enough
-        holder = labelled.get(iatt.gfid)
-        if holder is None and (lease := known_lease(iatt.gfid)) is not None:
-            holder = lease.place
-        if holder is None or holder not in own_disks:
-            left.append(Wanted(entry, holder))
+        data_child = recorded.get(iatt.gfid)
+        if data_child is None and (lease := known_lease(iatt.gfid)) is not None:
+            data_child = lease.place
+        if data_child is None or data_child not in own_disks:
+            left.append(Wanted(entry, data_child))
             continue
         try:
-            answer = holder.stat(call, Loc(NULL_GFID, directory, entry.name))
+            answer = data_child.stat(call, Loc(NULL_GFID, directory, entry.name))
         except OSError:
-            _give(entry, None, None)
+            _set_attributes(entry, None, None)
             continue
         if isinstance(answer, ReadyReply):
-            _give(entry, answer.value.iatt, answer.value.xdata)
+            _set_attributes(entry, answer.value.iatt, answer.value.xdata)
         else:
-            left.append(Wanted(entry, holder, members.tasks.coming(answer)))
+            left.append(Wanted(entry, data_child, members.tasks.coming(answer)))
     return left
 
 
@@ -154,14 +157,14 @@ async def _held(call: Call, directory: Gfid, children: Sequence[Translator]) -> 
 
 def _worth_listing(members: Members, files: Sequence[Wanted]) -> Sequence[Translator]:
     """Return the children that may have these files, or none if there are too few files per child."""
-    holders = [each.holder for each in files if each.coming is None]
-    places = set(holders)
-    children = [child for child in _taking_part(members) if child in places or None in places]
-    return children if len(holders) >= LISTING_THRESHOLD * len(children) else []
+    data_children = [each.data_child for each in files if each.coming is None]
+    places = set(data_children)
+    children = [child for child in _not_quarantined(members) if child in places or None in places]
+    return children if len(data_children) >= LISTING_THRESHOLD * len(children) else []
 
 
-def _taking_part(members: Members) -> Sequence[Translator]:
-    return [child for child in members.children if child.name not in members.kept_out]
+def _not_quarantined(members: Members) -> Sequence[Translator]:
+    return [child for child in members.children if child.name not in members.quarantined]
 
 
 def _from_listings(files: Sequence[Wanted], held: Mapping[bytes, Entry]) -> list[Wanted]:
@@ -178,12 +181,12 @@ def _from_listings(files: Sequence[Wanted], held: Mapping[bytes, Entry]) -> list
 
 
 def _asked(members: Members, call: Call, directory: Gfid, file: Wanted) -> Answers[Any]:
-    """Query the holder of a file if it is known, and otherwise all children."""
-    if file.holder is None or file.coming is None:
-        children = _taking_part(members) if file.holder is None else (file.holder,)
+    """Query the data child of a file if it is known, and otherwise all children."""
+    if file.data_child is None or file.coming is None:
+        children = _not_quarantined(members) if file.data_child is None else (file.data_child,)
         return wind(children, Translator.lookup, call, Loc(parent=directory, name=file.entry.name))
     answers: Answers[Any] = Answers()
-    answers.expect(file.holder, file.coming)
+    answers.expect(file.data_child, file.coming)
     return answers
 
 
@@ -192,13 +195,13 @@ async def _take(entry: Entry, answers: Answers[Any]) -> None:
     held = None
     outcomes = await answers.all()
     with suppress(OSError):
-        holder = only_holder(entry.iatt.gfid, outcomes)
-        held = None if holder is None else holder.value
-    _give(entry, *((None, None) if held is None else (held.iatt, held.xdata)))
+        data_child = only_data_child(entry.iatt.gfid, outcomes)
+        held = None if data_child is None else data_child.value
+    _set_attributes(entry, *((None, None) if held is None else (held.iatt, held.xdata)))
 
 
-def _give(entry: Entry, held: Iatt | None, xdata: Xdata | None) -> None:
-    """Merge the holder's attributes into `entry`. Clear them if the holder has a different object under the name."""
+def _set_attributes(entry: Entry, held: Iatt | None, xdata: Xdata | None) -> None:
+    """Merge the data child's attributes into `entry`. Clear them if it has a different object under the name."""
     iatt = entry.iatt
     if iatt is None or held is None or held.gfid != iatt.gfid or (held.st.st_mode ^ iatt.st.st_mode) & _KIND:
         entry.iatt = entry.xdata = None

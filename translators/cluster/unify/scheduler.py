@@ -72,43 +72,43 @@ _BY_FREE = attrgetter("free")
 class WeightedChoice(Generic[T]):
     """Weighted random choice."""
 
-    def __init__(self, lots: Mapping[T, int]) -> None:
-        self._all = sorted(lots, key=lots.__getitem__, reverse=True)
-        self._ends = [*accumulate(map(lots.__getitem__, self._all))]
+    def __init__(self, weights: Mapping[T, int]) -> None:
+        self._all = sorted(weights, key=weights.__getitem__, reverse=True)
+        self._ends = [*accumulate(map(weights.__getitem__, self._all))]
         self._orders: dict[int, Sequence[T]] = {}
         """The cached result of `draw` for each winner, by index."""
 
-    def draw(self, chance: Random) -> Sequence[T]:
+    def draw(self, rng: Random) -> Sequence[T]:
         """Return a randomly chosen item, followed by the others in descending order of weight."""
         ends = self._ends
-        place = bisect(ends, chance.random() * ends[-1], 0, len(ends) - 1) if ends[-1] else chance.randrange(len(ends))
+        place = bisect(ends, rng.random() * ends[-1], 0, len(ends) - 1) if ends[-1] else rng.randrange(len(ends))
         if place not in self._orders:
             self._orders[place] = (self._all[place], *self._all[:place], *self._all[place + 1 :])
         return self._orders[place]
 
 
-def by_free_space(rooms: Sequence[Room], name: bytes, directory: bytes, chance: Random) -> Sequence[Room]:
+def by_free_space(rooms: Sequence[Room], name: bytes, directory: bytes, rng: Random) -> Sequence[Room]:
     """Choose randomly, weighted by free space. The other children follow, most free space first.
 
     This is stateless, so files from separate commands are spread as well, and all children fill up at about the same
     time.
     """
-    return list(WeightedChoice({room: room.free for room in rooms}).draw(chance)) if len(rooms) > 1 else rooms
+    return list(WeightedChoice({room: room.free for room in rooms}).draw(rng)) if len(rooms) > 1 else rooms
 
 
-def in_turn(rooms: Sequence[Room], name: bytes, directory: bytes, chance: Random) -> Sequence[Room]:
+def in_turn(rooms: Sequence[Room], name: bytes, directory: bytes, rng: Random) -> Sequence[Room]:
     return rooms
 
 
-def by_chance(rooms: Sequence[Room], name: bytes, directory: bytes, chance: Random) -> Sequence[Room]:
-    return chance.sample(rooms, len(rooms))
+def at_random(rooms: Sequence[Room], name: bytes, directory: bytes, rng: Random) -> Sequence[Room]:
+    return rng.sample(rooms, len(rooms))
 
 
-def most_free(rooms: Sequence[Room], name: bytes, directory: bytes, chance: Random) -> Sequence[Room]:
+def most_free(rooms: Sequence[Room], name: bytes, directory: bytes, rng: Random) -> Sequence[Room]:
     return sorted(rooms, key=_BY_FREE, reverse=True)
 
 
-def together(rooms: Sequence[Room], name: bytes, directory: bytes, chance: Random) -> Sequence[Room]:
+def together(rooms: Sequence[Room], name: bytes, directory: bytes, rng: Random) -> Sequence[Room]:
     """Order by a hash of directory and child, so that a directory's files stay on one child until it is full.
 
     A larger child comes first for more directories.
@@ -122,20 +122,20 @@ def together(rooms: Sequence[Room], name: bytes, directory: bytes, chance: Rando
 
 
 def near_first(
-    local: Sequence[str], rooms: Sequence[Room], name: bytes, directory: bytes, chance: Random
+    local: Sequence[str], rooms: Sequence[Room], name: bytes, directory: bytes, rng: Random
 ) -> Sequence[Room]:
     """Put the children named in `local` first or, if that is empty, the children on this machine."""
     near = [room for room in rooms if (room.name in local if local else room.near)]
     far = [room for room in rooms if room not in near]
-    return [*by_free_space(near, name, directory, chance), *by_free_space(far, name, directory, chance)]
+    return [*by_free_space(near, name, directory, rng), *by_free_space(far, name, directory, rng)]
 
 
 def by_pattern(
-    cases: Sequence[Case], rooms: Sequence[Room], name: bytes, directory: bytes, chance: Random
+    cases: Sequence[Case], rooms: Sequence[Room], name: bytes, directory: bytes, rng: Random
 ) -> Sequence[Room]:
     """Order by free space, among the children that the patterns select for this file."""
     group = group_for(cases, [room.name for room in rooms], name)
-    return by_free_space([room for room in rooms if room.name in group], name, directory, chance)
+    return by_free_space([room for room in rooms if room.name in group], name, directory, rng)
 
 
 def group_for(cases: Sequence[Case], children: Sequence[str], name: bytes) -> Sequence[str]:
@@ -151,7 +151,7 @@ def group_for(cases: Sequence[Case], children: Sequence[str], name: bytes) -> Se
 POLICIES: Mapping[str, Policy] = {
     "free": by_free_space,
     "rr": in_turn,
-    "random": by_chance,
+    "random": at_random,
     "most-free": most_free,
     "together": together,
     "alu": by_free_space,
@@ -218,11 +218,11 @@ def policy_named(name: str) -> Policy:
 
 
 def _ask_plugin(
-    scheduler: str, policy: Policy, rooms: Sequence[Room], name: bytes, directory: bytes, chance: Random
+    scheduler: str, policy: Policy, rooms: Sequence[Room], name: bytes, directory: bytes, rng: Random
 ) -> Sequence[Room]:
     """Call a plug-in policy. Raise EIO if it fails or returns anything but a subset of `rooms`."""
     try:
-        chosen = list(policy(rooms, name, directory, chance))
+        chosen = list(policy(rooms, name, directory, rng))
         if all(room in rooms for room in chosen):
             return chosen
         why = "it returned a child that it was not offered"
@@ -248,12 +248,12 @@ class Scheduler:
     read_only: Collection[str] = ()
     last: Translator | None = None
     """The child that received the last file."""
-    chance: Random = field(factory=Random)
+    rng: Random = field(factory=Random)
     _rooms: Mapping[Translator, Room] = {}
     _all: Sequence[Room] = ()
-    """`_rooms` in the order of the children, if all of them were up when `Members.turns` was `_all_at`."""
+    """`_rooms` in the order of the children, if all of them were up when `Members.state_changes` was `_all_at`."""
     _all_at: int = 0
-    _lottery: WeightedChoice[Translator] | None = None
+    _weighted: WeightedChoice[Translator] | None = None
     """The default policy's weighted choice over `_all`."""
     _least_free: float = -1
     """The lowest free space of any child, or -1 if a child is nearly full."""
@@ -266,12 +266,12 @@ class Scheduler:
     def known_order(self, loc: Loc) -> Sequence[Translator] | None:
         """Like `order`, but from cached data only. Return None if the children must be queried."""
         members = self.members
-        if not self._all or self._all_at != members.turns or members.draining or members.kept_out:
+        if not self._all or self._all_at != members.state_changes or members.draining or members.quarantined:
             return None
         is_known = members.leases.number == self._known_at and members.clock.monotonic() < self._known_until
-        is_roomy = members.last_size <= self._least_free and members.filled_in_all + members.last_size <= self._spare
-        if is_known and is_roomy and self._lottery is not None:  # fast path for the common case
-            return self._lottery.draw(self.chance)
+        has_space = members.last_size <= self._least_free and members.filled_in_all + members.last_size <= self._spare
+        if is_known and has_space and self._weighted is not None:  # fast path for the common case
+            return self._weighted.draw(self.rng)
         if not self._are_known(members.children):
             return None
         return self._in_order([*self._all[self.turn :], *self._all[: self.turn]], loc)
@@ -282,7 +282,7 @@ class Scheduler:
 
     def _in_order(self, offered: Sequence[Room], loc: Loc) -> list[Translator]:
         members = self.members
-        chosen = self.policy(offered, loc.name, loc.parent, self.chance) if offered else ()
+        chosen = self.policy(offered, loc.name, loc.parent, self.rng) if offered else ()
         if not chosen:
             raise fail(errno.ENOTCONN, f"{members.name}: no eligible child for this file is online")
         if members.last_size > self._least_free:
@@ -292,16 +292,16 @@ class Scheduler:
     async def _offered(self, besides: Collection[Translator]) -> Sequence[Room]:
         """Return the children that may receive a file, in round-robin order."""
         members = self.members
-        up, turns = members.children_up, members.turns
+        up, state_changes = members.children_up, members.state_changes
         in_turn = (*members.children[self.turn :], *members.children[: self.turn])
         left_out = {*besides, *(child for child in in_turn if child not in up or child.name in self.read_only)}
         in_turn = tuple(child for child in in_turn if child not in left_out)
         alone = len(members.children) == 1
         rooms = {child: Room(child.name) for child in in_turn} if alone else await self.rooms(in_turn)
         if not (left_out or alone):
-            self._all, self._all_at = [rooms[child] for child in members.children], turns
-            lots = {child: rooms[child].free for child in in_turn}
-            self._lottery = WeightedChoice(lots) if self.policy is by_free_space else None
+            self._all, self._all_at = [rooms[child] for child in members.children], state_changes
+            weights = {child: rooms[child].free for child in in_turn}
+            self._weighted = WeightedChoice(weights) if self.policy is by_free_space else None
         # the turn may have advanced meanwhile
         by_now = (*members.children[self.turn :], *members.children[: self.turn])
         return [rooms[child] for child in by_now if child not in left_out and child.name not in members.draining]

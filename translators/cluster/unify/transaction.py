@@ -15,20 +15,29 @@ from typing import TypeVar
 
 from volgraph.graph import NULL_GFID, Gfid, Loc, LookedUp, Translator, fail, fan_out
 
-from .attrs import ABSENT, NO_ROOM, only_holder, require_conclusive
-from .backlog import Debt, add_for_children, drop_old_copy, free_names, is_at, label_of, owe, set_label
-from .intents import Intent, IntentPending, intent_on, locked, withdraw
+from .attrs import ABSENT, NO_SPACE, only_data_child, require_conclusive
+from .backlog import (
+    BacklogEntry,
+    add_for_children,
+    add_to_backlog,
+    drop_old_copy,
+    free_names,
+    is_at,
+    location_of,
+    set_location,
+)
+from .intents import Intent, IntentPending, intent_on, locked, remove_intent
 from .members import Members
-from .membership import look_at_disks
+from .membership import verify_members
 
 # --- recovery ---------------------------------------------------------------------------------------------------------
 # Complete or roll back an entry operation that was interrupted by a failed step or a client crash.
 #
 # The caller holds the entry locks. The stored state decides the outcome:
 #
-# - Create, link or unlink: if the holder has the name, the name stays. Otherwise it is removed from the namespace.
+# - Create, link or unlink: if the data child has the name, the name stays. Otherwise it is removed from the namespace.
 # - Rename: if the namespace has applied it, the children follow. Otherwise nothing has happened.
-# - Migration: the label says which copy is authoritative, and the other copy is removed.
+# - Migration: the location record says which copy is authoritative, and the other copy is removed.
 #
 # A disk that is full, or whose files are being rescued, applies a rename later, from the backlog.
 #
@@ -47,7 +56,7 @@ async def finish(members: Members, gfid: Gfid, intent: Intent) -> None:
         and await _gfid_at(members, members.namespace, intent.loc) == gfid
     ):
         await members.namespace.unlink(members.own_call(), intent.loc)
-    await withdraw(members, gfid)
+    await remove_intent(members, gfid)
 
 
 async def undo_move(members: Members, gfid: Gfid, intent: Intent) -> None:
@@ -55,20 +64,20 @@ async def undo_move(members: Members, gfid: Gfid, intent: Intent) -> None:
     await _move_on_storage(members, gfid, intent.loc, intent.old_loc, NULL_GFID)
     if await _gfid_at(members, members.namespace, intent.loc) == gfid:
         await members.namespace.rename(members.own_call(), intent.loc, intent.old_loc)
-    await withdraw(members, gfid)
+    await remove_intent(members, gfid)
 
 
 async def _keep_one_copy(members: Members, gfid: Gfid, intent: Intent) -> None:
-    """Remove the copy that the label does not name. If either disk is offline, add a backlog entry instead."""
-    label, call = await label_of(members, gfid), members.own_call()
-    kept, useless = intent.disks if label is None or label.disk != intent.disks[1] else reversed(intent.disks)
-    holder, child = members.child_with(kept), members.child_with(useless)
+    """Remove the copy on the disk that is not recorded. If either disk is offline, add a backlog entry instead."""
+    location, call = await location_of(members, gfid), members.own_call()
+    kept, useless = intent.disks if location is None or location.disk != intent.disks[1] else reversed(intent.disks)
+    data_child, child = members.child_with(kept), members.child_with(useless)
     up = members.children_up
-    if holder is None or child is None or holder not in up or child not in up:
-        await owe(members, Debt(gfid, useless, Loc(parent=intent.parent, name=intent.name)))
+    if data_child is None or child is None or data_child not in up or child not in up:
+        await add_to_backlog(members, BacklogEntry(gfid, useless, Loc(parent=intent.parent, name=intent.name)))
     elif await is_at(members, child, gfid, intent.loc):
-        if not await is_at(members, holder, gfid, Loc(gfid)):  # the labelled copy was lost in a power failure
-            await set_label(members, gfid, child, (await child.lookup(call, Loc(gfid))).iatt)
+        if not await is_at(members, data_child, gfid, Loc(gfid)):  # the recorded copy was lost in a power failure
+            await set_location(members, gfid, child, (await child.lookup(call, Loc(gfid))).iatt)
             return
         await drop_old_copy(members, child, gfid, intent.loc)
 
@@ -79,7 +88,7 @@ async def _is_on_storage(members: Members, gfid: Gfid, loc: Loc) -> bool:
     if members.readers:
         outcomes = [each for each in outcomes if each.child not in members.readers]
         outcomes += await fan_out([*members.readers.values()], Translator.lookup, members.own_call(), loc)
-    return only_holder(gfid, outcomes) is not None
+    return only_data_child(gfid, outcomes) is not None
 
 
 async def _move_on_storage(members: Members, gfid: Gfid, source: Loc, target: Loc, replaced: Gfid) -> None:
@@ -87,16 +96,16 @@ async def _move_on_storage(members: Members, gfid: Gfid, source: Loc, target: Lo
     call = members.own_call()
     at_source = await members.ask_children(Translator.lookup, call, source)
     at_target = await members.ask_children(Translator.lookup, call, target)
-    away = list(members.readers)
-    require_conclusive(each for each in (*at_source, *at_target) if each.child not in away)
-    await add_for_children(members, gfid, away, source, target)
-    await add_for_children(members, replaced, away if replaced != NULL_GFID else (), target)
+    offline = list(members.readers)
+    require_conclusive(each for each in (*at_source, *at_target) if each.child not in offline)
+    await add_for_children(members, gfid, offline, source, target)
+    await add_for_children(members, replaced, offline if replaced != NULL_GFID else (), target)
     for before, after in zip(at_source, at_target, strict=True):
         here, there = _gfid_of(before.value), _gfid_of(after.value)
         if here == gfid:
             await free_names(members, (before.child,), target, (gfid, replaced))
             (renamed,) = await fan_out((before.child,), Translator.rename, call, source, target)
-            if renamed.errno in NO_ROOM | ABSENT:  # a full disk may also lack the directory
+            if renamed.errno in NO_SPACE | ABSENT:  # a full disk may also lack the directory
                 await add_for_children(members, gfid, (before.child,), source, target)
                 await add_for_children(
                     members, replaced, (before.child,) if there == replaced != NULL_GFID else (), target
@@ -146,15 +155,19 @@ async def change_names(members: Members, locs: tuple[Loc, ...], work: Callable[[
 
     The caller must run this in a task of the graph. Otherwise cancellation would interrupt the operation midway.
     """
-    if not members.knows_its_disks:
-        await look_at_disks(members)
-    if len(locs) == 1 and members.is_alone and members.own_locks.take_if_free(name := (locs[0].parent, locs[0].name)):
+    if not members.is_verified:
+        await verify_members(members)
+    if (
+        len(locs) == 1
+        and members.is_exclusive
+        and members.own_locks.take_if_free(name := (locs[0].parent, locs[0].name))
+    ):
         try:  # fast path for the common case
             return await work()
         except IntentPending as unsettled:
             met = unsettled
         finally:
-            members.own_locks.give(name)
+            members.own_locks.release(name)
         await settle(members, met.gfid, met.intent)
     for _ in range(ATTEMPTS_MAX):
         async with locked(members, locs):

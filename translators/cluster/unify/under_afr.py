@@ -51,33 +51,35 @@ def noting_blame(
 async def _noted(members: Members, gfid: Gfid, keys: list[str], wind: Xattrop) -> Xattrs:
     reply = await wind()
     for key in keys:
-        with suppress(OSError):  # the holder's counters are authoritative while it is online
+        with suppress(OSError):  # the data child's counters are authoritative while it is online
             if counts(bytes(reply.values.get(key, b""))):
-                await members.namespace.setxattr(members.brief, Loc(gfid), {members.keys.blames + key: b"1"})
+                await members.namespace.setxattr(members.bare_call, Loc(gfid), {members.keys.blames + key: b"1"})
             else:
-                await members.namespace.removexattr(members.brief, Loc(gfid), members.keys.blames + key)
+                await members.namespace.removexattr(members.bare_call, Loc(gfid), members.keys.blames + key)
     return reply
 
 
 async def remembered(members: Members, found: Found) -> Remembered | None:
     """Return what the namespace records about an offline or lost file, or None if the file blames no replica."""
-    if found.label is None or not (found.is_offline or found.is_lost):
+    if found.location is None or not (found.is_offline or found.is_lost):
         return None
-    told = (await members.namespace.getxattr(members.own_call(), Loc(found.gfid), None)).values
-    keys = frozenset(name.removeprefix(members.keys.blames) for name in told if name.startswith(members.keys.blames))
-    return Remembered(keys, found.label.size, found.label.mtime_ns) if keys else None
+    reported = (await members.namespace.getxattr(members.own_call(), Loc(found.gfid), None)).values
+    keys = frozenset(
+        name.removeprefix(members.keys.blames) for name in reported if name.startswith(members.keys.blames)
+    )
+    return Remembered(keys, found.location.size, found.location.mtime_ns) if keys else None
 
 
 async def raise_if_blaming(members: Members, found: Found) -> None:
     """Raise `UnreachableFile` for an offline or lost file that is recorded as blaming a replica."""
-    if found.trouble is not None and (known := await remembered(members, found)) is not None:
-        raise UnreachableFile(found.trouble, known)
+    if found.failure is not None and (known := await remembered(members, found)) is not None:
+        raise UnreachableFile(found.failure, known)
 
 
 # --- journal of missed changes ----------------------------------------------------------------------------------------
-# The journal (see `volgraph.translators.common.missed_changes`) is stored with the afr's counters: on the holder for a
-# file, and on the namespace for a directory. The record of a removed file includes its size and mtime. Only the holder
-# can supply them, as the namespace entry is empty.
+# The journal (see `volgraph.translators.common.missed_changes`) is stored with the afr's counters: on the data child
+# for a file, and on the namespace for a directory. The record of a removed file includes its size and mtime. Only the
+# data child can supply them, as the namespace entry is empty.
 
 R = TypeVar("R", Removed, Renamed)
 
@@ -103,12 +105,12 @@ def pre_image_request(call: Call) -> Xdata | None:
 
 
 def with_pre_images(reply: R, *held: Removed | Renamed) -> R:
-    """Return the namespace's reply, with the holders' descriptions of the files previously at the names."""
+    """Return the namespace's reply, with the data children's descriptions of the files previously at the names."""
     if reply.xdata and PRE_IMAGE_KEY in reply.xdata:
         others = {key: value for key, value in reply.xdata.items() if key != PRE_IMAGE_KEY}
-        told = [each.xdata[PRE_IMAGE_KEY] for each in held if each.xdata and PRE_IMAGE_KEY in each.xdata]
-        stood = sorted((entry for each in told for entry in unpack(each)), key=lambda entry: entry.name)
-        reply.xdata = {**others, PRE_IMAGE_KEY: pack(stood)} if stood else others
+        reported = [each.xdata[PRE_IMAGE_KEY] for each in held if each.xdata and PRE_IMAGE_KEY in each.xdata]
+        pre_images = sorted((entry for each in reported for entry in unpack(each)), key=lambda entry: entry.name)
+        reply.xdata = {**others, PRE_IMAGE_KEY: pack(pre_images)} if pre_images else others
     return reply
 
 
@@ -119,7 +121,7 @@ def with_pre_images(reply: R, *held: Removed | Renamed) -> R:
 # unify would wait forever for its heal.
 
 
-async def shown(members: Members, call: Call, entry: LookedUp) -> LookedUp:
+async def with_unclean_flag(members: Members, call: Call, entry: LookedUp) -> LookedUp:
     """Return the reply to a lookup of the root, with `SUSPECT_KEY` in its xdata if any member is unclean.
 
     Only an afr reads the key, so lookups by applications skip the extra round trip.
@@ -132,7 +134,7 @@ async def shown(members: Members, call: Call, entry: LookedUp) -> LookedUp:
     return LookedUp(entry.iatt, entry.postparent, {**(entry.xdata or {}), SUSPECT_KEY: 1})
 
 
-async def end(members: Members, call: Call, values: Mapping[str, bytes]) -> Acknowledged:
+async def clear_unclean(members: Members, call: Call, values: Mapping[str, bytes]) -> Acknowledged:
     """Clear the unclean flag on all members that are up, after an afr above has healed them.
 
     A member that is down reports the flag again when it comes up. Applications get EPERM.

@@ -59,11 +59,11 @@ from .entry_ops import Create, Mknod, Symlink
 from .file_ops import FileOps
 from .generation import advance_generation, advance_periodically
 from .intents import IntentPending
-from .locate import Found, Opened, asks_for_truth, closed, find, glance, iatt_for, opened, place_of
+from .locate import Found, Opened, closed, find, glance, iatt_for, is_from_translator, opened, place_of
 from .maintenance.adopt import adopt_replacement
 from .maintenance.drain import rescuable_disk
 from .members import Members
-from .membership import look_at_disks, note_too_few_copies
+from .membership import note_too_few_copies, verify_members
 from .mirrors import has_too_few
 from .ondisk import listed, refuse_reserved
 from .problems import Cause, too_few_replicas
@@ -88,7 +88,7 @@ log = logging.getLogger("volgraph.unify")
 INITIAL_STATE_SECONDS = 10.0
 """How long a unify waits for every member to report up or down before it reports its own state to its parents."""
 
-LOOK_AGAIN_SECONDS = 10.0
+REVERIFY_SECONDS = 10.0
 """Interval at which the members are verified again while a child is quarantined."""
 
 SELF_HEAL_OFF = ("off", "no", "false", "disable", "0")
@@ -164,7 +164,7 @@ class Unify(FileOps):
     """True until every member has reported its state, or `INITIAL_STATE_SECONDS` have passed."""
     _reported_quarantined: Collection[str] = attrs.field(init=False, factory=set[str], repr=False)
     """The children that were quarantined when the parents were last notified."""
-    _looks_again: bool = attrs.field(init=False, default=False, repr=False)
+    _is_reverifying: bool = attrs.field(init=False, default=False, repr=False)
 
     children_allowed: ClassVar[tuple[int, int | None]] = (1, None)
     needs: ClassVar[frozenset[Capability]] = frozenset((Capability.XATTRS, Capability.LOCKS))
@@ -179,7 +179,7 @@ class Unify(FileOps):
         self.members = Members(self, self.namespace)
         self._scheduler = Scheduler(self.members, self._policy(), self.read_only_subvolumes)
         too_few = self._has_too_few if self.scheduler == "switch" else None
-        self._admin = UnifyAdmin(self.members, self._scheduler, self._look_at_disks, too_few)
+        self._admin = UnifyAdmin(self.members, self._scheduler, self._refresh_members, too_few)
         if self.scheduler == "switch":
             self.members.before_new_name = self._note_if_too_few
 
@@ -232,7 +232,7 @@ class Unify(FileOps):
         for _, message, hint in self.problems():
             raise ValueError(f"{self.name}: {message}: {hint}")
         self._scheduler.turn = self.seams.random.randrange(len(self.children))
-        self._scheduler.chance.seed(self.seams.random.getrandbits(64))  # the seams make a system call per number
+        self._scheduler.rng.seed(self.seams.random.getrandbits(64))  # the seams make a system call per number
         self.members.owner_salt = self.seams.random.getrandbits(64).to_bytes(8, "big")
         self.tasks.start_daemon(advance_periodically(self.members))
 
@@ -246,32 +246,32 @@ class Unify(FileOps):
         """Handle an event. Parents are notified of every member's state change, so that an afr above can heal."""
         if isinstance(event, ParentUp) and self._waits_for_members:
             self.tasks.start_daemon(self._stop_waiting())
-        if isinstance(event, Contention) and self.members.leases.heard(event):
+        if isinstance(event, Contention) and self.members.leases.on_contention(event):
             return
         if event.source not in self.below or not isinstance(event, (ChildUp, ChildDown, ChildChanged)):
             super().notify(event)
             return
-        self.members.turns += 1
+        self.members.state_changes += 1
         self.members.leases.lose(event.source)
         if isinstance(event, ChildUp):
-            self.members.generation += 1
+            self.members.epoch += 1
         self._notify_parents()
-        if self.state is State.UP and not self.members.knows_its_disks:
-            self.tasks.start(self._look_at_disks())
+        if self.state is State.UP and not self.members.is_verified:
+            self.tasks.start(self._refresh_members())
 
-    async def _look_at_disks(self) -> None:
+    async def _refresh_members(self) -> None:
         """Verify the members now, so that `status` reports an unmounted disk. If this fails, the next fop retries."""
         with suppress(OSError):  # `health` reports the error
-            await look_at_disks(self.members)
+            await verify_members(self.members)
             self.graph.node_changed()
             await replay_backlog(self.members)
-        if self.members.kept_out.keys() != self._reported_quarantined:
-            self._reported_quarantined = self.members.kept_out.keys()
+        if self.members.quarantined.keys() != self._reported_quarantined:
+            self._reported_quarantined = self.members.quarantined.keys()
             self._notify_parents()
         self.graph.node_changed()
-        if self.members.kept_out and not self._looks_again:
-            self._looks_again = True
-            self.tasks.start_daemon(self._look_again())
+        if self.members.quarantined and not self._is_reverifying:
+            self._is_reverifying = True
+            self.tasks.start_daemon(self._reverify_periodically())
 
     @property
     def health(self) -> str:
@@ -330,36 +330,36 @@ class Unify(FileOps):
         await self._admin.balance(report, moved, fewer_copies)
         return moved
 
-    def _has_too_few(self, holder: Translator, name: bytes) -> bool:
+    def _has_too_few(self, data_child: Translator, name: bytes) -> bool:
         """Return whether a new file with this name would get more replicas, regardless of which children are up."""
         members = self.members
         taking = [each for each in members.by_name if each not in {*members.draining, *self.read_only_subvolumes}]
         group = [members.by_name[each] for each in group_for(cases_of(self.cases), taking, name) if each in taking]
-        return bool(group) and has_too_few(holder, group, name)
+        return bool(group) and has_too_few(data_child, group, name)
 
-    async def _note_if_too_few(self, holder: Translator, name: bytes) -> None:
-        """Warn and set a flag if a file is given a name whose pattern requires more replicas than its holder keeps.
+    async def _note_if_too_few(self, data_child: Translator, name: bytes) -> None:
+        """Warn and set a flag if a file is given a name whose pattern requires more replicas than its data child keeps.
 
         Many applications save under a temporary name first. Unless the operator is warned, the file keeps its single
         replica.
         """
-        if not self.members.has_too_few_copies and self._has_too_few(holder, name):
-            fact = f"{os.fsdecode(name)!r} stays on {holder.name}, with fewer replicas than its pattern requires"
+        if not self.members.has_too_few_copies and self._has_too_few(data_child, name):
+            fact = f"{os.fsdecode(name)!r} stays on {data_child.name}, with fewer replicas than its pattern requires"
             log.warning("%s: %s", self.name, one_line(fact, too_few_replicas(self.name).remedies))
             with suppress(OSError):  # the next heal sets the flag
                 await note_too_few_copies(self.members, True)
 
-    async def _look_again(self) -> None:
+    async def _reverify_periodically(self) -> None:
         """Verify the members periodically while a child is quarantined, as another client may accept its disk."""
-        while self.members.kept_out:
-            await self.seams.clock.sleep(LOOK_AGAIN_SECONDS)
-            self.members.generation += 1
-            await self._look_at_disks()
-        self._looks_again = False
+        while self.members.quarantined:
+            await self.seams.clock.sleep(REVERIFY_SECONDS)
+            self.members.epoch += 1
+            await self._refresh_members()
+        self._is_reverifying = False
 
     @property
     def kept_out(self) -> Mapping[str, str]:
-        reasons = self.members.kept_out if hasattr(self, "members") else {}
+        reasons = self.members.quarantined if hasattr(self, "members") else {}
         texts = {name: why.problem(name) for name, why in reasons.items()}
         steps = {
             Cause.CLONED: "mount the right disk; or keep its files",
@@ -376,9 +376,11 @@ class Unify(FileOps):
     @property
     def settled(self) -> bool:
         """False while the unify is verifying its members."""
-        look = self.members.looking
-        has_looked = look is not None and look.settled and self.members.looked == self.members.generation
-        return has_looked or self.state is not State.UP
+        verification = self.members.verification
+        is_done = (
+            verification is not None and verification.settled and self.members.verified_epoch == self.members.epoch
+        )
+        return is_done or self.state is not State.UP
 
     async def _stop_waiting(self) -> None:
         await self.seams.clock.sleep(INITIAL_STATE_SECONDS)
@@ -394,8 +396,8 @@ class Unify(FileOps):
         if self.namespace.state is State.UP and self.members.children_up:
             self.rise(ChildUp(self) if self.state is not State.UP else ChildChanged(self))
         elif self.state is not State.DOWN:
-            away = self.members.children_offline if self.namespace.state is State.UP else [self.namespace]
-            self.rise(ChildDown(self, ", ".join(map(self.members.why_away, away))))
+            offline = self.members.children_offline if self.namespace.state is State.UP else [self.namespace]
+            self.rise(ChildDown(self, ", ".join(map(self.members.why_offline, offline))))
 
     # --- fops: entries; changes run in the graph's tasks, so they complete even if the caller is cancelled ------------
 
@@ -406,17 +408,17 @@ class Unify(FileOps):
         """Look up an object.
 
         A file that is offline, lost or on two children is still found, with attributes from the namespace and the
-        label; see `iatt_for` for the exceptions. Access to the data of a lost or duplicated file is EIO.
+        location record; see `iatt_for` for the exceptions. Access to the data of a lost or duplicated file is EIO.
         """
-        if not self.members.knows_its_disks:
-            await look_at_disks(self.members)
+        if not self.members.is_verified:
+            await verify_members(self.members)
         try:
             found = await find(self.members, call, loc)
         except IntentPending:
             found = await self._find_settled(call, loc)
-        if found.replaced_on is not None and not asks_for_truth(call):
+        if found.replaced_on is not None and not is_from_translator(call):
             found = await self._lookup_replacement(call, loc, found)
-        if found.trouble is not None and asks_for_truth(call):
+        if found.failure is not None and is_from_translator(call):
             await raise_if_blaming(self.members, found)
         if not found.is_dir:
             held = None if found.held is None else found.held.xdata
@@ -425,7 +427,7 @@ class Unify(FileOps):
             with suppress(OSError):  # a problem on a child must not hide the directory
                 await dir_heal.compare(self.members, loc, found.entry.iatt)
         entry = LookedUp(found.entry.iatt, found.entry.postparent, self.members.without_own(found.entry.xdata))
-        return await under_afr.shown(self.members, call, entry)
+        return await under_afr.with_unclean_flag(self.members, call, entry)
 
     async def _lookup_replacement(self, call: Call, loc: Loc, found: Found) -> Found:
         """Try to adopt a file that replaced `found` out of band, then look up `loc` again."""
@@ -492,7 +494,7 @@ class Unify(FileOps):
 
     def setxattr(self, call: Call, loc: Loc, values: Mapping[str, bytes], flags: int = 0) -> Awaitable[Acknowledged]:
         if SUSPECT_KEY in values:
-            return under_afr.end(self.members, call, values)
+            return under_afr.clear_unclean(self.members, call, values)
         return super().setxattr(call, loc, values, flags)
 
     # --- fops: attributes --------------------------------------------------------------------------------------------
@@ -513,17 +515,17 @@ class Unify(FileOps):
         return self._change(file_ops.fsetattr(self.members, call, fd, new))
 
     async def statfs(self, call: Call, loc: Loc) -> Space:
-        """Return the sum over the children that are up or, with `HOLDER_KEY`, the space of a file's holder."""
+        """Return the sum over the children that are up or, with `HOLDER_KEY`, the space of a file's data child."""
         if call.asked(HOLDER_KEY) is not None and loc.gfid != ROOT_GFID:
-            holder, _ = await place_of(self.members, call, loc)
-            space = await holder.statfs(call.with_xdata(None), ROOT_LOC)
-            return attrs.evolve(space, xdata={HOLDER_KEY: holder.name.encode()})
+            data_child, _ = await place_of(self.members, call, loc)
+            space = await data_child.statfs(call.with_xdata(None), ROOT_LOC)
+            return attrs.evolve(space, xdata={HOLDER_KEY: data_child.name.encode()})
         return total_space(await self.members.ask_children(Translator.statfs, call, ROOT_LOC))
 
     # --- fops: directories -------------------------------------------------------------------------------------------
 
     async def opendir(self, call: Call, loc: Loc, fd: Fd) -> Acknowledged:
-        await look_at_disks(self.members)
+        await verify_members(self.members)
         reply = await self.namespace.opendir(call, loc, fd)
         opened(self.members, fd, 0, self.namespace, self.members.leases.number)
         return reply

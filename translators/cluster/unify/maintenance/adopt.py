@@ -19,7 +19,7 @@ from volgraph.translators.common.missed_changes import CLOCKS_DIFFER_NS
 
 from .. import attrs
 from ..attrs import ABSENT
-from ..backlog import Label, backlog_directory, free_name, is_at, label_of, mode_and_owner, read_backlog
+from ..backlog import LocationRecord, backlog_directory, free_name, is_at, location_of, mode_and_owner, read_backlog
 from ..intents import locked
 from ..locate import Found, object_at
 from ..members import Members
@@ -29,7 +29,7 @@ from .migrate import Copy, clear_staging, compare_with_known, sole_migration
 TARGET_BYTES_MAX = 4096
 
 
-def present_ones_first(
+def in_adoption_order(
     members: Members, there: Mapping[Translator, Mapping[bytes, Entry]]
 ) -> Iterator[tuple[Translator, bytes, Entry]]:
     """Yield the children's entries in one directory. Of several with one name, the one to keep it comes first.
@@ -71,17 +71,17 @@ async def adopt_file(members: Members, child: Translator, loc: Loc) -> str:
     return f"as {place.name.decode(errors='replace')}{how and f', {how}'}"
 
 
-async def holder_of_original(members: Members, child: Translator, gfid: Gfid, loc: Loc) -> Translator | None:
+async def child_of_original(members: Members, child: Translator, gfid: Gfid, loc: Loc) -> Translator | None:
     """For an orphan with the gfid of a known file, return the other child that holds that file.
 
-    Return None if the orphan is a name of the file itself: the label names no other child, or that child also has the
-    file at `loc`.
+    Return None if the orphan is a name of the file itself: the location record names no other child, or that child also
+    has the file at `loc`.
     """
-    label = await label_of(members, gfid)
-    holder = None if label is None else members.child_with(label.disk)
-    if holder is None or holder is child:
+    location = await location_of(members, gfid)
+    data_child = None if location is None else members.child_with(location.disk)
+    if data_child is None or data_child is child:
         return None
-    return None if holder in members.children_up and await is_at(members, holder, gfid, loc) else holder
+    return None if data_child in members.children_up and await is_at(members, data_child, gfid, loc) else data_child
 
 
 async def adopt_copy(members: Members, child: Translator, loc: Loc) -> str:
@@ -168,8 +168,8 @@ async def enter(members: Members, child: Translator, loc: Loc, iatt: Iatt) -> No
         await namespace.lookup(call, Loc(iatt.gfid))
         await namespace.link(call, Loc(iatt.gfid), loc)
         return
-    label = Label(members.disk_of(child), iatt.size, iatt.mtime_ns) if members.disk_of(child) else None
-    xattrs = {} if label is None else {members.keys.label: label.encode()}
+    location = LocationRecord(members.disk_of(child), iatt.size, iatt.mtime_ns) if members.disk_of(child) else None
+    xattrs = {} if location is None else {members.keys.location: location.encode()}
     making = members.own_call({"gfid-req": iatt.gfid, **xattrs})
     if iatt.is_symlink:
         target = (await child.readlink(call, Loc(iatt.gfid), TARGET_BYTES_MAX)).target
@@ -185,12 +185,12 @@ async def enter(members: Members, child: Translator, loc: Loc, iatt: Iatt) -> No
 #
 # Editors and rsync save by writing a new file and giving it the old name. That is equivalent to an in-place edit, which
 # is visible immediately, so the new file also takes over the name in the volume. The old file becomes an orphan if it
-# still has a name on the disk, such as `notes~`.
+# still has a name on the disk, such as `generations~`.
 #
 # All of these conditions must hold. Otherwise the other file may have had the name first, for example on a disk that
 # was offline or restored:
 #
-# 1. The child has the old file, or the old file's label names the child.
+# 1. The child has the old file, or the old file's location record names the child.
 # 2. The backlog has no entry for the old file.
 # 3. The new file has no gfid, or it was written after the last change to the namespace entry. The second case is needed
 #    because a mirror assigns a gfid to everything it finds.
@@ -227,7 +227,7 @@ async def is_replaced_out_of_band(members: Members, child: Translator, loc: Loc,
         new = (await child.lookup(members.own_call(), loc)).iatt
     except OSError as error:
         return error.errno == errno.ENODATA
-    return new.mtime_ns > old.entry.iatt.ctime_ns + (0 if members.is_alone else CLOCKS_DIFFER_NS)
+    return new.mtime_ns > old.entry.iatt.ctime_ns + (0 if members.is_exclusive else CLOCKS_DIFFER_NS)
 
 
 async def _may_be_entered(members: Members, file: Iatt) -> bool:
@@ -254,7 +254,7 @@ async def _has_backlog(members: Members, gfid: Gfid) -> bool:
 # Otherwise the next lookup would undo the decision and restore the file that the namespace lists.
 
 
-async def follow_decision(members: Members, child: Translator, loc: Loc) -> None:
+async def follow_resolution(members: Members, child: Translator, loc: Loc) -> None:
     """Make the namespace entry at `loc` refer to the file that was chosen on `child`.
 
     Raise ENOENT if the namespace or the child has nothing there, and EIO if the conflict is unresolved.
@@ -264,8 +264,8 @@ async def follow_decision(members: Members, child: Translator, loc: Loc) -> None
         old, new = [(await node.lookup(call, loc)).iatt for node in (members.namespace, child)]
         if not (old.is_file and new.is_file) or await is_at(members, members.namespace, new.gfid, Loc(new.gfid)):
             return
-        label = await label_of(members, old.gfid)
-        if label is not None and members.child_with(label.disk) is child:
+        location = await location_of(members, old.gfid)
+        if location is not None and members.child_with(location.disk) is child:
             members.change.resolve(None)
             await members.namespace.unlink(call, loc)
             await enter(members, child, loc, new)

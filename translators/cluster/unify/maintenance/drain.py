@@ -34,24 +34,24 @@ from volgraph.graph.helpers import entries_of
 from volgraph.graph.status import SPEC, Remedy, one_line, refusal
 
 from .. import dir_heal
-from ..attrs import ABSENT, NO_ROOM, merged
+from ..attrs import ABSENT, NO_SPACE, merged
 from ..backlog import (
-    Debt,
-    Label,
+    BacklogEntry,
+    LocationRecord,
+    add_to_backlog,
     backlog_directory,
     displacing_orphan,
     is_at,
     is_lost_and_found,
-    label_of,
-    owe,
+    location_of,
     read_backlog,
     replay_backlog,
-    set_label,
+    set_location,
 )
 from ..dir_heal import UNREADABLE, lost_and_found_objects, unreadable_errno
 from ..locate import Found, entry_at, found_at, object_or_none
 from ..members import Members
-from ..membership import look_at_disks, note_too_few_copies, read_draining, require_its_disk, set_draining
+from ..membership import note_too_few_copies, read_draining, require_its_disk, set_draining, verify_members
 from ..mirrors import domains_above, has_replica_conflict, replica_count, staleness
 from ..ondisk import STAGING, is_hidden
 from ..scheduler import Scheduler
@@ -67,24 +67,24 @@ from .migrate import (
     Migration,
     MigrationLock,
     NamesChanged,
-    alone,
     clear_staging,
     have_same_bytes,
+    lock_child,
     sole_migration,
 )
 
 # --- rescuing a read-only disk ----------------------------------------------------------------------------------------
 # `volgraph drain` for a failing disk that Linux has made read-only, and that is therefore offline in the unify.
 #
-# The disk is opened separately from the volume, and each file whose label names it is copied to another child. No
-# client can write to the file meanwhile. The copy becomes authoritative when the label is switched to it. A backlog
-# entry removes the old copy if its disk ever becomes writable again.
+# The disk is opened separately from the volume, and each file whose location record names it is copied to another
+# child. No client can write to the file meanwhile. The copy becomes authoritative when the location record is switched
+# to it. A backlog entry removes the old copy if its disk ever becomes writable again.
 #
 # A killed drain leaves at most a duplicate, which the next drain finds identical and reuses.
 
 GIVE_UP = "heal --forget gives it up along with the disk"
 NOT_READ = f"the disk cannot read it; try fsck, or {GIVE_UP}"
-SAVED_ANEW = "it was replaced out of band; copy it from the disk to a safe place, then into the volume"
+REPLACED_OUT_OF_BAND = "it was replaced out of band; copy it from the disk to a safe place, then into the volume"
 OLD_COPY = f"the file is lost, and this is an old version; copy it from the disk if you need it, or {GIVE_UP}"
 NOT_USED = f"it is not in the volume; copy it from the disk if you need it, or {GIVE_UP}"
 
@@ -162,7 +162,7 @@ class Rescue:
                 with suppress(OSError):
                     await dir_heal.compare(members, loc, found.iatt)
             elif found is not None and found.is_offline and await self._is_ours(found, path):
-                size = found.label.size if found.label else 0
+                size = found.location.size if found.location else 0
                 files.setdefault(found.gfid, []).append(File(loc, path, found.gfid, size, found.iatt.nlink))
         return files
 
@@ -171,30 +171,32 @@ class Rescue:
 
         An earlier rescue may have moved it to a disk that has since failed.
         """
-        members, label, ours = self.members, found.label, self.members.disk_of(self.child)
-        if label is not None and label.disk == ours:
+        members, location, ours = self.members, found.location, self.members.disk_of(self.child)
+        if location is not None and location.disk == ours:
             return True
         (there,) = await fan_out((self._disk,), Translator.lookup, members.own_call(), Loc(found.gfid))
-        if label is None or there.value is None:
-            return label is None and there.errno not in ABSENT
-        if (holder := members.child_with(label.disk)) in members.children_offline and holder is not None:
-            self._left[found.gfid] = Unmoved(path, f"it has moved to {holder.name}, which is offline")
-        elif label.outdates(there.value.iatt, self.child, ours):
+        if location is None or there.value is None:
+            return location is None and there.errno not in ABSENT
+        if (data_child := members.child_with(location.disk)) in members.children_offline and data_child is not None:
+            self._left[found.gfid] = Unmoved(path, f"it has moved to {data_child.name}, which is offline")
+        elif location.outdates(there.value.iatt, self.child, ours):
             self._left[found.gfid] = Unmoved(path, OLD_COPY)
         return found.gfid not in self._left
 
     async def _still_there(self) -> list[Unmoved]:
         """Return the other files that would be lost with the disk."""
-        members, left, told = self.members, list[Unmoved](), {each.path for each in self._left.values()}
-        owed = set[Gfid]()
+        members, left, reported = self.members, list[Unmoved](), {each.path for each in self._left.values()}
+        in_backlog = set[Gfid]()
         with suppress(FileNotFoundError):
-            owed = {debt.gfid for debt in (await read_backlog(members, await backlog_directory(members))).values()}
+            in_backlog = {
+                missed_op.gfid for missed_op in (await read_backlog(members, await backlog_directory(members))).values()
+            }
         for _, path, iatt in await self._names_on(self._disk):
-            if path in told or (iatt is not None and (iatt.is_dir or iatt.gfid in self._left)):
+            if path in reported or (iatt is not None and (iatt.is_dir or iatt.gfid in self._left)):
                 continue
-            if iatt is None or iatt.gfid not in owed:
+            if iatt is None or iatt.gfid not in in_backlog:
                 left.append(Unmoved(path, NOT_USED))
-            elif (found := await self._found(iatt.gfid, path)) is not None and found.holder is None:
+            elif (found := await self._found(iatt.gfid, path)) is not None and found.data_child is None:
                 left.append(Unmoved(path, str(NamesChanged())))
         return left
 
@@ -231,19 +233,21 @@ class Rescue:
     # --- one file ----------------------------------------------------------------------------------------------------
 
     async def _move(self, names: Sequence[File]) -> Translator:
-        """Rescue one file and return its new holder, or raise `CannotMigrate`."""
+        """Rescue one file and return its new data child, or raise `CannotMigrate`."""
         members, gfid, refusals = self.members, names[0].gfid, list[OSError]()
         for file in names:
             (named,) = await fan_out((self._disk,), Translator.lookup, members.own_call(), file.loc)
             if named.errno == errno.ENODATA:
-                raise CannotMigrate(SAVED_ANEW)
+                raise CannotMigrate(REPLACED_OUT_OF_BAND)
         try:
             iatt = (await self._disk.lookup(members.own_call(), Loc(gfid))).iatt
         except OSError:
             raise CannotMigrate(NOT_READ) from None
-        label = await label_of(members, gfid)
-        if label is None or label.disk != members.disk_of(self.child):  # label it, or an incomplete copy would be used
-            await set_label(members, gfid, self.child, iatt)
+        location = await location_of(members, gfid)
+        if location is None or location.disk != members.disk_of(
+            self.child
+        ):  # record it, or an incomplete copy would be used
+            await set_location(members, gfid, self.child, iatt)
         for child in members.children_up:
             if await is_at(members, child, gfid, Loc(gfid)):
                 if iatt.is_file and not await have_same_bytes(members, self._disk, gfid, child, gfid):
@@ -257,7 +261,7 @@ class Rescue:
                 return target
             except OSError as error:
                 self.moved.bytes = before
-                if error.errno not in NO_ROOM:
+                if error.errno not in NO_SPACE:
                     await self._require_readable(iatt)
                 if error.errno not in NEXT_TARGET:
                     raise
@@ -292,10 +296,10 @@ class Rescue:
         self.report(self.moved)
 
     def _switch(self, names: Sequence[File], target: Translator, staged: Loc | None = None) -> Awaitable[None]:
-        """Link the copy under the file's names, and point the label at it.
+        """Link the copy under the file's names, and point the location record at it.
 
-        Both the copy and the label are synced. The old copy must not become authoritative again after a power failure,
-        as clients may have written to the new one.
+        Both the copy and the location record are synced. The old copy must not become authoritative again after a power
+        failure, as clients may have written to the new one.
         """
         members, gfid, locs = self.members, names[0].gfid, tuple(file.loc for file in names)
         call = members.own_call()
@@ -306,7 +310,7 @@ class Rescue:
                 if found is None or found.gfid != gfid or found.entry.iatt.nlink != len(locs):
                     raise NamesChanged
             for loc in locs:
-                await owe(members, Debt(gfid, members.disk_of(self.child), loc))
+                await add_to_backlog(members, BacklogEntry(gfid, members.disk_of(self.child), loc))
                 if not await is_at(members, target, gfid, loc):
                     await displacing_orphan(members, target, loc, partial(target.link, call, Loc(gfid), loc))
             if staged is not None:
@@ -314,7 +318,7 @@ class Rescue:
             iatt = (await target.lookup(call, Loc(gfid))).iatt
             if iatt.is_file:
                 await target.fsync(call, Fd(gfid, os.O_RDWR), 0)
-            await set_label(members, gfid, target, iatt)
+            await set_location(members, gfid, target, iatt)
             if iatt.is_file:
                 await members.namespace.fsync(call, Fd(gfid, os.O_RDWR), 0)
 
@@ -323,7 +327,7 @@ class Rescue:
 
 # --- drain and balance ------------------------------------------------------------------------------------------------
 
-AT_ONCE = 4
+CONCURRENT_MIGRATIONS = 4
 """Number of files that migrate concurrently."""
 
 EVEN = 0.05
@@ -344,7 +348,7 @@ async def drain(members: Members, scheduler: Scheduler, name: str, report: Migra
             raise _no_target_error(members, child, file) if error.errno == errno.ENOTCONN else error from None
 
     async with sole_migration(members):
-        await look_at_disks(members)
+        await verify_members(members)
         await _begin(members, *(() if rescuable_disk(members, child) else (child,)))
         await read_draining(members)
         was_draining = name in members.draining
@@ -416,7 +420,7 @@ async def balance(
                 moved.left.append(Unmoved(b"/", one_line(stale.message, stale.remedies)))
             elif child.name not in members.draining:
                 balancing = Balancer(scheduler, child, fewer_copies)
-                await Migrator(members, child, balancing.targets, placed, report, moved, at_once=1).run()
+                await Migrator(members, child, balancing.targets, placed, report, moved, concurrency=1).run()
                 moved.more_copies += len(balancing.stay)
         await clear_staging(members)
     if not (moved.left or members.children_offline):
@@ -460,7 +464,7 @@ async def _emptier(scheduler: Scheduler, source: Translator, order: Sequence[Tra
 async def undo_drain(members: Members, name: str) -> None:
     """Let the child receive new files again."""
     child_named(members, name)
-    await look_at_disks(members)
+    await verify_members(members)
     await set_draining(members, name, False)
 
 
@@ -475,7 +479,7 @@ def child_named(members: Members, name: str) -> Translator:
 
 async def _begin(members: Members, *sources: Translator) -> None:
     """Verify the members, replay the backlog and remove what earlier migrations left in the staging directories."""
-    await look_at_disks(members)
+    await verify_members(members)
     members.require_current(members.namespace, *sources)
     await replay_backlog(members)
     await clear_staging(members)
@@ -495,7 +499,7 @@ class Migrator:
     moved: MigrationReport = field(factory=MigrationReport)
     always_run_passes: bool = False
     """Run the migration passes even if the first scan finds nothing: a client may be creating a file right now."""
-    at_once: int = AT_ONCE
+    concurrency: int = CONCURRENT_MIGRATIONS
     """Number of concurrent migrations. `balance` uses 1, as each decision depends on the previous move."""
     _linked: dict[Gfid, list[File]] = field(factory=dict)
     """Hard-linked files for which not all names have been seen yet."""
@@ -522,13 +526,13 @@ class Migrator:
         for _ in range(ROUNDS):
             del self.moved.left[before:]
             files, self._has_raced = self.moved.files, False
-            async with alone(self.members, self.source) as mover:
-                odd = await self._move_all(mover)
-            is_lost, stays = not mover.holds, self.moved.left[before:]
+            async with lock_child(self.members, self.source) as migration_lock:
+                inconsistent = await self._move_all(migration_lock)
+            is_lost, stays = not migration_lock.holds, self.moved.left[before:]
             is_quiet = not (is_lost or stays or self.moved.files > files) and await self._is_as_listed()
-            if is_quiet and was_quiet:  # report `odd`: files may have been added out of band meanwhile
-                told = {each.path for each in self.moved.left}
-                self.moved.left += [each for each in odd if each.path not in told]
+            if is_quiet and was_quiet:  # report `inconsistent`: files may have been added out of band meanwhile
+                reported = {each.path for each in self.moved.left}
+                self.moved.left += [each for each in inconsistent if each.path not in reported]
                 return
             if stays and not is_lost and not self._has_raced:
                 return
@@ -541,38 +545,38 @@ class Migrator:
 
     async def _measure(self) -> list[Unmoved]:
         """Count the files and bytes to migrate. Return the entries that need a heal first."""
-        odd, self.moved.total, self.moved.total_bytes = list[Unmoved](), self.moved.files, self.moved.bytes
+        inconsistent, self.moved.total, self.moved.total_bytes = list[Unmoved](), self.moved.files, self.moved.bytes
         async with aclosing(self._files()) as files:
             async for file in files:
                 if isinstance(file, Unmoved):
-                    odd.append(file)
+                    inconsistent.append(file)
                 elif await self.targets(file):
                     self.moved.total += 1
                     self.moved.total_bytes += file.size // file.links
         self.report(self.moved)
-        return odd
+        return inconsistent
 
-    async def _move_all(self, mover: MigrationLock) -> list[Unmoved]:
+    async def _move_all(self, migration_lock: MigrationLock) -> list[Unmoved]:
         """Run one pass, and return the entries that need a heal. Stop early if the lock on the child is lost."""
         self._linked.clear()
-        room, odd = anyio.Semaphore(self.at_once), list[Unmoved]()
+        room, inconsistent = anyio.Semaphore(self.concurrency), list[Unmoved]()
         async with anyio.create_task_group() as group, aclosing(self._files()) as files:
             try:
                 async for file in files:
-                    if self._ended or not mover.holds:
+                    if self._ended or not migration_lock.holds:
                         break
                     if isinstance(file, Unmoved):
-                        odd.append(file)
+                        inconsistent.append(file)
                     elif names := self._all_names(file):
                         await room.acquire()  # acquire a slot before the target is chosen
-                        group.start_soon(self._move, mover, names, room)
+                        group.start_soon(self._move, migration_lock, names, room)
             except OSError as error:  # otherwise the task group would wrap it in an exception group
                 self._ended = self._ended or error
         if self._ended is not None:
             raise self._ended
         for names in self._linked.values():
             self._skip(names[0], NamesChanged())
-        return odd
+        return inconsistent
 
     async def _is_as_listed(self) -> bool:
         """Return whether every directory of the child is unmodified since the last walk listed it."""
@@ -597,16 +601,16 @@ class Migrator:
         names.append(file)
         return self._linked.pop(file.gfid) if len(names) == file.links else []
 
-    async def _move(self, mover: MigrationLock, names: Sequence[File], room: anyio.Semaphore) -> None:
+    async def _move(self, migration_lock: MigrationLock, names: Sequence[File], room: anyio.Semaphore) -> None:
         file = names[0]
         try:
-            await self._move_to_first(mover, names)
+            await self._move_to_first(migration_lock, names)
         except CannotMigrate as reason:
             self._skip(file, reason)
         except OSError as error:
             if State.UP is not self.members.namespace.state or self.source not in self.members.children_up:
                 self._ended = self._ended or error
-            elif mover.holds:  # otherwise the next pass retries it
+            elif migration_lock.holds:  # otherwise the next pass retries it
                 self.moved.left.append(Unmoved(file.path, error.strerror or str(error)))
         finally:
             room.release()
@@ -616,7 +620,7 @@ class Migrator:
         self._has_raced |= isinstance(reason, NamesChanged)
         self.moved.left.append(Unmoved(file.path, str(reason)))
 
-    async def _move_to_first(self, mover: MigrationLock, names: Sequence[File]) -> None:
+    async def _move_to_first(self, migration_lock: MigrationLock, names: Sequence[File]) -> None:
         """Migrate a file to the first candidate that accepts it."""
         first_error: OSError | None = None
         targets = await self.targets(names[0])
@@ -624,7 +628,7 @@ class Migrator:
             raise CannotMigrate(f"its replicas in {self.source.name} conflict; run heal to resolve that")
         for target in targets:
             before = self.moved.bytes
-            relocation = Migration(mover, names[0].gfid, [file.loc for file in names], target, self._copied)
+            relocation = Migration(migration_lock, names[0].gfid, [file.loc for file in names], target, self._copied)
             try:
                 await relocation.run()
             except OSError as error:
@@ -679,7 +683,7 @@ class Migrator:
                     with suppress(OSError):
                         await dir_heal.compare(members, loc, known.iatt)
                     todo.append((known.iatt.gfid, path))
-                elif (label := Label.of(members, known)) and label.disk != members.disk_of(self.source):
+                elif (location := LocationRecord.of(members, known)) and location.disk != members.disk_of(self.source):
                     yield Unmoved(path, ON_TWO_DISKS)
                 else:
                     yield File(loc, path, known.iatt.gfid, held.size, known.iatt.nlink)

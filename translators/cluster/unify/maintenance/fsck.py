@@ -1,9 +1,9 @@
 """The consistency check of `volgraph heal`: compare the namespace with the children, directory by directory.
 
-It repairs what needs no decision: the backlog, missing directories and labels, objects at an old path, and identical
-duplicates. Everything else is reported. Orphans are adopted only at the operator's request, because a disk that was
-offline for long has files that were deleted in the meantime. An empty namespace is rebuilt in the same way. Conflict
-copies saved by the heal of a mirror child are always adopted, as the operator has to see them to decide.
+It repairs what needs no decision: the backlog, missing directories and location records, objects at an old path, and
+identical duplicates. Everything else is reported. Orphans are adopted only at the operator's request, because a disk
+that was offline for long has files that were deleted in the meantime. An empty namespace is rebuilt in the same way.
+Conflict copies saved by the heal of a mirror child are always adopted, as the operator has to see them to decide.
 """
 
 from __future__ import annotations
@@ -27,7 +27,16 @@ from volgraph.translators.common.cluster import Remembered, is_conflict_copy
 
 from .. import dir_heal
 from ..attrs import ABSENT
-from ..backlog import Label, free_names, is_at, is_lost_and_found, label_of, mode_and_owner, replay_backlog, write_label
+from ..backlog import (
+    LocationRecord,
+    free_names,
+    is_at,
+    is_lost_and_found,
+    location_of,
+    mode_and_owner,
+    replay_backlog,
+    write_location,
+)
 from ..dir_heal import UNREADABLE, MisplacedDirectories, lost_and_found_objects, unreadable_errno
 from ..intents import locked
 from ..locate import find
@@ -35,11 +44,11 @@ from ..members import Members
 from ..membership import (
     clear_lost,
     is_empty,
-    look_at_disks,
     note_duplicates,
     note_lost,
     note_too_few_copies,
     set_draining,
+    verify_members,
 )
 from ..mirrors import staleness
 from ..ondisk import STAGING, is_hidden
@@ -50,9 +59,9 @@ from .adopt import (
     adopt_directory,
     adopt_file,
     adopt_replacement,
-    holder_of_original,
+    child_of_original,
+    in_adoption_order,
     is_replaced_out_of_band,
-    present_ones_first,
 )
 from .migrate import Difference, clear_staging, difference, sole_migration
 
@@ -89,17 +98,17 @@ class ConsistencyCheck:
     The caller has yet to restore these files, so the volume keeps reporting that files may be lost.
     """
     found: list[Finding] = field(factory=list)
-    _missing: dict[Gfid, list[tuple[Loc, bytes, Label | None]]] = field(factory=dict)
-    """Files that no child has under the right name, with the loc, path and label for each such name."""
+    _missing: dict[Gfid, list[tuple[Loc, bytes, LocationRecord | None]]] = field(factory=dict)
+    """Files that no child has under the right name, with the loc, path and location record for each such name."""
     _has_corruption: bool = False
     """The file system of a child has reported a corrupt entry."""
     _too_few: int = 0
     """Number of files with too few replicas."""
     _elsewhere: dict[Gfid, list[tuple[Translator, Loc, bytes]]] = field(factory=dict)
     """Files that a child has under another name than the namespace, with the child, loc and path."""
-    _older: dict[Gfid, tuple[Loc, Label, Translator]] = field(factory=dict)
-    """Rolled-back files. Their labels are updated last, as a heal that is killed earlier has not reported them."""
-    _saved_anew: set[Gfid] = field(factory=set)
+    _older: dict[Gfid, tuple[Loc, LocationRecord, Translator]] = field(factory=dict)
+    """Rolled-back files. Their records are updated last, as a heal that is killed earlier has not reported them."""
+    _replaced: set[Gfid] = field(factory=set)
     """Files that were replaced out of band, where the replacement was not adopted because `change` is false."""
     _misplaced: MisplacedDirectories = field(init=False)
     _decided: set[Gfid] = field(factory=set)
@@ -109,11 +118,11 @@ class ConsistencyCheck:
         members = self.members
         is_new = False
         if self.discard:
-            await look_at_disks(members)
+            await verify_members(members)
             members.require_every_disk()
         if self.adopt:
             is_new = await self._verify_for_adoption()
-        await look_at_disks(members)
+        await verify_members(members)
         if is_new:
             await self._report_empty()
         if self.change:
@@ -124,17 +133,17 @@ class ConsistencyCheck:
         if stale := staleness(members.namespace):  # it would revert renames, and new files would look like orphans
             self._report("failed", self.below, note=one_line(f"not checked: {stale.message}", stale.remedies))
             return self.found
-        if is_new and members.doubtful:
+        if is_new and members.maybe_outdated:
             await self._walk(self._adopt_directories)
         await self._compare_all()
         if self.change:
             await replay_backlog(members)  # directories that were missing exist now
-        await self._put_in_place()
+        await self._fix_missing_files()
         await self._adopt_extra_links()
         await self._update_status_flags()
-        for gfid, (loc, label, holder) in self._older.items() if self.change else ():
+        for gfid, (loc, location, data_child) in self._older.items() if self.change else ():
             with suppress(OSError):
-                await self._relabel(gfid, loc, label, holder)
+                await self._update_location(gfid, loc, location, data_child)
         return self.found
 
     async def _walk(self, visit: Callable[[Gfid, bytes], Awaitable[list[tuple[Gfid, bytes]]]]) -> None:
@@ -154,11 +163,11 @@ class ConsistencyCheck:
             decided = len(self._decided)
             await self._walk(self._compare)
             if self.change and (self._missing or self._misplaced.wanted):
-                await self._look_into_lost_and_found()
+                await self._scan_lost_and_found()
             if not (self.change and await self._misplaced.move(failed)) and len(self._decided) == decided:
                 return
 
-    async def _look_into_lost_and_found(self) -> None:
+    async def _scan_lost_and_found(self) -> None:
         for child in self.members.children_up:
             with suppress(OSError):  # on failure its files are reported as lost
                 for loc, iatt in await lost_and_found_objects(self.members, child):
@@ -201,7 +210,7 @@ class ConsistencyCheck:
         is_new = await is_empty(members.namespace, members.own_call())
         members.namespace_trusted = True
         try:
-            await look_at_disks(members)
+            await verify_members(members)
             members.require_up(*members.nodes)
         except BaseException:
             members.namespace_trusted = was_trusted  # otherwise all files would appear deleted
@@ -225,7 +234,7 @@ class ConsistencyCheck:
     # --- one directory -----------------------------------------------------------------------------------------------
 
     async def _adopt_directories(self, directory: Gfid, path: bytes) -> list[tuple[Gfid, bytes]]:
-        """Adopt the directories of the children that are not `doubtful`, as the first step of a namespace rebuild.
+        """Start a namespace rebuild by adopting the directories of the children that are not `maybe_outdated`.
 
         An outdated disk would put directories back at their old paths. Errors are ignored, as the next walk meets them
         again.
@@ -233,7 +242,7 @@ class ConsistencyCheck:
         members, there = self.members, dict[Translator, dict[bytes, Entry]]()
         with suppress(OSError):
             for child in members.children_up:
-                if child.name not in members.doubtful:
+                if child.name not in members.maybe_outdated:
                     with suppress(FileNotFoundError):
                         entries = await self._entries(child, directory)
                         there[child] = {name: each for name, each in entries.items() if each.kind == DIRECTORY}
@@ -262,13 +271,13 @@ class ConsistencyCheck:
             self._report("failed", path, note=str(error))
             return []
         inside = []
-        for name, (iatt, label) in names.items():
+        for name, (iatt, location) in names.items():
             loc, at = Loc(parent=directory, name=name), _inside(path, name)
-            holders = [
+            data_children = [
                 child for child, entries in there.items() if name in entries and _gfid(entries[name]) == iatt.gfid
             ]
             if iatt.is_dir:
-                lacking = [child for child in members.children_up if child not in holders]
+                lacking = [child for child in members.children_up if child not in data_children]
                 self._misplaced.wanted += [(child, iatt.gfid, loc, at) for child in lacking]
                 if self.change:
                     with suppress(OSError):
@@ -276,7 +285,7 @@ class ConsistencyCheck:
                 inside.append((iatt.gfid, at))
                 continue
             with suppress(OSError):
-                await self._judge(loc, at, iatt, label, holders)
+                await self._check_file(loc, at, iatt, location, data_children)
         return inside
 
     async def _entries(self, child: Translator, directory: Gfid) -> dict[bytes, Entry]:
@@ -294,93 +303,99 @@ class ConsistencyCheck:
                     entry.gfid = entry.iatt.gfid
         return {each.name: each for each in entries}
 
-    async def _names(self, directory: Gfid) -> dict[bytes, tuple[Iatt, Label | None]]:
-        """Return the attributes and label of each namespace entry in a directory, by name."""
-        members, found = self.members, dict[bytes, tuple[Iatt, Label | None]]()
+    async def _names(self, directory: Gfid) -> dict[bytes, tuple[Iatt, LocationRecord | None]]:
+        """Return the attributes and location record of each namespace entry in a directory, by name."""
+        members, found = self.members, dict[bytes, tuple[Iatt, LocationRecord | None]]()
         for entry in await entries_of(members.namespace, members.own_call(), directory):
             loc = Loc(parent=directory, name=entry.name)
             if is_hidden(loc):
                 continue
             try:
-                reply = await members.namespace.lookup(members.own_call({members.keys.label: 0}), loc)
+                reply = await members.namespace.lookup(members.own_call({members.keys.location: 0}), loc)
             except OSError as error:
                 if error.errno == errno.ENOENT or (error.errno == errno.ENODATA and is_lost_and_found(loc)):
                     continue
                 raise
-            found[entry.name] = reply.iatt, Label.of(members, reply)
+            found[entry.name] = reply.iatt, LocationRecord.of(members, reply)
         return found
 
-    async def _judge(
-        self, loc: Loc, path: bytes, iatt: Iatt, label: Label | None, holders: Sequence[Translator]
+    async def _check_file(
+        self, loc: Loc, path: bytes, iatt: Iatt, location: LocationRecord | None, data_children: Sequence[Translator]
     ) -> None:
         """Check that a file is on exactly one child, and repair or record what is wrong."""
         members = self.members
-        labelled = None if label is None else members.child_with(label.disk)
-        if (labelled is not None and labelled in members.children_offline) or iatt.gfid in self._saved_anew:
+        recorded = None if location is None else members.child_with(location.disk)
+        if (recorded is not None and recorded in members.children_offline) or iatt.gfid in self._replaced:
             return
-        if not holders and any(map(staleness, members.children if labelled is None else (labelled,))):
+        if not data_children and any(map(staleness, members.children if recorded is None else (recorded,))):
             return  # the offline replica may have it
-        if labelled is not None and labelled not in holders and await self._named_by_label(loc, iatt, labelled):
-            holders = [labelled, *holders]
-        if len(holders) > 1:
+        if recorded is not None and recorded not in data_children and await self._link_on_recorded(loc, iatt, recorded):
+            data_children = [recorded, *data_children]
+        if len(data_children) > 1:
             is_meant = self._is_wanted(path) or iatt.gfid in self._decided
-            decided = [child for child in holders if child.name == self.keep and is_meant]
+            decided = [child for child in data_children if child.name == self.keep and is_meant]
             if decided and iatt.nlink > 1:
                 self._decided.add(iatt.gfid)
-            kept = (decided or [child for child in holders if child is labelled] or holders)[0]
-            await self._join(loc, path, iatt.gfid, kept, holders, bool(decided))
-        elif holders:
-            held = (await holders[0].lookup(members.own_call(), loc)).iatt
-            await self._note_not_empty(holders[0])
+            kept = (decided or [child for child in data_children if child is recorded] or data_children)[0]
+            await self._resolve_duplicates(loc, path, iatt.gfid, kept, data_children, bool(decided))
+        elif data_children:
+            held = (await data_children[0].lookup(members.own_call(), loc)).iatt
+            await self._note_not_empty(data_children[0])
             if self.has_too_few is not None and held.is_file and self._is_wanted(path):
-                self._too_few += self.has_too_few(holders[0], loc.name)
-            if self._has_gone_back(loc, path, label, holders[0], held):
+                self._too_few += self.has_too_few(data_children[0], loc.name)
+            if self._is_rolled_back(loc, path, location, data_children[0], held):
                 return
             if self.change and (
-                label is None
-                or labelled is not holders[0]
-                or (label.size, label.mtime_ns) != (held.size, held.mtime_ns)
+                location is None
+                or recorded is not data_children[0]
+                or (location.size, location.mtime_ns) != (held.size, held.mtime_ns)
             ):
-                await self._relabel(iatt.gfid, loc, label, holders[0])
+                await self._update_location(iatt.gfid, loc, location, data_children[0])
         elif not members.children_offline:
-            self._missing.setdefault(iatt.gfid, []).append((loc, path, label))
+            self._missing.setdefault(iatt.gfid, []).append((loc, path, location))
 
-    def _has_gone_back(self, loc: Loc, path: bytes, label: Label | None, holder: Translator, held: Iatt) -> bool:
-        if label is None or not label.outdates(held, holder, self.members.disk_of(holder)):
+    def _is_rolled_back(
+        self, loc: Loc, path: bytes, location: LocationRecord | None, data_child: Translator, held: Iatt
+    ) -> bool:
+        if location is None or not location.outdates(held, data_child, self.members.disk_of(data_child)):
             return False
-        self._report("older", path, (holder,), f"{_version(held)}; the volume had {_version(label)}")
-        self._older[held.gfid] = loc, label, holder
+        self._report("older", path, (data_child,), f"{_version(held)}; the volume had {_version(location)}")
+        self._older[held.gfid] = loc, location, data_child
         return True
 
-    async def _note_not_empty(self, holder: Translator) -> None:
+    async def _note_not_empty(self, data_child: Translator) -> None:
         """Clear the `emptied` flag of a drained disk. Its old copies are used again if the migrated ones are lost."""
-        if self.change and holder.name in self.members.emptied:
-            await set_draining(self.members, holder.name, True)
+        if self.change and data_child.name in self.members.emptied:
+            await set_draining(self.members, data_child.name, True)
 
-    async def _relabel(self, gfid: Gfid, loc: Loc, before: Label | None, holder: Translator) -> None:
+    async def _update_location(
+        self, gfid: Gfid, loc: Loc, before: LocationRecord | None, data_child: Translator
+    ) -> None:
         members = self.members
         async with locked(members, (loc,)):
-            if await label_of(members, gfid) == before:  # otherwise the file has just migrated
-                await write_label(members, gfid, holder, (await holder.lookup(members.own_call(), Loc(gfid))).iatt)
+            if await location_of(members, gfid) == before:  # otherwise the file has just migrated
+                await write_location(
+                    members, gfid, data_child, (await data_child.lookup(members.own_call(), Loc(gfid))).iatt
+                )
 
-    async def _named_by_label(self, loc: Loc, iatt: Iatt, labelled: Translator) -> bool:
-        """Link this name on the labelled child if that has the file under other names only.
+    async def _link_on_recorded(self, loc: Loc, iatt: Iatt, recorded: Translator) -> bool:
+        """Link this name on the recorded child if that has the file under other names only.
 
         This happens when a migration is killed between two links.
         """
         members = self.members
-        if not self.change or iatt.nlink < 2 or not await is_at(members, labelled, iatt.gfid, Loc(iatt.gfid)):
+        if not self.change or iatt.nlink < 2 or not await is_at(members, recorded, iatt.gfid, Loc(iatt.gfid)):
             return False
         async with locked(members, (loc,)):
             if not await is_at(members, members.namespace, iatt.gfid, loc):
                 return False
-            await free_names(members, (labelled,), loc, (iatt.gfid,))
+            await free_names(members, (recorded,), loc, (iatt.gfid,))
             with suppress(FileExistsError):
-                await labelled.link(members.own_call(), Loc(iatt.gfid), loc)
+                await recorded.link(members.own_call(), Loc(iatt.gfid), loc)
         return True
 
-    async def _join(
-        self, loc: Loc, path: bytes, gfid: Gfid, kept: Translator, holders: Sequence[Translator], decided: bool
+    async def _resolve_duplicates(
+        self, loc: Loc, path: bytes, gfid: Gfid, kept: Translator, data_children: Sequence[Translator], decided: bool
     ) -> None:
         """Resolve a file that is on several children, by removing the copies that are identical to the one on `kept`.
 
@@ -390,7 +405,7 @@ class ConsistencyCheck:
         async with locked(members, (loc,)):
             if not await is_at(members, kept, gfid, loc):
                 return  # it has just migrated
-            for child in holders:
+            for child in data_children:
                 if child is kept:
                     continue
                 what = None if decided or not self.change else await difference(members, gfid, kept, child)
@@ -400,7 +415,7 @@ class ConsistencyCheck:
                     differing[child] = what
             if self.change:
                 held = (await kept.lookup(members.own_call(), loc)).iatt
-                await write_label(members, gfid, kept, held)
+                await write_location(members, gfid, kept, held)
                 if decided and not held.is_symlink:
                     await members.namespace.setattr(members.own_call(), Loc(gfid), mode_and_owner(held))
         if differing:
@@ -420,12 +435,12 @@ class ConsistencyCheck:
         self,
         directory: Gfid,
         path: bytes,
-        names: dict[bytes, tuple[Iatt, Label | None]],
+        names: dict[bytes, tuple[Iatt, LocationRecord | None]],
         there: dict[Translator, dict[bytes, Entry]],
     ) -> bool:
         """Report or adopt the orphans in one directory. Return whether any was adopted."""
         adopted = False
-        for child, name, entry in present_ones_first(self.members, there):
+        for child, name, entry in in_adoption_order(self.members, there):
             known, gfid = names.get(name), _gfid(entry)
             if known is not None and (
                 known[0].gfid == gfid or (known[0].is_dir and entry.kind == DIRECTORY and not gfid)
@@ -439,7 +454,7 @@ class ConsistencyCheck:
                 self._has_corruption |= code in DAMAGED and self._is_wanted(at)
                 self._report("skipped" if is_mount_point else "failed", at, (child,), UNREADABLE[code])
                 continue
-            if known is not None and entry.iatt is None and await self._is_listed_blindly(child, loc, known[0]):
+            if known is not None and entry.iatt is None and await self._is_listed_without_attrs(child, loc, known[0]):
                 continue
             if known is not None and known[0].is_file and await self._adopt_if_replaced(child, loc, at, known[0].gfid):
                 adopted = adopted or self.change
@@ -469,10 +484,10 @@ class ConsistencyCheck:
         old = await read_settled(members, lambda: find(members, members.own_call(), loc))
         if is_new := await is_replaced_out_of_band(members, child, loc, old):
             self._report("stray", path, (child,), "replaced out of band; the next heal adopts it")
-            self._saved_anew.add(gfid)
+            self._replaced.add(gfid)
         return is_new
 
-    async def _is_listed_blindly(self, child: Translator, loc: Loc, known: Iatt) -> bool:
+    async def _is_listed_without_attrs(self, child: Translator, loc: Loc, known: Iatt) -> bool:
         """Return whether an entry that was listed without attributes is the file `known`, and so not an orphan.
 
         A mirror omits the attributes while the file's replicas differ. If the replicas have different objects under the
@@ -485,16 +500,16 @@ class ConsistencyCheck:
 
     # --- after the walk ----------------------------------------------------------------------------------------------
 
-    async def _put_in_place(self) -> None:
+    async def _fix_missing_files(self) -> None:
         """Rename files that a child has under an old name. Report or discard files that no child has."""
-        for gfid, (loc, path, label) in ((gfid, each) for gfid, names in self._missing.items() for each in names):
+        for gfid, (loc, path, location) in ((gfid, each) for gfid, names in self._missing.items() for each in names):
             with suppress(OSError):  # a client has removed it meanwhile
                 for child, old, _ in self._elsewhere.get(gfid, ()) if self.change else ():
-                    await self._move(child, gfid, old, loc, path, label)
+                    await self._move(child, gfid, old, loc, path, location)
                 if self.adopt and self._is_wanted(path) and await self._is_lost(gfid, loc):
-                    await self._relink(gfid, loc, path, label)
+                    await self._relink(gfid, loc, path, location)
                 if await self._is_lost(gfid, loc):
-                    note = "" if label is None else f"{label.size:,} bytes"
+                    note = "" if location is None else f"{location.size:,} bytes"
                     if self.members.left_out:
                         note = (
                             f"perhaps on {' or '.join(sorted(self.members.left_out))}, which is missing from the spec"
@@ -515,10 +530,10 @@ class ConsistencyCheck:
                     except OSError as error:
                         self._report("failed", path, note=str(error))
 
-    async def _relink(self, gfid: Gfid, loc: Loc, path: bytes, label: Label | None) -> None:
+    async def _relink(self, gfid: Gfid, loc: Loc, path: bytes, location: LocationRecord | None) -> None:
         """Relink a file whose name was removed from the disk, by fsck or out of band. Its handle still has the data."""
         members = self.members
-        child = None if label is None else members.child_with(label.disk)
+        child = None if location is None else members.child_with(location.disk)
         if child is not None and not child.below:
             with suppress(OSError):
                 async with locked(members, (loc,)):
@@ -541,16 +556,20 @@ class ConsistencyCheck:
                 try:
                     if await is_at(members, members.namespace, gfid, loc) or not await is_at(members, child, gfid, loc):
                         continue
-                    holder = await holder_of_original(members, child, gfid, loc)
-                    if holder is None and (names := self._missing.get(gfid)) and not await self._is_named(child, gfid):
+                    data_child = await child_of_original(members, child, gfid, loc)
+                    if (
+                        data_child is None
+                        and (names := self._missing.get(gfid))
+                        and not await self._is_named(child, gfid)
+                    ):
                         self._report("failed", names[0][1], (child,), NOT_MOVED)
                         continue
                     if self.adopt and self._is_wanted(path):
-                        adopt = adopt_file if holder is None else adopt_copy
+                        adopt = adopt_file if data_child is None else adopt_copy
                         self._report("adopted", path, (child,), await adopt(members, child, loc))
                         changed[loc.parent] = path.rpartition(b"/")[0] or b"/"
-                    elif holder is not None:
-                        note = f"a possibly stale copy of a file that {holder.name} has under another name"
+                    elif data_child is not None:
+                        note = f"a possibly stale copy of a file that {data_child.name} has under another name"
                         self._report("stray", path, (child,), note)
                     else:
                         self._report("stray", path, (child,), "a hard link to a file in the volume")
@@ -590,7 +609,9 @@ class ConsistencyCheck:
             await members.namespace.unlink(members.own_call(), loc)
             return True
 
-    async def _move(self, child: Translator, gfid: Gfid, old: Loc, new: Loc, path: bytes, label: Label | None) -> None:
+    async def _move(
+        self, child: Translator, gfid: Gfid, old: Loc, new: Loc, path: bytes, location: LocationRecord | None
+    ) -> None:
         members = self.members
         async with locked(members, (old, new)):
             if await is_at(members, members.namespace, gfid, new) and await is_at(members, child, gfid, old):
@@ -598,15 +619,15 @@ class ConsistencyCheck:
                 await child.rename(members.own_call(), old, new)
                 held = (await child.lookup(members.own_call(), new)).iatt
                 await self._note_not_empty(child)
-                if not self._has_gone_back(new, path, label, child, held):
-                    await write_label(members, gfid, child, held)
+                if not self._is_rolled_back(new, path, location, child, held):
+                    await write_location(members, gfid, child, held)
 
 
 def _inside(path: bytes, name: bytes) -> bytes:
     return path.rstrip(b"/") + b"/" + name
 
 
-def _version(file: Iatt | Label | Remembered) -> str:
+def _version(file: Iatt | LocationRecord | Remembered) -> str:
     try:
         when = strftime(" of %Y-%m-%d %H:%M:%S", localtime(file.mtime_ns // 10**9))
     except (OverflowError, OSError):

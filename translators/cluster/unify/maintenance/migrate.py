@@ -6,7 +6,7 @@
 | 2. lock its names and the file; copy what has changed since | the same |
 | 3. write the intent on the namespace entry | the file is on the source |
 | 4. link the copy under the file's names | the same; the next client that sees the intent removes the copy |
-| 5. **point the label at the target**, which commits the migration | the file is on the target |
+| 5. **point the location record at the target**, which commits the migration | the file is on the target |
 | 6. remove the old copy and the intent | the same; the next client that sees the intent removes the old copy |
 """
 
@@ -43,8 +43,17 @@ from volgraph.graph.status import Remedy, refusal
 from volgraph.translators.common.cluster import UPPER_LAYER_XATTRS, range_checksums
 
 from ..attrs import ABSENT
-from ..backlog import Debt, Label, displacing_orphan, is_at, mode_and_owner, owe, replay_backlog, set_label
-from ..intents import Intent, IntentPending, declare
+from ..backlog import (
+    BacklogEntry,
+    LocationRecord,
+    add_to_backlog,
+    displacing_orphan,
+    is_at,
+    mode_and_owner,
+    replay_backlog,
+    set_location,
+)
+from ..intents import Intent, IntentPending, write_intent
 from ..leases import unlock_with_retry
 from ..locate import entry_at, find
 from ..members import Members
@@ -195,9 +204,9 @@ async def clear_staging(members: Members) -> None:
     call = members.own_call()
     for child in members.children_up:
         with suppress(OSError):
-            folder = (await child.lookup(call, STAGING)).iatt.gfid
-            for entry in await entries_of(child, call, folder):
-                await child.unlink(call, Loc(parent=folder, name=entry.name))
+            directory = (await child.lookup(call, STAGING)).iatt.gfid
+            for entry in await entries_of(child, call, directory):
+                await child.unlink(call, Loc(parent=directory, name=entry.name))
             await child.rmdir(call, STAGING)
 
 
@@ -205,17 +214,17 @@ async def clear_staging(members: Members) -> None:
 
 CLIENTS_SECONDS = 60.0
 """How long a migration waits for other clients to release their leases."""
-ASK_AGAIN_SECONDS = 6.0
+RETRY_SECONDS = 6.0
 """The lock request is repeated after this time, as clients are notified only once per request."""
 
-PATIENCE_SECONDS = (1.0, 5.0, 30.0)
+PASS_LIMITS_SECONDS = (1.0, 5.0, 30.0)
 """One value per copy pass over a file that is written continuously.
 
 The final catch-up blocks clients. It is attempted only if the preceding pass took at most this many seconds.
 """
 
 LONG_BYTES = 64 << 20
-REST_SECONDS = 2.0
+SETTLE_SECONDS = 2.0
 """If a file was unmodified for this long before it is copied, its timestamps reveal every later write.
 
 Some file systems have timestamps this coarse. Such a file need not be compared again while clients are blocked. For
@@ -255,7 +264,7 @@ class MigrationLock:
 
 
 @asynccontextmanager
-async def alone(members: Members, source: Translator) -> AsyncIterator[MigrationLock]:
+async def lock_child(members: Members, source: Translator) -> AsyncIterator[MigrationLock]:
     """Lock the root of `source` exclusively. Raise ETIMEDOUT if a client does not release its lease."""
     call, leases = members.own_call(), members.leases
     try:
@@ -272,7 +281,7 @@ async def _lock_exclusively(members: Members, source: Translator, call: Call) ->
     while clock.monotonic() < deadline:
         losses = leases.losses[source]
         request = members.tasks.coming(leases.lock(call, source, LockCommand.WAIT, LockType.WRITE))
-        with anyio.move_on_after(ASK_AGAIN_SECONDS):
+        with anyio.move_on_after(RETRY_SECONDS):
             await request
             return losses
         with suppress(OSError):
@@ -305,7 +314,7 @@ async def sole_migration(members: Members) -> AsyncIterator[None]:
 class Migration:
     """The migration of one file to another child."""
 
-    mover: MigrationLock
+    migration_lock: MigrationLock
     gfid: Gfid
     names: Sequence[Loc]
     """All names of the file."""
@@ -315,11 +324,11 @@ class Migration:
 
     @property
     def members(self) -> Members:
-        return self.mover.members
+        return self.migration_lock.members
 
     @property
     def source(self) -> Translator:
-        return self.mover.source
+        return self.migration_lock.source
 
     async def run(self) -> None:
         """Migrate the file.
@@ -332,15 +341,15 @@ class Migration:
         try:
             seen, seen_at = await copy.state(), clock.monotonic()
             if seen.size > LONG_BYTES:
-                await clock.sleep(REST_SECONDS)
-            for patience in PATIENCE_SECONDS:
+                await clock.sleep(SETTLE_SECONDS)
+            for limit_seconds in PASS_LIMITS_SECONDS:
                 began, before = clock.monotonic(), await copy.state()
-                rests = began - seen_at >= REST_SECONDS and _same(seen, before)
+                is_settled = began - seen_at >= SETTLE_SECONDS and _same(seen, before)
                 seen, seen_at = before, began
                 if before.is_file:
                     await copy.catch_up(before.size)
-                quick = clock.monotonic() - began <= patience
-                if await members.tasks.start(self._switch(copy, before if rests else None, quick)):
+                quick = clock.monotonic() - began <= limit_seconds
+                if await members.tasks.start(self._switch(copy, before if is_settled else None, quick)):
                     if len(self.names) > 1:
                         await members.tasks.start(_replay_backlog(members))
                     return
@@ -351,10 +360,10 @@ class Migration:
                 await self.target.unlink(members.own_call(), copy.staged)
 
     async def _check_names(self) -> None:
-        """Raise `CannotMigrate` if the file's names or holder have changed. The caller holds the entry locks.
+        """Raise `CannotMigrate` if the file's names or data child have changed. The caller holds the entry locks.
 
-        A file without a label gets one: it is about to be on two children, and the label says which copy is
-        authoritative.
+        A file without a location record gets one: it is about to be on two children, and the location record says which
+        copy is authoritative.
         """
         members = self.members
         for loc in self.names:
@@ -368,12 +377,12 @@ class Migration:
                 raise NamesChanged
             if not await is_at(members, self.source, self.gfid, loc):  # it was replaced out of band
                 raise NamesChanged
-        label = Label.of(members, entry)
-        if label is not None and label.disk != members.disk_of(self.source):
+        location = LocationRecord.of(members, entry)
+        if location is not None and location.disk != members.disk_of(self.source):
             raise CannotMigrate(ON_TWO_DISKS)
-        if label is None:
+        if location is None:
             held = (await self.source.lookup(members.own_call(), Loc(self.gfid))).iatt
-            await set_label(members, self.gfid, self.source, held)
+            await set_location(members, self.gfid, self.source, held)
 
     async def _switch(self, copy: Copy, known: Iatt | None, quick: bool) -> bool:
         """Make the copy authoritative. Return False if it needs a catch-up and the last pass was not `quick`.
@@ -437,9 +446,9 @@ class Migration:
         first, *others = self.names
         for loc in others:  # an intent holds only one name, so the backlog covers the others
             for disk in disks:
-                await owe(members, Debt(self.gfid, disk, Loc(parent=loc.parent, name=loc.name)))
+                await add_to_backlog(members, BacklogEntry(self.gfid, disk, Loc(parent=loc.parent, name=loc.name)))
         intent = Intent(first.parent, first.name, disks=disks)
-        await declare(members, self.gfid, intent)
+        await write_intent(members, self.gfid, intent)
         try:
             # A link locks only its new name, so one may have been created just before the intent.
             if (await members.namespace.lookup(members.own_call(), Loc(self.gfid))).iatt.nlink != len(self.names):
@@ -451,10 +460,10 @@ class Migration:
             # If the child had dropped the lock, a client could have written after the last copy pass. This call proves
             # that the connection to the child is still the same.
             await copy.state()
-            if not self.mover.holds:
+            if not self.migration_lock.holds:
                 raise fail(errno.EAGAIN, f"{self.source.name} went offline during the migration")
-            await set_label(members, self.gfid, self.target, iatt)
-            if iatt.is_file:  # the label must be durable before the old copy is removed
+            await set_location(members, self.gfid, self.target, iatt)
+            if iatt.is_file:  # the location record must be durable before the old copy is removed
                 await members.namespace.fsync(members.own_call(), Fd(self.gfid, os.O_RDWR), 0)
         finally:
             await finish(members, self.gfid, intent)
@@ -514,20 +523,20 @@ async def _xattrs_of_users(members: Members, child: Translator, loc: Loc) -> dic
     return {key: value for key, value in values.items() if key.startswith(("user.", "system."))}
 
 
-async def compare_with_known(members: Members, child: Translator, loc: Loc, stray: Iatt) -> str:
+async def compare_with_known(members: Members, child: Translator, loc: Loc, orphan: Iatt) -> str:
     """Describe how an orphan compares with the volume's file of the same name. Return "" if that is unknown."""
     try:
         known = await find(members, members.own_call(), loc)
-        if known.holder is None or not (known.iatt.is_file and stray.is_file):
+        if known.data_child is None or not (known.iatt.is_file and orphan.is_file):
             return ""
-        is_as_long = known.iatt.size == stray.size
-        if is_as_long and await have_same_bytes(members, known.holder, known.gfid, child, stray.gfid):
+        is_as_long = known.iatt.size == orphan.size
+        if is_as_long and await have_same_bytes(members, known.data_child, known.gfid, child, orphan.gfid):
             return "with the same contents"
     except (OSError, IntentPending):
         return ""
-    if stray.mtime_ns == known.iatt.mtime_ns:
+    if orphan.mtime_ns == known.iatt.mtime_ns:
         return "with different contents"
-    return f"{'newer' if stray.mtime_ns > known.iatt.mtime_ns else 'older'} than the file that keeps the name"
+    return f"{'newer' if orphan.mtime_ns > known.iatt.mtime_ns else 'older'} than the file that keeps the name"
 
 
 # --- progress of drain and balance ------------------------------------------------------------------------------------

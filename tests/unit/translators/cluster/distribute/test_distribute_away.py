@@ -122,7 +122,7 @@ async def test_attributes_that_a_child_has_missed_are_copied() -> None:
     async with distributed() as bench:
         await bench.mkdir("d")
         loc = Loc((await bench.find("d")).gfid)
-        counts = bench.top.dht.known[loc.gfid].counts
+        counts = bench.top.dht.known[loc.gfid].mds
         for gate in bench.gates:
             gate.turn(False)
             if gate is counts:
@@ -140,7 +140,7 @@ async def test_xattrs_that_a_child_has_missed_are_copied() -> None:
     async with distributed() as bench:
         await bench.mkdir("d")
         loc = Loc((await bench.find("d")).gfid)
-        counts = bench.top.dht.known[loc.gfid].counts
+        counts = bench.top.dht.known[loc.gfid].mds
         other = next(gate for gate in bench.gates if gate is not counts)
         await bench.top.setxattr(bench.call, loc, {"user.old": b"1", "user.stays": b"1"})
         other.turn(False)

@@ -378,7 +378,7 @@ async def test_new_files_keep_away_from_a_child_that_is_nearly_full() -> None:
         await bench.write(early := next(on1), b"text")
         assert bench.on(early) == {1: "file"}
 
-        graph.top.dht.room._asked = float("-inf")
+        graph.top.dht.free_space._asked = float("-inf")
         await bench.write(late := next(on1), b"text")
         places = bench.on(late)
         assert places.pop(1) == "link"

@@ -14,7 +14,7 @@ import volgraph
 from tests.support.cluster.unify_bench import ALL, Bench, Disks, breaches, but, error_of, filled, names_of, unified
 from volgraph.graph import ROOT_GFID, Fd, Gfid, Loc, NewAttributes
 from volgraph.translators import Memory, Unify
-from volgraph.translators.cluster.unify.backlog import Debt, Label
+from volgraph.translators.cluster.unify.backlog import BacklogEntry, LocationRecord
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
@@ -250,10 +250,10 @@ async def change_both(bench: Bench, wanted: dict[str, object], chance: Random, n
 def test_debts_and_labels_read_back() -> None:
     gfid, disk = Gfid(b"g" * 16), "0f" * 16
     at, to = Loc(parent=ROOT_GFID, name=b"a"), Loc(parent=gfid, name=b"b" * 255)
-    for debt in (Debt(gfid, disk, at, to), Debt(gfid, "", at), Debt(gfid, disk)):
-        assert Debt.decode(debt.encode()) == debt
-    assert Debt.decode(b"") is None
-    assert Label(disk, 5, -1).encode()[1:17] == bytes.fromhex(disk)
+    for debt in (BacklogEntry(gfid, disk, at, to), BacklogEntry(gfid, "", at), BacklogEntry(gfid, disk)):
+        assert BacklogEntry.decode(debt.encode()) == debt
+    assert BacklogEntry.decode(b"") is None
+    assert LocationRecord(disk, 5, -1).encode()[1:17] == bytes.fromhex(disk)
 
 
 async def test_chmod_and_mv_of_a_file_that_is_away_answer_with_its_size() -> None:

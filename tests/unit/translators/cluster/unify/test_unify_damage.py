@@ -120,7 +120,9 @@ async def test_a_file_without_a_label_that_two_children_have_is_not_read_and_is_
     async with unified() as bench:
         await bench.write("a", b"x")
         await put(bench, bench.gates[1], "a", (await bench.find("a")).gfid)
-        await bench.namespace.removexattr(bench.call, Loc((await bench.find("a")).gfid), bench.top.members.keys.label)
+        await bench.namespace.removexattr(
+            bench.call, Loc((await bench.find("a")).gfid), bench.top.members.keys.location
+        )
         bench.top.members.inodes.clear()
         assert (await bench.find("a")).is_file
         with pytest.raises(OSError, match="c0 and c1") as caught:

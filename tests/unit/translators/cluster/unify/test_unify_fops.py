@@ -152,7 +152,7 @@ async def test_xattrs_of_a_new_object_go_where_its_xattrs_live() -> None:
 
         assert bench.disks.children[0].image()["/f"].xattrs == {"user.a": b"1"}
         assert len(bench.disks.children[0].marks()) == 1
-        assert list(bench.disks.namespace.image()["/f"].xattrs) == [bench.top.members.keys.label]
+        assert list(bench.disks.namespace.image()["/f"].xattrs) == [bench.top.members.keys.location]
         assert bench.disks.namespace.image()["/d"].xattrs == {"user.d": b"2"}
         assert [store.image()["/d"].xattrs for store in bench.disks.children] == [{}, {}]
 
@@ -171,7 +171,7 @@ async def test_xattrs_and_counters_of_a_file_live_on_its_holder_and_of_a_directo
 
         names, holder = bench.disks.namespace.image(), bench.disks.children[0].image()
         assert (holder["/f"].xattrs, holder["/d"].xattrs) == ({"user.k": b"v"}, {})
-        own = [bench.top.members.keys.label, bench.top.members.keys.blames + "trusted.afr.x"]
+        own = [bench.top.members.keys.location, bench.top.members.keys.blames + "trusted.afr.x"]
         assert (list(names["/f"].xattrs), names["/d"].xattrs) == (own, {"user.k": b"v"})
         assert [len(store.marks()) for store in (*bench.disks.children, bench.disks.namespace)] == [1, 0, 1]
 

@@ -251,7 +251,7 @@ async def test_a_disk_that_is_empty_when_the_names_are_built_is_named_as_it_may_
     disks.children[1] = right  # it was not mounted then
     async with unified(disks=disks) as bench:
         assert await bench.tree() == {"film": b"1"}
-        assert bench.top.members.kept_out == {"c1": Quarantine(Cause.BLANK)}
+        assert bench.top.members.quarantined == {"c1": Quarantine(Cause.BLANK)}
         await bench.top.accept("c1")
         await healed(bench, adopt=True)
         assert await bench.tree() == {"film": b"1", "song": b"2"}
@@ -272,7 +272,7 @@ async def test_a_lost_namespace_is_not_built_while_a_disk_is_unmounted() -> None
     async with unified(disks=disks) as bench:
         await healed(bench, adopt=True)
         assert await bench.tree() == ALL
-        assert bench.top.members.kept_out == {}
+        assert bench.top.members.quarantined == {}
 
 
 async def test_all_names_of_a_hard_linked_file_are_adopted_also_in_several_directories() -> None:

@@ -62,7 +62,7 @@ async def test_a_record_of_which_only_a_part_is_written_does_not_count() -> None
         gate, journal = bench.namespace, bench.top.members.journal
         gate.writev = lambda call, fd, data, *rest: gate.child.writev(call, fd, data[: HEAD_BYTES + 2], *rest)
         assert not await journal.add(ONE, b"an intent")
-        assert journal.under_way == {}
+        assert journal.in_progress == {}
         assert not any(bench.disks.namespace.image()[ON_DISK].content[:HEAD_BYTES])
 
 

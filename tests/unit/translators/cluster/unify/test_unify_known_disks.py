@@ -11,10 +11,10 @@ from tests.support.cluster.unify_bench import Bench, Disks, breaches, error_of, 
 from volgraph.graph import ROOT_LOC, State, Translator
 from volgraph.translators.cluster.unify.membership import (
     Disk,
-    Verdict,
+    IdComparison,
+    compare_ids,
     decoded,
     encoded,
-    judge,
 )
 from volgraph.translators.cluster.unify.problems import Cause, Quarantine
 from volgraph.translators.storage.memory import MemoryStore
@@ -43,7 +43,7 @@ def as_released(disks: Disks) -> Disks:
 async def kept_out(bench: Bench) -> dict[str, Quarantine]:
     """The reasons, after a first fop."""
     await bench.entries()
-    return bench.top.members.kept_out
+    return bench.top.members.quarantined
 
 
 async def test_nothing_is_written_into_the_empty_mount_point_of_a_disk() -> None:
@@ -91,7 +91,7 @@ async def test_with_no_disk_mounted_the_volume_is_down_and_says_why() -> None:
     disks.children[0] = MemoryStore()
     async with unified(disks=disks) as bench:
         await error_of(bench.find("d"))
-        await bench.top._look_at_disks()
+        await bench.top._refresh_members()
         assert (bench.top.state, await kept_out(bench)) == (State.DOWN, {"c0": BLANK})
 
 
@@ -185,23 +185,23 @@ async def test_callers_neither_see_nor_change_the_ids() -> None:
 @pytest.mark.parametrize(
     ("known", "found", "wanted"),
     [
-        ({}, {"a": "", "b": ""}, Verdict({}, {}, ["a", "b"])),
-        ({"1": "a", "2": "b"}, {"a": "1", "b": "2"}, Verdict({}, {}, [])),
-        ({"1": "a", "2": "b"}, {"a": "1", "b": ""}, Verdict({"b": BLANK}, {}, [])),
-        ({"1": "a", "2": "b"}, {"a": "1", "b": "3"}, Verdict({"b": REPLACED}, {}, [])),
-        ({"1": "a", "2": "b"}, {"a": "2", "b": "1"}, Verdict({}, {"2": "a", "1": "b"}, [])),
-        ({"1": "a", "2": "b"}, {"a": "1", "x": "2"}, Verdict({}, {"2": "x"}, [])),
-        ({"1": "a", "2": "b"}, {"a": "1", "c": "1"}, Verdict({"c": Quarantine(Cause.SAME_DISK, "a")}, {}, [])),
-        ({"1": "a"}, {"c": "1", "a": "1"}, Verdict({"c": Quarantine(Cause.SAME_DISK, "a")}, {}, [])),
-        ({"1": "a"}, {"a": "1", "c": ""}, Verdict({}, {}, ["c"])),
-        ({"1": "a"}, {"a": "1", "c": "9"}, Verdict({}, {}, ["c"])),
-        ({"1": "a", "": "b"}, {"a": "1", "b": ""}, Verdict({}, {}, ["b"])),
+        ({}, {"a": "", "b": ""}, IdComparison({}, {}, ["a", "b"])),
+        ({"1": "a", "2": "b"}, {"a": "1", "b": "2"}, IdComparison({}, {}, [])),
+        ({"1": "a", "2": "b"}, {"a": "1", "b": ""}, IdComparison({"b": BLANK}, {}, [])),
+        ({"1": "a", "2": "b"}, {"a": "1", "b": "3"}, IdComparison({"b": REPLACED}, {}, [])),
+        ({"1": "a", "2": "b"}, {"a": "2", "b": "1"}, IdComparison({}, {"2": "a", "1": "b"}, [])),
+        ({"1": "a", "2": "b"}, {"a": "1", "x": "2"}, IdComparison({}, {"2": "x"}, [])),
+        ({"1": "a", "2": "b"}, {"a": "1", "c": "1"}, IdComparison({"c": Quarantine(Cause.SAME_DISK, "a")}, {}, [])),
+        ({"1": "a"}, {"c": "1", "a": "1"}, IdComparison({"c": Quarantine(Cause.SAME_DISK, "a")}, {}, [])),
+        ({"1": "a"}, {"a": "1", "c": ""}, IdComparison({}, {}, ["c"])),
+        ({"1": "a"}, {"a": "1", "c": "9"}, IdComparison({}, {}, ["c"])),
+        ({"1": "a", "": "b"}, {"a": "1", "b": ""}, IdComparison({}, {}, ["b"])),
         # A new disk at a name whose own disk has another name in the spec.
-        ({"1": "a"}, {"b": "1", "a": ""}, Verdict({}, {"1": "b"}, ["a"])),
+        ({"1": "a"}, {"b": "1", "a": ""}, IdComparison({}, {"1": "b"}, ["a"])),
     ],
 )
-def test_what_the_ids_say(known: dict[str, str], found: dict[str, str], wanted: Verdict) -> None:
-    assert judge([Disk(id, name) for id, name in known.items()], found) == wanted
+def test_what_the_ids_say(known: dict[str, str], found: dict[str, str], wanted: IdComparison) -> None:
+    assert compare_ids([Disk(id, name) for id, name in known.items()], found) == wanted
 
 
 def test_a_list_of_disks_reads_back_and_a_damaged_one_is_eio() -> None:

@@ -9,6 +9,7 @@ import pytest
 from tests.support.cluster.unify_bench import Bench, Plan, unified
 from volgraph.graph import ROOT_GFID, Fd, Gfid, Loc
 from volgraph.translators.cluster.unify.intents import Intent, intent_on
+from volgraph.translators.cluster.unify.problems import Cause, Quarantine
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
@@ -100,7 +101,7 @@ async def test_of_a_name_that_two_children_have_the_label_tells_the_holder(same:
         members, own = bench.top.members, (await bench.find("f03")).gfid
         gfid = own if same else Gfid(b"stray file".ljust(16))
         if not labelled:
-            await members.namespace.removexattr(bench.call, Loc(own), members.keys.label)
+            await members.namespace.removexattr(bench.call, Loc(own), members.keys.location)
         bench.top.members.inodes.clear()
         loc = Loc(parent=ROOT_GFID, name=b"f03")
         await bench.gates[1].mknod(bench.call.with_xdata({"gfid-req": gfid}), loc, stat.S_IFREG | 0o644, 0, 0)
@@ -110,6 +111,6 @@ async def test_of_a_name_that_two_children_have_the_label_tells_the_holder(same:
 async def test_a_disk_that_is_kept_out_is_not_asked() -> None:
     async with unified(CHILDREN) as bench:
         await fill(bench, known=False)
-        bench.top.members.set_quarantined({"c0": "it is another disk"})
+        bench.top.members.set_quarantined({"c0": Quarantine(Cause.REPLACED)})
         assert await sizes(bench) == {name: size if size % CHILDREN else None for name, size in SIZES.items()}
         assert "c0" not in {node for node, _ in bench.plan.seen}

@@ -22,7 +22,7 @@ from volgraph.admin.pools import look_over
 from volgraph.graph import ROOT_LOC
 from volgraph.testing.runtime.loop import run
 from volgraph.translators import Afr, Posix, Unify
-from volgraph.translators.cluster.unify.generation import FIRST_SECONDS, Notes
+from volgraph.translators.cluster.unify.generation import FIRST_SECONDS, Generations
 from volgraph.translators.cluster.unify.maintenance.fsck import ConsistencyCheck
 
 
@@ -255,7 +255,7 @@ def test_a_milestone_follows_soon_on_a_change_after_a_quiet_time() -> None:
                 await bench.write(name, b"")
                 await anyio.sleep(pause)
                 found = await members.namespace.lookup(members.own_call({members.keys.generation_record: 0}), ROOT_LOC)
-                numbers.append(Notes.read(members, found.xdata).own)
+                numbers.append(Generations.read(members, found.xdata).own)
         return [number - numbers[0] for number in numbers]
 
     assert run(main, 1).value == [0, 0, 1, 2]
@@ -491,7 +491,7 @@ async def test_a_heal_that_is_broken_off_leaves_the_older_files_to_the_next(
     async with volgraph.open(pool(tmp_path)) as vol:
         await accept(vol.graph, "b")
         with monkeypatch.context() as patch:
-            patch.setattr(ConsistencyCheck, "_put_in_place", AsyncMock(side_effect=InterruptedError))
+            patch.setattr(ConsistencyCheck, "_fix_missing_files", AsyncMock(side_effect=InterruptedError))
             with pytest.raises(InterruptedError):
                 await look_over(vol.graph)
         assert [each.kind for each in await look_over(vol.graph)] == ["older"]
