@@ -29,7 +29,7 @@ from .healing import Backlog, HealHistory, HealProgress, HealReport, HealRequest
 from .status import Problem
 from .status.text import with_remedies
 from .translator import State, Translator
-from .types import Gfid, Loc
+from .types import Gfid, Iatt, Loc
 
 P = TypeVar("P")
 
@@ -154,6 +154,30 @@ class SelfHealing(Healable):
     async def idle(self) -> None:
         """Wait until no background heal is running."""
         return
+
+
+class Replicating(Healable):
+    """A mirror that a pool can be stacked with. A pool treats any other mirror like a single disk."""
+
+    @abstractmethod
+    def missing_replicas(self) -> Sequence[str]:
+        """Return the inactive replicas that may have been written on their own, and so may have newer files."""
+
+    @abstractmethod
+    def replicas_for(self, name: bytes) -> Sequence[Translator]:
+        """Return the children that store the contents of a file with this name. This needs no start."""
+
+    @abstractmethod
+    def lock_domains(self) -> Sequence[str]:
+        """Return the domains of the inode locks under which files are changed or healed, in locking order."""
+
+    @abstractmethod
+    async def other_replicas(self, child: Translator, gfid: Gfid, entry: Loc) -> Mapping[str, Iatt]:
+        """Look up a file on the active replicas besides `child`. Each result is under the xattr that would blame it."""
+
+    @abstractmethod
+    async def clear_blame(self, disk: Translator) -> None:
+        """Clear the pending counters of all files on `disk`, a part of one replica."""
 
 
 # --- membership -------------------------------------------------------------------------------------------------------

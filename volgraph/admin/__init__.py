@@ -7,7 +7,7 @@ report      pending heals and the versions of each conflict
 heal        healing every mirror (`cluster/afr`) of a graph
 subtrees    healing the mirrors behind servers
 membership  operator decisions: resolve conflicts; accept, forget or eject a replica
-pools       `cluster/unify`: consistency checks, recovery from a mirror, drain and balance
+pools       pools such as `cluster/unify`: consistency checks, drain and balance
 """
 
 from .heal import (

@@ -32,17 +32,14 @@ from volgraph.graph.healing import HealCode, HealItem, HealReport, HealRequest, 
 from volgraph.graph.walk import fill_paths, listing
 
 from ..errors import StrPath
-from ..vfs import dirs
 from ..vfs.attr_ops import VolumeAttributes
-from ..vfs.resolver import Paths, as_bytes, components
-from .pools import drop_recoverable_entries
+from ..vfs.resolver import as_bytes, components
 from .report import (
     annotated,
     gfid_on_any_replica,
     healables_up,
     mirrors_up,
     objects_below,
-    rename_hidden_files,
     unhealable,
 )
 from .subtrees import Subtrees
@@ -134,25 +131,19 @@ async def _heal(
         rounds.conflicts.clear()
     clusters = healables_up(graph.nodes) if scope is None else {}
     lacking = [node for node, healable in clusters.items() if await healable.prepare(verify)]
-    old_lacking = await drop_recoverable_entries(graph, verify) if scope is None else []
     with rounds.collecting_heals():
-        report = await rounds.run(verify or bool(lacking or old_lacking))
-        await _propagate_to_unify(contested)
+        report = await rounds.run(verify or bool(lacking))
         for mirror, entry in contested:
             for healable in healables_up(graph.nodes).values():
                 await healable.resolved(mirror, entry)
         if resolution and scope is not None and any(item.code is HealCode.BLOCKED for item in report.pending):
             await _put_in_place(rounds, report)
-    for pool in old_lacking if report.clean else ():
-        await pool.look_over()
     for checkable in find_all(lacking if report.clean else (), Checkable).values():
         await checkable.check()
-    await _let_unify_heal(volume)
     if report.clean and graph.top.state is State.DOWN:  # no mirror is up, so nothing was healed
         await volume.stat("/")
     await annotated(graph, await fill_paths(graph.top, report))
     report.split_brain = [item for item in report.split_brain if not resolution or rounds.in_scope(item.gfid)]
-    await rename_hidden_files(graph, report, path if verify else None)
     verified = await _located(graph, path) if verify else None
     for healable in healables_up(graph.nodes).values():
         await healable.finish(report, verified)
@@ -331,38 +322,6 @@ async def _is_in_conflict(graph: Graph, place: Loc) -> bool:
     """Return whether a mirror has a conflict at this entry. A unify cannot adopt such an entry, so it is hidden."""
     outcomes = await fan_out(list(mirrors_up(graph)), Translator.lookup, Call(pid=-1), place)
     return any(outcome.errno == errno.EIO for outcome in outcomes)
-
-
-async def _propagate_to_unify(decided: Sequence[tuple[Translator, Loc]]) -> None:
-    """Apply resolved entry conflicts to the unify above. A lookup through the unify before this would undo them."""
-    from volgraph.translators.cluster.unify import Unify
-    from volgraph.translators.cluster.unify.maintenance.adopt import follow_decision
-
-    for afr, loc in decided:
-        child: Translator = afr
-        while len(child.parents) == 1 and not isinstance(child.parents[0], Unify):
-            child = child.parents[0]
-        for pool in child.parents:
-            if isinstance(pool, Unify) and child in pool.members.children:
-                with suppress(OSError):  # still in conflict, or only the mirror has it
-                    await follow_decision(pool.members, child, loc)
-
-
-async def _let_unify_heal(volume: VolumeAttributes) -> None:
-    """Look up every directory, skipping failures. A unify heals its children's directories only during a lookup."""
-    from volgraph.translators.cluster.unify import Unify
-
-    if not volume.graph.find(Unify) or volume.graph.top.state is not State.UP:
-        return
-    paths, todo = Paths(volume._caller), [ROOT_GFID]
-    while todo:
-        gfid = todo.pop()
-        with suppress(OSError):
-            for entry in (await dirs.entries(volume._caller, gfid)).entries:
-                with suppress(OSError):
-                    iatt = entry.iatt or (await paths.child(gfid, entry.name)).iatt
-                    if iatt is not None and iatt.is_dir:
-                        todo.append(iatt.gfid)
 
 
 # --- entries restored by an old disk ----------------------------------------------------------------------------------

@@ -4,46 +4,16 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Collection, Sequence
-from typing import Any
+from collections.abc import Collection
 
-from volgraph.graph import Graph, State, Translator, children_first
-from volgraph.graph.admin import Healable, LocalDisk, MemberInfo, Membership, Remaining, find_all, members_of
+from volgraph.graph import Graph, Translator, children_first
+from volgraph.graph.admin import Healable, LocalDisk, Membership, Remaining, find_all, members_of
 from volgraph.graph.healing import HealReport
 from volgraph.graph.runtime.mounts import types_by_mount_point
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.graph.status import Remedy, refusal
 
 from ..sharing import owner_of, state_of
-from .pools import drop_old_blame
-
-
-class _UnifyMembers(Membership):
-    def __init__(self, graph: Graph, unify: Any) -> None:
-        self.graph, self.unify = graph, unify
-
-    async def prepare_eject(self, name: str) -> None:
-        pass
-
-    def members(self) -> Sequence[MemberInfo]:
-        return [MemberInfo(name, False, False) for name in self.unify.members.left_out]
-
-    async def accept_member(self, name: str, join: bool) -> HealReport:
-        await drop_old_blame(self.graph, name)
-        await self.unify.accept(name)
-        return HealReport()
-
-    async def known_members(self) -> Collection[str]:
-        return await self.unify.known_disks() if self.unify.namespace.state is State.UP else ()
-
-    async def forget_member(self, name: str) -> None:
-        await self.unify.forget_disk(name)
-
-
-def _clusters(graph: Graph) -> dict[Translator, Membership]:
-    from volgraph.translators.cluster.unify import Unify
-
-    return find_all(graph.nodes, Membership) | {each: _UnifyMembers(graph, each) for each in graph.find(Unify)}
 
 
 def children_of_mirrors(graph: Graph) -> list[str]:
@@ -55,11 +25,15 @@ def children_of_mirrors(graph: Graph) -> list[str]:
 
 def _parents_of(graph: Graph, name: str) -> list[Membership]:
     """Return the clusters that have a child of this name."""
-    return [each for node, each in _clusters(graph).items() if any(child.name == name for child in node.children)]
+    return [
+        each
+        for node, each in find_all(graph.nodes, Membership).items()
+        if any(child.name == name for child in node.children)
+    ]
 
 
 def _children(graph: Graph) -> set[str]:
-    return {child.name for node in _clusters(graph) for child in node.children}
+    return {child.name for node in find_all(graph.nodes, Membership) for child in node.children}
 
 
 def _unknown(name: str, known: Collection[str]) -> OSError:
@@ -103,7 +77,7 @@ def _former_parents(graph: Graph, name: str) -> list[Membership]:
 
     return [
         cluster
-        for node, cluster in _clusters(graph).items()
+        for node, cluster in find_all(graph.nodes, Membership).items()
         if not _is_mirror(node) and any(each.name == name and not each.configured for each in cluster.members())
         if is_replica_below(node)
     ]
@@ -123,7 +97,7 @@ async def forget(graph: Graph, name: str, anyway: bool = True) -> Remaining:
     """
     if (owner := owner_of(graph)) is not None:
         return await owner.forget(name, anyway)
-    clusters = _clusters(graph)
+    clusters = find_all(graph.nodes, Membership)
     known = {node: await cluster.known_members() for node, cluster in clusters.items()}
     owners = [node for node in clusters if name in known[node]]
     if not owners:
@@ -198,4 +172,6 @@ def _mount_point(disk: LocalDisk) -> str:
 
 
 def children_of_unifies(graph: Graph) -> list[str]:
-    return sorted({child.name for node in _clusters(graph) if not _is_mirror(node) for child in node.children})
+    return sorted(
+        {child.name for node in find_all(graph.nodes, Membership) if not _is_mirror(node) for child in node.children}
+    )

@@ -12,12 +12,12 @@ from typing import Any
 
 from volgraph.graph import Call, Gfid, Graph, Loc, Translator, children_first
 from volgraph.graph._attrs import define, field
+from volgraph.graph.admin import Healable, find_all
 from volgraph.graph.status import Remedy
 from volgraph.graph.status.text import with_remedies
 from volgraph.volspec.reading import YAML_SUFFIXES
 
 from ..admin import children_of_mirrors
-from ..admin.report import link_file_target
 from ..copy import Copy, LocalTree, Tree
 from ..copy.copy import IN_A_BRICK
 from ..copy.trees import VolumeReader, VolumeTree
@@ -75,6 +75,8 @@ class OneCopy(VolumeTree):
 
     @asynccontextmanager
     async def reading(self, path: str, follow: bool) -> AsyncIterator[VolumeReader]:
+        from volgraph.translators.cluster.distribute import link_file_target  # lazy import: only --copy needs it
+
         async with VolumeTree.reading(self, path, follow) as reader:
             if not reader.size and (place := await link_file_target(self.volume.graph.top, Loc(reader.file._fd.gfid))):
                 fact = f"{self.volume.graph.top.name} has only a link to this file, which is stored on {place}"
@@ -209,11 +211,9 @@ async def _require_copy(args: argparse.Namespace, source: VolumePath | str, targ
 
 def _readers_above(graph: Graph, copy: str) -> list[str]:
     """Return the nodes above a replica that may transform the data read, such as a cipher."""
-    from volgraph.translators import Afr, Distribute, Unify
-
-    plain = [kind.readv for kind in (Translator, Afr, Distribute, Unify)]
     above = [node for node in graph.nodes if any(each.name == copy for each in children_first(node)[:-1])]
-    return [node.name for node in above if type(node).readv not in plain]
+    clusters = find_all(above, Healable)  # they only choose the child to read from
+    return [node.name for node in above if node not in clusters and type(node).readv is not Translator.readv]
 
 
 async def _target(

@@ -20,6 +20,7 @@ from volgraph.graph.admin import (
     MemberInfo,
     Membership,
     Remaining,
+    Replicating,
     SelfHealing,
     members_of,
 )
@@ -36,7 +37,7 @@ from .heal.pending import copies_with_counters, is_conflict
 from .heal.throttle import ScrubThrottle, Throttle
 from .heal.trigger import HealTrigger
 from .membership.outdated import last_change
-from .membership.reconfigure import Foreign, ForeignDisk, files, were_never_filled
+from .membership.reconfigure import Foreign, ForeignDisk, clear_disk_blame, files, were_never_filled
 from .membership.state import Reject
 from .reconcile.policy import Policy
 from .superblock import history_of, note_undecided
@@ -46,7 +47,7 @@ PATHS_SHOWN = 3
 
 
 @define(eq=False)
-class AfrAdmin(SelfHealing, Membership, Handover, EagerLocking):
+class AfrAdmin(SelfHealing, Replicating, Membership, Handover, EagerLocking):
     """A stateless view of one afr, which `Afr.implementation` hands out."""
 
     afr: Assembly
@@ -112,6 +113,31 @@ class AfrAdmin(SelfHealing, Membership, Handover, EagerLocking):
 
     async def idle(self) -> None:
         await self.afr.crawler.rest()
+
+    # --- Replicating -------------------------------------------------------------------------------------------------
+
+    def missing_replicas(self) -> Sequence[str]:
+        afr, copies = self.afr, self.afr.copies
+        if copies.quorum.overlaps:
+            return ()
+        listed = {child for child in range(len(afr.children)) if not afr.known.is_unlisted(child)}
+        return [copies.name_of(child) for child in sorted((listed | copies.left_out) - copies.up)]
+
+    def replicas_for(self, name: bytes) -> Sequence[Translator]:
+        return self.afr.children[: self.afr.wanted_copies.of(name)]
+
+    def lock_domains(self) -> Sequence[str]:
+        return self.afr.name, f"{self.afr.name}:self-heal"
+
+    async def other_replicas(self, child: Translator, gfid: Gfid, entry: Loc) -> Mapping[str, Iatt]:
+        copies = self.afr.copies
+        others = [each for each in copies.children_up() if each is not child]
+        outcomes = await fan_out(others, Translator.lookup, copies.own_call(), entry)
+        found = {copies.keys.pending[copies.index[each.child]]: each.reply.iatt for each in outcomes if each.ok}
+        return {key: iatt for key, iatt in found.items() if iatt.gfid == gfid}
+
+    async def clear_blame(self, disk: Translator) -> None:
+        await clear_disk_blame(self.afr.copies, disk)
 
     # --- Membership --------------------------------------------------------------------------------------------------
 

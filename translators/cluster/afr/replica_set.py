@@ -15,6 +15,7 @@ import attrs
 
 from volgraph.graph import NULL_GFID, Gfid, ReplyFuture, State, Translator, children_first
 from volgraph.graph._attrs import define, field
+from volgraph.graph.admin import Checkable, find_all
 from volgraph.graph.fanout import Chaining
 from volgraph.graph.graph import own_nodes, reached_only_through
 from volgraph.translators.storage.drift import MirrorClients
@@ -244,7 +245,7 @@ class ReplicaSet(AfrSettings):
     @property
     def below_a_unify(self) -> bool:
         """Whether there is a unify above, whose namespace then decides which object a name refers to."""
-        return any(hasattr(node, "namespace") for node in self._nodes_above())
+        return bool(find_all(self._nodes_above(), Checkable))
 
     def _nodes_above(self) -> Iterator[Translator]:
         above = list(self.parents)

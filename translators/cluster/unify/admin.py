@@ -26,7 +26,7 @@ from volgraph.graph.admin import (
 )
 from volgraph.graph.healing import HealReport, HealRequest
 from volgraph.graph.helpers import entries_of
-from volgraph.graph.status import Code, Problem
+from volgraph.graph.status import Code, Problem, cause_of, remedies_of
 from volgraph.graph.status.diagnosis import causes
 
 from . import membership, problems
@@ -72,9 +72,10 @@ class UnifyAdmin(Diagnosable, Healable, Checkable, Membership, Rebalancing):
             if verification is not None and verification.settled:
                 verification.result()
         except OSError as error:
-            if error.errno == errno.EIO:
-                other = Problem("unverified", self._members.name, str(error.filename or error.strerror))
-                yield self._members.namespace_fault or other
+            if code := cause_of(error):
+                yield Problem(code, self._members.name, str(error.strerror), remedies_of(error))
+            elif error.errno == errno.EIO:
+                yield Problem("unverified", self._members.name, str(error.filename or error.strerror))
 
     def _disk_problems(self) -> Iterator[Problem]:
         members = self._members

@@ -31,7 +31,7 @@ from volgraph.graph.admin import LocalDisk, find
 from volgraph.graph.graph import reached_only_through
 from volgraph.graph.runtime.seams import Clock
 from volgraph.graph.runtime.tasks import Tasks
-from volgraph.graph.status import Problem, Remedy, refusal
+from volgraph.graph.status import Remedy, refusal
 from volgraph.graph.status.diagnosis import causes
 
 from . import problems
@@ -201,8 +201,6 @@ class Members:
         """The children that are known to be outdated. None unless this process has rebuilt a lost namespace."""
         self.namespace_trusted = False
         """True once the namespace is known not to be lost (see `refuse_lost_namespace`)."""
-        self.namespace_fault: Problem | None = None
-        """Why the latest verification rejected the namespace, if it did."""
         self.owner_salt = b""
         """Random, so that the lock owners of two clients differ."""
         self._owners = itertools.count(1)

@@ -45,7 +45,7 @@ from volgraph.graph import (
 from volgraph.graph._attrs import define, frozen
 from volgraph.graph.helpers import NO_FILES, entries_of
 from volgraph.graph.replies import DIRECTORY
-from volgraph.graph.status import SPEC, Problem, Remedy, refusal
+from volgraph.graph.status import SPEC, Remedy, refusal
 from volgraph.translators.storage.changelog import AFR_PREFIX, ID_BYTES, ID_SUFFIX
 
 from . import problems
@@ -77,16 +77,10 @@ async def refuse_lost_namespace(members: Members) -> None:
             if child in down or await is_empty(child, call):
                 continue
             if await is_empty(members.namespace, call):  # another client may have created the first entry meanwhile
-                raise _rejected(members, problems.lost_namespace(members.name, child.name))
+                raise problems.as_error(errno.EIO, problems.lost_namespace(members.name, child.name))
         if down:
             return
     members.namespace_trusted = True
-
-
-def _rejected(members: Members, fault: Problem) -> OSError:
-    """Record why the namespace cannot be used, for `status`, and return the EIO that fops raise."""
-    members.namespace_fault = fault
-    return problems.as_error(errno.EIO, fault)
 
 
 async def is_empty(node: Translator, call: Call, gfid: Gfid = ROOT_GFID) -> bool:
@@ -322,7 +316,7 @@ async def _refuse_older_namespace(members: Members, roots: Roots) -> None:
     replayed. An empty namespace is not rejected here, so that `heal --adopt` can rebuild it.
     """
     if roots.is_namespace_older and not await is_empty(members.namespace, members.own_call()):
-        raise _rejected(members, problems.older_namespace(members.name))
+        raise problems.as_error(errno.EIO, problems.older_namespace(members.name))
 
 
 def _note_drained(members: Members, known: Collection[Disk]) -> None:
@@ -508,7 +502,9 @@ async def _refuse_swapped(members: Members, namespace: Xdata, children: Sequence
     for each in children if not namespace.get(key) else ():
         is_namespace = each.ok and (each.reply.xdata or {}).get(key) and not _id_of(members, each)
         if is_namespace and not await is_empty(each.child, members.own_call()):
-            raise _rejected(members, problems.swapped_namespace(members.name, each.child.name, members.namespace.name))
+            raise problems.as_error(
+                errno.EIO, problems.swapped_namespace(members.name, each.child.name, members.namespace.name)
+            )
 
 
 def _id_of(members: Members, outcome: Outcome[LookedUp]) -> str:
@@ -630,7 +626,7 @@ async def verify_members(members: Members) -> None:
 
 
 async def _verify(members: Members) -> None:
-    members.verified_epoch, members.all_identified, members.namespace_fault = members.epoch, False, None
+    members.verified_epoch, members.all_identified = members.epoch, False
     # Run these concurrently to save network round trips.
     leases = members.tasks.start(members.leases.take_all(members.children_up))
     intents = members.tasks.start(recover_journal(members))

@@ -30,7 +30,7 @@ def forget(name: str) -> Remedy:
 
 def as_error(code: int, problem: Problem) -> OSError:
     """Return the OSError for an errno that states a problem and carries its remedies."""
-    return refusal(code, problem.message, *problem.remedies)
+    return refusal(code, problem.message, *problem.remedies, cause=problem.code)
 
 
 # --- quarantined children ---------------------------------------------------------------------------------------------
