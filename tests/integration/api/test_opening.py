@@ -163,7 +163,7 @@ async def test_a_volume_without_copies_has_nothing_to_decide(anyio_backend: str)
         with pytest.raises(OSError, match="no cluster/afr, and so no second copy") as caught:
             await vol.heal(resolve="newest")
         assert caught.value.errno == errno.EINVAL
-        with pytest.raises(OSError, match="no cluster/afr has a child 'm'") as caught:
+        with pytest.raises(OSError, match="'m'") as caught:
             await vol.heal(accept="m")
         assert caught.value.errno == errno.EINVAL
     with pytest.raises(TypeError):

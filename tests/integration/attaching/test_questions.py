@@ -68,7 +68,7 @@ def test_an_error_of_the_progress_function_ends_the_heal(spec: str, owner: Progr
 
 def test_the_errors_of_the_owner_are_those_of_the_call(spec: str, owner: Program) -> None:
     with volgraph.open_sync(spec) as vol:
-        with pytest.raises(OSError, match="write source=") as caught:
+        with pytest.raises(OSError, match="source=") as caught:
             vol.heal(resolve="wrong")
         assert caught.value.errno == errno.EINVAL
         with pytest.raises(FileNotFoundError):

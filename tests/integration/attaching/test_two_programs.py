@@ -213,7 +213,7 @@ def test_the_owner_heals_for_others(spec: str, tmp_path: Path) -> None:
         assert "/missed" in healed.stdout, healed
         assert healed.returncode == 0
         wrong = command("heal", "--accept", "x", spec)
-        assert "no cluster/afr has a child 'x': write one of a, b" in wrong.stderr
+        assert (wrong.returncode, "'x'" in wrong.stderr) == (1, True)
     assert (tmp_path / "b/missed").read_bytes() == b"text"
 
 

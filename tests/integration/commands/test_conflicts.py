@@ -128,9 +128,9 @@ async def test_a_tie_stays_in_conflict_and_says_so(files: Path) -> None:
 @pytest.mark.parametrize("rule", ["b", "", "none", "source=", "source=c", "oldest"])
 async def test_a_rule_that_decides_nothing_is_refused_before_anything_is_done(files: Path, rule: str) -> None:
     async with mirrored(files) as vol:
-        with pytest.raises(OSError, match="write source=CHILD, newest, largest or majority; the children are a, b"):
+        with pytest.raises(OSError, match="source=CHILD, newest, largest or majority; the children are a, b"):
             await vol.heal(resolve=rule)
-        with pytest.raises(OSError, match="discard works only with resolve"):
+        with pytest.raises(OSError, match="discard needs resolve"):
             await vol.heal(discard=True)
 
     assert contents(files / "b")["photos/x"] == "newer"

@@ -305,7 +305,7 @@ def test_eject_names_the_conflict_that_no_heal_ends(spec, alone, change):
 
     with volgraph.open_sync(spec) as vol:
         assert vol.heal().split_brain
-        with pytest.raises(OSError, match="a has a version of a file that is in conflict: first decide it"):
+        with pytest.raises(OSError, match="a has a version of a file that is in conflict"):
             vol._portal.call(eject, vol.graph, "a")
 
 

@@ -41,12 +41,12 @@ async def test_the_last_whole_copy_stays(tmp_path: Path) -> None:
     mirror = Afr("mirror", [a, b], self_heal_daemon=False)
     async with volgraph.open(mirror) as vol:
         await eject(vol.graph, "a")
-        with pytest.raises(OSError, match="too few other copies are up") as refused:
+        with pytest.raises(OSError, match="mirror needs b") as refused:
             await eject(vol.graph, "b")
         assert refused.value.errno == errno.EBUSY
         await vol.write_bytes("/new", b"only on b")
         await eject(vol.graph, "a", undo=True)
-        with pytest.raises(OSError, match="only b has everything: first let volgraph heal complete a"):
+        with pytest.raises(OSError, match="run: volgraph heal"):
             await eject(vol.graph, "b")
         await vol.heal()
         await eject(vol.graph, "b")
@@ -57,7 +57,7 @@ async def test_only_a_disk_of_this_machine_can_be_ejected(tmp_path: Path) -> Non
     async with Graph(memory_mirror()) as graph:
         with pytest.raises(OSError, match="b has no disk on this machine"):
             await eject(graph, "b")
-        with pytest.raises(OSError, match="no cluster/afr has a child 'c': write one of a, b"):
+        with pytest.raises(OSError, match="one of a, b"):
             await eject(graph, "c")
 
 

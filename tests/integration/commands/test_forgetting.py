@@ -86,7 +86,7 @@ async def test_a_new_disk_is_not_filled_by_mistake_from_a_copy_that_is_known_to_
         with bench.without(0):
             bench.bricks[0].store = disks(1)[0]
         bench.switches[1].turn(True)
-        with pytest.raises(OSError, match="b0 is not accepted, as b1 would be used without changes") as refusal:
+        with pytest.raises(OSError, match="--accept b0 --anyway") as refusal:
             await accept(bench.graph, "b0", anyway=False)
 
         assert (refusal.value.errno, afr_of(bench).state) == (errno.ENODATA, State.DOWN)

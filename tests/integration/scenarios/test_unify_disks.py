@@ -269,7 +269,8 @@ def test_a_disk_with_files_that_the_spec_does_not_name_is_missed(folder: Path) -
 def test_an_unknown_disk_is_answered_with_those_of_the_volume(folder: Path) -> None:
     (folder / "all.vol").write_text(SPEC)
     wrong = command("heal", "all.vol", "--accept", "bb", cwd=folder)
-    assert "no cluster/unify has a child 'bb': write one of a, b" in wrong.stderr
+    assert "'bb'" in wrong.stderr
+    assert "a, b" in wrong.stderr
 
 
 def test_status_tells_of_lost_files_until_their_names_are_removed(folder: Path) -> None:

@@ -12,6 +12,7 @@ from tests.support.scenarios.histories import common, files, healed, open_disk_m
 from tests.support.waiting import HANG_SECONDS
 from volgraph.admin import accept
 from volgraph.graph import Graph
+from volgraph.graph.status import remedies_of
 from volgraph.translators import Afr, Posix, Unify
 
 
@@ -52,9 +53,9 @@ def test_it_is_refused_with_whose_it_is_and_what_to_do(taken: str, a: Path, b: P
     assert (files(a), files(b)) == before
     assert refusal.value.errno == errno.ENOTEMPTY
     assert refusal.value.strerror.startswith(
-        f"b is not accepted: the disk belongs to another mirror, {taken} (copies left, b), and has 2 files. "
+        f"b is not accepted: the disk belongs to another mirror, {taken} (copies left, b), and has 2 files"
     )
-    assert refusal.value.strerror.endswith("give b a new directory: they may be the only copies")
+    assert ("volgraph", "heal", "--accept", "b", "--join") in [each.argv[:5] for each in remedies_of(refusal.value)]
     b.rename(b.with_name("theirs"))
     b.mkdir()
     accepted(a, b)
@@ -121,7 +122,7 @@ def test_the_disk_of_another_place_in_a_pool_is_refused(tmp_path: Path) -> None:
     with volgraph.open_sync(pool()) as vol, pytest.raises(OSError) as refusal:
         vol.heal(accept="red")
     assert refusal.value.errno == errno.ENOTEMPTY
-    assert "It is the disk of black: put each disk back in its place" in refusal.value.strerror
+    assert "black" in remedies_of(refusal.value)[0].purpose
     assert files(red) == {"s.mp3": b"song"}
     swap()
     with volgraph.open_sync(pool()) as vol:

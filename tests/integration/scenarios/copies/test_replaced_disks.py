@@ -232,7 +232,8 @@ def test_a_second_machine_does_not_throw_the_first_one_out(tmp_path: Path, run: 
         status, told = run("heal", "--accept", "desk", desk)
         assert status == (other == "server")
         if status:
-            assert "would take the place of the copy that was called laptop" in told
+            assert "called laptop" in told
+            assert "heal --accept desk --anyway" in told
             assert run("status", "--check", laptop)[0] == 0
             assert run("heal", "--accept", "desk", "--anyway", desk)[0] == 0
     assert (tmp_path / "desk/d").is_dir()

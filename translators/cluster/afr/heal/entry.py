@@ -34,7 +34,7 @@ from ..read.inspection import copies_of, look, may_be_newer
 from ..read.lookup import is_abandoned
 from ..reconcile.entry import Decision, EntryJudge, holders_of
 from ..replica_set import ReplicaSet
-from ..report import MOVED_ELSEWHERE, Conflict
+from ..report import MOVED_ELSEWHERE, Conflict, on_replicas, replica_errors
 from ..scan import path_of_directory
 from .batch import BYTES_MAX, MissingFile, MissingFiles, can_create_with_data
 from .conflict_copies import give_own_gfid, has_more_blocks, record_conflict_copies, save_entry_as_conflict
@@ -363,7 +363,8 @@ async def heal_entries(healing: HealContext, found: Callable[[Gfid], None]) -> b
             await healing.clear_dirty_flags(Kind.ENTRY)
         raise SplitBrain(*names.split)
     if names.problems:
-        raise (HealDeferred if names.met_errors else HealBlocked)("; ".join(names.problems[:PROBLEMS_IN_MESSAGE]))
+        reason = "; ".join(names.problems[:PROBLEMS_IN_MESSAGE])
+        raise on_replicas((HealDeferred if names.met_errors else HealBlocked)(reason), names.errors)
     if names.damaged:
         healing.damaged_names = await names.damage()
         if not await journal_damaged_entries(healing, names.damaged):
@@ -434,6 +435,8 @@ class Names:
     places: Places = field(init=False)
     problems: list[str] = field(init=False, factory=list)
     """Messages that explain why entries could not be healed."""
+    errors: list[tuple[str, int]] = field(init=False, factory=list)
+    """The replica and errno behind each of the `problems` that has one."""
     met_errors: bool = field(init=False, default=False)
     """True if some of the `problems` are not merely waits for other directories."""
     split: list[Conflict] = field(init=False, factory=list)
@@ -719,6 +722,7 @@ class Names:
                         self.damaged.setdefault(name, set()).add(child)
                         continue
                     self.problems.append(f"{_text(name)}: {error}")
+                    self.errors += replica_errors(error)
                     self.met_errors = self.met_errors or not isinstance(error, HealBlocked)
 
     # --- steps for one name on one child -----------------------------------------------------------------------------
