@@ -9,7 +9,8 @@ store       the inode tree, its unsynced changes and the fault plan
 inode       one object, and sparse file contents
 """
 
+from .inode import PAGE
 from .memory import Memory
 from .store import Fault, Faults, Item, Keep, MemoryStore
 
-__all__ = ["Fault", "Faults", "Item", "Keep", "Memory", "MemoryStore"]
+__all__ = ["PAGE", "Fault", "Faults", "Item", "Keep", "Memory", "MemoryStore"]

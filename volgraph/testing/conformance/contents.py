@@ -25,8 +25,7 @@ from volgraph.graph import (
 )
 from volgraph.graph.helpers import read_in_full, write_in_full
 from volgraph.graph.xdata import CHANGED, DRIFT_KEY, OUT_OF_BAND, UNCHANGED
-from volgraph.translators.storage.memory import Memory
-from volgraph.translators.storage.memory.inode import PAGE
+from volgraph.translators.storage.memory import PAGE, Memory
 
 from ..payloads import payload
 from .harness import Chapter, FopBench, Refusal, at, half_written, holds, same

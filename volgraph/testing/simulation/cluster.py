@@ -22,19 +22,16 @@ import attrs
 
 from volgraph.daemon.schedule import start_heal_triggers
 from volgraph.graph import Graph, ReplyFuture, Seams, Translator
-from volgraph.graph.admin import STATE_DIRECTORY
+from volgraph.graph.admin import STATE_DIRECTORY, Handover, find_all
 from volgraph.sharing.client import FailoverClient, OwnerClient
 from volgraph.sharing.control_socket import socket_of
 from volgraph.sharing.fingerprint import described
 from volgraph.sharing.server import ControlServer
-from volgraph.translators.cluster.afr import Afr
+from volgraph.translators import Client, Server
 from volgraph.translators.debug.delay_gen import DelayGen
-from volgraph.translators.protocol.client.client import Client
-from volgraph.translators.protocol.server.server import Server
 from volgraph.translators.storage.changelog import INDEXES
+from volgraph.translators.storage.memory import PAGE, Faults, Keep, Memory, MemoryStore
 from volgraph.translators.storage.memory import Fault as Failing
-from volgraph.translators.storage.memory import Faults, Keep, Memory, MemoryStore
-from volgraph.translators.storage.memory.inode import PAGE
 
 from ..runtime.loop import call_later
 from ..runtime.network import SimClock, SimNetwork, simulated
@@ -425,9 +422,9 @@ class Owner:
             async with graph:
                 task_status.started()
                 await graph.up(UP_SECONDS)
-                for afr in graph.find(Afr):
+                for mirror in find_all(graph.nodes, Handover).values():
                     with suppress(OSError):
-                        await afr.crawler.finish_interrupted()
+                        await mirror.recover()
                 server = ControlServer.above(graph)
                 with socket_of(self.folder) as path:
                     listener = await graph.seams.network.listen(path, 0, server.accept_client)

@@ -21,7 +21,8 @@ import anyio
 import attrs
 
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Fd, Gfid, Graph, Loc, Seams, Translator, fail
-from volgraph.translators.cluster.afr import Afr
+from volgraph.graph.admin import SelfHealing, find_all
+from volgraph.graph.healing import HealRequest
 
 from ..runtime.loop import run
 from ..runtime.transcript import note
@@ -115,7 +116,7 @@ async def _heal_and_read(cluster: Cluster, history: History) -> None:
     async with cluster.client(HEALER) as graph:
         await graph.heard_from_all(CONNECT_SECONDS)
         graphs = [*(host.graph for host in cluster.inner.values() if host.graph is not None), graph]
-        mirrors = [mirror for each in graphs for mirror in each.find(Afr)]
+        mirrors = find_all((node for each in graphs for node in each.nodes), SelfHealing)
         for _ in range(HEAL_ROUNDS_MAX):
             before = history.split
             history.heal_left, history.split = await _heal(mirrors)
@@ -129,18 +130,18 @@ async def _heal_and_read(cluster: Cluster, history: History) -> None:
                 await worker.make(Step(0.0, Do.READ, name, block))
 
 
-async def _heal(mirrors: Sequence[Afr]) -> tuple[str, dict[str, frozenset[Gfid]]]:
+async def _heal(mirrors: Mapping[Translator, SelfHealing]) -> tuple[str, dict[str, frozenset[Gfid]]]:
     """Heal each afr once.
 
     Return why something could not be healed (or ""), and for each afr the objects in split-brain and those blocked by
     them.
     """
     left, split = [], {}
-    for node in mirrors:
+    for node, mirror in mirrors.items():
         with anyio.move_on_after(GIVE_UP_SECONDS) as limit:
             try:
-                await node.crawler.rest()
-                report = await node.heal(full=True)
+                await mirror.idle()
+                report = await mirror.heal(HealRequest(verify=True))
             except OSError as error:
                 left.append(f"{node.name}: {error}")
             else:

@@ -21,7 +21,6 @@ import attrs
 
 from volgraph.graph import Graph, Translator
 from volgraph.graph.runtime.futures import running_loop
-from volgraph.translators.cluster.afr import Afr
 from volgraph.vfs.file import File
 from volgraph.volume import Volume
 
@@ -145,7 +144,7 @@ class Stage(Cluster):
             graphs = []
             for top in disks if self.factory is None else [self.factory(disks)]:
                 graphs.append(await running.enter_async_context(self.graph(host, top)))
-                self.strict = self.strict and all(afr.strict_reads for afr in graphs[-1].find(Afr))
+                self.strict = self.strict and all(getattr(node, "strict_reads", True) for node in graphs[-1].nodes)
             yield _Client(graphs, self.store([Volume(graph, umask=0o022) for graph in graphs]))
 
     async def play(self, scene: Sequence[Line]) -> Played:

@@ -13,9 +13,9 @@ from types import coroutine
 from typing import Any, TypeVar
 
 from volgraph.graph import Graph, ParentUp, ReplyFuture, Seams, Translator, children_first
+from volgraph.graph.admin import SelfHealing, find_all
+from volgraph.graph.healing import HealReport
 from volgraph.graph.runtime.tasks import Tasks
-from volgraph.translators.cluster.afr import Afr
-from volgraph.translators.cluster.afr.report import HealReport
 from volgraph.translators.storage.memory import Memory, MemoryStore
 
 from .._common import made_by
@@ -338,9 +338,8 @@ class Bench:
             disk = Memory(f"{name}-disk", store=self._stores[number])
             children.append(Fated(name, [disk], reachable=number in reached))
         top = made_by(self._replicate, children)
-        for node in children_first(top):
-            if isinstance(node, Afr):
-                node.self_heal_daemon = False  # it needs a loop; the sweep heals after inspecting the bricks
+        for mirror in find_all(children_first(top), SelfHealing).values():
+            mirror.disable_auto_heal()  # it needs a loop; the sweep heals after inspecting the bricks
         return top
 
     @contextmanager

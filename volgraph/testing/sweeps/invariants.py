@@ -13,7 +13,6 @@ from typing import Any, TypeAlias
 import attrs
 
 from volgraph.graph import Gfid
-from volgraph.translators.cluster.afr.changelog import ARBITER_OFFSET
 from volgraph.translators.storage.memory import Item
 
 from ..payloads import ALPHABET, as_source, excerpts
@@ -26,6 +25,8 @@ Value: TypeAlias = bytes | None
 Quorum: TypeAlias = Callable[[Collection[int]], bool]
 """A predicate that says whether the children with the given indices form a quorum."""
 
+ARBITER_OFFSET = 1 << 30
+"""Added to the data counter that blames a replica which stores no contents for the file."""
 INCOMPLETE = ".volgraph-incomplete"
 """The suffix of the xattr key with which a replica marks its own data as incomplete."""
 
