@@ -35,8 +35,8 @@ BRICKS = 6
 FILES = 40
 
 ABOUT = """\
-GlusterFS spreads the files of this volume over two sets of three copies. volgraph asks glusterd for the volume by its
-name, and then talks to the bricks itself. Everything happens on a loopback address and in a temporary directory. Each
+GlusterFS spreads the files of this volume over two sets of three replicas. volgraph fetches the spec from glusterd by
+name, and then connects to the bricks. Everything happens on a loopback address and in a temporary directory. Each
 line that says `ok` has been checked."""
 
 PANDAS = """\
@@ -67,11 +67,9 @@ def demo_gluster() -> int:
     """
     missing = [name for name in PROGRAMS if shutil.which(name) is None]
     if missing:
-        raise OSError(
-            errno.ENOENT, "this demo needs a GlusterFS beside volgraph: apt install glusterfs-server", missing[0]
-        )
+        raise OSError(errno.ENOENT, "this demo needs GlusterFS: apt install glusterfs-server", missing[0])
     if os.geteuid():
-        raise OSError(errno.EPERM, "GlusterFS runs as root only: sudo volgraph demo --gluster")
+        raise OSError(errno.EPERM, "GlusterFS needs root: sudo volgraph demo --gluster")
     signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))  # so that the cluster is still shut down
     folder = Path(tempfile.mkdtemp(prefix="volgraph-demo-"))
     say(ABOUT)
@@ -118,7 +116,7 @@ def running_cluster(folder: Path) -> Iterator[Cluster]:
     quiet = subprocess.DEVNULL
     daemon = subprocess.Popen(command, stdin=quiet, stdout=quiet, stderr=quiet)
     try:
-        wait_until(lambda: answers(folder / "cli.sock"), "glusterd answers")
+        wait_until(lambda: answers(folder / "cli.sock"), "glusterd replies")
         yield cluster
     finally:
         with suppress(OSError):
@@ -144,7 +142,7 @@ class Scenes:
         self._read_with_gluster()
 
     def _make(self) -> None:
-        step("An administrator makes a volume of GlusterFS: two sets of three copies")
+        step("Create a GlusterFS volume: two sets of three replicas")
         bricks = [f"{self._cluster.host}:{self._folder}/brick{number}" for number in range(BRICKS)]
         say(f"   $ gluster volume create photos replica 3 {bricks[0]} ... brick{BRICKS - 1}")
         self._cluster.gluster("volume", "create", "photos", "replica", "3", *bricks, "force")
@@ -153,7 +151,7 @@ class Scenes:
         wait_until(lambda: len(self._bricks_up()) == BRICKS, "the bricks run")
 
     def _fill(self) -> None:
-        step("Programs without any library of GlusterFS write to it")
+        step("Write to it without GlusterFS's client libraries")
         source = self._folder / "album"
         source.mkdir()
         for number in range(FILES):
@@ -161,13 +159,13 @@ class Scenes:
         self._volgraph("cp", "-r", "album", f"{self._url}:/")
         self._volgraph("ls", f"{self._url}:/album")
         if find_spec("pandas") is None or find_spec("fsspec") is None:
-            say("   left out: a table of pandas (pip install pandas fsspec)")
+            say("   skipped: writing a table with pandas (pip install pandas fsspec)")
             return
         say(f'   >>> table.to_csv("{self._url}:/steps.csv")')
         say("   " + typed([sys.executable, "-c", PANDAS, f"{self._url}:/steps.csv"], self._folder).strip())
 
     def _lose_a_brick(self) -> None:
-        step("A brick dies, and the work goes on")
+        step("A brick dies, and the volume stays available")
         os.kill(self._bricks_up()[f"{self._folder}/brick0"], signal.SIGKILL)
         wait_until(lambda: len(self._bricks_up()) == BRICKS - 1, "glusterd has noticed")
         say(f"   killed: the process of {self._folder}/brick0")
@@ -177,7 +175,7 @@ class Scenes:
         self._verdicts.check("volgraph status says so", [] if status.startswith("degraded") else status.splitlines())
 
     def _read_with_gluster(self) -> None:
-        step("A real mount of GlusterFS reads all of it")
+        step("Read everything through GlusterFS's own mount")
         there = self._folder / "mnt"
         there.mkdir()
         try:
@@ -185,7 +183,7 @@ class Scenes:
             typed(["glusterfs", f"--volfile-server={self._cluster.host}", *how, there], self._folder)
             wait_until(lambda: os.path.ismount(there), "it is mounted")
         except OSError as error:
-            say(f"   left out: this machine cannot mount ({error.strerror or error})")
+            say(f"   skipped: this machine cannot mount ({error.strerror or error})")
             return
         try:
             (self._folder / "album/late").write_text("written while a brick was dead\n")
@@ -245,5 +243,5 @@ def wait_until(ready: Callable[[], bool], what: str) -> None:
     deadline = time.monotonic() + PATIENCE
     while not ready():
         if time.monotonic() > deadline:
-            raise TimeoutError(errno.ETIMEDOUT, f"after {PATIENCE:g} s still not: {what}")
+            raise TimeoutError(errno.ETIMEDOUT, f"timed out after {PATIENCE:g} s, waiting until {what}")
         time.sleep(0.05)

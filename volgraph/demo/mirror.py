@@ -75,7 +75,7 @@ end-volume
 
 ABOUT = """\
 This is a mirror of two directories: `near` on this machine, and `far`, which another process serves. This process alone
-keeps the two copies equal. The server knows nothing of the other copy, and there is no third machine.
+replicates the data. The server knows nothing of the other replica, and there is no third machine.
 Everything happens in a temporary directory. Each line that says `ok` has been checked."""
 
 SPEC = SpecWords("mirror.vol")
@@ -212,7 +212,7 @@ async def _demo(folder: Path, files_max: int) -> int:
     step(f"A second process serves the directory {folder}/far")
     async with _serving(folder) as server:
         params: Params = {"dir": folder, "port": server.port}
-        step("A spec says that the served directory and a local one are a mirror")
+        step("A spec combines the served directory and a local one into a mirror")
         say(_indented(MIRROR.rstrip()))
         async with open(parse(MIRROR, SPEC.name, params=params)) as volume:
             say()
@@ -246,7 +246,7 @@ async def _lose_and_heal(volume: Volume, folder: Path, server: Server, verdicts:
     await change_library(volume, library, chosen)
     verdicts.check("every file of the copy can be read", await unreadable(volume, library, "/again", chosen))
 
-    step("The mirror went on with one copy, and recorded what the other one missed")
+    step("The mirror continued with one replica, and recorded what the other one missed")
     say(_indented(tree(volume.graph.top, _with_state, strokes())))
     verdicts.check("volgraph status says so", await _unlike(volume, "degraded"))
     report = await volume.pending()
@@ -255,7 +255,7 @@ async def _lose_and_heal(volume: Volume, folder: Path, server: Server, verdicts:
     say(f"   {len(report.pending)} objects in all")
     verdicts.check("the missed objects are listed", [] if report.pending else ["none is listed"])
 
-    step("The server comes back, and its copy is healed")
+    step("The server comes back, and its replica is healed")
     await server.stop()
     await server.start()
     await wait_until_up(volume, "far")
@@ -272,7 +272,7 @@ async def _lose_and_heal(volume: Volume, folder: Path, server: Server, verdicts:
 
 async def _keep(folder: Path, server: Server, verdicts: Verdicts) -> None:
     """Use the mirror from three processes: one keeps it, one watches it, and this one writes."""
-    step("From here on a process looks after the mirror, and another one watches")
+    step("Run `volgraph keep` in the background, and watch it from another process")
     async with (
         _staying(folder, server.port, "keep") as keeper,
         _staying(folder, server.port, "status", "--watch") as watcher,
@@ -290,20 +290,20 @@ async def _keep(folder: Path, server: Server, verdicts: Verdicts) -> None:
         await keeper.until("has healed")
         await watcher.until("healthy")
     verdicts.check(
-        "the copy was healed without a command", _lacking(folder / "far/kept", b"while one brick was away\n")
+        "the replica was healed without a command", _lacking(folder / "far/kept", b"while one brick was away\n")
     )
 
 
 async def _mount(folder: Path, server: Server, verdicts: Verdicts) -> None:
     """Let a shell script write to a mount while one brick goes offline and comes back."""
-    step("Every program can use the mirror as a directory")
+    step("Mount the mirror, so that any application can use it")
     directory = folder / "photos"
     directory.mkdir()
     async with _staying(folder, server.port, "mount", directory=directory) as mount:
         try:
             await mount.until("is mounted")
         except anyio.EndOfStream:
-            say("   left out: this machine cannot mount (docs/mount.md tells what it needs)")
+            say("   skipped: this machine cannot mount (see docs/mount.md)")
             return
         script = f"for day in $(seq {DAYS}); do echo day $day >>diary && sleep 0.02 || exit 1; done"
         say(f"   $ cd photos; {script}")
@@ -314,7 +314,7 @@ async def _mount(folder: Path, server: Server, verdicts: Verdicts) -> None:
             await anyio.sleep(0.5)
             await server.stop()
             await server.start()
-            verdicts.check("the program has not noticed", ["it has failed"] if await program.wait() else [])
+            verdicts.check("the writer saw no error", ["it has failed"] if await program.wait() else [])
         say("   $ volgraph status --watch photos")
         async with _running("status", "--watch", str(directory)) as watcher:
             await watcher.until("healthy")
@@ -351,16 +351,16 @@ async def _by_hand(volume: Volume, folder: Path, path: str, verdicts: Verdicts) 
     near, far = (folder / name / path.lstrip("/") for name in ("near", "far"))
     before = near.read_bytes()
 
-    step(f"A person edits {near} on the disk itself, and adds a file")
+    step(f"Edit {near} out of band, directly on the brick, and add a file")
     edited = b"edited by hand\n" + before
     near.write_bytes(edited)
     near.with_name("by-hand").write_bytes(b"a new file\n")
     _typed("--verify")
     await volume.heal(verify=True)
     verdicts.check("the new file is on both disks", _lacking(far.with_name("by-hand"), b"a new file\n"))
-    verdicts.check("the edited file cannot be opened until a person has decided", await _usable(volume, path))
+    verdicts.check("the edited file cannot be opened until the conflict is resolved", await _usable(volume, path))
 
-    step("The conflict is listed, with the commands that decide it")
+    step("The conflict is listed, with the commands that resolve it")
     _typed("--info")
     report = await volume.pending()
     _say_report(report)
@@ -369,14 +369,14 @@ async def _by_hand(volume: Volume, folder: Path, path: str, verdicts: Verdicts) 
     _say_report(await volume.heal(path, resolve="source=near"))
     verdicts.check("both disks have the edited file", _lacking(far, edited))
     beside = next(far.parent.glob(f"{far.stem}.conflict-far-*"), far)
-    verdicts.check("the other version is kept beside it", _lacking(beside, before))
+    verdicts.check("the other version is saved as a conflict copy", _lacking(beside, before))
 
-    step("The person edits it on the disk once more: now it is known that only this copy has changed")
+    step("Edit it out of band again: this time the mirror knows that only one replica has changed")
     near.write_bytes(b"once more " + edited)
     _typed(path=path, command="cat")
     read = await volume.read_bytes(path)
     verdicts.check("whoever reads the file gets the edit", [] if read == near.read_bytes() else [f"{path}: old bytes"])
-    verdicts.check("the other disk has got it, too", _lacking(far, read))
+    verdicts.check("the other replica has the edit too", _lacking(far, read))
 
     step("A disk changes one bit of a file, and reports no error")
     _flip(far)
@@ -458,7 +458,7 @@ async def copy_library(
         copied += 1
         if server is not None and copied == len(chosen) // 2:
             server.kill()
-            say(f"   killed after {copied} names, the last is {path}")
+            say(f"   killed after {copied} entries, the last is {path}")
 
     began = time.monotonic()
     count = await volume.copy_in(library, goal, choose=lambda path: path in wanted, progress=progress)

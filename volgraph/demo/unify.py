@@ -27,7 +27,7 @@ DISKS = ("a", "b", "c")
 
 ABOUT = """\
 Three directories stand for three disks, `a`, `b` and `c`. A unify shows their files as one tree. Each file is on one
-disk, and can be read there without volgraph. A fourth directory, `names`, has the names of all files.
+disk, and can be read there without volgraph. A fourth directory, `names`, holds the namespace.
 Everything happens in a temporary directory. Each line that says `ok` has been checked."""
 
 MIRROR = """\
@@ -76,7 +76,7 @@ class Demo:
     # --- the scenes --------------------------------------------------------------------------------------------------
 
     async def _adopt(self) -> None:
-        step("Disk c is full of films from before: they are entered into the tree")
+        step("Disk c already has films: adopt them into the namespace")
         for name in (*DISKS, "names", "c/films"):
             (self._folder / name).mkdir()
         for number in range(3):
@@ -101,12 +101,12 @@ class Demo:
         self._verdicts.check("each disk has some of them", [name for name, count in counts.items() if not count])
 
     async def _lose_a_disk(self) -> None:
-        step("Disk b goes away: all names are still there, so no program takes its files for deleted")
+        step("Disk b goes offline: its files are still listed, so no application assumes that they were deleted")
         on_b = sorted(self._on("b"))
         (self._folder / "b").rename(self._folder / "unplugged")
         listed = await self._volgraph("ls", "pool.vol:/documents", shown=False)
         say(f"   {len(listed.splitlines())} names")
-        self._verdicts.check("no name is missing", [] if len(listed.splitlines()) == FILES else ["some are"])
+        self._verdicts.check("no entry is missing", [] if len(listed.splitlines()) == FILES else ["some are"])
         await self._volgraph("cat", f"pool.vol:/{on_b[0]}", fails=True)
         await self._volgraph("rm", f"pool.vol:/{on_b[0]}")
         del self._files[on_b[0]]
@@ -117,7 +117,7 @@ class Demo:
         await self._check_files("all others can be read")
 
     async def _drain(self) -> None:
-        step("Disk b is emptied, while a program writes to a file")
+        step("Drain disk b while a client writes to a file")
         path, written = "/documents/diary", 0
         over = anyio.Event()
 
@@ -137,12 +137,12 @@ class Demo:
             await self._volgraph("drain", "pool.vol", "b")
             over.set()
         self._files[path.lstrip("/")] = b"".join(b"%07d\n" % number for number in range(written))
-        say(f"   the program has written {written:,} lines meanwhile")
+        say(f"   the client has written {written:,} lines meanwhile")
         self._verdicts.check("b is empty", sorted(self._on("b")))
         await self._check_files("every file is there, and every line")
 
     async def _pictures(self) -> None:
-        step("b is left out, and two new disks become a mirror that gets all pictures")
+        step("Remove b from the spec; two new disks become a mirror that gets all pictures")
         for name in ("d", "e"):
             (self._folder / name).mkdir()
         disks = ("a", "c", "d", "e")
