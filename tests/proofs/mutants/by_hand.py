@@ -21,6 +21,7 @@ from volgraph.testing.sweeps.injection import Fate, FateKind
 from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.cluster.afr.heal import compare as comparing
 from volgraph.translators.cluster.afr.heal import data as healing_contents
+from volgraph.translators.cluster.afr.heal import entry as entry_heal
 from volgraph.translators.cluster.afr.heal.context import HealContext
 from volgraph.translators.cluster.afr.heal.entry_actions import Places
 from volgraph.translators.cluster.afr.listing import PARKED_PREFIX
@@ -29,7 +30,7 @@ from volgraph.translators.cluster.afr.membership.generations import Generations
 from volgraph.translators.cluster.afr.membership.monitor import MembershipMonitor
 from volgraph.translators.cluster.afr.membership.outdated import LastUse
 from volgraph.translators.cluster.afr.read.readdir import JoinedListing
-from volgraph.translators.cluster.afr.reconcile.entry import EntryJudge
+from volgraph.translators.cluster.afr.reconcile import entry as judge
 from volgraph.translators.cluster.afr.reconcile.policy import Policy
 from volgraph.translators.cluster.afr.replicas import Copies
 from volgraph.translators.cluster.afr.txn import transaction
@@ -70,10 +71,11 @@ def nothing_of(target: object, name: str, answer: Any = None) -> AbstractContext
 
 
 def what_a_blamed_copy_alone_has_is_removed() -> AbstractContextManager[object]:
-    async def stale(self: EntryJudge, name: bytes, child: int, iatt: Any) -> bool:
-        return child not in self.sources
+    def stale(entry: judge.DirEntry, child: int) -> judge.Judging[judge.Rule | None]:
+        yield from ()
+        return None if child in entry.directory.sources else judge.Rule.REMOVED
 
-    return mock.patch.object(EntryJudge, "_is_stale", stale)
+    return mock.patch.object(judge, "why_stale", stale)
 
 
 async def a_file_put_into_a_copy_that_is_away() -> None:
@@ -386,13 +388,14 @@ async def an_edit_on_a_disk_that_is_restored() -> None:
 
 
 def a_disk_that_is_being_filled_knows_all_names() -> AbstractContextManager[object]:
-    begin = EntryJudge.__attrs_post_init__
+    real = entry_heal.directory_state
 
-    def with_all(self: EntryJudge) -> None:
-        self.sources |= self.healing.afr.copies.unfilled & set(self.healing.members)
-        begin(self)
+    def with_all(*args: Any) -> judge.Directory:
+        directory = real(*args)
+        directory.sources |= directory.resyncing & directory.members
+        return directory
 
-    return mock.patch.object(EntryJudge, "__attrs_post_init__", with_all)
+    return mock.patch.object(entry_heal, "directory_state", with_all)
 
 
 async def old_files_on_a_disk_that_is_accepted() -> None:

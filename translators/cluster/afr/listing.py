@@ -11,6 +11,7 @@ from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import DAMAGED, UNUSABLE
 from volgraph.graph.helpers import entries_of as entries_of
 from volgraph.graph.runtime.seams import Clock
+from volgraph.translators.common.cluster import cut
 
 from .replicas import Copies
 
@@ -25,6 +26,11 @@ Its contents differ on each brick, and only that healer may change them.
 """
 HIDDEN = (PARKED_PREFIX, COPYING, GLUSTERFS_OWN)
 """Names with these prefixes are hidden from callers."""
+
+
+def parked_name(name: bytes, gfid: Gfid) -> bytes:
+    """Return the name that an object has while it is parked."""
+    return cut(PARKED_PREFIX + gfid.hex().encode() + b"-" + name)
 
 
 async def list_directory(

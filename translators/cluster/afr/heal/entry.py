@@ -1,8 +1,8 @@
 """Entry self-heal: bringing the entries of a directory in sync.
 
-Objects that were created out of band are first assigned a gfid (see `Adoption`). Each name is then decided separately
-(see `EntryJudge`). Finally, objects that are in the way are moved or removed, and missing ones are put in place (see
-`Places`). A damaged object counts neither as a version nor as a deletion.
+Objects that were created out of band are first assigned a gfid (see `Adoption`). `reconcile.entry.plan_entry` then
+decides each name separately. Finally the plans are carried out: objects that are in the way are moved or removed, and
+missing ones are put in place (see `Places`). A damaged object counts neither as a version nor as a deletion.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import os
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import anyio.lowlevel
 import attrs
@@ -30,13 +30,33 @@ from ..changelog import Kind
 from ..journal import blame_contents, forget, keeps_journal, merged_journal
 from ..listing import COPYING, GLUSTERFS_OWN, PARKED_PREFIX, attributes_of, entries_of, inside
 from ..quorum import conflict, contents_of, taking_part
-from ..read.inspection import copies_of, look, may_be_newer
+from ..read.inspection import ABSENT, copies_of, look, may_be_newer
 from ..read.lookup import is_abandoned
-from ..reconcile.entry import Decision, EntryJudge, holders_of
+from ..reconcile.entry import (
+    Absent,
+    Action,
+    Directory,
+    DirEntry,
+    HealState,
+    IsPrefix,
+    JournalIndex,
+    Keep,
+    Locate,
+    Objects,
+    Query,
+    Split,
+    WrittenLater,
+    holders_of,
+    plan_entry,
+)
+from ..reconcile.inode import was_written_later
+from ..reconcile.policy import Undecided
+from ..reconcile.queries import Prober, directory_state
 from ..replica_set import ReplicaSet
 from ..report import MOVED_ELSEWHERE, Conflict, on_replicas, replica_errors
 from ..scan import path_of_directory
 from .batch import BYTES_MAX, MissingFile, MissingFiles, can_create_with_data
+from .compare import compare_bytes
 from .conflict_copies import give_own_gfid, has_more_blocks, record_conflict_copies, save_entry_as_conflict
 from .context import HealBlocked, HealContext, HealDeferred, MembershipChanged, Run, SplitBrain, lacking
 from .entry_actions import Places
@@ -118,6 +138,54 @@ async def journal_damaged_entries(healing: HealContext, damaged: Mapping[bytes, 
     return True
 
 
+# --- the judge --------------------------------------------------------------------------------------------------------
+
+
+class HealProber(Prober):
+    """Runs `plan_entry` in a directory that a heal has locked."""
+
+    def __init__(self, healing: HealContext, journal: JournalIndex) -> None:
+        afr, run, policy = healing.afr, healing.run, healing.policy
+        directory = directory_state(afr, healing.gfid, healing.found, healing.members)
+        directory.journaled = journal.replicas
+        preferred = next((child for child, node in enumerate(afr.children) if node.name == policy.source), None)
+        directory.heal = HealState(set(), run.leaders, run.strays, self._choose, preferred, policy.discard)
+        super().__init__(afr, healing.call, directory, journal=journal)
+        self.healing, self.missed = healing, journal.by_name
+
+    def entry(self, name: bytes, objects: Objects | None = None) -> DirEntry:
+        return DirEntry(self.directory, name, objects or {}, self.missed.get(name, {}))
+
+    async def answer(self, query: Query[Any]) -> Any:
+        healing = self.healing
+        match query:
+            case IsPrefix(part, whole, files):
+                pair = {child: files[child] for child in (whole, part)}
+                if any([await has_more_blocks(healing, child, iatt.gfid) for child, iatt in pair.items()]):
+                    return False  # only the first blocks could be compared
+                compared = await compare_bytes(healing.afr, healing.call, pair)
+                return compared.alike or whole in compared.whole
+            case WrittenLater(child, iatt):
+                return await was_written_later(healing, Kind.ENTRY, child, iatt)
+            case Locate(child, gfid):
+                return await self._search(child, gfid) if healing.run.searches_places else None
+        return await super().answer(query)
+
+    async def _search(self, child: int, gfid: Gfid) -> Loc | None:
+        try:
+            return await self.healing.run.whereabouts.find(self.healing.child(child), self.call, gfid)
+        except OSError as error:
+            if error.errno not in ABSENT:
+                raise
+        return None
+
+    def _choose(self, name: bytes, versions: Objects) -> Iatt:
+        if self.healing.run.name not in (b"", name):  # the operator has decided about another entry
+            raise Undecided
+        groups = list(dict.fromkeys(holders_of(iatt, versions) for _, iatt in sorted(versions.items())))
+        return versions[min(self.healing.chosen(versions, groups))]
+
+
 # --- adopting objects without a gfid ----------------------------------------------------------------------------------
 # Adoption of objects that were created on a replica out of band, and so have no gfid.
 #
@@ -137,7 +205,7 @@ class Adoption:
     """
 
     healing: HealContext
-    judge: EntryJudge
+    judge: HealProber
     found: Callable[[Gfid], None]
     changed: bool = field(init=False, default=False)
     damaged: dict[bytes, set[int]] = field(init=False, factory=dict)
@@ -236,12 +304,12 @@ class Adoption:
             return
         (gfid,) = files
         for child in sorted(child for child, kind in kinds.items() if kind == FILE):
-            if self.judge.may_link(name, child) or not await self.healing.has(child, gfid):
+            if self.judge.entry(name).may_be_outdated(child) or not await self.healing.has(child, gfid):
                 continue
             for other, holding in holders.items():
                 iatt = holding.get(child)
                 is_backup = iatt is not None and iatt.gfid == gfid and iatt.nlink == len(holding) == 1
-                if iatt is not None and is_backup and not self.judge.outdated(other, child):
+                if iatt is not None and is_backup and not self.judge.entry(other).is_outdated(child):
                     holding[child] = await give_own_gfid(self.healing, child, other, iatt, self._new_gfid())
                     self.healing.afr.rise(ObjectsChanged(self.healing.afr, ((self.healing.gfid, other),)))
 
@@ -254,17 +322,17 @@ class Adoption:
         2. If they have none or several, the objects of one type become a single new object.
         3. An object of another type becomes a separate new object.
         """
-        judge = self.judge
-        known = {iatt.gfid: iatt.kind >> 12 for child, iatt in holding.items() if not judge.outdated(name, child)}
+        entry = self.judge.entry(name)
+        known = {iatt.gfid: iatt.kind >> 12 for child, iatt in holding.items() if not entry.is_outdated(child)}
         shared = next(iter(known)) if len(known) == 1 else self._new_gfid()
         kind = known.get(shared)
         for child, own_kind in sorted(kinds.items()):
-            judge.by_hand.add((name, child))
+            entry.directory.heal.out_of_band.add((name, child))
             kind = own_kind if kind is None else kind
             alike = own_kind == kind
             holders = [each for each, iatt in holding.items() if iatt.gfid == shared]
             stood = list[PreImage]()
-            if alike and (judge.outdated(name, child) or await self._is_blamed(child, shared)):
+            if alike and (entry.is_outdated(child) or await self._is_blamed(child, shared)):
                 stood = await self._preimages(name, child, shared)
                 await blame_contents(self.healing.afr, self.healing.call, shared, child, holders)
             if alike and holders and own_kind == FILE:
@@ -355,7 +423,7 @@ async def heal_entries(healing: HealContext, found: Callable[[Gfid], None]) -> b
             healing.made_whole = [*healing.made_whole, *batch.healed]
             for gfid in batch.begun - {file.gfid for file in batch.healed}:
                 found(gfid)
-    standing = {name: each.iatt for name, each in names.decisions.items() if each.iatt is not None}
+    standing = {name: each.iatt for name, each in names.winners.items()}
     healing.run.names |= {iatt.gfid: (healing.gfid, name) for name, iatt in standing.items()}
     if names.split:
         if not names.problems:
@@ -371,8 +439,8 @@ async def heal_entries(healing: HealContext, found: Callable[[Gfid], None]) -> b
             return names.changed
     elif not names.changed and not healing.marked(Kind.ENTRY):
         return False
-    source = min(names.judge.sources)
-    all_may_differ = names.judge.outcome_unknown or direction.split
+    source = min(names.directory.sources)
+    all_may_differ = names.directory.in_doubt or direction.split
     await healing.restore_times(source, (everyone if all_may_differ else direction.sinks) - {source})
     await forget_removed_directories(healing, await healing.on_record(), everyone)
     await healing.clear_pending(Kind.ENTRY, everyone)
@@ -406,20 +474,11 @@ async def heal_one_entry(healing: HealContext, name: bytes, found: Callable[[Gfi
 
 
 async def _names_of(healing: HealContext, found: Callable[[Gfid], None]) -> Names:
-    """Return the `Names` of the directory, with the judge that decides them.
-
-    If every replica is blamed, each lacks entries that others have, so all count as sources. A resyncing replica is a
-    source only as a last resort: it may have come with old entries for which it is not blamed.
-    """
-    direction = healing.directed(Kind.ENTRY)
-    complete = direction.sources - healing.afr.copies.unfilled
-    sources = frozenset(healing.members) if direction.split else complete or direction.sources
-    outcome_unknown = not direction.split and healing.in_doubt(Kind.ENTRY, sources)
     if await protect_if_archived(healing):
-        missed = await merged_journal(healing.afr, healing.call, healing.gfid)
+        journal = await merged_journal(healing.afr, healing.call, healing.gfid)
     else:
-        missed = await healing.on_record()
-    return Names(healing, found, EntryJudge(healing, sources, outcome_unknown, missed))
+        journal = await healing.on_record()
+    return Names(healing, found, HealProber(healing, JournalIndex(journal)))
 
 
 @define(eq=False)
@@ -428,10 +487,10 @@ class Names:
 
     healing: HealContext
     found: Callable[[Gfid], None]
-    judge: EntryJudge
+    judge: HealProber
     holders: dict[bytes, dict[int, Iatt]] = field(init=False, factory=dict)
     """By name, the object that each child has there."""
-    decisions: dict[bytes, Decision] = field(init=False, factory=dict)
+    plans: dict[bytes, Keep | Absent] = field(init=False, factory=dict)
     places: Places = field(init=False)
     problems: list[str] = field(init=False, factory=list)
     """Messages that explain why entries could not be healed."""
@@ -459,7 +518,15 @@ class Names:
     _steps: float = field(init=False, default=0)
 
     def __attrs_post_init__(self) -> None:
-        self.places = Places(self.healing, self.judge.sources)
+        self.places = Places(self.healing, self.directory.sources)
+
+    @property
+    def directory(self) -> Directory:
+        return self.judge.directory
+
+    @property
+    def winners(self) -> dict[bytes, Keep]:
+        return {name: plan for name, plan in self.plans.items() if isinstance(plan, Keep)}
 
     async def read(self, name: bytes = b"") -> None:
         """Decide every entry, or only `name`. An entry that cannot be decided is left unchanged."""
@@ -472,13 +539,16 @@ class Names:
         await self._drop_dataless_files()
         for name, holding in list(self.holders.items()):
             await self._let_other_tasks_run(QUICK_STEP if len(holding) == 1 else 1)
-            try:
-                if len(holding) > 1:
-                    await self._tell_apart(name, holding)
-                self.decisions[name] = await self.judge.decide(name, holding)
-            except SplitBrain as error:
+            if len(holding) > 1:
+                await self._tell_apart(name, holding)
+            plan = await self.judge.run(plan_entry(self.judge.entry(name, holding)))
+            if isinstance(plan, Split):
                 self.undecided[name] = self.holders.pop(name)
-                self.split += error.conflicts
+                why = "the copies have different objects" + (f"; {plan.undecided}" if plan.undecided else "")
+                versions = {self.healing.name(child): iatt for child, iatt in sorted(plan.versions.items())}
+                self.split.append(Conflict.between(why, versions, name))
+            else:
+                self.plans[name] = plan
         for name, holding in self.beside_damaged.items():
             self._decide_damaged_name(name, holding)
 
@@ -511,8 +581,8 @@ class Names:
             self.healing.run.out_of_reach.setdefault(iatt.gfid, set()).update(self.damaged[name])
             self.found(iatt.gfid)
         iatts = list(holding.values())
-        if iatts and not conflict(iatts) and not self.judge.outcome_unknown and holding.keys() <= self.judge.sources:
-            self.holders[name], self.decisions[name] = holding, Decision(iatts[0], frozenset(holding))
+        if iatts and not conflict(iatts) and not self.directory.in_doubt and holding.keys() <= self.directory.sources:
+            self.holders[name], self.plans[name] = holding, Keep(iatts[0], frozenset(holding))
 
     def report_two_successors(self) -> None:
         """Add a remark if two replicas each removed the same file and created new ones while the other was offline.
@@ -521,9 +591,9 @@ class Names:
         as one.
         """
         members = self.healing.members
-        if len(self.judge.sources) < len(members) or not self.judge.missed:
+        if len(self.directory.sources) < len(members) or not self.judge.missed:
             return
-        makers = {each.by for each in self.decisions.values() if each.iatt is not None}
+        makers = {plan.holders for plan in self.winners.values()}
         ahead = {(one, other) for by in makers for one in by for other in members if other not in by}
         for one, other in sorted(pair for pair in ahead if pair[::-1] in ahead):
             for name, stood in sorted(self.judge.missed.items()):
@@ -565,7 +635,7 @@ class Names:
 
         Otherwise it would remain as an empty file, which is neither the old state nor the requested one.
         """
-        for name, holding in list(self.holders.items()) if self.judge.outcome_unknown else ():
+        for name, holding in list(self.holders.items()) if self.directory.in_doubt else ():
             for gfid in {iatt.gfid for iatt in holding.values() if iatt.is_file}:
                 having = [child for child in sorted(holding) if holding[child].gfid == gfid]
                 if len(having) < len(self.healing.members) and await only_arbiters_have(self.healing, gfid):
@@ -583,13 +653,13 @@ class Names:
         """
         await self._keep_chosen_trees()
         for name in sorted(self.holders):
-            if self.healing.strays or not all(map(self.decisions[name].like, self.holders[name].values())):
+            if self.healing.strays or self.plans[name].losers:
                 await self._for_each(self._clear, [name])
             else:
                 await self._let_other_tasks_run(QUICK_STEP)
         for batch in batches:
             for name, child in await batch.make(self._missing_files()):
-                self.holders[name][child] = self.holders[name][min(self.decisions[name].by)]
+                self.holders[name][child] = self.holders[name][min(self.holders[name])]
                 self.changed = self.healing.progress = True
             self.healing.on_healed_along(batch.begun)
         if self._lacked():
@@ -606,10 +676,10 @@ class Names:
     async def _keep_chosen_trees(self) -> None:
         """Keep a directory that has won a split-brain intact, although the other replica has removed its entries."""
         healing = self.healing
-        for decision in [each for each in self.decisions.values() if each.chosen]:
-            iatt, others = decision.iatt, set(healing.members) - decision.by
-            if iatt is not None and iatt.is_dir and not await healing.any_has(others, iatt.gfid):
-                await forget_tree(healing, iatt.gfid, decision.by)
+        for plan in self.winners.values():
+            others = self.directory.members - plan.holders
+            if plan.by_policy and plan.iatt.is_dir and not await healing.any_has(others, plan.iatt.gfid):
+                await forget_tree(healing, plan.iatt.gfid, plan.holders)
 
     def _is_lacked(self, name: bytes) -> bool:
         return not self.holders[name].keys() >= set(self.healing.members)
@@ -626,9 +696,9 @@ class Names:
         under the old one.
         """
         names = defaultdict[Gfid, list[tuple[int, bytes]]](list)
-        for name, decision in self.decisions.items():
-            if decision.iatt is not None and decision.iatt.is_file and decision.iatt.nlink == 1:
-                names[decision.iatt.gfid].append((decision.iatt.ctime_ns, name))
+        for name, plan in self.winners.items():
+            if plan.iatt.is_file and plan.iatt.nlink == 1:
+                names[plan.iatt.gfid].append((plan.iatt.ctime_ns, name))
         new = {max(each)[1] for each in names.values() if len(each) > 1}
         return sorted(self.holders, key=lambda name: (name not in new, name))
 
@@ -639,15 +709,18 @@ class Names:
         """
         healing, everyone = self.healing, frozenset(self.healing.members)
         for name in self._lacked():
-            holding, decision = self.holders[name], self.decisions[name]
-            iatt, by, without = decision.iatt, decision.by, everyone.difference(holding)
-            small = iatt is not None and iatt.is_file and iatt.nlink == 1 and iatt.size <= BYTES_MAX
-            if iatt is None or not small or not without or by != holding.keys() or name in self.damaged:
+            holding, plan = self.holders[name], self.plans[name]
+            if isinstance(plan, Absent) or plan.holders != holding.keys() or name in self.damaged:
                 continue
-            if not any((child, iatt.gfid) in healing.strays or self._comes_back(name, child) for child in without):
+            iatt, without = plan.iatt, everyone.difference(holding)
+            if not iatt.is_file or iatt.nlink != 1 or iatt.size > BYTES_MAX or not without:
+                continue
+            if not any(
+                (child, iatt.gfid) in healing.strays or self._comes_back(name, plan, child) for child in without
+            ):
                 yield MissingFile(iatt.gfid, self.places.at(name), without)
 
-    def _comes_back(self, name: bytes, child: int) -> bool:
+    def _comes_back(self, name: bytes, plan: Keep, child: int) -> bool:
         """Return whether the child is about to get an entry that may have been removed on purpose.
 
         There are four cases:
@@ -657,14 +730,15 @@ class Names:
         3. The child is shared with other clients, and nothing shows that the entry is new to it.
         4. Only servers that missed a change of this very name have it.
         """
-        afr, judge, by = self.healing.afr, self.judge, self.decisions[name].by
-        if by <= afr.copies.unfilled:
+        directory, entry, holders = self.directory, self.judge.entry(name), plan.holders
+        if holders <= directory.resyncing:
             return True
-        if judge.outdated(name, child) or all((name, each) in judge.by_hand for each in by):
+        if entry.is_outdated(child) or all(map(entry.is_out_of_band, holders)):
             return False
-        if afr.servers and all(judge.outdated(name, each) for each in by):
+        if directory.has_servers and all(map(entry.is_outdated, holders)):
             return True
-        return by.isdisjoint(judge.sources | judge.named) or child in afr.choice.shared - afr.copies.unfilled
+        is_unjournaled = holders.isdisjoint(directory.sources) and not any(map(directory.is_fully_journaled, holders))
+        return is_unjournaled or child in self.healing.afr.choice.shared - directory.resyncing
 
     async def _tell_apart(self, name: bytes, holding: dict[int, Iatt]) -> None:
         """Give the files at a name a new gfid if another replica has a directory with the same gfid there.
@@ -728,46 +802,41 @@ class Names:
     # --- steps for one name on one child -----------------------------------------------------------------------------
 
     async def _clear(self, name: bytes, child: int) -> None:
-        """Remove a wrong object from a name.
-
-        The cases, in order:
-
-        1. There is no object, the right one, or one whose proper location is damaged: nothing is done.
-        2. The object is to become a conflict copy: it is renamed.
-        3. It is a directory that is to be merged with another: they are merged.
-        4. It is a directory that belongs elsewhere: see `Places.set_aside`.
-        5. Otherwise: see `Places.take_away`.
-        """
-        decision, there = self.decisions[name], self.holders[name].get(child)
+        """Carry out the plan's action for a losing object, unless its proper location is damaged."""
+        plan, there = self.plans[name], self.holders[name].get(child)
         if there is None:
             return
-        if decision.like(there):
+        if child not in plan.losers:
             self.places.is_right(child, name, there)
             return
-        if decision.iatt is None and child in self.healing.run.out_of_reach.get(there.gfid, ()):
+        if isinstance(plan, Absent) and child in self.healing.run.out_of_reach.get(there.gfid, ()):
             self._leave(name, child)
             return
-        needed = self.frees_names or decision.iatt is not None
+        loser, needed = plan.losers[child], self.frees_names or isinstance(plan, Keep)
+        log.debug(
+            "%s: %r on %s: %s, %s", self.healing.afr.name, name, self.healing.name(child), loser.rule, loser.action
+        )
         holders = self._cleared.setdefault((name, there.gfid), holders_of(there, self.holders[name]))
-        if child in decision.beside:
-            if decision.chosen and there.is_dir:
-                await self.places.take_out_of(child, there, decision.by)
-            await self._save_as_conflict(name, child, there)
-            self.healing.progress = True
-        elif child in decision.merged:
-            assert decision.iatt is not None
-            await self.places.become(child, name, there, decision.iatt)
-            self.found(decision.iatt.gfid)
-            self.healing.request_comparison(decision.iatt.gfid)
-            self.changed = self.healing.progress = True
-            self.holders[name][child] = decision.iatt
-            return
-        elif (name, child) in self.judge.elsewhere:
-            await self.places.set_aside(child, self.places.at(name), there, stays=not needed)
-        else:
-            if decision.iatt is not None:
-                await protect_archive(self.healing, child, there, decision.by)
-            await self.places.take_away(child, name, there, needed, holders)
+        match loser.action:
+            case Action.REMOVE:
+                if isinstance(plan, Keep):
+                    await protect_archive(self.healing, child, there, plan.holders)
+                await self.places.take_away(child, name, there, needed, holders)
+            case Action.RELOCATE:
+                await self.places.set_aside(child, self.places.at(name), there, stays=not needed)
+            case Action.SAVE:
+                if isinstance(plan, Keep) and plan.by_policy and there.is_dir:
+                    await self.places.take_out_of(child, there, plan.holders)
+                await self._save_as_conflict(name, child, there)
+                self.healing.progress = True
+            case Action.MERGE:
+                assert isinstance(plan, Keep)
+                await self.places.become(child, name, there, plan.iatt)
+                self.found(plan.iatt.gfid)
+                self.healing.request_comparison(plan.iatt.gfid)
+                self.changed = self.healing.progress = True
+                self.holders[name][child] = plan.iatt
+                return
         del self.holders[name][child]
         self.changed = True
 
@@ -783,23 +852,23 @@ class Names:
         else:
             await self.healing.child(child).rename(self.healing.call, self.places.at(name), self.places.at(new))
         self.holders.setdefault(new, {})[child] = iatt
-        self.decisions[new] = Decision(iatt, frozenset(self.holders[new]))
+        self.plans[new] = Keep(iatt, frozenset(self.holders[new]))
 
     async def _fill(self, name: bytes, child: int) -> None:
         """Put the winning object at a name, if it is free on the child. A wrong one that could not be removed stays."""
-        decision = self.decisions[name]
-        if decision.iatt is None or child in self.holders[name] or child in self.damaged.get(name, ()):
+        plan = self.plans[name]
+        if isinstance(plan, Absent) or child in self.holders[name] or child in self.damaged.get(name, ()):
             return
-        by_hand = not self.judge.may_link(name, child)
-        if decision.iatt.is_dir:
-            await self._keep_renamed_tree(name, child, decision.iatt.gfid, decision.by)
+        by_hand = not self.judge.entry(name).may_be_outdated(child)
+        if plan.iatt.is_dir:
+            await self._keep_renamed_tree(name, child, plan.iatt.gfid, plan.holders)
         else:
-            self.found(decision.iatt.gfid)
-        await self.places.put(child, name, decision.iatt, sorted(decision.by), by_hand)
-        if decision.iatt.is_dir:  # only now, or two that cannot be nested would queue each other forever
-            self.found(decision.iatt.gfid)
-        if self._comes_back(name, child) and not is_conflict_copy(name):
-            self.healing.came_back[name] = min(decision.by)
+            self.found(plan.iatt.gfid)
+        await self.places.put(child, name, plan.iatt, sorted(plan.holders), by_hand)
+        if plan.iatt.is_dir:  # only now, or two that cannot be nested would queue each other forever
+            self.found(plan.iatt.gfid)
+        if self._comes_back(name, plan, child) and not is_conflict_copy(name):
+            self.healing.came_back[name] = min(plan.holders)
         self.changed = self.healing.progress = True
 
     async def _part(self, name: bytes, child: int) -> None:
@@ -807,22 +876,23 @@ class Names:
 
         This must happen before any child gets the name, or it would get the old gfid.
         """
-        decision = self.decisions[name]
-        if decision.iatt is None or child in self.holders[name] or child in self.damaged.get(name, ()):
+        plan = self.plans[name]
+        if isinstance(plan, Absent) or child in self.holders[name] or child in self.damaged.get(name, ()):
             return
-        judge = self.judge
-        has_missed_move = judge.outdated(name, child) if (name, child) in judge.by_hand else judge.may_link(name, child)
-        if has_missed_move and (child not in judge.named - judge.interrupted or judge.outcome_unknown):
+        directory, entry = self.directory, self.judge.entry(name)
+        has_missed_move = entry.is_outdated(child) if entry.is_out_of_band(child) else entry.may_be_outdated(child)
+        is_journaled = directory.is_fully_journaled(child) and child not in directory.interrupted
+        if has_missed_move and (directory.in_doubt or not is_journaled):
             return
-        if await self.places.renamed_out_of_band(child, decision.iatt) and (
-            not has_missed_move or await was_renamed_out_of_band(self.healing, child, decision.iatt.gfid)
+        if await self.places.renamed_out_of_band(child, plan.iatt) and (
+            not has_missed_move or await was_renamed_out_of_band(self.healing, child, plan.iatt.gfid)
         ):
-            if await has_more_blocks(self.healing, min(decision.by), decision.iatt.gfid):
+            if await has_more_blocks(self.healing, min(plan.holders), plan.iatt.gfid):
                 self.healing.remark(name, "it is cut into blocks, so it stays one file with two names")
                 return
-            await self._require_latest_bytes(name, child, decision.iatt.gfid)
-            await self._stop_writers(name, child, decision.iatt.gfid)
-            self.decisions[name] = await self._assign_own_gfid(name, decision.iatt, decision.by)
+            await self._require_latest_bytes(name, child, plan)
+            await self._stop_writers(name, child, plan.iatt.gfid)
+            self.plans[name] = await self._assign_own_gfid(name, plan.iatt, plan.holders)
 
     async def _stop_writers(self, name: bytes, child: int, gfid: Gfid) -> None:
         """Stop the writers of a file that was moved out of the brick, or replaced by a duplicate, out of band.
@@ -837,17 +907,17 @@ class Names:
             afr.files.stop_writers(gfid)
             await afr.transactions.close(gfid)
 
-    async def _require_latest_bytes(self, name: bytes, child: int, gfid: Gfid) -> None:
+    async def _require_latest_bytes(self, name: bytes, child: int, plan: Keep) -> None:
         """Raise AfterOthers if the only copy with the latest writes was moved out of its brick.
 
         The other replicas must receive those writes first, or the name would keep an old version. Until then no caller
         may write to the file.
         """
-        healing, holders = self.healing, self.decisions[name].by
+        healing, gfid, holders = self.healing, plan.iatt.gfid, plan.holders
         own = copies_of(healing.afr.copies.keys, await look(healing.afr, healing.call, Loc(gfid))).get(child)
         is_newer = own is not None and all(own.record.pending[holder][Kind.DATA] for holder in holders)
         if is_newer and await healing.run.whereabouts.find_bounded(healing.child(child), healing.call, gfid) is None:
-            self.decisions[name] = Decision(None, holders)  # keep this pass from filling the name
+            self.plans[name] = Absent()  # keep this pass from filling the name
             healing.afr.copies.parted.add(gfid)
             self.found(gfid)
             raise HealBlocked(f"its latest version was moved out of {healing.name(child)}, and must be healed first")
@@ -858,20 +928,19 @@ class Names:
         That is, the volume removed it, while an offline replica gave it this name, either out of band or through the
         volume.
         """
-        healing, judge = self.healing, self.judge
+        healing, entry = self.healing, self.judge.entry(name)
         for holder in sorted(holders) if not is_conflict_copy(name) else ():
-            if judge.outdated(name, holder):
+            if entry.is_outdated(holder):
                 continue
-            if await judge.moved_at(holder, gfid) and not await healing.has(child, gfid):
+            if await self.judge.moved_at(holder, gfid) and not await healing.has(child, gfid):
                 await forget_tree(healing, gfid, [holder])
                 return
-        missed = judge.missed.get(name, {})
-        was_here = any(missed.get(holder, LACKED).gfid == gfid for holder in holders)
-        was_moved_here = missed.get(child, LACKED) != LACKED and not was_here and not is_conflict_copy(name)
+        was_here = any(entry.missed.get(holder, LACKED).gfid == gfid for holder in holders)
+        was_moved_here = entry.has_missed(child) and not was_here and not is_conflict_copy(name)
         if was_moved_here and not healing.afr.copies.quorum.overlaps and await has_removed(healing, child, gfid):
             await forget_tree(healing, gfid, holders)
 
-    async def _assign_own_gfid(self, name: bytes, iatt: Iatt, holders: frozenset[int]) -> Decision:
+    async def _assign_own_gfid(self, name: bytes, iatt: Iatt, holders: frozenset[int]) -> Keep:
         """Give the file at this name a gfid of its own.
 
         One replica has the same gfid only under another name, because the file was renamed there out of band. If they
@@ -890,7 +959,7 @@ class Names:
         for child in sorted(holders):
             self.holders[name][child] = await give_own_gfid(healing, child, name, self.holders[name][child], new)
         healing.afr.rise(ObjectsChanged(healing.afr, ((healing.gfid, name),)))
-        return Decision(self.holders[name][min(holders)], holders)
+        return Keep(self.holders[name][min(holders)], holders)
 
 
 def _text(name: bytes) -> str:

@@ -17,7 +17,6 @@ import attrs
 from volgraph.graph import Gfid, Iatt, Loc
 from volgraph.graph._attrs import define, field
 from volgraph.graph.fops import Stamp, stamped
-from volgraph.translators.common.cluster import cut
 from volgraph.translators.common.missed_changes import LACKED, MissedChange, ours, replica_tag
 
 from ..changelog import Kind, packed
@@ -30,7 +29,7 @@ from ..journal import (
     pre_images_at,
     was_removed,
 )
-from ..listing import PARKED_PREFIX, entries_of, list_all, list_directory
+from ..listing import PARKED_PREFIX, entries_of, list_all, list_directory, parked_name
 from ..quorum import contents_of, naming_full_replica
 from ..read.inspection import ABSENT
 from ..report import NameChange
@@ -298,11 +297,6 @@ class Places:
             if error.errno in ABSENT:
                 return False
             raise
-
-
-def parked_name(name: bytes, gfid: Gfid) -> bytes:
-    """Return the name that an object has while it is parked."""
-    return cut(PARKED_PREFIX + gfid.hex().encode() + b"-" + name)
 
 
 def _former(name: bytes) -> bytes:

@@ -1,547 +1,885 @@
-"""The rules that decide which object belongs at a directory entry on which the replicas differ.
+"""The judge of a directory entry on which the replicas differ. Lookups, listings and the healer all use it.
 
-An entry is removed from a replica only if the change journal shows that the volume removed, moved or replaced that very
-object while the replica was offline. Everything else that one replica has and another lacks is merged, because a file
-created out of band looks just like one that should be gone. If the volume has something else at the name, the
-out-of-band object is saved as a conflict copy.
+An object leaves a replica only if the change journal shows that the volume removed, moved or replaced that very object
+while the replica was offline. Everything else that one replica has and another lacks is merged, because a file created
+out of band looks just like one that should be gone.
+
+There are three steps, each a list of rules in order:
+
+1. `why_stale` decides whether the object on one replica has to leave the name. **Removals are decided here.**
+2. `select_versions` finds the objects that have a claim to the name. A reader needs no more.
+3. `plan_entry` picks the winner among them, and an action for every other object.
+
+The rules do no I/O. They are generators that yield a `Query` for each fact they need, since some cost a tree walk.
+`queries.Prober` answers from the replicas.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Generator, Mapping, Sequence
+from enum import Enum, auto
+from typing import Any, Generic, TypeAlias, TypeVar
 
-from volgraph.graph import Gfid, Iatt, Loc, Translator
+from volgraph.graph import NULL_GFID, Gfid, Iatt, Loc
 from volgraph.graph._attrs import define, field, frozen
-from volgraph.graph.xdata import MOVED_BY_FSCK, MOVED_OUT_OF_BAND_KEY
+from volgraph.graph.xdata import MOVED_BY_FSCK
 from volgraph.translators.common.missed_changes import LACKED, NOTHING, UNKNOWN, PreImage
 
-from ..changelog import Changelog, Kind
-from ..heal.compare import compare_bytes
-from ..heal.conflict_copies import has_more_blocks
-from ..heal.context import HealContext, SplitBrain
-from ..heal.entry_actions import parked_name
-from ..journal import Journal, holds_pre_image, keeps_journal, merged_journal, pre_images_at, was_removed
-from ..listing import PARKED_PREFIX, entries_of, list_all
-from ..quorum import Copy, conflict, standing, taking_part
-from ..read.inspection import ABSENT, lookup_move_counters, placing_copies
-from ..report import Conflict
-from .inode import was_written_later
+from ..changelog import NOBODY, Journal, Kind
+from ..listing import PARKED_PREFIX, parked_name
+from ..quorum import Copy, Quorum, conflict, standing
 from .policy import Undecided
-from .votes import are_successors, competing, interrupted, seems_replaced
+
+T = TypeVar("T")
+Objects: TypeAlias = Mapping[int, Iatt]
+"""The object that each replica has at one name."""
+
+# --- plans ------------------------------------------------------------------------------------------------------------
+
+
+class Rule(Enum):
+    """Why an object loses its name, or why nothing wins. The table "Names" in docs/healing.md refers to these."""
+
+    PARKED = auto()
+    """A killed heal has left it under a hidden name."""
+    REMOVED = auto()
+    """The volume has removed or replaced it, and it has not changed since."""
+    MOVED = auto()
+    """The volume has moved it, and a good replica has it at the new location."""
+    MISPLACED = auto()
+    """It is a directory that replicas have in different locations, and this location loses."""
+    PRESUMED_REMOVED = auto()
+    """The volume has probably removed or replaced it, but nothing proves that."""
+    IN_DOUBT = auto()
+    """A change has an unknown outcome, and the object has lost the vote."""
+    CHANGED_SINCE = auto()
+    """The volume has put another object at the name, but this one is not what it replaced."""
+    IDENTICAL_FILES = auto()
+    NEW_DIRECTORIES = auto()
+    """Each replica has created a directory of this name."""
+    SEPARATE_DIRECTORIES = auto()
+    """Two directories, of which one was moved here or was replaced by the volume."""
+    COMPETING = auto()
+    """The volume has replaced it on one replica, and changed or replaced it on another."""
+    DIFFERENT_OBJECTS = auto()
+    """The objects differ, and the journal favours none."""
+
+
+class Action(Enum):
+    REMOVE = auto()
+    """Delete it, except for whatever another replica has elsewhere. That is moved."""
+    RELOCATE = auto()
+    """Move it to its proper location. It is never deleted."""
+    SAVE = auto()
+    """Rename it to a conflict copy."""
+    MERGE = auto()
+    """Move its entries into the winning directory."""
 
 
 @frozen
-class Decision:
-    """The object that belongs at a name, and what happens to any other object there.
+class Loser:
+    action: Action
+    rule: Rule
 
-    `iatt` is the winning object, or None if the name should not exist, and `by` are the replicas that have it. Other
-    objects are removed, with two exceptions: on the replicas in `beside` the object becomes a conflict copy, and on
-    those in `merged` two directories are merged. `chosen` means that the policy has resolved a split-brain.
-    """
 
-    iatt: Iatt | None
-    by: frozenset[int]
-    beside: frozenset[int] = frozenset()
-    merged: frozenset[int] = frozenset()
-    chosen: bool = False
+NO_LOSERS: Mapping[int, Loser] = {}
 
-    def like(self, iatt: Iatt) -> bool:
-        """Return whether `iatt` is the winning object."""
-        mine = self.iatt
-        return iatt is mine or (mine is not None and iatt.gfid == mine.gfid and iatt.kind == mine.kind)
+
+@define
+class Keep:
+    """The name belongs to the object `iatt`, which the `holders` have there."""
+
+    iatt: Iatt
+    holders: frozenset[int]
+    losers: Mapping[int, Loser] = NO_LOSERS
+    by_policy: bool = False
+    """True if the policy has resolved a split-brain."""
+
+
+@define
+class Absent:
+    """The name should not exist."""
+
+    losers: Mapping[int, Loser] = NO_LOSERS
+
+
+@define
+class Split:
+    """Split-brain: the operator has to choose one of the `versions`."""
+
+    versions: Objects
+    rule: Rule
+    undecided: str
+    """A message that says why the policy could not choose, if there is one."""
+
+
+EntryPlan: TypeAlias = Keep | Absent | Split
+
+
+# --- what is known in advance -----------------------------------------------------------------------------------------
+
+
+def no_policy(name: bytes, versions: Objects) -> Iatt:
+    raise Undecided
 
 
 @define(eq=False)
-class EntryJudge:
-    """Decides the entries of one directory. `sources` are the replicas that are not blamed."""
+class HealState:
+    """What a running heal adds to the facts on disk. A reader has none of it."""
 
-    healing: HealContext
+    out_of_band: set[tuple[bytes, int]] = field(factory=set)
+    """The (name, replica) pairs whose object had no gfid before this heal, and so was created out of band."""
+    leaders: Mapping[Gfid, int] = field(factory=dict)
+    """By object, the replica that decides its location (see `choose_leaders`)."""
+    misplaced: Mapping[tuple[int, Gfid], Loc] = field(factory=dict)
+    """By replica and object, a location that the heal has already found to be wrong."""
+    choose: Callable[[bytes, Objects], Iatt] = no_policy
+    """Applies the split-brain policy to the versions at a name. Raises Undecided."""
+    preferred: int | None = None
+    """The replica that the policy names."""
+    discard: bool = False
+    """True if versions that lose by the policy are not saved."""
+
+
+@define(eq=False)
+class Directory:
+    """The state of the parent directory on the replicas."""
+
+    gfid: Gfid
+    members: frozenset[int]
+    """The replicas that are judged."""
     sources: frozenset[int]
-    outcome_unknown: bool
-    """True if a change is in doubt, so that even the `sources` may differ."""
-    missed: Journal
-    by_hand: set[tuple[bytes, int]] = field(init=False, factory=set)
-    """The (name, child) pairs whose object had no gfid before this heal, and so was created out of band."""
-    elsewhere: set[tuple[bytes, int]] = field(init=False, factory=set)
-    """The (name, child) pairs that hold a directory which belongs elsewhere. It is never removed."""
-    named: frozenset[int] = field(init=False)
-    """The replicas for which the journal lists every missed change in this directory.
+    """The members that are not blamed for entries. If all are blamed, each lacks something, and all are sources."""
+    quorum: Quorum
+    journaled: frozenset[int] = NOBODY
+    """The replicas about which the journal has entries. For a source, it is enough that it may have some."""
+    in_doubt: bool = False
+    """True if a change has an unknown outcome, so that even the sources may differ."""
+    dirty: frozenset[int] = NOBODY
+    """The replicas that carry the pre-op of an entry operation."""
+    resyncing: frozenset[int] = NOBODY
+    unclean: frozenset[int] = NOBODY
+    """The replicas, other than sources, that have lost power."""
+    silent: frozenset[int] = NOBODY
+    """The unclean replicas whose entries here prove nothing (see `UncleanReplicas.silent`)."""
+    has_servers: bool = False
+    below_unify: bool = False
+    heal: HealState = field(factory=HealState)
 
-    For the others only a count is reliable:
+    @property
+    def interrupted(self) -> frozenset[int]:
+        """The blamed servers that went offline during an entry operation.
 
-    - Older releases and GlusterFS clients write only the counters.
-    - A resyncing replica may have been rolled back. The journal lists only what it has missed since it was added.
-    - A `silent` replica may have lost any change. So may one that is blamed and has lost power along with all the
-      others.
+        If the client died then, the operation is in no journal. The server may have executed a rename that the others
+        did not, or vice versa. On local disks an out-of-band rename is the more likely cause of such a name.
+        """
+        return self.dirty - self.sources if self.has_servers else NOBODY
+
+    def is_fully_journaled(self, child: int) -> bool:
+        """Return whether the journal lists every change that the replica has missed here.
+
+        Older releases and GlusterFS clients write only the counters. A resyncing replica may have been rolled back, and
+        an unclean one may have lost any change.
+        """
+        return child in self.journaled and child not in self.resyncing and child not in self.unclean
+
+
+@define(eq=False)
+class DirEntry:
+    """One name in a directory."""
+
+    directory: Directory
+    name: bytes
+    objects: Objects
+    missed: Mapping[int, PreImage]
+    """The journal entries of this name: what each replica had here when it first missed a change."""
+
+    def holders(self, iatt: Iatt) -> frozenset[int]:
+        return holders_of(iatt, self.objects)
+
+    def has_missed(self, child: int) -> bool:
+        """Return whether the journal shows that the volume changed this name while the replica was offline."""
+        return self.missed.get(child, LACKED) != LACKED
+
+    def is_outdated(self, child: int) -> bool:
+        """Like `has_missed`, but if it is not known which names a blamed replica has missed, all of them count."""
+        if self.directory.is_fully_journaled(child):
+            return self.has_missed(child)
+        return child not in self.directory.sources
+
+    def may_be_outdated(self, child: int) -> bool:
+        """Like `is_outdated`, but also true if the replica may have missed a change of unknown outcome."""
+        return self.directory.in_doubt or child in self.directory.interrupted or self.is_outdated(child)
+
+    def is_out_of_band(self, child: int) -> bool:
+        return (self.name, child) in self.directory.heal.out_of_band
+
+    def is_safe(self, child: int) -> bool:
+        """Return whether no rule can make a non-directory on this replica stale. That needs no query."""
+        is_good = child in self.directory.sources and child not in self.missed
+        return is_good and not self.directory.in_doubt and not self.name.startswith(PARKED_PREFIX)
+
+    @property
+    def is_undisputed(self) -> bool:
+        """Whether there is only one object, and it is on all replicas or is a file that `is_safe` on one."""
+        if conflict(self.objects.values()):
+            return False
+        if len(self.objects) == len(self.directory.members):
+            return True
+        return any(iatt.is_file and self.is_safe(child) for child, iatt in self.objects.items())
+
+
+def holders_of(iatt: Iatt, objects: Objects) -> frozenset[int]:
+    """Return the replicas that have this object."""
+    return frozenset([child for child, each in objects.items() if each.gfid == iatt.gfid])
+
+
+def is_same_object(one: Iatt, other: Iatt) -> bool:
+    return one is other or (one.gfid == other.gfid and one.kind == other.kind)
+
+
+class JournalIndex:
+    """The whole journal of a directory."""
+
+    def __init__(self, by_name: Journal) -> None:
+        self.by_name = by_name
+        self.replicas = frozenset(child for missed in by_name.values() for child in missed)
+        self.outdated = frozenset(child for missed in by_name.values() for child in missed if missed[child] != LACKED)
+        """The replicas that have missed a change by the volume."""
+        self.pre_images = dict[tuple[int, Gfid], PreImage]()
+        """By replica and object, its pre-images under all names."""
+        self.names = dict[tuple[int, Gfid], list[bytes]]()
+        """By replica and object, the names from which the volume has removed or moved it."""
+        for name, missed in by_name.items():
+            for child, pre_image in missed.items():
+                for each in pre_image.each:
+                    key = child, each.gfid
+                    self.pre_images[key] = self.pre_images.get(key, each).joined(each)
+                    self.names.setdefault(key, []).append(name)
+
+
+# --- queries ----------------------------------------------------------------------------------------------------------
+# Queries that compare equal share one cached answer.
+
+
+class Query(Generic[T]):
+    """A fact about the replicas. A rule gets the answer with `answer = yield from query`."""
+
+    __slots__ = ()
+
+    def __iter__(self) -> Judging[T]:
+        answer: T = yield self
+        return answer
+
+
+Judging: TypeAlias = Generator[Query[Any], Any, T]
+
+
+@frozen
+class Find(Query[Iatt | None]):
+    """The object on a replica, under any name."""
+
+    child: int
+    gfid: Gfid
+
+
+@frozen
+class FindAt(Query[Gfid | None]):
+    """The object that a replica has at a name in this directory."""
+
+    child: int
+    name: bytes
+
+
+@frozen
+class Probe(Query[Copy | None]):
+    """Like `Find`, with the changelog of that copy."""
+
+    child: int
+    gfid: Gfid
+
+
+@frozen
+class MoveCounters(Query[Mapping[int, Copy]]):
+    """The copies that have a say in an object's location, with their counters for missed moves."""
+
+    gfid: Gfid
+
+
+@frozen
+class Listing(Query[Sequence[tuple[bytes, Iatt | None]]]):
+    """The entries of a directory on a replica. One that has no gfid yet, or is damaged, has no attributes."""
+
+    child: int
+    gfid: Gfid
+
+
+@frozen
+class Locate(Query[Loc | None]):
+    """The location of a directory on a replica, or None if it is unknown."""
+
+    child: int
+    gfid: Gfid
+
+
+@frozen
+class MovedAt(Query[int]):
+    """When a directory was moved out of band on a replica, `MOVED_BY_FSCK`, or 0 if unknown."""
+
+    child: int
+    gfid: Gfid
+
+
+@frozen
+class HealIndex(Query[Collection[Gfid]]):
+    """The objects for which a replica blames another."""
+
+    child: int
+
+
+@frozen
+class KeepsJournal(Query[bool]):
+    """Whether a replica stores pre-images. A GlusterFS brick stores only names."""
+
+    child: int
+
+
+@frozen
+class ReadJournal(Query[JournalIndex]):
+    """The whole journal of a directory. It may be long, so a common case must not need that of the parent."""
+
+    gfid: Gfid
+
+
+@frozen
+class JournalAt(Query[Mapping[int, PreImage]]):
+    """The journal entries of one name in any directory."""
+
+    parent: Gfid
+    name: bytes
+
+
+@define(eq=False)
+class Matches(Query[bool]):
+    """Whether a replica's object is still the pre-image, without an out-of-band edit. Entries are not compared."""
+
+    child: int
+    iatt: Iatt
+    pre_image: PreImage
+
+
+@define(eq=False)
+class WasRemoved(Query[bool]):
+    """Whether a file's own journal shows that the volume removed it in the state that the replica has."""
+
+    child: int
+    iatt: Iatt
+
+
+@define(eq=False)
+class IsPrefix(Query[bool]):
+    """Whether the file on replica `part` equals that on replica `whole`, or is a prefix of it."""
+
+    part: int
+    whole: int
+    files: Objects
+
+
+@define(eq=False)
+class WrittenLater(Query[bool]):
+    """Whether a replica's file was written long after the in-doubt change of this directory."""
+
+    child: int
+    iatt: Iatt
+
+
+def _any_has(children: Collection[int], gfid: Gfid) -> Judging[bool]:
+    for child in sorted(children):
+        if (yield from Find(child, gfid)) is not None:
+            return True
+    return False
+
+
+def _pre_image_by_gfid(directory: Directory, child: int, gfid: Gfid) -> Judging[PreImage | None]:
+    """Return what the journal has about a replica's object under any name in this directory."""
+    if child not in directory.journaled:
+        return None
+    return (yield from ReadJournal(directory.gfid)).pre_images.get((child, gfid))
+
+
+# --- step 1: stale objects --------------------------------------------------------------------------------------------
+
+
+def why_stale(entry: DirEntry, child: int) -> Judging[Rule | None]:
+    """Return the rule by which the object on a replica has to leave this name, or None if it may stay."""
+    directory, iatt = entry.directory, entry.objects[child]
+    if entry.name.startswith(PARKED_PREFIX):
+        return Rule.PARKED
+    if entry.is_out_of_band(child):
+        return None
+
+    # To break a rename cycle, one replica decides the location regardless of the journal.
+    leader = directory.heal.leaders.get(iatt.gfid)
+    if leader == child:
+        return None
+    if leader is not None and iatt.is_dir and (yield from Find(leader, iatt.gfid)):
+        return Rule.MISPLACED
+
+    # After a power loss or an interrupted operation, the object may be at a name that was never journaled.
+    pre_image = entry.missed.get(child)
+    if child in directory.silent or child in directory.interrupted:
+        if (yield from _any_has(directory.sources, iatt.gfid)):
+            return Rule.MOVED
+        by_gfid = yield from _pre_image_by_gfid(directory, child, iatt.gfid)
+        if child in directory.silent:  # it may have lost any removal, so only later out-of-band changes stay
+            unchanged = yield from _is_unchanged(directory, child, iatt, by_gfid or UNKNOWN, frozenset((child,)))
+            return Rule.REMOVED if unchanged else None
+        pre_image = by_gfid or pre_image
+
+    if pre_image is None:
+        return (yield from _why_stale_unjournaled(entry, child))
+    pre_image = yield from _best_pre_image(entry, child, pre_image)
+
+    # The journal may describe a resyncing replica as it was before its disk was restored.
+    if pre_image.gfid != iatt.gfid and child in directory.resyncing:
+        if rule := (yield from _why_stale_unjournaled(entry, child)):
+            return rule
+        return Rule.REMOVED if iatt.is_file and (yield from WasRemoved(child, iatt)) else None
+
+    if (yield from _was_moved_away(entry, child, pre_image)):
+        return Rule.MOVED
+    if (yield from _is_unchanged(directory, child, iatt, pre_image, entry.holders(iatt))):
+        return Rule.REMOVED
+    return None
+
+
+def _best_pre_image(entry: DirEntry, child: int, at_name: PreImage) -> Judging[PreImage]:
+    """Return the pre-image with which to compare a replica's object.
+
+    The object may have been moved here just as the replica went offline. The journal then has it at the old name. But a
+    file that was moved here on this replica alone, and that no other has any more, is the last version.
     """
-    silent: frozenset[int] = field(init=False)
-    """The unclean replicas whose entries in this directory prove nothing (see `UncleanReplicas.silent`)."""
-    interrupted: frozenset[int] = field(init=False)
-    """The blamed replicas that went offline during an entry operation (see `interrupted`)."""
-    _pre_images: dict[tuple[int, Gfid], PreImage] = field(init=False)
-    """The journaled pre-images by child and gfid, across all names."""
+    directory, iatt = entry.directory, entry.objects[child]
+    if all(each.gfid == iatt.gfid for each in at_name.each) and (yield from Matches(child, iatt, at_name)):
+        return at_name
+    others = directory.members - {child}
+    all_missed = all(directory.is_fully_journaled(other) and entry.has_missed(other) for other in others)
+    if iatt.is_file and all_missed and not directory.quorum.overlaps and not (yield from _any_has(others, iatt.gfid)):
+        return at_name
+    return (yield from _pre_image_by_gfid(directory, child, iatt.gfid)) or at_name
 
-    def __attrs_post_init__(self) -> None:
-        named = {child for parts in self.missed.values() for child in parts}
-        self.silent = self.healing.afr.suspects.silent(self.healing.copies) - self.sources
-        lost_power = self.silent | self.healing.afr.suspects.children - self.sources
-        self.named = frozenset(named - self.healing.afr.copies.unfilled - lost_power)
-        self.interrupted = interrupted(self.healing.afr, self.healing.copies, self.sources)
-        self._pre_images = {}
-        for child, stood in (part for parts in self.missed.values() for part in parts.items()):
-            for each in stood.each:
-                self._pre_images[child, each.gfid] = self._pre_images.get((child, each.gfid), each).joined(each)
 
-    def outdated(self, name: bytes, child: int) -> bool:
-        """Return whether the volume changed this name while the replica was offline.
+def _was_moved_away(entry: DirEntry, child: int, pre_image: PreImage) -> Judging[bool]:
+    """Return whether the volume has changed this name, and a good replica has the object under another.
 
-        If it is not known which names a blamed replica has missed, all of them count as changed.
-        """
-        if child not in self.named:
-            return child not in self.sources
-        return self.missed.get(name, {}).get(child, LACKED) != LACKED
+    It need not be the journaled object: the replica may have returned, received a new file here, and then missed the
+    move of that one too. In that case a replica that also missed a change of this name proves nothing, since the object
+    may have been moved here while it was offline.
+    """
+    iatt = entry.objects[child]
+    witnesses = entry.directory.sources - entry.holders(iatt)
+    if pre_image.gfid != iatt.gfid:
+        witnesses = frozenset(other for other in witnesses if not entry.is_outdated(other))
+    return pre_image != LACKED and (yield from _any_has(witnesses, iatt.gfid))
 
-    def may_link(self, name: bytes, child: int) -> bool:
-        """Return whether the replica may get this name as a hard link to an object that it already has.
 
-        It may not if the volume has changed nothing at this name, since the file was then renamed out of band on that
-        replica.
-        """
-        return self.outcome_unknown or child in self.interrupted or self.outdated(name, child)
+def _is_unchanged(
+    directory: Directory, child: int, iatt: Iatt, pre_image: PreImage, holders: frozenset[int]
+) -> Judging[bool]:
+    """Return whether an object is exactly what the volume removed, including everything in a directory.
 
-    async def decide(self, name: bytes, holding: Mapping[int, Iatt]) -> Decision:
-        """Decide which object belongs at a name, given what each replica is `holding` there.
-
-        The steps, in order:
-
-        1. If every replica has the same object, or a good one has a new file (`_is_new_file`), that object wins.
-        2. Objects that the volume has removed or moved away are excluded (`_is_stale`), unless another replica rightly
-           has the same object there. If none is left, the name should not exist.
-        3. If a change is in doubt and the good replicas differ, `_decide_unknown_outcome` decides.
-        4. Otherwise an object wins from the replicas that missed no change of this name, and `_join` decides what
-           happens to the others.
-        """
-        iatts = list(holding.values())
-        if self._is_new_file(name, holding) or (len(holding) == len(self.healing.members) and not conflict(iatts)):
-            return Decision(iatts[0], frozenset(holding))
-        competitors = await competing(self.healing.afr, self.healing.gfid, name, holding)
-        stale = {child for child, iatt in holding.items() if await self._is_stale(name, child, holding)}
-        rest = holding.keys() - stale
-        if rest and all(self._seems_replaced(name, child, holding[child]) for child in rest):
-            return Decision(None, self.sources, beside=frozenset(rest))
-        if rest and all([await self._seems_removed(name, child, holding) for child in sorted(rest)]):
-            return Decision(None, self.sources, beside=frozenset(rest))
-        if len(holding) == 1 and not stale and not self.outcome_unknown:  # the others missed its creation
-            return Decision(iatts[0], frozenset(holding))
-        if len(stale) == len(self.healing.members) and UNKNOWN in self.missed.get(name, {}).values():
-            stale = set()  # each replica only journals a change of the name; none proves a removal
-        right = {iatt.gfid for child, iatt in holding.items() if child not in stale}
-        holding = {child: iatt for child, iatt in holding.items() if child not in stale or iatt.gfid in right}
-        if not holding:
-            return Decision(None, self.sources)
-        good = {
-            child: iatt for child, iatt in holding.items() if child in self.sources or not self.may_link(name, child)
-        }
-        differ = bool(conflict(list(good.values())))
-        if self.outcome_unknown and good and (differ or len(good) < len(self.sources)):
-            return await self._decide_unknown_outcome(name, good, holding)
-        if not good or differ:
-            good = good or holding
-            good = {child: iatt for child, iatt in good.items() if not self.outdated(name, child)} or good
-        return await self._join(name, good, holding, competitors)
-
-    def _is_new_file(self, name: bytes, holding: Mapping[int, Iatt]) -> bool:
-        """Return whether only one replica has a file here, and it is good and has missed no change of this name.
-
-        This is a fast path for most entries of a large heal. The later steps would decide the same.
-        """
-        if len(holding) != 1 or self.outcome_unknown or name.startswith(PARKED_PREFIX):
+    `holders` are the replicas that have it at this name. They prove nothing about each other.
+    """
+    if not (yield from Matches(child, iatt, pre_image)):
+        return False
+    witnesses = directory.sources - holders or directory.members - holders
+    if witnesses and not directory.quorum.overlaps:  # it may have a change that all of them missed
+        copy = yield from Probe(child, iatt.gfid)
+        if copy is None or all(any(copy.record.pending[other]) for other in witnesses):
             return False
-        ((child, iatt),) = holding.items()
-        is_good = child in self.sources and child not in self.interrupted
-        return is_good and iatt.is_file and child not in self.missed.get(name, ())
-
-    # --- stale entries -----------------------------------------------------------------------------------------------
-
-    def _seems_replaced(self, name: bytes, child: int, iatt: Iatt) -> bool:
-        """Return whether the object on an `interrupted` replica appears to have been replaced.
-
-        It must not come back as the current version. But nothing proves that it is obsolete, so it is kept.
-        """
-        is_ours = child in self.interrupted and (name, child) not in self.by_hand
-        return is_ours and seems_replaced(iatt, self.missed.get(name, {}).get(child))
-
-    async def _seems_removed(self, name: bytes, child: int, holding: Mapping[int, Iatt]) -> bool:
-        """Return whether the object appears to have been removed, which is handled like `_seems_replaced`.
-
-        That is the case if the name is listed only by a GlusterFS brick that has itself missed other names. The volume
-        has most likely removed the object, and with it the later blocks of a sharded file.
-        """
-        if not self.healing.afr.servers or self.missed.get(name, {}).get(child) != NOTHING:
+    if not iatt.is_dir:
+        return True
+    journal = yield from ReadJournal(iatt.gfid)
+    unjournaled = UNKNOWN if pre_image == UNKNOWN or child in directory.silent else None
+    for name, below in (yield from Listing(child, iatt.gfid)):
+        if below is None:
             return False
-        for other in sorted(self.named.intersection(self.healing.members) - holders_of(holding[child], holding)):
-            if not self.outdated(name, other) and not await keeps_journal(self.healing.child(other), self.healing.call):
-                return True
+        if (yield from _any_has(directory.sources - holders, below.gfid)):
+            continue  # the volume has moved it out
+        removed = journal.by_name.get(name, {}).get(child, unjournaled)
+        if removed is None or not (yield from _is_unchanged(directory, child, below, removed, holders)):
+            return False
+    return True
+
+
+def _why_stale_unjournaled(entry: DirEntry, child: int) -> Judging[Rule | None]:
+    """Implement `why_stale` without a pre-image. The object can then be moved, but is never deleted."""
+    directory, iatt = entry.directory, entry.objects[child]
+    if entry.is_outdated(child):
+        return Rule.MOVED if (yield from _any_has(directory.sources - {child}, iatt.gfid)) else None
+    if iatt.is_dir and not directory.in_doubt:
+        for other in sorted(directory.members - {child}):
+            if (yield from _has_better_location(entry, other, child)):
+                return Rule.MISPLACED
+    return None
+
+
+def _has_better_location(entry: DirEntry, other: int, child: int) -> Judging[bool]:
+    """Return whether the directory that `child` has here belongs at the location that it has on `other`.
+
+    A directory has only one location, so one replica wins, by the first of these criteria that separates the two.
+    Nothing is lost either way.
+
+    1. The replica that the policy names.
+    2. The replica that did not miss a move by the volume.
+    3. The replica on which it was last moved out of band, not counting moves by fsck.
+    4. The replica with the later ctime, then the first child.
+
+    A replica on which a heal has already found the directory misplaced does not count, since its latest change may be
+    that heal's rename.
+    """
+    directory, here = entry.directory, entry.objects[child]
+    gfid, heal = here.gfid, directory.heal
+    there = yield from Find(other, gfid)
+    if there is None or heal.preferred == child or (other, gfid) in heal.misplaced:
+        return False
+    if heal.preferred == other:
+        return True
+    if (yield from FindAt(other, entry.name)) == gfid:
         return False
 
-    def _changed_it_alone(self, name: bytes, child: int) -> bool:
-        """Return whether the journal shows that all other replicas have missed a change of this name."""
-        others = set(self.healing.members) - {child}
-        all_missed = others <= self.named and all(self.outdated(name, other) for other in others)
-        return all_missed and not self.healing.afr.copies.quorum.overlaps
-
-    async def _is_stale(self, name: bytes, child: int, holding: Mapping[int, Iatt]) -> bool:
-        """Return whether the volume has removed or moved the object that a replica has at a name.
-
-        The cases, in order:
-
-        1. A killed heal has left it there: yes.
-        2. It had no gfid, so it was created out of band: no.
-        3. A leader decides its location (see `choose_leaders`): no on the leader, yes for a directory on the others.
-        4. The replica has lost power, and may have lost the removal of the object: see `_came_back`. If it was
-           `interrupted`: yes if a good replica has the object; otherwise its pre-image under any name is used below.
-        5. The journal has no pre-image for this name: see `_is_stale_unjournaled`. The same applies if the replica
-           is resyncing and has a different object there, since the journal may refer to a time before its disk was
-           restored. But a file is stale if its own journal shows that the volume removed it.
-        6. The volume has changed this name, and a good replica has the object under another: yes, and the replica will
-           get it at its proper location. It need not be the journaled object: the replica may have returned, received a
-           new file here, and then missed the move of that one too. In that case a replica that also missed a change of
-           this name proves nothing, since the object may have been moved here while it was offline.
-        7. Otherwise: yes, if it still matches the pre-image exactly.
-        """
-        if name.startswith(PARKED_PREFIX):
-            return True
-        if (name, child) in self.by_hand:
-            return False
-        iatt = holding[child]
-        leader = self.healing.run.leaders.get(iatt.gfid)
-        if leader == child:
-            return False
-        if leader is not None and iatt.is_dir and await self.healing.has(leader, iatt.gfid):
-            self.elsewhere.add((name, child))
-            return True
-        if child in self.silent:
-            return await self._came_back(child, iatt)
-        stood = self.missed.get(name, {}).get(child)
-        if child in self.interrupted:
-            if await self.healing.any_has(self.sources, iatt.gfid):
-                return True
-            stood = self._pre_images.get((child, iatt.gfid), stood)
-        if stood is None:
-            return await self._is_stale_unjournaled(name, child, iatt)
-        # The object may have been moved here just as the replica went offline. The journal then has it at the old name.
-        # But a file that was moved here on this replica alone, and that no other has any more, is the last version.
-        is_own_move = iatt.is_file and self._changed_it_alone(name, child)
-        if not is_own_move or await self.healing.any_has(set(self.healing.members) - {child}, iatt.gfid):
-            stood = self._pre_images.get((child, iatt.gfid), stood)
-        if stood.gfid != iatt.gfid and child in self.healing.afr.copies.unfilled:
-            if await self._is_stale_unjournaled(name, child, iatt):
-                return True
-            return iatt.is_file and await was_removed(self.healing.afr, child, iatt)
-        holders = holders_of(iatt, holding)
-        others = self.sources - holders
-        if stood.gfid != iatt.gfid:
-            others = frozenset(other for other in others if not self.outdated(name, other))
-        if stood != LACKED and await self.healing.any_has(others, iatt.gfid):
-            return True
-        return await self._is_still(child, iatt, stood, holders)
-
-    async def _came_back(self, child: int, iatt: Iatt) -> bool:
-        """Implement `_is_stale` for a `silent` replica, where everything that no good replica has is stale.
-
-        Only later out-of-band changes stay: a file that is newer than its pre-image, and a directory with something new
-        in it.
-        """
-        if await self.healing.any_has(self.sources - {child}, iatt.gfid):
-            return True
-        return await self._is_still(child, iatt, self._pre_images.get((child, iatt.gfid), UNKNOWN), frozenset((child,)))
-
-    async def _is_stale_unjournaled(self, name: bytes, child: int, iatt: Iatt) -> bool:
-        """Implement `_is_stale` for a name that is not journaled.
-
-        The cases, in order:
-
-        1. The replica missed changes, and it is not known which: yes, if a good replica still has the object.
-        2. It is a directory that belongs where another replica has it: yes.
-        3. Otherwise: no.
-        """
-        if self.outdated(name, child):
-            return await self.healing.any_has(self.sources - {child}, iatt.gfid)
-        if iatt.is_dir and not self.outcome_unknown and await self._belongs_elsewhere(name, child, iatt):
-            self.elsewhere.add((name, child))
-        return (name, child) in self.elsewhere
-
-    async def _belongs_elsewhere(self, name: bytes, child: int, iatt: Iatt) -> bool:
-        """Return whether this directory belongs at the location that it has on another replica.
-
-        A directory has only one location, so one replica wins, by the first of these criteria that separates the two.
-        Nothing is lost either way.
-
-        1. The replica that the policy names.
-        2. The replica that did not miss a move by the volume.
-        3. The replica on which it was last moved out of band, not counting moves by fsck.
-        4. The replica with the later ctime, then the first child.
-
-        A replica on which a heal has already found the directory misplaced does not count, since its latest change may
-        be that heal's rename.
-        """
-        names, policy, gfid = self.healing.afr.children, self.healing.policy, iatt.gfid
-        for source in sorted(set(self.healing.members) - {child}):
-            other = await self.healing.found_on(source, gfid)
-            if other is None or policy.source == names[child].name or (source, gfid) in self.healing.strays:
-                continue
-            if policy.source == names[source].name:
-                return True
-            if await self._has_at(source, name, gfid) or await self._has_at_old_name(source, gfid):
-                continue
-            missed_here = self.missed.get(name, {}).get(source, LACKED) != LACKED
-            missed_there = (child, gfid) in self._pre_images
-            if not missed_there and self.healing.run.searches_places:
-                missed_there = await self._missed_move_to_place_on(source, gfid, child)
-            if missed_there and not missed_here:
-                return True
-            if missed_here and not missed_there:
-                continue
-            there, here = await self.moved_at(source, gfid), await self.moved_at(child, gfid)
-            if not (missed_here or there or here == MOVED_BY_FSCK or source in self._current()):
-                continue  # it may have missed a move by a GlusterFS client, which journals none
-            if (there, other.ctime_ns, -source) > (here, iatt.ctime_ns, -child):
-                return True
+    missed_move_here = entry.has_missed(other)
+    missed_move_there = (yield from _pre_image_by_gfid(directory, child, gfid)) is not None
+    if not missed_move_there and (place := (yield from Locate(other, gfid))):
+        missed_move_there = (yield from JournalAt(place.parent, place.name)).get(child, LACKED) != LACKED
+    if missed_move_here and not missed_move_there:
         return False
-
-    async def _has_at_old_name(self, child: int, gfid: Gfid) -> bool:
-        """Return whether the replica has the directory at a name here from which the volume has moved it."""
-        for name, parts in self.missed.items() if (child, gfid) in self._pre_images else ():
-            is_old = child in parts and any(each.gfid == gfid for each in parts[child].each)
-            if is_old and await self._has_at(child, name, gfid):
-                return True
-        return False
-
-    async def _has_at(self, child: int, name: bytes, gfid: Gfid) -> bool:
-        place = Loc(parent=self.healing.gfid, name=name)
-        found = (await self.healing.on_each([child], Translator.lookup, self.healing.call, place))[child].value
-        return found is not None and found.iatt.gfid == gfid
-
-    async def _missed_move_to_place_on(self, source: int, gfid: Gfid, child: int) -> bool:
-        """Return whether the volume moved the directory to its location on `source` while `child` was offline."""
-        healing = self.healing
-        try:
-            place = await healing.run.whereabouts.find(healing.child(source), healing.call, gfid)
-        except OSError as error:
-            if error.errno in ABSENT:
-                return False
-            raise
-        missed = await pre_images_at(healing.afr, healing.call, place.parent, place.name)
-        return missed.get(child, LACKED) != LACKED
-
-    async def moved_at(self, child: int, gfid: Gfid) -> int:
-        """Return when a directory was moved out of band on this replica, `MOVED_BY_FSCK`, or 0 if unknown."""
-        asking = self.healing.call.with_xdata({MOVED_OUT_OF_BAND_KEY: 1})
-        outcomes = await self.healing.on_each([child], Translator.lookup, asking, Loc(gfid))
-        found = outcomes[child].value
-        value = (found.xdata or {}).get(MOVED_OUT_OF_BAND_KEY) if found is not None else None
-        if value == b"%d" % MOVED_BY_FSCK:
-            return MOVED_BY_FSCK
-        return int(value) if isinstance(value, bytes) and value.isdigit() else 0
-
-    def _current(self) -> set[int]:
-        """Return the replicas that have missed none of the volume's changes in this directory."""
-        missed = {child for parts in self.missed.values() for child, stood in parts.items() if stood != LACKED}
-        return ((set(self.healing.members) & self.named) - missed) | self.sources
-
-    async def _is_still(self, child: int, iatt: Iatt, stood: PreImage, holders: frozenset[int]) -> bool:
-        """Return whether the object is exactly what the volume removed, including everything in a directory.
-
-        `holders` are the replicas that have it at this name. They prove nothing about each other.
-        """
-        still = await holds_pre_image(self.healing.afr, child, iatt, stood)
-        if not still or await self._knows_better(child, iatt.gfid, holders):
-            return False
-        if not iatt.is_dir:
-            return True
-        missed = await merged_journal(self.healing.afr, self.healing.call, iatt.gfid)
-        for name, each in await list_all(self.healing.child(child), self.healing.call, iatt.gfid):
-            if each is None:
-                return False
-            inside = missed.get(name, {}).get(child, UNKNOWN if stood == UNKNOWN or child in self.silent else None)
-            if await self.healing.any_has(self.sources - holders, each.gfid):
-                continue
-            if inside is None or not await self._is_still(child, each, inside, holders):
-                return False
+    journal = yield from ReadJournal(directory.gfid)
+    for old_name in journal.names.get((other, gfid), ()):
+        if (yield from FindAt(other, old_name)) == gfid:
+            return False  # the volume has moved it from there
+    if missed_move_there and not missed_move_here:
         return True
 
-    async def _knows_better(self, child: int, gfid: Gfid, holders: frozenset[int]) -> bool:
-        """Return whether the object has a change that all good replicas missed.
+    moved_there, moved_here = (yield from MovedAt(other, gfid)), (yield from MovedAt(child, gfid))
+    is_current = other in directory.sources or (directory.is_fully_journaled(other) and other not in journal.outdated)
+    if not (missed_move_here or moved_there or moved_here == MOVED_BY_FSCK or is_current):
+        return False  # it may have missed a move by a GlusterFS client, which journals none
+    return (moved_there, there.ctime_ns, -other) > (moved_here, here.ctime_ns, -child)
 
-        That is impossible if any two quorums overlap.
-        """
-        others = self.healing.witnesses(holders, self.sources)
-        if self.healing.afr.copies.quorum.overlaps or not others:
+
+# --- step 2: the versions that have a claim to the name ---------------------------------------------------------------
+
+
+@define
+class Selection:
+    """The result of `select_versions`.
+
+    With no `versions` the name does not exist, and with one object it is that object's. Several objects must be merged
+    or chosen between before anybody may use the name.
+    """
+
+    versions: Objects
+    stale: Mapping[int, Rule] = field(factory=dict)
+    rule: Rule | None = None
+    """`IN_DOUBT` or `PRESUMED_REMOVED`, if that rule has selected the versions."""
+    good: frozenset[int] = NOBODY
+    """The replicas among the `versions` that have missed no change of this name, if there are any."""
+    competitors: frozenset[int] = NOBODY
+    """The replicas that hold a competing version."""
+    superseded: frozenset[int] = NOBODY
+    """The replicas whose objects lose whether they are stale or not, so that this has not been checked."""
+
+
+def select_versions(entry: DirEntry) -> Judging[Selection]:
+    """Find the objects that have a claim to a name."""
+    directory = entry.directory
+    if entry.is_undisputed:
+        good = {child: iatt for child, iatt in entry.objects.items() if child in directory.sources}
+        return Selection(good or entry.objects)
+
+    # Stale objects drop out. An outdated one need not be checked, which may take a tree walk, if a current one stays.
+    competitors = yield from competing_versions(entry)
+    superseded = _outdated_objects(entry, competitors)
+    stale = yield from _stale_among(entry, entry.objects.keys() - superseded)
+    rest = entry.objects.keys() - stale.keys() - superseded
+    if not any(child in directory.sources and not entry.has_missed(child) for child in rest):
+        stale |= yield from _stale_among(entry, superseded)
+        rest, superseded = entry.objects.keys() - stale.keys(), NOBODY
+
+    if rest and (yield from _are_presumed_removed(entry, rest)):
+        return Selection({}, stale, Rule.PRESUMED_REMOVED)
+
+    # The replicas that have missed no change of this name decide.
+    live = {child: iatt for child, iatt in _survivors(entry, stale).items() if child not in superseded}
+    good = {
+        child: iatt for child, iatt in live.items() if child in directory.sources or not entry.may_be_outdated(child)
+    }
+    differ = bool(conflict(good.values()))
+    if directory.in_doubt and good and (differ or len(good) < len(directory.sources)):
+        return Selection((yield from _vote(entry, good)), stale, Rule.IN_DOUBT, superseded=superseded)
+    if not good or differ or superseded:
+        good = good or live
+        good = {child: iatt for child, iatt in good.items() if not entry.is_outdated(child)} or good
+    versions = {child: iatt for child, iatt in live.items() if child in good or child in competitors}
+    return Selection(versions, stale, None, frozenset(good), competitors, superseded)
+
+
+def _outdated_objects(entry: DirEntry, competitors: frozenset[int]) -> frozenset[int]:
+    """Return the replicas whose objects would lose to that of any replica that has missed no change of this name."""
+    directory = entry.directory
+    claimed = {
+        iatt.gfid
+        for child, iatt in entry.objects.items()
+        if not entry.is_outdated(child) or child in competitors or (directory.in_doubt and child in directory.sources)
+    }
+    return frozenset(child for child, iatt in entry.objects.items() if iatt.gfid not in claimed)
+
+
+def _stale_among(entry: DirEntry, children: Collection[int]) -> Judging[dict[int, Rule]]:
+    stale = {}
+    for child in sorted(children):
+        if rule := (yield from why_stale(entry, child)):
+            stale[child] = rule
+    return stale
+
+
+def _survivors(entry: DirEntry, stale: Collection[int]) -> Objects:
+    """Return the objects that at least one replica rightly has at the name."""
+    if len(stale) == len(entry.directory.members) and UNKNOWN in entry.missed.values():
+        return entry.objects  # each replica only journals a change of the name; none proves a removal
+    gfids = {iatt.gfid for child, iatt in entry.objects.items() if child not in stale}
+    return {child: iatt for child, iatt in entry.objects.items() if iatt.gfid in gfids}
+
+
+def competing_versions(entry: DirEntry) -> Judging[frozenset[int]]:
+    """Return the replicas that missed a change of this name, and whose own object the volume has changed meanwhile.
+
+    A client replaced a file or directory on one replica, while on the other a client changed or also replaced it.
+    Nothing shows which came last, so either may be the old version. This cannot happen if any two quorums overlap.
+    Below a unify, the namespace has seen both changes and determines which object has the name.
+    """
+    directory, found = entry.directory, set[int]()
+    if directory.quorum.overlaps or directory.below_unify:
+        return NOBODY
+    for child, iatt in sorted(entry.objects.items()):
+        others = entry.objects.keys() - entry.holders(iatt)
+        if not others or child in directory.resyncing or not entry.has_missed(child):
+            continue
+        was_replaced = iatt.is_file or any(each.gfid == iatt.gfid for each in entry.missed[child].each)
+        if _are_successors(entry, child, others) or (was_replaced and (yield from _was_changed(child, iatt, others))):
+            found.add(child)
+    return frozenset(found)
+
+
+def _are_successors(entry: DirEntry, child: int, others: Collection[int]) -> bool:
+    """Return whether this replica and one of the `others` each missed the removal of the same directory."""
+    gone = entry.missed.get(child, UNKNOWN)
+    return gone.is_directory and any(entry.missed.get(other, UNKNOWN).gfid == gone.gfid for other in others)
+
+
+def _was_changed(child: int, top: Iatt, others: Collection[int]) -> Judging[bool]:
+    """Return whether the volume changed `top`, or anything below it, on this replica while all `others` were offline.
+
+    Objects that the others have elsewhere do not count, since their changes follow them there. The heal index is empty
+    on a replica that was merely offline, so no tree is read then.
+    """
+    marked = {top.gfid} if top.is_file else (yield from HealIndex(child))
+    todo = [top] if marked else []
+    while todo:
+        iatt = todo.pop()
+        copy = (yield from Probe(child, iatt.gfid)) if iatt.gfid in marked else None
+        kind = Kind.ENTRY if iatt.is_dir else Kind.DATA
+        is_changed = copy is not None and all(copy.record.pending[other][kind] for other in others)
+        if (is_changed or iatt.is_dir) and not (yield from _any_has(others, iatt.gfid)):
+            if is_changed:
+                return True
+            listing = yield from Listing(child, iatt.gfid)
+            todo += [below for _, below in listing if below is not None]
+    return False
+
+
+def _are_presumed_removed(entry: DirEntry, children: Collection[int]) -> Judging[bool]:
+    """Return whether none of these objects may come back as the current version, though nothing proves it obsolete."""
+    if all(_seems_replaced(entry, child) for child in children):
+        return True
+    for child in sorted(children):
+        if not (yield from _seems_removed(entry, child)):
             return False
-        keys = self.healing.afr.copies.keys
-        reply = await self.healing.child(child).lookup(self.healing.call.with_xdata(keys.asked), Loc(gfid))
-        record = Changelog.read(keys, reply.xdata)
-        return all(any(record.pending[other]) for other in others)
+    return True
 
-    # --- choosing the winner -----------------------------------------------------------------------------------------
 
-    async def _decide_unknown_outcome(
-        self, name: bytes, good: Mapping[int, Iatt], holding: Mapping[int, Iatt]
-    ) -> Decision:
-        """Decide a name after an in-doubt change, by a vote of the replicas (see `standing`).
+def _seems_replaced(entry: DirEntry, child: int) -> bool:
+    """Return whether the others had a different object here when an `interrupted` replica first missed a change."""
+    if child not in entry.directory.interrupted or child not in entry.missed or entry.is_out_of_band(child):
+        return False
+    return all(each.gfid not in (NULL_GFID, entry.objects[child].gfid) for each in entry.missed[child].each)
 
-        Either result is allowed, since no caller was told that the change succeeded. But no object may be lost, and a
-        moved one must end up in only one location.
-        """
-        copies = {gfid: await self._copies_at_any_name(gfid) for gfid in {iatt.gfid for iatt in good.values()}}
-        majority, took_part = self.healing.afr.copies.quorum.majority, taking_part(self.healing.copies)
-        gfid, by = standing(good, copies, self.sources, majority, took_part)
-        if gfid is None:
-            return Decision(None, by)
-        losers = [child for child, iatt in holding.items() if iatt.gfid != gfid]
-        beside = [child for child in losers if await self._must_be_saved(name, child, holding, good[min(by)])]
-        return Decision(good[min(by)], by, frozenset(beside))
 
-    async def _must_be_saved(self, name: bytes, child: int, holding: Mapping[int, Iatt], winner: Iatt) -> bool:
-        """Return whether an object that has lost the vote must be saved as a conflict copy.
+def _seems_removed(entry: DirEntry, child: int) -> Judging[bool]:
+    """Return whether the name is journaled only by a GlusterFS brick that has itself missed other names.
 
-        The cases, in order:
-
-        1. It had no gfid, so it was created out of band: yes.
-        2. Another replica has it under another name, where this one will get it too: no.
-        3. It is a directory: yes if it has entries, since a rename replaces only an empty one.
-        4. It is a file: yes if it was written long after the change, or if nothing shows that a rename replaced it.
-        """
-        healing, iatt = self.healing, holding[child]
-        if (name, child) in self.by_hand:
+    The volume has then most likely removed the object, and with it the later blocks of a sharded file.
+    """
+    directory = entry.directory
+    if not directory.has_servers or entry.missed.get(child) != NOTHING:
+        return False
+    for other in sorted(directory.members - entry.holders(entry.objects[child])):
+        is_current = directory.is_fully_journaled(other) and not entry.has_missed(other)
+        is_glusterfs = is_current and not (yield from KeepsJournal(other))
+        if is_glusterfs and other in (yield from ReadJournal(directory.gfid)).replicas:
             return True
-        if await healing.any_has(self.sources - holders_of(iatt, holding), iatt.gfid):
-            return False
-        if iatt.is_dir:
-            return bool(await entries_of(healing.child(child), healing.call, iatt.gfid))
-        if await was_written_later(healing, Kind.ENTRY, child, iatt):
-            return True
-        return iatt.is_file and iatt.size > 0 and not await healing.has(child, winner.gfid)
-
-    async def _copies_at_any_name(self, gfid: Gfid) -> dict[int, Copy]:
-        """Return the copies of an object in any directory, except those known to be misplaced in another one."""
-        healing = self.healing
-        outcomes = await lookup_move_counters(healing.afr, healing.call, gfid)
-        for outcome in outcomes.values():
-            if outcome.error is not None and outcome.errno not in ABSENT:
-                raise outcome.error
-        copies = placing_copies(healing.afr.copies.keys, outcomes)
-        strays = {child for child in copies if self._is_stray(child, gfid)}
-        return {child: copy for child, copy in copies.items() if child not in strays}
-
-    def _is_stray(self, child: int, gfid: Gfid) -> bool:
-        """Return whether the child has the object misplaced in another directory."""
-        place = self.healing.strays.get((child, gfid))
-        return place is not None and place.parent != self.healing.gfid
-
-    async def _join(
-        self, name: bytes, good: Mapping[int, Iatt], holding: Mapping[int, Iatt], competitors: frozenset[int]
-    ) -> Decision:
-        """Let one of the `good` objects win, and decide what happens to each other object at the name.
-
-        The cases, in order:
-
-        1. An identical file is replaced.
-        2. If both are directories and neither is `competing`, they are merged if both are new. Otherwise the other one
-           is saved as a conflict copy.
-        3. Anything else on a good or competing replica is a split-brain, which the policy resolves. The loser is saved
-           as a conflict copy, unless the policy discards it. Raises SplitBrain if there is no policy or it cannot
-           decide.
-        4. Anything else is saved as a conflict copy.
-        """
-        first, healing = await self._first_of(name, good), self.healing
-        versions = {child: iatt for child, iatt in holding.items() if child in good or child in competitors}
-        merged, other = await self._compared(first, holding, competitors)
-        if chosen := not other.isdisjoint(versions):
-            first = self._chosen(name, versions)
-            merged, other = await self._compared(first, holding, competitors)
-            other = frozenset() if healing.policy.discard else other
-        by = holders_of(first, holding)
-        # The policy may have sent the other directory back to where it was moved from.
-        chosen = chosen or any(healing.name(child) == healing.policy.source for child in by & competitors)
-        apart = frozenset([child for child in merged if await self._has_separate_history(name, child, holding, first)])
-        return Decision(first, by, beside=other | apart, merged=merged - apart, chosen=chosen)
-
-    async def _first_of(self, name: bytes, good: Mapping[int, Iatt]) -> Iatt:
-        """Return the object of the first replica, or the original if that object is an out-of-band duplicate.
-
-        The original wins in two cases:
-
-        - It was moved away out of band. If it lost the name, it would wait to be moved to a location outside the brick.
-        - The volume has appended to it since.
-        """
-        model, *others = sorted(good)
-        first = good[model]
-        for child in others if first.is_file else ():
-            iatt = good[child]
-            if not iatt.is_file or iatt.nlink > 1 or iatt.gfid == first.gfid:
-                continue
-            has_grown = (name, model) in self.by_hand and iatt.size > first.size
-            if (has_grown or await self.healing.has(model, iatt.gfid)) and await self._alike(child, model, good):
-                return iatt
-        return first
-
-    async def _has_separate_history(self, name: bytes, child: int, holding: Mapping[int, Iatt], first: Iatt) -> bool:
-        """Return whether a replica's directory must not be merged with the directory `first`.
-
-        That is so if the volume has removed it, if a replica has either of the two at another location, or if both have
-        replaced the same older directory. Merged, they would show two versions together.
-        """
-        healing, own = self.healing, holding[child].gfid
-        if await self._has_at(child, parked_name(name, first.gfid), first.gfid):
-            return False  # a killed heal has already begun to merge them
-        without = set(healing.members) - holders_of(holding[child], holding)
-        is_elsewhere = await healing.has(child, first.gfid) or await healing.any_has(without, own)
-        is_successor = are_successors(self.missed.get(name, {}), child, holders_of(first, holding))
-        is_removed = (child, own) in self._pre_images or await self._seems_removed(name, child, holding)
-        return is_elsewhere or is_removed or is_successor
-
-    def _chosen(self, name: bytes, good: Mapping[int, Iatt]) -> Iatt:
-        """Return the object that the policy chooses. Raises SplitBrain if there is no policy or it cannot decide."""
-        healing, gfids = self.healing, dict.fromkeys(good[child].gfid for child in sorted(good))
-        groups = [frozenset(child for child, iatt in good.items() if iatt.gfid == gfid) for gfid in gfids]
-        try:
-            if healing.run.name not in (b"", name):
-                raise Undecided
-            right = healing.chosen(good, groups)
-        except Undecided as undecided:
-            why = "the copies have different objects" + (f"; {undecided}" if str(undecided) else "")
-            versions = {healing.name(child): iatt for child, iatt in sorted(good.items())}
-            raise SplitBrain(Conflict.between(why, versions, name)) from None
-        return good[min(right)]
-
-    async def _compared(
-        self, first: Iatt, holding: Mapping[int, Iatt], competitors: frozenset[int]
-    ) -> tuple[frozenset[int], frozenset[int]]:
-        """Classify the replicas that have an object other than `first` at the name.
-
-        Return those with a directory that may be merged with it, and those with anything else but an identical file.
-        """
-        merged, other = set[int](), set[int]()
-        model = next(child for child, iatt in holding.items() if iatt is first)
-        for child, iatt in holding.items():
-            if (iatt.gfid, iatt.kind) == (first.gfid, first.kind):
-                continue
-            if iatt.is_dir and first.is_dir and competitors.isdisjoint((model, child)):
-                merged.add(child)
-            elif not (iatt.is_file and first.is_file and await self._alike(model, child, holding)):
-                other.add(child)
-        return frozenset(merged), frozenset(other)
-
-    async def _alike(self, one: int, two: int, holding: Mapping[int, Iatt]) -> bool:
-        """Return whether the file on replica `two` equals that on replica `one`, or is a prefix of it."""
-        files: Collection[int] = (one, two)
-        if any([await has_more_blocks(self.healing, child, holding[child].gfid) for child in files]):
-            return False  # only the first blocks could be compared
-        compared = await compare_bytes(self.healing.afr, self.healing.call, {c: holding[c] for c in files})
-        return compared.alike or (one in compared.whole)
+    return False
 
 
-def holders_of(iatt: Iatt, holding: Mapping[int, Iatt]) -> frozenset[int]:
-    """Return the replicas in `holding` that have this object."""
-    return frozenset(child for child, each in holding.items() if each.gfid == iatt.gfid)
+def _vote(entry: DirEntry, good: Objects) -> Judging[Objects]:
+    """Return the copies that keep the name after an in-doubt change (see `standing`).
+
+    Either result is allowed, since no caller was told that the change succeeded. But no object may be lost, and a moved
+    one must end up in only one location. A copy that is known to be misplaced in another directory has no vote.
+    """
+    directory, copies = entry.directory, dict[Gfid, dict[int, Copy]]()
+    for gfid in sorted({iatt.gfid for iatt in good.values()}):
+        copies[gfid] = {}
+        for child, copy in (yield from MoveCounters(gfid)).items():
+            place = directory.heal.misplaced.get((child, gfid))
+            if place is None or place.parent == directory.gfid:
+                copies[gfid][child] = copy
+    winner, holders = standing(good, copies, directory.sources, directory.quorum.majority, directory.dirty)
+    return {} if winner is None else {child: good[child] for child in sorted(holders)}
+
+
+# --- step 3: the winner, and what happens to the others ---------------------------------------------------------------
+
+
+def plan_entry(entry: DirEntry) -> Judging[EntryPlan]:
+    """Decide which object belongs at a name, and what happens to each other object there."""
+    selection = yield from select_versions(entry)
+    versions = selection.versions
+    if versions and not selection.rule and not conflict(entry.objects.values()):
+        return Keep(versions[min(versions)], frozenset(entry.objects))
+
+    stale = {**selection.stale, **(yield from _stale_among(entry, selection.superseded))}
+    live = _survivors(entry, stale)
+    losers = {child: Loser(_removal(rule), rule) for child, rule in stale.items()}
+
+    def lose(child: int, action: Action, rule: Rule) -> None:
+        if action is not Action.REMOVE or child not in stale:
+            losers[child] = Loser(action, rule)
+
+    if selection.rule is Rule.PRESUMED_REMOVED:
+        for child in entry.objects.keys() - stale.keys():
+            lose(child, Action.SAVE, Rule.PRESUMED_REMOVED)
+        return Absent(losers)
+    if not versions:
+        for child in live:
+            lose(child, Action.REMOVE, Rule.IN_DOUBT)
+        return Absent(losers)
+
+    by_policy = False
+    if selection.rule is Rule.IN_DOUBT:
+        winner, holders = versions[min(versions)], frozenset(versions)
+        for child, iatt in live.items():
+            saved = iatt.gfid != winner.gfid and (yield from _must_be_saved(entry, live, child, winner))
+            lose(child, Action.SAVE if saved else Action.REMOVE, Rule.IN_DOUBT)
+    else:
+        heal = entry.directory.heal
+        model = yield from _original(entry, sorted(selection.good))
+        others = yield from _compare(entry, live, model, selection)
+        if rivals := [child for child in versions if child in others and others[child].rule in _CONFLICTS]:
+            try:
+                chosen = heal.choose(entry.name, versions)
+            except Undecided as undecided:
+                return Split(versions, others[rivals[0]].rule, str(undecided))
+            model = next(child for child, iatt in versions.items() if iatt is chosen)
+            others, by_policy = (yield from _compare(entry, live, model, selection)), True
+        for child, loser in others.items():
+            is_discarded = by_policy and heal.discard and loser.rule in (*_CONFLICTS, Rule.CHANGED_SINCE)
+            lose(child, Action.REMOVE if is_discarded else loser.action, loser.rule)
+        winner, holders = live[model], holders_of(live[model], live)
+        # The policy may also have won by sending the other directory back to where it was moved from.
+        by_policy = by_policy or heal.preferred in holders & selection.competitors
+
+    losers = {child: loser for child, loser in losers.items() if not is_same_object(entry.objects[child], winner)}
+    return Keep(winner, holders, losers, by_policy)
+
+
+_CONFLICTS = (Rule.COMPETING, Rule.DIFFERENT_OBJECTS)
+
+
+def _removal(rule: Rule) -> Action:
+    return Action.RELOCATE if rule is Rule.MISPLACED else Action.REMOVE
+
+
+def _must_be_saved(entry: DirEntry, live: Objects, child: int, winner: Iatt) -> Judging[bool]:
+    """Return whether an object that has lost the vote must become a conflict copy."""
+    iatt = live[child]
+    if entry.is_out_of_band(child):
+        return True
+    if (yield from _any_has(entry.directory.sources - holders_of(iatt, live), iatt.gfid)):
+        return False  # it has another name there, and will get it here too
+    if iatt.is_dir:
+        return bool((yield from Listing(child, iatt.gfid)))  # a rename replaces only an empty directory
+    if (yield from WrittenLater(child, iatt)):
+        return True
+    # If this replica has the winner under another name, a rename has replaced the file.
+    return iatt.is_file and iatt.size > 0 and not (yield from Find(child, winner.gfid))
+
+
+def _original(entry: DirEntry, good: Sequence[int]) -> Judging[int]:
+    """Return the first of the `good` replicas, unless its file is an out-of-band duplicate of another one's.
+
+    The original wins in two cases:
+
+    - It was moved away out of band. If it lost the name, it would wait to be moved to a location outside the brick.
+    - The volume has appended to it since.
+    """
+    first, *others = good
+    duplicate = entry.objects[first]
+    for child in others if duplicate.is_file else ():
+        iatt = entry.objects[child]
+        if not iatt.is_file or iatt.nlink > 1 or iatt.gfid == duplicate.gfid:
+            continue
+        has_grown = entry.is_out_of_band(first) and iatt.size > duplicate.size
+        if (has_grown or (yield from Find(first, iatt.gfid))) and (yield from IsPrefix(first, child, entry.objects)):
+            return child
+    return first
+
+
+def _compare(entry: DirEntry, live: Objects, model: int, selection: Selection) -> Judging[dict[int, Loser]]:
+    """Decide what happens to each other object if that of the replica `model` wins."""
+    winner, losers = live[model], dict[int, Loser]()
+    for child, iatt in live.items():
+        if is_same_object(iatt, winner):
+            continue
+        competes = not selection.competitors.isdisjoint((model, child))
+        if iatt.is_dir and winner.is_dir and not competes:
+            if (yield from _has_separate_history(entry, child, winner)):
+                losers[child] = Loser(Action.SAVE, Rule.SEPARATE_DIRECTORIES)
+            else:
+                losers[child] = Loser(Action.MERGE, Rule.NEW_DIRECTORIES)
+        elif iatt.is_file and winner.is_file and (yield from IsPrefix(child, model, live)):
+            losers[child] = Loser(Action.REMOVE, Rule.IDENTICAL_FILES)
+        elif child in selection.versions:
+            losers[child] = Loser(Action.SAVE, Rule.COMPETING if competes else Rule.DIFFERENT_OBJECTS)
+        else:
+            losers[child] = Loser(Action.SAVE, Rule.CHANGED_SINCE)
+    return losers
+
+
+def _has_separate_history(entry: DirEntry, child: int, winner: Iatt) -> Judging[bool]:
+    """Return whether a replica's directory must not be merged with the `winner`.
+
+    That is so if a replica has either of the two at another location, if the volume has removed it, or if both have
+    replaced the same older directory. Merged, they would show two versions together.
+    """
+    directory, own = entry.directory, entry.objects[child]
+    if (yield from FindAt(child, parked_name(entry.name, winner.gfid))) == winner.gfid:
+        return False  # a killed heal has already begun to merge them
+    return (
+        (yield from Find(child, winner.gfid)) is not None
+        or (yield from _any_has(directory.members - entry.holders(own), own.gfid))
+        or (yield from _pre_image_by_gfid(directory, child, own.gfid)) is not None
+        or (yield from _seems_removed(entry, child))
+        or _are_successors(entry, child, entry.holders(winner))
+    )

@@ -1,0 +1,173 @@
+"""The I/O side of the entry judge: it gathers the facts that the rules in `entry` start from, and answers queries."""
+
+from __future__ import annotations
+
+import errno
+import math
+from collections.abc import Collection, Mapping
+from typing import Any, TypeVar
+
+from volgraph.graph import ROOT_GFID, Call, Gfid, Loc, Translator, fail
+from volgraph.graph._attrs import define, field
+from volgraph.graph.xdata import MOVED_BY_FSCK, MOVED_OUT_OF_BAND_KEY, PATH_KEY
+
+from ..changelog import Kind
+from ..journal import holds_pre_image, keeps_journal, merged_journal, pre_images_at, was_removed
+from ..listing import list_all
+from ..quorum import Copy, direction, taking_part, witnessed
+from ..read.inspection import ABSENT, lookup_move_counters, placing_copies
+from ..replica_set import ReplicaSet
+from ..scan import MISSED, find_on, index_of, probe
+from . import entry as judge
+from .entry import Directory, JournalIndex, Judging, Query
+
+T = TypeVar("T")
+
+
+def directory_state(afr: ReplicaSet, gfid: Gfid, copies: Mapping[int, Copy], members: Collection[int]) -> Directory:
+    """Describe a directory for the judge, given its copies. The caller fills in `journaled`.
+
+    A resyncing replica is a source only as a last resort: it may have come with old entries for which it is not blamed.
+    """
+    members, resyncing = frozenset(members), frozenset(afr.copies.unfilled)
+    blame = direction(afr.suspects.as_if_blamed(copies, Kind.ENTRY), Kind.ENTRY, afr.copies.quorum.majority)
+    unblamed = blame.sources & members
+    sources = members if blame.split else unblamed - resyncing or unblamed
+    unknown_outcomes = witnessed(copies, Kind.ENTRY)
+    return Directory(
+        gfid,
+        members,
+        sources,
+        afr.copies.quorum,
+        in_doubt=not blame.split and any(unknown_outcomes[child] for child in sources),
+        dirty=taking_part(copies),
+        resyncing=resyncing,
+        unclean=frozenset(afr.suspects.children) - sources,
+        silent=afr.suspects.silent(copies) - sources,
+        has_servers=bool(afr.servers),
+        below_unify=afr.below_a_unify,
+    )
+
+
+class OverBudget(Exception):
+    """The rules need more queries than the caller can wait for."""
+
+
+@define(eq=False)
+class Prober:
+    """Runs the rules for the entries of one directory, and answers their queries from the replicas.
+
+    It answers all that `select_versions` asks. The healer's subclass adds the queries of `plan_entry`.
+    """
+
+    afr: ReplicaSet
+    call: Call
+    directory: Directory
+    budget: float = math.inf
+    """The number of queries that may still be answered."""
+    journal: JournalIndex | None = None
+    """The directory's journal, once it has been read."""
+    _answers: dict[Query[Any], Any] = field(init=False, factory=dict)
+
+    async def run(self, rules: Judging[T]) -> T:
+        """Run rules to their result. Answers are cached only meanwhile, since a heal changes the replicas."""
+        answer = None
+        try:
+            while True:
+                query = rules.send(answer)
+                if query not in self._answers:
+                    if self.budget <= 0:
+                        raise OverBudget
+                    self.budget -= 1
+                    self._answers[query] = await self.answer(query)
+                answer = self._answers[query]
+        except StopIteration as stop:
+            result: T = stop.value
+            return result
+        finally:
+            self._answers.clear()
+
+    async def answer(self, query: Query[Any]) -> Any:
+        afr, call = self.afr, self.call
+        match query:
+            case judge.Find(child, gfid):
+                found = await find_on(self._child(child), call, Loc(gfid))
+                return found and found.iatt
+            case judge.FindAt(child, name):
+                return await self._gfid_at(child, Loc(parent=self.directory.gfid, name=name))
+            case judge.Probe(child, gfid):
+                self._child(child)
+                return await probe(afr, child, Loc(gfid))
+            case judge.MoveCounters(gfid):
+                return await self._move_counters(gfid)
+            case judge.Listing(child, gfid):
+                return await list_all(self._child(child), call, gfid)
+            case judge.Locate(child, gfid):
+                return await self._locate(child, gfid)
+            case judge.MovedAt(child, gfid):
+                return await self.moved_at(child, gfid)
+            case judge.HealIndex(child):
+                return await index_of(self._child(child), call, [MISSED]) or ()
+            case judge.KeepsJournal(child):
+                return await keeps_journal(self._child(child), call)
+            case judge.ReadJournal(self.directory.gfid):
+                return await self.own_journal()
+            case judge.ReadJournal(gfid):
+                return JournalIndex(await merged_journal(afr, call, gfid))
+            case judge.JournalAt(parent, name):
+                return await pre_images_at(afr, call, parent, name)
+            case judge.Matches(child, iatt, pre_image):
+                return await holds_pre_image(afr, child, iatt, pre_image)
+            case judge.WasRemoved(child, iatt):
+                return await was_removed(afr, child, iatt)
+        raise TypeError(f"unexpected query: {query!r}")
+
+    async def own_journal(self) -> JournalIndex:
+        if self.journal is None:
+            self.journal = JournalIndex(await merged_journal(self.afr, self.call, self.directory.gfid))
+        return self.journal
+
+    async def moved_at(self, child: int, gfid: Gfid) -> int:
+        """Answer `MovedAt`."""
+        try:
+            found = await self._child(child).lookup(self.call.with_xdata({MOVED_OUT_OF_BAND_KEY: 1}), Loc(gfid))
+        except OSError:
+            return 0
+        value = (found.xdata or {}).get(MOVED_OUT_OF_BAND_KEY)
+        if value == b"%d" % MOVED_BY_FSCK:
+            return MOVED_BY_FSCK
+        return int(value) if isinstance(value, bytes) and value.isdigit() else 0
+
+    def _child(self, number: int) -> Translator:
+        """Return a child. Raises ENOTCONN if it is fenced, since nothing may be sent to it then."""
+        if number in self.afr.laggards.fenced:
+            raise fail(errno.ENOTCONN, self.afr.copies.name_of(number))
+        return self.afr.children[number]
+
+    async def _gfid_at(self, child: int, loc: Loc) -> Gfid | None:
+        """Return the gfid at a name, or None if the replica has no usable object there."""
+        try:
+            return (await self._child(child).lookup(self.call, loc)).iatt.gfid
+        except OSError:
+            return None
+
+    async def _move_counters(self, gfid: Gfid) -> Mapping[int, Copy]:
+        outcomes = await lookup_move_counters(self.afr, self.call, gfid)
+        for child, outcome in outcomes.items():
+            if outcome.error is not None and outcome.errno not in ABSENT and child in self.directory.members:
+                raise outcome.error
+        return placing_copies(self.afr.copies.keys, outcomes)
+
+    async def _locate(self, child: int, gfid: Gfid) -> Loc | None:
+        """Follow the path that the brick reports for a directory. It may have none, or an outdated one."""
+        try:
+            path = bytes((await self._child(child).getxattr(self.call, Loc(gfid), PATH_KEY)).values[PATH_KEY])
+        except (OSError, KeyError):
+            return None
+        place, found = None, ROOT_GFID
+        for name in filter(None, path.split(b"/")):
+            place = Loc(parent=found, name=name)
+            if (below := await self._gfid_at(child, place)) is None:
+                return None
+            found = below
+        return place if found == gfid else None
