@@ -21,11 +21,12 @@ import pytest
 from tests.support.cluster.bench import Switch
 from tests.support.cluster.by_path import Paths
 from volgraph.graph import Graph, fail
-from volgraph.graph.healing import HealCode, HealReport
+from volgraph.graph.healing import HealReport
 from volgraph.testing.runtime.loop import run
 from volgraph.testing.runtime.network import simulated
 from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.cluster.afr.reconcile.policy import Policy
+from volgraph.translators.cluster.afr.report import MOVED_ELSEWHERE
 from volgraph.translators.storage.memory import Memory
 from volgraph.translators.storage.posix import Posix
 
@@ -322,7 +323,7 @@ def test_a_conflict_elsewhere_hides_no_file_of_which_the_copies_disagree_about_t
     mirror = after(f"only 0; rename p/1 p/new; write {conflict}; only 1; write p/new; write p/1; write {conflict}")
 
     assert mirror.report.split_brain
-    assert not [item for item in mirror.report.pending if item.code is HealCode.BLOCKED]
+    assert not [item for item in mirror.report.pending if MOVED_ELSEWHERE in item.reason]
 
 
 @pytest.mark.parametrize(
