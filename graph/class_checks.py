@@ -9,7 +9,7 @@ from __future__ import annotations
 import linecache
 import sys
 import warnings
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from inspect import iscoroutinefunction
 from types import FunctionType
 from weakref import WeakKeyDictionary
@@ -23,10 +23,12 @@ class TranslatorClassError(TypeError):
     """A mistake in a translator class. The message names the class and the fix."""
 
 
-def reject_shadowing_fields(cls: type, base: type) -> None:
-    """Reject a field that shadows an attribute of `base`. Called after attrs has built the class."""
+def reject_shadowing_fields(cls: type, base: type, allowed: Collection[str]) -> None:
+    """Reject a field that shadows an attribute of `base`, unless `allowed`. Called after attrs has built the class."""
     for field in attrs.fields(cls):
-        if not field.inherited and (hasattr(base, field.name) or field.name in attrs.fields_dict(base)):
+        if field.inherited or field.name in allowed:
+            continue
+        if hasattr(base, field.name) or field.name in attrs.fields_dict(base):
             raise TranslatorClassError(
                 f"{cls.__name__}: the field {field.name} hides {base.__name__}.{field.name}: give it another name"
                 f" (an option keeps its name in specs with key='{field.name.replace('_', '-')}')"

@@ -7,10 +7,11 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, Concatenate, Generic, ParamSpec, Protocol, TypeAlias, TypeVar, runtime_checkable
+from typing import Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, runtime_checkable
 
 from ._attrs import define
 from .errors import fail, with_errno
+from .features import Step
 from .runtime.futures import ReadyReply, ReplyFuture, all_settled
 from .runtime.tasks import started
 from .translator import Translator
@@ -89,6 +90,17 @@ class Answers(Generic[R]):
                 outcome.value = answer.value
             else:
                 self._await(outcome, answer)
+
+    def call(self, children: Sequence[Translator], function: Fop[P, R], *args: P.args, **kwargs: P.kwargs) -> None:
+        """Like `wind`, for a function that takes the child first, such as `resolve`."""
+        for child in children:
+            try:
+                answer = function(child, *args, **kwargs)
+            except Exception as error:
+                self.outcomes.append(Outcome(child))
+                self._failed(self.outcomes[-1], error)
+            else:
+                self.expect(child, answer)
 
     def _await(self, outcome: Outcome[R], answer: Awaitable[R]) -> None:
         self.flawless = False
@@ -176,6 +188,13 @@ def wind(children: Sequence[Translator], fop: Fop[P, R], *args: P.args, **kwargs
     return answers
 
 
+def call_each(children: Sequence[Translator], function: Fop[P, R], *args: P.args, **kwargs: P.kwargs) -> Answers[R]:
+    """Like `wind`, for a function that takes the child first, such as `resolve`."""
+    answers: Answers[R] = Answers()
+    answers.call(children, function, *args, **kwargs)
+    return answers
+
+
 def wind_fast(children: Sequence[Translator], name: str, args: Sequence[Any]) -> list[Any] | Answers[Any]:
     """Like `wind`, by fop name, but return a plain list of replies if every child succeeds synchronously."""
     replies: list[Any] = []
@@ -218,27 +237,13 @@ async def fan_out(
 
 
 # --- compound requests ------------------------------------------------------------------------------------------------
-# Several fops for one child in one message. Only protocol/client sends them, to a server that supports them.
-
-Step: TypeAlias = tuple[str, tuple[Any, ...]]
-"""The name of a fop and its arguments, starting with the call."""
 
 
 @runtime_checkable
 class Chaining(Protocol):
-    """A node that may support compound requests."""
-
     @property
-    def chains(self) -> bool:
-        """True if the server currently accepts compound requests."""
-        ...
-
-    def chain(self, steps: Sequence[Step]) -> Awaitable[Sequence[Outcome[Any]]]:
-        """Run the fops in order until one fails. All must have the same caller and lock owner.
-
-        Return the outcomes so far, of which only the last can be an error. After ENOTCONN it is unknown how many ran.
-        """
-        ...
+    def chains(self) -> bool: ...
+    def chain(self, steps: Sequence[Step]) -> Awaitable[Sequence[Outcome[Any]]]: ...
 
 
 class Chain(Answers[Any]):

@@ -1,7 +1,10 @@
-"""Optional fast paths: batched path resolution, path hints, checked creates and inline file contents.
+"""Optional fast paths: the `Features` record, the rule by which wrappers mask it, and the contract of each path.
 
-A fast path produces a result while bypassing some fops. A subclass that overrides one of those fops must see every call
-of it, so it does not inherit the fast path. Otherwise an encrypting translator would miss small files.
+Every fast path can be replaced by plain fops, so a translator needs none of them to be correct. A fast path skips some
+fops, and a class that overrides one of those must see every call of it. Such a class therefore loses the fast path
+(`MASKED_BY`). Otherwise an encrypting translator would miss small files.
+
+A translator declares its record in `Translator.features`. Callers read it with `features_of`.
 """
 
 from __future__ import annotations
@@ -10,9 +13,9 @@ import errno
 import struct
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
-from typing import Protocol, TypeAlias
+from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
 
-from ._attrs import frozen
+from ._attrs import define, frozen
 from .errors import fail
 from .fops import FOPS
 from .replies import LookedUp
@@ -20,94 +23,194 @@ from .runtime.futures import ReadyReply, ReplyFuture
 from .runtime.tasks import Tasks
 from .types import NULL_GFID, ROOT_GFID, Buffer, Call, Gfid, Iatt, Loc, NewAttributes, Stat, Xdata
 
-RESOLVE_METHODS = frozenset(("glance", "glances", "lookup_along"))
-"""The methods that resolve a path without a lookup per component."""
-FOPS_ON_FILES = ("create", "open", "readv", "writev", "flush", "setattr", "fsetattr", "setxattr", "fsetxattr")
-"""The fops that are skipped, or arrive without a preceding open, where `whole_files` is true."""
+R = TypeVar("R")
 
-FEATURE_DEPENDENCIES: Mapping[str, Collection[str]] = {
-    **dict.fromkeys(RESOLVE_METHODS, ("lookup",)),
-    "takes_glances": ("lookup",),
-    "checks_free_paths": ("lookup", "create", "mknod", "relay"),
-    "whole_files": FOPS_ON_FILES,
-    "flush_only_unlocks": ("flush", "relay"),
-    "refuses_others": ("lookup", "rename", "relay"),
-    "locks_at_once": ("inodelk", "finodelk"),
-    "waits_in_any_task": FOPS,
-}
-"""For each fast-path attribute of `Translator`, the methods whose behaviour it depends on."""
+MESSAGE_BYTES = 1 << 20
+"""The write size that every node and server accepts."""
+LISTING_BYTES = 128 * 1024
+"""The usual readdir size."""
 
 
-def mask_inherited_features(cls: type, base: type) -> None:
-    """Reset each fast path to the default of `base` if a method that it depends on is overridden later.
+class Features(NamedTuple):
+    """What a node can do beyond plain fops. The record may change, as when a client reconnects: do not keep it."""
 
-    The override may come from the class itself, a mixin or a decorator.
+    resolve: Resolver | None = None
+    """Stats whole paths without a lookup per component. Call it through `resolve` or `resolve_cached`."""
+    batched_resolve: bool = False
+    """`resolve` also answers without `cached`, so a round trip to ask it is worthwhile."""
+    checked_lookup: bool = False
+    """`lookup` accepts a `HintedLoc`, and verifies its ancestors. Call it through `lookup_path`."""
+    checked_create: bool = False
+    """`create` and `mknod` accept `CHECKED_CREATE_KEY`, so the caller need not resolve the path first."""
+    checked_rename: bool = False
+    """`rename` fails unless the target is the object that the caller expects, so a mirror need not look it up first."""
+    inline_contents: bool = False
+    """`mknod` accepts an `InlineFile`, and a small file can be read without an open."""
+    noop_flush: bool = False
+    """`flush` only releases fcntl locks, so a client that took none may skip it."""
+    local_locks: bool = False
+    """Only this graph can hold locks here, and a free lock is granted synchronously, so a mirror may defer locking."""
+    compound: Compound | None = None
+    """Sends several fops in one message. Call it through `send_compound`."""
+
+    # The remaining fields are facts that skip no fop. They are never masked or disabled.
+
+    native_server: bool = False
+    """The fops are served by a connected volgraph server, as opposed to GlusterFS or volgraph's first release."""
+    max_write: int = MESSAGE_BYTES
+    """The largest writev that the node accepts."""
+    readdir_size: int = LISTING_BYTES
+    """The readdirp size for listing a whole directory.
+
+    It is large only for a node that queries several bricks concurrently. A large page from one local brick would block
+    all other tasks.
     """
-    for offer, methods in FEATURE_DEPENDENCIES.items():
-        for each in cls.__mro__:
-            if offer in vars(each):
-                break
-            if not vars(each).keys().isdisjoint(methods):
-                setattr(cls, offer, getattr(base, offer))
-                break
+
+    def without(self, *names: str) -> Features:
+        """Return the record with these fast paths turned off."""
+        return self._replace(**{name: self._field_defaults[name] for name in names})
+
+    def only(self, *names: str) -> Features:
+        """Return the record with all other fast paths turned off."""
+        return self.without(*(MASKED_BY.keys() - fast_paths(names)))
 
 
-# --- batched path resolution ------------------------------------------------------------------------------------------
-# `Translator.glances` resolves several paths in one call, which may go to a server. It covers only the common case. The
-# result for each path is one of:
+NO_FEATURES = Features()
+
+MASKED_BY: Mapping[str, Collection[str]] = {
+    "resolve": ("lookup",),
+    "batched_resolve": ("lookup",),
+    "checked_lookup": ("lookup",),
+    "checked_create": ("lookup", "create", "mknod"),
+    "checked_rename": ("lookup", "rename"),
+    "inline_contents": (
+        *("mknod", "create", "open", "readv", "writev", "flush"),
+        *("setattr", "fsetattr", "setxattr", "fsetxattr"),
+    ),
+    "noop_flush": ("flush",),
+    "local_locks": FOPS,
+    "compound": FOPS,
+}
+"""For each fast path, the fops that it skips or whose behaviour it relies on."""
+INTERCEPTORS = ("relay", "wrap_fops", "detours")
+"""A class that defines one of these may see any fop, so it counts as overriding all."""
+
+
+def masked_features(cls: type, base: type) -> frozenset[str]:
+    """Return the fast paths of `base` that `cls` loses by overriding fops: itself, in a mixin or by a decorator."""
+    overridden = {name for each in cls.__mro__[: cls.__mro__.index(base)] for name in vars(each)}
+    return frozenset(name for name, fops in MASKED_BY.items() if not overridden.isdisjoint((*fops, *INTERCEPTORS)))
+
+
+def fast_paths(names: Iterable[str] | str) -> frozenset[str]:
+    """Validate the names of fast paths, which may be one comma-separated string. `all` stands for every one."""
+    given = {name.strip() for name in (names.split(",") if isinstance(names, str) else names)} - {""}
+    if unknown := given - {"all", *MASKED_BY}:
+        raise OSError(errno.EINVAL, f"unknown feature {min(unknown)!r}\nhint: use all, {', '.join(MASKED_BY)}")
+    return frozenset(MASKED_BY if "all" in given else given)
+
+
+class Node(Protocol):
+    """The part of `Translator` that this module uses."""
+
+    name: str
+
+    @property
+    def tasks(self) -> Tasks: ...
+    def lookup(self, call: Call, loc: Loc) -> Awaitable[LookedUp]: ...
+    def _current_features(self) -> Features: ...
+
+
+def features_of(node: Node) -> Features:
+    """Return what a node supports now: its declared features, less those that are masked or disabled."""
+    return node._current_features()
+
+
+# --- path resolution --------------------------------------------------------------------------------------------------
+# `resolve` covers only the common case. Its result for each path is one of:
 #
-#     attributes    the object exists, and has none of the xattrs that the caller named
+#     attributes    what a lookup would find now
 #     NO_OBJECT     the name does not exist
 #     None          anything else, including any error: the caller falls back to lookups
 #
-# The caller names the xattrs as keys of the call's xdata, as in a lookup. An all-zero value counts as absent.
+# With `cached`, as with RESOLVE_CACHED of openat2(2), a node answers only what it can verify cheaply and without
+# waiting, and must return a `ReadyReply`. Servers are never asked.
+#
+# Without it, the call may take a round trip. The caller may then name xattrs as keys of the call's xdata, as in a
+# lookup. An object that has one of them gives None. An all-zero value counts as absent.
 
 NO_OBJECT = Iatt(NULL_GFID, Stat())
-"""The result of `glance` for a name that does not exist."""
+"""The result of `resolve` for a name that does not exist."""
 PATHS_MAX = 32
 """The maximum number of paths per call."""
 NAMES_MAX, PATH_BYTES_MAX = 64, 4096
-"""The maximum number of components and bytes per path."""
+"""The maximum number of components and bytes per path, unless the call is `cached`."""
 
-Paths: TypeAlias = Sequence[tuple[Gfid, bytes]]
-"""Pairs of the expected parent directory and a path. Paths are relative to the root and contain only plain names."""
-Seen: TypeAlias = Sequence[Iatt | None]
-"""The results, in the order of the paths."""
-Lookup = Callable[[Call, Loc], Awaitable[LookedUp]]
+
+class PathQuery(NamedTuple):
+    """A path, and what the caller has cached about it. The node must verify that this still holds."""
+
+    parent: Gfid
+    """The directory that held the last component."""
+    path: bytes
+    """Relative to the volume root, with plain names only. It is empty for the root, which needs `cached`."""
+    directory: Gfid = NULL_GFID
+    """The directory that was at the path itself, if any."""
+
+
+Resolved: TypeAlias = Sequence[Iatt | None]
+"""The results, in the order of the queries."""
+Resolver: TypeAlias = Callable[[Call, Sequence[PathQuery], bool], Awaitable[Resolved]]
+"""Takes the call, the queries and `cached`."""
+Lookup: TypeAlias = Callable[[Call, Loc], Awaitable[LookedUp]]
 """The lookup of a brick that replies synchronously."""
 
 
+def resolve(node: Node, call: Call, queries: Sequence[PathQuery], cached: bool = False) -> Awaitable[Resolved]:
+    """Stat several paths at a node, if it can."""
+    resolver = node._current_features().resolve
+    return unresolved(queries) if resolver is None else resolver(call, queries, cached)
+
+
+def resolve_cached(node: Node, call: Call, query: PathQuery) -> Iatt | None:
+    """Stat one path synchronously, if the node can."""
+    return _ready(resolve(node, call, (query,), True))[0]
+
+
+def unresolved(queries: Sequence[PathQuery]) -> ReadyReply[Resolved]:
+    """Return the reply that sends the caller to lookups for every path."""
+    return ReadyReply([None] * len(queries))
+
+
 def within_path_limits(path: bytes) -> bool:
-    """Return whether a path is within the limits for `glances`."""
     return len(path) <= PATH_BYTES_MAX and path.count(b"/") < NAMES_MAX
 
 
-def resolve_by_lookups(lookup: Lookup, call: Call, paths: Paths) -> ReadyReply[Seen]:
-    """Implement `glances` by per-component lookups, for a brick that has no faster method."""
-    seen: list[Iatt | None] = []
-    for parent, path in paths:
-        above, _, name = path.rpartition(b"/")
-        seen.append(
-            resolve_by_lookup(lookup, call, parent, name) if directory_at(lookup, call, above) == parent else None
-        )
-    return ReadyReply(seen)
+def resolve_by_lookups(lookup: Lookup, call: Call, queries: Sequence[PathQuery]) -> ReadyReply[Resolved]:
+    """Implement `resolve` by per-component lookups, for a brick that has no faster method."""
+    results: list[Iatt | None] = []
+    for query in queries:
+        above, _, name = query.path.rpartition(b"/")
+        in_place = _directory_at(lookup, call, above) == query.parent
+        results.append(resolve_by_lookup(lookup, call, query.parent, name) if in_place else None)
+    return ReadyReply(results)
 
 
-def directory_at(lookup: Lookup, call: Call, path: bytes) -> Gfid | None:
+def _directory_at(lookup: Lookup, call: Call, path: bytes) -> Gfid | None:
     """Return the gfid that a path resolves to for this caller, or None. The empty path is the root."""
     gfid, plain = ROOT_GFID, call.with_xdata(None)
     try:
         for name in path.split(b"/") if path else ():
-            gfid = _at_once(lookup(plain, Loc(NULL_GFID, gfid, name))).iatt.gfid
+            gfid = _ready(lookup(plain, Loc(NULL_GFID, gfid, name))).iatt.gfid
     except OSError:
         return None
     return gfid
 
 
 def resolve_by_lookup(lookup: Lookup, call: Call, parent: Gfid, name: bytes) -> Iatt | None:
-    """Return the `glances` result for one name in a directory whose location has been verified."""
+    """Return the result of `resolve` for one name in a directory whose location has been verified."""
     try:
-        reply = _at_once(lookup(call, Loc(NULL_GFID, parent, name)))
+        reply = _ready(lookup(call, Loc(NULL_GFID, parent, name)))
     except OSError as error:
         return NO_OBJECT if error.errno == errno.ENOENT else None
     return None if reply.xdata and any_nonzero(reply.xdata.values()) else reply.iatt
@@ -117,104 +220,130 @@ def any_nonzero(values: Iterable[object]) -> bool:
     return any(not isinstance(value, bytes) or any(value) for value in values)
 
 
-def _at_once(answer: Awaitable[LookedUp]) -> LookedUp:
-    assert isinstance(answer, ReadyReply)
-    reply: LookedUp = answer.value
-    return reply
+def _ready(reply: Awaitable[R]) -> R:
+    assert isinstance(reply, ReadyReply), "the reply must be available without waiting"
+    value: R = reply.value
+    return value
 
 
-# --- path hints -------------------------------------------------------------------------------------------------------
-# A `PathHint` lists the entries from the root to a name. All are looked up concurrently, so a path of any depth costs
-# one round trip.
+# --- checked lookups --------------------------------------------------------------------------------------------------
+# A path hint lists the entries from the root to a name, so that a path of any depth costs one round trip.
 #
 # Its directories are cached from earlier lookups, and other clients may have moved them since. A result is valid only
-# if every directory is still in place.
+# if every directory is still in place. ESTALE means that one has moved or that a node's replicas disagree; the caller
+# then falls back to per-component lookups. Other errors are those of `lookup`.
 
 PathHint: TypeAlias = Sequence[Loc]
-"""A path hint. Each `Loc` but the last is a directory, with the gfid last found there. The first is in the root."""
+"""Each `Loc` but the last is a directory, with the gfid last found there. The first is in the root."""
 
 
-class Node(Protocol):
-    """The part of `Translator` that `lookup_with_hint` uses."""
+@define
+class HintedLoc(Loc):
+    """The last entry of a path hint, as the argument of a `lookup`. Only a node with `checked_lookup` is sent one."""
 
-    @property
-    def tasks(self) -> Tasks: ...
-    def glance(self, call: Call, loc: Loc, path: bytes) -> Iatt | None: ...
-    def lookup(self, call: Call, loc: Loc) -> Awaitable[LookedUp]: ...
+    hint: PathHint = ()
 
 
-def lookup_with_hint(node: Node, call: Call, way: PathHint) -> Awaitable[LookedUp]:
-    """The default implementation of `Translator.lookup_along`."""
-    *above, last = way
-    if not above:
+def lookup_path(node: Node, call: Call, hint: PathHint) -> Awaitable[LookedUp]:
+    """Look up the last component of a path hint, verifying the directories that lead to it."""
+    if not features_of(node).checked_lookup:
+        return lookup_with_hint(node, call, hint)
+    last = hint[-1]
+    return node.lookup(call, HintedLoc(last.gfid, last.parent, last.name, hint))
+
+
+def lookup_with_hint(node: Node, call: Call, hint: PathHint) -> Awaitable[LookedUp]:
+    """Implement `lookup_path` by plain lookups, which are sent concurrently."""
+    *ancestors, last = hint
+    if not ancestors:
         return node.lookup(call, last)
-    found = node.glance(call, above[-1], b"/".join([place.name for place in above]))
+    path = b"/".join([loc.name for loc in ancestors])
+    found = resolve_cached(node, call, PathQuery(ancestors[-1].parent, path, ancestors[-1].gfid))
     if found is not None and found.gfid == last.parent:
         return node.lookup(call, last)
     plain = call.with_xdata(None)
-    coming = [_asked(node, plain, Loc(parent=place.parent, name=place.name)) for place in above]
-    return verify_path_hint(way, [*coming, _asked(node, call, last)])
+    lookups = [_start_lookup(node, plain, Loc(parent=loc.parent, name=loc.name)) for loc in ancestors]
+    return verify_path_hint(hint, [*lookups, _start_lookup(node, call, last)])
 
 
-def verify_path_hint(way: PathHint, coming: Sequence[ReplyFuture[LookedUp]]) -> ReplyFuture[LookedUp]:
-    """Return the last of the lookups for `way`, after verifying the others.
+def verify_path_hint(hint: PathHint, lookups: Sequence[ReplyFuture[LookedUp]]) -> ReplyFuture[LookedUp]:
+    """Return the last of the lookups for `hint`, after verifying the others.
 
     It uses callbacks, because a task would cost more than the lookups.
     """
-    last = len(way) - 1
-    answer: ReplyFuture[LookedUp] = ReplyFuture()
+    last = len(hint) - 1
+    result: ReplyFuture[LookedUp] = ReplyFuture()
 
-    def go_on(at: int) -> None:
+    def advance(at: int) -> None:
         """Process the replies that have arrived, in order."""
         try:
-            while at < last and coming[at].settled:
-                if _found(coming[at]) != way[at].gfid:
-                    raise fail(errno.ESTALE, way[at].name)
+            while at < last and lookups[at].settled:
+                if _found(lookups[at]) != hint[at].gfid:
+                    raise fail(errno.ESTALE, hint[at].name)
                 at += 1
-            if coming[at].settled:
-                answer.resolve(coming[at].result())
+            if lookups[at].settled:
+                result.resolve(lookups[at].result())
             else:
-                coming[at].when_settled(partial(go_on, at))
+                lookups[at].when_settled(partial(advance, at))
         except Exception as error:
-            answer.reject(error)
+            result.reject(error)
 
-    coming[0].when_settled(partial(go_on, 0))
-    return answer
+    lookups[0].when_settled(partial(advance, 0))
+    return result
 
 
-def _asked(node: Node, call: Call, loc: Loc) -> ReplyFuture[LookedUp]:
-    """Start a lookup and return its future."""
-    known: ReplyFuture[LookedUp] = ReplyFuture()
+def _start_lookup(node: Node, call: Call, loc: Loc) -> ReplyFuture[LookedUp]:
+    future: ReplyFuture[LookedUp] = ReplyFuture()
     try:
-        answer = node.lookup(call, loc)
+        reply = node.lookup(call, loc)
     except OSError as error:
-        known.reject(error)
-        return known
-    if not isinstance(answer, ReadyReply):
-        return node.tasks.coming(answer)
-    known.resolve(answer.value)
-    return known
+        future.reject(error)
+        return future
+    if not isinstance(reply, ReadyReply):
+        return node.tasks.coming(reply)
+    future.resolve(reply.value)
+    return future
 
 
-def _found(answer: ReplyFuture[LookedUp]) -> Gfid:
+def _found(lookup: ReplyFuture[LookedUp]) -> Gfid:
     """Return the gfid that a lookup found, or NULL_GFID if it failed. ENOTCONN propagates."""
     try:
-        return answer.result().iatt.gfid
+        return lookup.result().iatt.gfid
     except OSError as error:
         if error.errno == errno.ENOTCONN:
             raise
         return NULL_GFID
 
 
+# --- compound requests ------------------------------------------------------------------------------------------------
+# Several fops for one node in one message. Only protocol/client sends them, to a server that supports them.
+
+Step: TypeAlias = tuple[str, tuple[Any, ...]]
+"""The name of a fop and its arguments, starting with the call."""
+Compound: TypeAlias = Callable[[Sequence[Step]], Awaitable[Sequence[Any]]]
+
+
+def send_compound(node: Node, steps: Sequence[Step]) -> Awaitable[Sequence[Any]]:
+    """Run the fops in order until one fails. All must have the same caller and lock owner.
+
+    Return an `Outcome` for each step that ran, of which only the last can be an error. After ENOTCONN it is unknown how
+    many ran. That is also the error if the node has lost `compound` since the caller checked.
+    """
+    compound = features_of(node).compound
+    if compound is None:
+        raise fail(errno.ENOTCONN, node.name)
+    return compound(steps)
+
+
 # --- checked creates --------------------------------------------------------------------------------------------------
 # Create a file without resolving its path first, which saves a round trip.
 #
-# A `create` or `mknod` may carry its path under `CHECKED_CREATE_KEY`, in the form used by `glances`. The server then
+# A `create` or `mknod` may carry its path under `CHECKED_CREATE_KEY`, in the form used by `resolve`. The server then
 # checks the path itself. Unless it still leads to the call's directory and the name is free, the server creates nothing
 # and replies EOPNOTSUPP. A mirror then rolls the create back on its other replicas, and the caller resolves the path
 # and retries without the key.
 #
-# Send the key only to a node whose `checks_free_paths` is true. Any other would create the file unchecked.
+# Send the key only to a node that has `checked_create`. Any other would create the file unchecked.
 
 CHECKED_CREATE_KEY = "volgraph.free-path"
 
@@ -225,7 +354,7 @@ CHECKED_CREATE_KEY = "volgraph.free-path"
 # The new file gets its name only when it is complete, so no partial file is ever visible. Replication runs one
 # transaction instead of four (entry, data, attributes, end of writes). The contents travel in the call's xdata. A
 # translator that ignored them would create an empty file, so they are sent only if every node supports them
-# (`Translator.whole_files`).
+# (`Features.inline_contents`).
 
 CONTENTS_KEY = "volgraph.contents"
 """The contents of the file.

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import copy
 import errno
-from collections.abc import Coroutine, Iterator
+from collections.abc import Callable, Coroutine, Iterator
 from contextlib import suppress
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -16,14 +16,14 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import anyio
 
 from ._attrs import define, field
+from .compat import RetiredOptions, fop_wrapper, hinted_lookup_wrapper
 from .errors import fail
-from .features import RESOLVE_METHODS
 from .fops import FOPS
 from .reply_checks import watched
 from .runtime.futures import ReplyFuture
 from .runtime.seams import Seams
 from .runtime.tasks import Tasks, discard
-from .translator import GraphServices, ParentDown, ParentUp, State, Translator
+from .translator import FopTable, GraphServices, OpenOptions, ParentDown, ParentUp, State, Translator
 
 if TYPE_CHECKING:
     from volgraph.volspec import Spec
@@ -34,7 +34,7 @@ R = TypeVar("R")
 
 
 @define(eq=False)
-class Branch:
+class Branch(RetiredOptions):
     """The `GraphServices` of a replaceable subtree. It shares everything with the graph except its daemons."""
 
     whole: GraphServices
@@ -47,20 +47,8 @@ class Branch:
         return self.whole.seams
 
     @property
-    def has_door(self) -> bool:
-        return self.whole.has_door
-
-    @property
-    def brief(self) -> bool:
-        return self.whole.brief
-
-    @property
-    def patient(self) -> bool:
-        return self.whole.patient
-
-    @property
-    def serves(self) -> bool:
-        return self.whole.serves
+    def options(self) -> OpenOptions:
+        return self.whole.options
 
     def node_changed(self) -> None:
         self.whole.node_changed()
@@ -185,7 +173,6 @@ def paths_of(nodes: list[Translator]) -> int:
     return paths[nodes[-1]]
 
 
-_BOUND = frozenset((*FOPS, *RESOLVE_METHODS))
 _INHERITED: dict[type[Translator], tuple[str, ...]] = {}
 
 
@@ -202,23 +189,29 @@ def inherited_fops(cls: type[Translator]) -> tuple[str, ...]:
 def bind(node: Translator, entered: bool) -> None:
     """Bind each inherited fop to the method of the only child, so that this layer adds no overhead.
 
-    `detours` are bound only once the graph is entered, because a node may have to inspect its disk to choose them.
+    `wrap_fops` is applied only once the graph is entered, because a node may have to inspect its disk for it.
     """
-    for name in _BOUND & node.__dict__.keys():
+    node._feature_source = None
+    for name in FOPS.keys() & node.__dict__.keys():
         del node.__dict__[name]
     if len(node.children) == 1:
         child = node.children[0]
         for name in inherited_fops(type(node)):
             node.__dict__[name] = getattr(child, name)
-        if "lookup" in node.__dict__:
-            node.__dict__ |= {name: getattr(child, name) for name in RESOLVE_METHODS}
     node.__dict__.update(watched(node))
     if entered:
-        node.__dict__.update(node.detours())
+        for wrap in (fop_wrapper(node), *node._fop_interceptors):
+            node.__dict__.update(wrap({name: getattr(node, name) for name in FOPS}))
+    node.__dict__.update(hinted_lookup_wrapper(node))
+
+
+def intercept(node: Translator, wrap: Callable[[FopTable], FopTable]) -> None:
+    """Apply a function like `wrap_fops` to a node from outside, after its own. Call this before entering the graph."""
+    node._fop_interceptors += (wrap,)
 
 
 @define(eq=False)
-class Graph:
+class Graph(RetiredOptions):
     """Linked translators, used as an async context manager.
 
     Nodes start children first and stop in reverse order, also after a failed start. A translator belongs to one graph
@@ -228,18 +221,11 @@ class Graph:
     top: Translator
     seams: Seams = field(factory=Seams)
     warnings: list[str] = field(factory=list)
+    options: OpenOptions = field(factory=OpenOptions, kw_only=True)
     tasks: Tasks = field(factory=Tasks, init=False)
     nodes: list[Translator] = field(init=False)
     entered: bool = field(default=False, init=False)
     """Until this is true nothing outside the process is touched, so a spec can be linked and checked on any machine."""
-    has_door: bool = field(default=False, init=False)
-    """Other processes may use this graph through a control socket. Set it before entering: the disk locks record it."""
-    brief: bool = field(default=False, init=False)
-    """The process exits after one command."""
-    patient: bool = field(default=False, init=False)
-    """The caller gave an explicit timeout and not all nodes have reported yet, so wait for servers to start."""
-    serves: bool = field(default=True, init=False)
-    """If false, nodes with `listens` bind no port. The process only uses the volume, and a server may run beside it."""
     spec: Spec | None = field(default=None, init=False)
     """The spec with which another process can open the same volume. None if it uses classes local to this process."""
     _started: list[Translator] = field(factory=list, init=False)
@@ -366,15 +352,16 @@ class Graph:
     async def heard_from_all(self, wait: float) -> None:
         """Wait until every node has reported up or down, for at most `wait` seconds.
 
-        A `patient` graph that is down also waits for servers that may still start.
+        With `wait_for_servers`, a graph that is down also waits for servers that may still start.
         """
         with anyio.move_on_after(wait):
             while any(node.state is State.UNKNOWN or not node.settled for node in self.nodes) or self._may_come_up():
                 await self.next_change()
-        self.patient = False
+        self.options.wait_for_servers = False
 
     def _may_come_up(self) -> bool:
-        return self.patient and self.top.state is not State.UP and any(node.may_start for node in self.nodes)
+        waiting = self.options.wait_for_servers and self.top.state is not State.UP
+        return waiting and any(node.may_start for node in self.nodes)
 
     async def next_change(self) -> None:
         """Wait for the next call of `node_changed`."""

@@ -1,4 +1,4 @@
-"""Helpers for translators and clients: complete I/O, request sizes, inode contexts, invalidation and clock skew.
+"""Helpers for translators and clients: complete I/O, inode contexts, invalidation and clock skew.
 
 One `readv`, `writev` or `readdir` may do only part of the work. `read_in_full`, `write_in_full` and `entries_of` repeat
 the call until it is complete.
@@ -16,6 +16,7 @@ from typing import Any, Generic, TypeVar
 import anyio.lowlevel
 
 from .errors import fail
+from .features import LISTING_BYTES
 from .fops import FOPS, FopKind
 from .graph import children_first, copies_below
 from .replies import Entry, Written
@@ -57,8 +58,6 @@ async def write_in_full(node: Translator, call: Call, fd: Fd, data: Buffer, offs
 
 # --- directory listings -----------------------------------------------------------------------------------------------
 
-LISTING_BYTES = 128 * 1024
-
 NO_FILES = frozenset((b".", b"..", b"lost+found"))
 """Root entries that do not make a disk non-empty. Every new ext4 file system has `lost+found`."""
 
@@ -84,35 +83,6 @@ async def entries_of(
             await anyio.lowlevel.checkpoint()  # a synchronous brick would otherwise starve other tasks
     finally:
         child.release(fd)
-
-
-# --- request sizes ----------------------------------------------------------------------------------------------------
-
-MESSAGE_BYTES = 1 << 20
-"""The write size that every node and server accepts."""
-
-
-def bytes_at_once(top: Translator) -> int:
-    """Return the largest writev that every path down to the bricks accepts.
-
-    A node that spreads a write over several files accepts more than its children. Other nodes forward writes as they
-    are.
-    """
-    most = dict[Translator, int]()
-    for node in children_first(top):
-        most[node] = node.bytes_at_once or min((most[child] for child in node.below), default=MESSAGE_BYTES)
-    return most[top]
-
-
-def listed_at_once(top: Translator) -> int:
-    """Return the readdirp size for listing a whole directory.
-
-    It is large only for a node that queries several bricks concurrently. A large page from one local brick would block
-    all other tasks.
-    """
-    while len(top.below) == 1:
-        top = top.below[0]
-    return top.listed_at_once or LISTING_BYTES
 
 
 # --- inode contexts ---------------------------------------------------------------------------------------------------
@@ -213,52 +183,54 @@ BLAMING = frozenset(("xattrop", "fxattrop"))
 """These count as changes if they record that a replica missed one: a reader may have cached its stale data."""
 
 
-def subscribe_changes(node: Translator, heard: Callable[[ObjectsChanged], None], client: str = "") -> None:
-    """Subscribe `heard` to every change of the volume, except those made by `client`."""
-    if not node.hearers:
+def subscribe_changes(node: Translator, callback: Callable[[ObjectsChanged], None], client: str = "") -> None:
+    """Subscribe `callback` to every change of the volume, except those made by `client`."""
+    if not node._change_subscribers:
         for name in CHANGING | BLAMING:
-            node.__dict__[name] = _telling(node, getattr(node, name), name in BLAMING)
-    node.hearers[heard] = client
+            node.__dict__[name] = _reporting_changes(node, getattr(node, name), name in BLAMING)
+    node._change_subscribers[callback] = client
     node.notify(ChangesWanted(node))
 
 
-def unsubscribe_changes(node: Translator, heard: Callable[[ObjectsChanged], None]) -> None:
-    del node.hearers[heard]
-    if not node.hearers:
+def unsubscribe_changes(node: Translator, callback: Callable[[ObjectsChanged], None]) -> None:
+    del node._change_subscribers[callback]
+    if not node._change_subscribers:
         for name in CHANGING | BLAMING:
             node.__dict__[name] = node.__dict__[name].__wrapped__
 
 
-def _telling(node: Translator, fop: Callable[..., Awaitable[R]], only_blame: bool) -> Callable[..., Awaitable[R]]:
-    hearers = node.hearers
+def _reporting_changes(
+    node: Translator, fop: Callable[..., Awaitable[R]], only_blame: bool
+) -> Callable[..., Awaitable[R]]:
+    subscribers = node._change_subscribers
 
-    def telling(call: Any, *args: Any, **kwargs: Any) -> Awaitable[R]:
-        if call.client and len(hearers) == 1 and not node.parents and call.client in hearers.values():
+    def reporting(call: Any, *args: Any, **kwargs: Any) -> Awaitable[R]:
+        if call.client and len(subscribers) == 1 and not node.parents and call.client in subscribers.values():
             return fop(call, *args, **kwargs)  # there is no other client to notify
         answer = fop(call, *args, **kwargs)
         if only_blame and call.asked(MISSED_KEY) is None:
             return answer
         if isinstance(answer, ReadyReply):
-            _tell(node, call.client, args)
+            _report_change(node, call.client, args)
         elif isinstance(answer, ReplyFuture):
-            answer.when_settled(lambda: _tell(node, call.client, args))
+            answer.when_settled(lambda: _report_change(node, call.client, args))
         else:
-            return _followed(node, call.client, args, answer)
+            return _await_and_report(node, call.client, args, answer)
         return answer
 
-    telling.__wrapped__ = fop  # type: ignore[attr-defined]
-    return telling
+    reporting.__wrapped__ = fop  # type: ignore[attr-defined]
+    return reporting
 
 
-async def _followed(node: Translator, client: str, args: tuple[Any, ...], answer: Awaitable[R]) -> R:
+async def _await_and_report(node: Translator, client: str, args: tuple[Any, ...], answer: Awaitable[R]) -> R:
     """Await a fop and report the change even if it fails, since it may have been partly applied."""
     try:
         return await answer
     finally:
-        _tell(node, client, args)
+        _report_change(node, client, args)
 
 
-def _tell(node: Translator, client: str, args: tuple[Any, ...]) -> None:
+def _report_change(node: Translator, client: str, args: tuple[Any, ...]) -> None:
     objects = []
     for each in args:
         if isinstance(each, Loc):
@@ -301,8 +273,8 @@ async def _times_on(disk: Translator) -> list[int]:
             return [time_ns for (time_ns,) in TIME.iter_unpack(value[: len(value) // TIME.size * TIME.size])]
     # Set an attribute to its current value. The ctime in the reply is the disk's current time.
     same = NewAttributes(atime_ns=(await disk.lookup(call, ROOT_LOC)).iatt.atime_ns)
-    told = (await disk.setattr(call, ROOT_LOC, same)).post
-    return [] if told is None else [told.ctime_ns]
+    post = (await disk.setattr(call, ROOT_LOC, same)).post
+    return [] if post is None else [post.ctime_ns]
 
 
 def _ahead(time_ns: int, before: int, after: int) -> int:

@@ -147,7 +147,7 @@ def link(
         raise linker.error(linker.problems)
     record_parameters(spec, linker.types)
     graph = Graph(linker.nodes[chosen] if serve else exported_volume(linker.nodes[chosen]), seams or Seams())
-    graph.serves = serve
+    graph.options.listen = serve
     fetched = {each.name for node in graph.nodes if node.exchanges_child for each in children_first(node)}
     graph.warnings = [text for name, text in linker.without_effect if name not in fetched] + linker.warnings
     graph.spec = None if types else spec

@@ -6,25 +6,26 @@ availability to each other through events. `Translator.notify` is synchronous.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from enum import Enum
-from typing import Any, ClassVar, Protocol, Self, TypeVar
+from typing import Any, ClassVar, Protocol, Self, TypeAlias, TypeVar
 
 import attrs
 
-from ._attrs import define
+from ._attrs import define, field, frozen
 from .class_checks import refuse_undecorated, reject_shadowing_fields, remember_source, warn_of_misspelt_fops
-from .compat import RetiredHooks
+from .compat import ADDED_MEMBERS, RetiredHooks, find_hook, retired_overrides, with_retired_hooks
+from .features import NO_FEATURES, Features, fast_paths, masked_features
 from .features import NO_OBJECT as NO_OBJECT
-from .features import PathHint, Paths, Seen, lookup_with_hint, mask_inherited_features
-from .fops import FOPS, Fops
-from .replies import LookedUp
-from .runtime.futures import ReadyReply
+from .fops import Fops
 from .runtime.seams import Seams
 from .runtime.tasks import Tasks
-from .types import Call, Fd, Gfid, Iatt, Loc
+from .types import Fd, Gfid
 
 P = TypeVar("P")
+FopTable: TypeAlias = Mapping[str, Callable[..., Awaitable[Any]]]
+"""Functions by fop name."""
 
 # --- capabilities -----------------------------------------------------------------------------------------------------
 # What a node can do for its parent. `link` rejects a graph in which a child lacks a capability that its parent needs.
@@ -62,6 +63,26 @@ class State(Enum):
     DOWN = "down"
 
 
+DISABLE_FEATURES = "VOLGRAPH_DISABLE_FEATURES"
+"""The environment variable that sets the default of `OpenOptions.disabled_features`."""
+
+
+@define(eq=False)
+class OpenOptions:
+    """How the process uses a graph. Set these before the graph is entered."""
+
+    control_socket: bool = False
+    """Other processes may use the graph through a control socket. The disk locks record this."""
+    one_shot: bool = False
+    """The process exits after one command."""
+    wait_for_servers: bool = False
+    """The caller gave an explicit timeout and not all nodes have reported yet, so wait for servers to start."""
+    listen: bool = True
+    """If false, nodes with `listens` bind no port. The process only uses the volume, and a server may run beside it."""
+    disabled_features: frozenset[str] = field(factory=lambda: fast_paths(os.environ.get(DISABLE_FEATURES, "")))
+    """The fast paths that no node offers. See `fast_paths`."""
+
+
 class GraphServices(Protocol):
     """The interface through which a node uses its graph."""
 
@@ -70,13 +91,7 @@ class GraphServices(Protocol):
     @property
     def tasks(self) -> Tasks: ...
     @property
-    def has_door(self) -> bool: ...
-    @property
-    def brief(self) -> bool: ...
-    @property
-    def patient(self) -> bool: ...
-    @property
-    def serves(self) -> bool: ...
+    def options(self) -> OpenOptions: ...
 
     def node_changed(self) -> None:
         """Wake all tasks in `next_change`: the state of a node, or of something below it, has changed."""
@@ -107,6 +122,21 @@ def _is_text(node: Any, attribute: Any, name: Any) -> None:
         raise TypeError(f"the first argument of {kind} is its name: {kind}('some-name', ...)")
 
 
+@frozen
+class _FeatureSource:
+    """How the features of one node are determined. It is derived from the node's class on first use."""
+
+    declare: Callable[[Features], Features]
+    masked: frozenset[str]
+    retired: frozenset[str]
+    """The retired hooks that the node overrides."""
+
+    @classmethod
+    def of(cls, node: Translator) -> _FeatureSource:
+        declare, owner = find_hook(node, "features")
+        return cls(declare, masked_features(type(node), owner), retired_overrides(node))
+
+
 @attrs.define(eq=False, slots=False)
 class Translator(Fops, RetiredHooks):
     """A node of the graph. Decorate a subclass with `@attrs.define(eq=False)` if it declares options or fields."""
@@ -119,8 +149,10 @@ class Translator(Fops, RetiredHooks):
     down_reason: str = attrs.field(init=False, default="", repr=False)
     type_name: str = attrs.field(init=False, repr=False)
     """The type as written in the spec. For a node built in Python: the class's `type_name`, or else its name."""
-    hearers: dict[Callable[[ObjectsChanged], None], str] = attrs.field(init=False, factory=dict, repr=False)
+    _change_subscribers: dict[Callable[[ObjectsChanged], None], str] = attrs.field(init=False, factory=dict, repr=False)
     """Invalidation callbacks, each with the client whose own changes it skips. See `subscribe_changes`."""
+    _fop_interceptors: tuple[Callable[[FopTable], FopTable], ...] = attrs.field(init=False, default=(), repr=False)
+    _feature_source: _FeatureSource | None = attrs.field(init=False, default=None, repr=False)
     _graph: GraphServices | None = attrs.field(init=False, default=None, repr=False)
 
     children_allowed: ClassVar[tuple[int, int | None]] = (1, 1)
@@ -151,15 +183,9 @@ class Translator(Fops, RetiredHooks):
 
     Their changes leave no pending counters for a mirror above this node.
     """
-    bytes_at_once: ClassVar[int] = 0
-    """The maximum size of one writev, if it is larger than that of the children. 0 means the same as theirs."""
-    listed_at_once: ClassVar[int] = 0
-    """The preferred readdirp size for listing a whole directory, for a node with several children."""
     warning: ClassVar[str] = ""
     """A warning for the author of any spec that uses this type."""
 
-    _hands_all_on: ClassVar[bool] = True
-    """True if the class overrides neither a fop nor `relay`."""
     declared_type: ClassVar[str | None] = None
     """The value of `type_name = "my/type"` in a class body, saved because attrs removes attributes named like fields.
     """
@@ -170,9 +196,6 @@ class Translator(Fops, RetiredHooks):
 
     def __new__(cls, /, *args: Any, **kwargs: Any) -> Self:
         """Record the constructor arguments. Processes share a volume only if they built its nodes alike."""
-        if "_hands_all_on" not in vars(cls):  # not earlier: a decorator may add fops after class creation
-            cls._hands_all_on = all(getattr(cls, name) is getattr(Translator, name) for name in ("relay", *FOPS))
-            mask_inherited_features(cls, Translator)
         node = super().__new__(cls)
         object.__setattr__(node, "_made_with", (args, kwargs))
         return node
@@ -191,7 +214,7 @@ class Translator(Fops, RetiredHooks):
 
     @classmethod
     def __attrs_init_subclass__(cls) -> None:
-        reject_shadowing_fields(cls, Translator)
+        reject_shadowing_fields(cls, Translator, allowed=ADDED_MEMBERS)
 
     # --- graph membership and lifecycle -------------------------------------------------------------------------------
 
@@ -215,7 +238,7 @@ class Translator(Fops, RetiredHooks):
     def may_start(self) -> bool:
         """True while the node is down because its server is not running or the served volume is not up yet.
 
-        A `patient` graph waits for such a node.
+        With `wait_for_servers`, the graph waits for such a node.
         """
         return False
 
@@ -223,20 +246,6 @@ class Translator(Fops, RetiredHooks):
     def kept_out(self) -> Mapping[str, str]:
         """The children that are up but quarantined, by name, each with the reason and the remedy."""
         return {}
-
-    @property
-    def whole_files(self) -> bool:
-        """True if `mknod` accepts inline contents (`InlineFile`) and a small file can be read without an open.
-
-        A translator that overrides no fop takes the value of its child.
-        """
-        return self._hands_all_on and len(self.children) == 1 and self.children[0].whole_files
-
-    @property
-    def flush_only_unlocks(self) -> bool:
-        """True if `flush` only releases fcntl locks, so that a client that took none may skip it."""
-        hands_it_on = type(self).flush is Translator.flush and type(self).relay is Translator.relay
-        return hands_it_on and len(self.children) == 1 and self.children[0].flush_only_unlocks
 
     @property
     def graph(self) -> GraphServices:
@@ -269,7 +278,7 @@ class Translator(Fops, RetiredHooks):
     def implementation(self, protocol: type[P]) -> P | None:
         """Return the object that implements a protocol of `volgraph.graph.admin` for this node, or None.
 
-        By default that is the node itself, if its class inherits from the protocol.
+        By default that is the node itself, if its class inherits from the protocol. Callers use `implementation_of`.
         """
         return self if isinstance(self, protocol) else None
 
@@ -324,79 +333,47 @@ class Translator(Fops, RetiredHooks):
         for parent in self.parents:
             parent.notify(attrs.evolve(event, source=self))
         if isinstance(event, ObjectsChanged):
-            for heard, client in list(self.hearers.items()):
+            for callback, client in list(self._change_subscribers.items()):
                 if not client or client != event.client:
-                    heard(event)
+                    callback(event)
         elif self._graph is not None:
             self._graph.node_changed()
 
-    def detours(self) -> Mapping[str, Callable[..., Awaitable[Any]]]:
-        """Return functions, by fop name, that replace the class's methods on this node only.
+    def wrap_fops(self, fops: FopTable) -> FopTable:
+        """Return functions that replace some of `fops` on this node only.
 
-        This is called when the graph is entered. A feature that few nodes use, such as a thread per call, then costs
-        the other nodes nothing.
+        This is called when the graph is entered. A mode that few nodes use, such as a thread per call, then costs the
+        other nodes nothing.
         """
         return {}
 
     # --- optional fast paths ------------------------------------------------------------------------------------------
 
-    @property
-    def locks_at_once(self) -> bool:
-        """True if only this graph can hold locks here, and a free lock is granted synchronously.
+    def features(self, inherited: Features) -> Features:
+        """Declare the node's fast paths. `inherited` are those of the only child, and empty for other nodes.
 
-        A mirror can then defer locking a file until another of its operations needs that lock.
+        A class that defines this method vouches for the result, whatever fops it has. Fops that a subclass overrides
+        mask the result (see `MASKED_BY`). So a wrapper keeps by default what cannot bypass it, and opts in to more
+        with `return inherited.only("resolve")`. Callers use `features_of`.
         """
-        return False
+        return inherited
 
-    @property
-    def refuses_others(self) -> bool:
-        """True if a rename fails when the target is not the object that the caller expects (see `PRE_IMAGE_KEY`).
+    def _declared_features(self) -> Features:
+        """Return the result of `features`, masked by the fops that subclasses override."""
+        source = self._feature_source
+        if source is None:
+            source = self._feature_source = _FeatureSource.of(self)
+        children = self.children
+        features = source.declare(children[0]._current_features() if len(children) == 1 else NO_FEATURES)
+        return features.without(*source.masked) if source.masked else features
 
-        A mirror then need not look up the target first.
-        """
-        return False
-
-    def glance(self, call: Call, loc: Loc, path: bytes) -> Iatt | None:
-        """Resolve `path` synchronously, if the node can do so with certainty and without waiting.
-
-        Return the attributes that a lookup would find now, `NO_OBJECT` if the name does not exist, or None if the
-        caller must fall back to lookups.
-
-        `path` is relative to the volume root, and empty for the root. It has no leading or trailing slash and no `.` or
-        `..`. `loc` is the caller's cached view: `parent` is the directory that held the last component, and `gfid` is
-        the directory that was at the path itself, if any. The node must verify that both still hold.
-
-        A node with one child that overrides neither `lookup` nor `relay` forwards this call too.
-        """
-        return None
-
-    @property
-    def takes_glances(self) -> bool:
-        """True if `glances` can currently return results."""
-        return "glances" in self.__dict__ and self.children[0].takes_glances
-
-    def glances(self, call: Call, paths: Paths) -> Awaitable[Seen]:
-        """Resolve several paths like `glance`, possibly by a round trip to a server. See `Paths` and `Seen`.
-
-        It is forwarded under the same conditions as `glance`.
-        """
-        return ReadyReply([None] * len(paths))
-
-    @property
-    def checks_free_paths(self) -> bool:
-        """True if a create may carry `CHECKED_CREATE_KEY`, so that the caller need not resolve the path first.
-
-        A translator that overrides no fop takes the value of its child.
-        """
-        return self._hands_all_on and len(self.children) == 1 and self.children[0].checks_free_paths
-
-    def lookup_along(self, call: Call, way: PathHint) -> Awaitable[LookedUp]:
-        """Look up the last component of `way`, verifying the directories that lead to it.
-
-        ESTALE means that a directory has moved or that the node's replicas disagree; the caller then falls back to
-        per-component lookups. Other errors are those of `lookup`.
-        """
-        return lookup_with_hint(self, call, way)
+    def _current_features(self) -> Features:
+        """Implement `features_of`."""
+        features = self._declared_features()
+        if self._feature_source is not None and self._feature_source.retired:
+            features = with_retired_hooks(self, features, self._feature_source.retired)
+        disabled = self._graph is not None and self._graph.options.disabled_features
+        return features.without(*disabled) if disabled else features
 
     # --- callbacks: synchronous, without a reply, forwarded to every node below ---------------------------------------
 
@@ -415,6 +392,12 @@ class Translator(Fops, RetiredHooks):
         """Release the locks of a disconnected client, and cancel its pending lock requests."""
         for node in self.below:
             node.disconnect(client)
+
+
+def implementation_of(node: Translator, protocol: type[P]) -> P | None:
+    """Return the object that implements a protocol of `volgraph.graph.admin` for this very node, or None."""
+    found: P | None = find_hook(node, "implementation")[0](protocol)
+    return found
 
 
 # --- events ----------------------------------------------------------------------------------------------------------

@@ -4,7 +4,7 @@ always those of lookups."""
 import errno
 import os
 import random
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any
@@ -17,10 +17,12 @@ import volgraph
 from tests.support.storage.bricks import MODES
 from tests.support.storage.ordinary_user import in_a_process_of_its_own, users_folder
 from volgraph import Graph, Translator, testing
-from volgraph.graph import ROOT_GFID, Call, Iatt, Loc
+from volgraph.graph import ROOT_GFID, Call, Iatt, Loc, ReadyReply
+from volgraph.graph.features import Features, PathQuery, Resolved
 from volgraph.graph.translator import NO_OBJECT
 from volgraph.testing.runtime.loop import call_later
 from volgraph.translators import Afr, Client, Memory, Posix, ReadOnly, Server, Unify
+from volgraph.translators.cluster.afr.read.fast_path import resolve_by_cached_state
 from volgraph.translators.storage.posix.fops.times import KEY, Stamp, Times
 
 DEEP = "/1/2/3/4/5/6"
@@ -200,10 +202,17 @@ class Checked(Afr):
 
     answers = 0
 
-    def glance(self, call: Call, loc: Loc, path: bytes) -> Iatt | None:
-        found = super().glance(call, loc, path)
+    def features(self, inherited: Features) -> Features:
+        return super().features(inherited)._replace(resolve=self.checked_resolve)
+
+    def checked_resolve(self, call: Call, queries: Sequence[PathQuery], cached: bool) -> ReadyReply[Resolved]:
+        assert cached
+        return ReadyReply([self.compared(call, query) for query in queries])
+
+    def compared(self, call: Call, query: PathQuery) -> Iatt | None:
+        found, path = resolve_by_cached_state(self, call, query), query.path
         if found is not None:
-            place = Loc(parent=loc.parent, name=loc.name) if loc.name else loc
+            place = Loc(parent=query.parent, name=path.rpartition(b"/")[2]) if path else Loc(query.directory)
             looking: Any = Afr.lookup(self, call, place)
             there = NO_OBJECT
             try:

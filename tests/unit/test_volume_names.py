@@ -299,13 +299,10 @@ class GoesWhileListing(Translator):
             self.rise(ChildDown(self, "gone"))
         if self.name in self.gone:
             raise fail(errno.ENOTCONN, self.name)
-        return self.child.readdirp(call, fd, size, offset)
+        return self.child.readdirp(call, fd, min(size, 300), offset)
 
 
-async def test_a_listing_whose_copy_goes_is_begun_again_on_another(
-    anyio_backend: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("volgraph.graph.helpers.LISTING_BYTES", 300)
+async def test_a_listing_whose_copy_goes_is_begun_again_on_another(anyio_backend: str) -> None:
     gone: list[str] = []
     children = [GoesWhileListing(f"goes-{name}", (Memory(name),), gone=gone) for name in "abc"]
     async with volgraph.open(Afr("mirror", children)) as vol:
@@ -318,10 +315,7 @@ async def test_a_listing_whose_copy_goes_is_begun_again_on_another(
     assert sorted(names) == sorted(map(str, range(20)))
 
 
-async def test_a_listing_that_no_copy_is_left_for_is_an_error_with_the_path(
-    anyio_backend: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("volgraph.graph.helpers.LISTING_BYTES", 300)
+async def test_a_listing_that_no_copy_is_left_for_is_an_error_with_the_path(anyio_backend: str) -> None:
     async with volgraph.open(GoesWhileListing("goes", (Memory("m"),))) as vol:
         for number in range(20):
             await vol.write_bytes(f"/{number}", b"")

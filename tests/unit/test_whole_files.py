@@ -11,7 +11,7 @@ import pytest
 import volgraph
 from volgraph.command import main
 from volgraph.graph import ROOT_GFID, Call, Gfid, Loc, Translator
-from volgraph.graph.features import ATTRIBUTES_KEY, CONTENTS_KEY, INLINE_BYTES_MAX, InlineFile
+from volgraph.graph.features import ATTRIBUTES_KEY, CONTENTS_KEY, INLINE_BYTES_MAX, InlineFile, features_of
 from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.cluster.unify import Unify
 from volgraph.translators.performance.pass_through import PassThrough
@@ -27,7 +27,7 @@ PLACE = Loc(parent=ROOT_GFID, name=b"f")
 class Seen(Memory):
     """Notes the fops that make and fill files, and takes contents all the same."""
 
-    whole_files = True
+    features = Memory.features
 
     def __attrs_post_init__(self) -> None:
         super().__attrs_post_init__()
@@ -72,7 +72,7 @@ async def test_a_small_file_gets_contents_mode_and_times_with_its_name(tree: str
     os.setxattr(source, "user.note", b"kept")
     os.utime(source, ns=(-5_000_000_001, 10**18 + 1))
     async with volgraph.open(TREES[tree](tmp_path)) as vol:
-        assert vol.graph.top.whole_files
+        assert features_of(vol.graph.top).inline_contents
         await vol.write_bytes("/new", b"short")
         await vol.copy_in(source, "/copy")
         found = await vol.stat("/copy")
@@ -151,13 +151,8 @@ async def test_a_cipher_sees_small_files_wherever_its_fops_come_from(base: Any) 
 
 @pytest.mark.parametrize("fop", ["setattr", "setxattr", "fsetxattr"])
 def test_a_brick_that_wants_to_see_attributes_takes_no_whole_files(fop: str) -> None:
-    assert Memory("plain").whole_files
-    assert not type("Own", (Memory,), {fop: lambda *args: None})("own").whole_files
-
-
-def test_a_brick_with_a_fop_of_its_own_may_begin_time_limits() -> None:
-    assert Memory("plain").waits_in_any_task
-    assert not type("Own", (Swapping, Memory), {})("own").waits_in_any_task
+    assert features_of(Memory("plain")).inline_contents
+    assert not features_of(type("Own", (Memory,), {fop: lambda *args: None})("own")).inline_contents
 
 
 @pytest.mark.parametrize("ciphers", ["ab", "a", "b"])

@@ -9,7 +9,8 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 
 import attrs
 
-from volgraph.graph import FOPS, Acknowledged, Call, Fd, FopKind, Iatt, Loc, Translator, fail, option
+from volgraph.graph import FOPS, Acknowledged, Call, Fd, FopKind, Loc, Translator, fail, option
+from volgraph.graph.features import Features
 from volgraph.graph.options import boolean
 
 R = TypeVar("R")
@@ -49,8 +50,8 @@ class ReadOnly(Translator):
         answer: Awaitable[R] = getattr(self.child, fop.__name__)(*args, **kwargs)
         return answer
 
-    def glance(self, call: Call, loc: Loc, path: bytes) -> Iatt | None:
-        return self.child.glance(call, loc, path)
+    def features(self, inherited: Features) -> Features:
+        return inherited.only("resolve")
 
     def open(self, call: Call, loc: Loc, flags: int, fd: Fd) -> Awaitable[Acknowledged]:
         if self.read_only and flags & CHANGING_FLAGS:

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any
 
 import attrs
 
 from volgraph.graph import FOPS, Acknowledged, Call, Changed, Fd, Loc, NewAttributes, Translator, option
+from volgraph.graph.features import Features
 from volgraph.graph.fops import Stamp, stamp_of, stamped
 from volgraph.graph.options import boolean
+from volgraph.graph.translator import FopTable
 
 
 @attrs.define(eq=False)
@@ -30,7 +32,10 @@ class Utime(Translator):
 
     noatime: bool = option(boolean, default=True, help="off: reading a file changes the time of its last access")
 
-    def detours(self) -> Mapping[str, Callable[..., Awaitable[Any]]]:
+    def features(self, inherited: Features) -> Features:
+        return inherited.only("resolve", "batched_resolve", "checked_lookup", "noop_flush")
+
+    def wrap_fops(self, fops: FopTable) -> FopTable:
         """Intercept `opendir` and `readv` only if they update the atime."""
         return {} if self.noatime else {fop: partial(self._send, fop, Stamp.ATIME) for fop in ("opendir", "readv")}
 

@@ -21,7 +21,6 @@ from volgraph.graph import (
     Fd,
     Flock,
     Graph,
-    Iatt,
     Loc,
     LockCommand,
     Locked,
@@ -40,7 +39,7 @@ from volgraph.graph import (
     option,
 )
 from volgraph.graph import options as kinds
-from volgraph.graph.features import PathHint
+from volgraph.graph.features import Features, HintedLoc, features_of, lookup_with_hint
 from volgraph.graph.render import options_set
 from volgraph.volspec import Option, Problem, Spec, SpecError, Volume, Word, parse
 from volgraph.volspec.reading import SCHEME
@@ -122,11 +121,15 @@ class Exchange(Translator):
                 if isinstance(fd, Fd) and fd in self._lost:
                     raise fail(self._lost[fd], fd.gfid)
 
-    def glance(self, call: Call, loc: Loc, path: bytes) -> Iatt | None:
-        return self.child.glance(call, loc, path) if self._no_calls is None else None
+    def features(self, inherited: Features) -> Features:
+        return inherited.only("resolve", "checked_lookup") if self._no_calls is None else inherited.only()
 
-    def lookup_along(self, call: Call, way: PathHint) -> Awaitable[LookedUp]:
-        return self._through("lookup_along", (call, way), {})
+    async def lookup(self, call: Call, loc: Loc) -> LookedUp:
+        await self._turn("lookup", ())
+        if isinstance(loc, HintedLoc) and not features_of(self.child).checked_lookup:  # the child has been replaced
+            return await lookup_with_hint(self, call, loc.hint)
+        reply: LookedUp = await self._through("lookup", (call, loc), {})
+        return reply
 
     async def lk(self, call: Call, fd: Fd, command: LockCommand, flock: Flock) -> Locked:
         """Forward an fcntl lock request, and retry it on the new child if the child is replaced in the meantime.

@@ -399,7 +399,7 @@ class Copy:
 
     async def _range(self, item: _Item, reader: Reader, writer: Writer, start: int, end: int | None) -> int:
         """Copy the bytes from `start` to `end`, or to the end of the file. Return the offset that was reached."""
-        offset, at_once = start, writer.bytes_at_once
+        offset, at_once = start, writer.write_size
         while end is None or offset < end:
             size = at_once if end is None else min(end - offset, at_once)
             data = await reader.read(size, offset)

@@ -21,8 +21,7 @@ import anyio
 
 from volgraph.graph import Buffer, Call, Gfid, Loc, NewAttributes, State
 from volgraph.graph._attrs import define
-from volgraph.graph.features import INLINE_BYTES_MAX, InlineFile
-from volgraph.graph.helpers import bytes_at_once
+from volgraph.graph.features import INLINE_BYTES_MAX, InlineFile, features_of
 from volgraph.graph.xdata import HOLDER_KEY
 
 from ..sharing import state_of
@@ -121,7 +120,7 @@ class Writer(Protocol):
     """A new or truncated target file. Until `finish`, a new file is accessible only to its owner."""
 
     @property
-    def bytes_at_once(self) -> int:
+    def write_size(self) -> int:
         """The most efficient size for one write."""
         ...
 
@@ -279,7 +278,7 @@ class LocalWriter:
     _offset: int = 0
 
     @property
-    def bytes_at_once(self) -> int:
+    def write_size(self) -> int:
         return IO_BYTES_MAX
 
     async def write(self, data: Buffer, offset: int) -> None:
@@ -499,8 +498,8 @@ class VolumeWriter:
     file: File
 
     @property
-    def bytes_at_once(self) -> int:
-        return bytes_at_once(self.file._top)
+    def write_size(self) -> int:
+        return features_of(self.file._top).max_write
 
     async def write(self, data: Buffer, offset: int) -> None:
         await self.file.pwrite(data, offset)
@@ -623,7 +622,7 @@ class VolumeTree:
 
     @property
     def whole_max(self) -> int:
-        return INLINE_BYTES_MAX if self.volume.graph.top.whole_files else -1
+        return INLINE_BYTES_MAX if features_of(self.volume.graph.top).inline_contents else -1
 
     async def make_whole(
         self, path: str, follow: bool, st: os.stat_result, contents: Buffer, xattrs: Mapping[str, bytes]

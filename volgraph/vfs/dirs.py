@@ -10,7 +10,7 @@ from typing import AnyStr, Generic, TypeVar
 from volgraph.graph import NULL_GFID, Entry, Fd, Gfid, Iatt, Loc, Stat, fail
 from volgraph.graph._attrs import define, frozen
 from volgraph.graph.errors import DAMAGED, UNUSABLE
-from volgraph.graph.helpers import listed_at_once
+from volgraph.graph.features import features_of
 
 from .client import Caller
 from .resolver import Paths
@@ -124,7 +124,7 @@ async def _entries(caller: Caller, directory: Gfid) -> Listed[Entry]:
     await caller.wind_open(fd, top.opendir, caller.call, Loc(directory), fd)
     found: list[Entry] = []
     try:
-        offset, size = 0, listed_at_once(top)
+        offset, size = 0, features_of(top).readdir_size
         while True:
             piece = await caller.wind(top.readdirp, caller.call, fd, size, offset)
             found += [_checked(entry) for entry in piece.entries if entry.name not in (b".", b"..")]

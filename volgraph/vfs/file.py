@@ -28,7 +28,7 @@ from volgraph.graph import (
     fail,
 )
 from volgraph.graph._attrs import frozen
-from volgraph.graph.helpers import bytes_at_once
+from volgraph.graph.features import features_of
 
 from ..errors import StrPath, Unpicklable, at_path
 from .client import Caller
@@ -41,7 +41,7 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 IO_BYTES_MAX = 1 << 20
-"""The largest read in one fop. On most volumes it is also the largest write; see `bytes_at_once`."""
+"""The largest read in one fop. On most volumes it is also the largest write; see `Features.max_write`."""
 OFFSET_MAX = (1 << 63) - 1
 """The largest offset of a byte in a file."""
 
@@ -155,9 +155,9 @@ class File(Unpicklable):
         self._check(self._mode.writable, offset)
         view = octets(data)
         done = 0
-        at_once = IO_BYTES_MAX if len(view) <= IO_BYTES_MAX else bytes_at_once(self._top)
+        most = IO_BYTES_MAX if len(view) <= IO_BYTES_MAX else features_of(self._top).max_write
         while done < len(view):
-            piece = view[done : done + at_once]
+            piece = view[done : done + most]
             reply = await self._wind(self._top.writev, self._fd, piece, offset + done, self._fd.flags)
             if not 0 < reply.count <= len(piece):
                 raise self._named(fail(errno.EIO, f"{reply.count} of {len(piece)} bytes written"))

@@ -11,7 +11,7 @@ from typing import Self
 from weakref import WeakSet
 
 from volgraph.graph import Fd, Gfid, Graph, Loc, Xdata, fail, is_outcome_unknown
-from volgraph.graph.features import INLINE_BYTES_MAX, InlineFile
+from volgraph.graph.features import INLINE_BYTES_MAX, InlineFile, features_of
 
 from ..errors import CLOSED, FORKED, StrPath, Unpicklable, retry_stale
 from ..text import decoded, encoded
@@ -149,7 +149,7 @@ class VolumeFiles(Unpicklable, VolumeEntries):
         Return False if the path exists or the volume cannot do this. The caller then opens the file and writes it.
         """
         caller = self._caller
-        if len(file.contents) > INLINE_BYTES_MAX or not caller.top.whole_files:
+        if len(file.contents) > INLINE_BYTES_MAX or not features_of(caller.top).inline_contents:
             return False
         mode |= mode_bits.S_IFREG
         if free := self._paths.likely_free(path):
@@ -174,7 +174,7 @@ class VolumeFiles(Unpicklable, VolumeEntries):
         caller = self._caller
         place = await self._paths.place(path, follow=True)
         small = place.iatt if place.iatt and place.iatt.is_file and place.iatt.size <= INLINE_BYTES_MAX else None
-        if small is not None and caller.top.whole_files and not wants_directory(as_bytes(path)):
+        if small is not None and features_of(caller.top).inline_contents and not wants_directory(as_bytes(path)):
             reply = await caller.top.readv(caller.call, Fd(small.gfid), small.size + 1, 0)
             if len(reply.data) == small.size:  # otherwise it changed concurrently
                 return bytes(reply.data)

@@ -1,8 +1,8 @@
 """Path resolution as the kernel does it: look up each component, follow symlinks, and go up at `..`.
 
 Directory gfids are cached by path, but only as hints for what to ask. With them local bricks resolve a path of any
-depth synchronously (`Translator.glance`), and servers in one round trip (`Translator.glances`, or else
-`Translator.lookup_along`). Each brick checks its disk for this, so the cache needs no invalidation.
+depth synchronously (`resolve_cached`), and servers in one round trip (`resolve`, or else `lookup_path`). Each brick
+checks its disk for this, so the cache needs no invalidation.
 """
 
 from __future__ import annotations
@@ -17,8 +17,18 @@ from typing import AnyStr
 from volgraph.graph import NULL_GFID, ROOT_GFID, ROOT_LOC, Gfid, Iatt, Loc, ReplyFuture, Xdata, fail
 from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import errno_of
-from volgraph.graph.features import CHECKED_CREATE_KEY, NO_OBJECT, PATHS_MAX, Seen, within_path_limits
-from volgraph.graph.features import Paths as PathBatch
+from volgraph.graph.features import (
+    CHECKED_CREATE_KEY,
+    NO_OBJECT,
+    PATHS_MAX,
+    PathQuery,
+    Resolved,
+    features_of,
+    lookup_path,
+    resolve,
+    resolve_cached,
+    within_path_limits,
+)
 
 from ..errors import StrPath
 from .client import Caller
@@ -27,7 +37,7 @@ from .client import Caller
 # A lone caller sends its query immediately. If others are waiting too, it waits until the end of this event loop
 # iteration and includes the queries that arrive meanwhile. So no result is older than its query.
 
-NO_RESULTS: Seen = [None] * PATHS_MAX
+NO_RESULTS: Resolved = [None] * PATHS_MAX
 
 
 @define(eq=False)
@@ -35,52 +45,52 @@ class ResolveBatcher:
     caller: Caller
     _callers: int = field(init=False, default=0)
     """The number of callers waiting for results."""
-    _unsent: list[tuple[Gfid, bytes]] | None = field(init=False, default=None)
+    _unsent: list[PathQuery] | None = field(init=False, default=None)
     """The batch that will be sent next."""
-    _answers: ReplyFuture[Seen] = field(init=False)
+    _results: ReplyFuture[Resolved] = field(init=False)
     """The results of that batch."""
 
     @property
     def is_supported(self) -> bool:
         """Whether the volume currently supports batched resolution."""
-        return self._unsent is not None or self.caller.graph.top.takes_glances
+        return self._unsent is not None or features_of(self.caller.top).batched_resolve
 
-    async def at(self, parent: Gfid, path: bytes) -> Iatt | None:
-        """Resolve a path whose last component is in `parent`. None means that the caller must use lookups."""
+    async def resolve(self, query: PathQuery) -> Iatt | None:
+        """Resolve one path, together with those of other callers. None means that the caller must use lookups."""
         self._callers += 1
         try:
             unsent = self._unsent
             if unsent is not None and len(unsent) < PATHS_MAX:
-                place = len(unsent)
-                unsent.append((parent, path))
-                return (await self._answers)[place]
+                index = len(unsent)
+                unsent.append(query)
+                return (await self._results)[index]
             if self._callers == 1:
-                return (await self.at_each([(parent, path)]))[0]
-            return (await self._gathered([(parent, path)]))[0]
+                return (await self.send([query]))[0]
+            return (await self._gather_and_send([query]))[0]
         finally:
             self._callers -= 1
 
-    async def at_each(self, paths: PathBatch) -> Seen:
-        """Resolve several paths of one caller, in a message of their own."""
+    async def send(self, queries: Sequence[PathQuery]) -> Resolved:
+        """Resolve several paths in a message of their own."""
         try:
-            return await self.caller.graph.top.glances(self.caller.call, paths)
+            return await resolve(self.caller.top, self.caller.call, queries)
         except OSError:
             return NO_RESULTS
 
-    async def _gathered(self, paths: list[tuple[Gfid, bytes]]) -> Seen:
+    async def _gather_and_send(self, queries: list[PathQuery]) -> Resolved:
         """Send these paths and any that others add. If this caller is cancelled, the others get None."""
-        answers: ReplyFuture[Seen] = ReplyFuture()
-        self._unsent, self._answers = paths, answers
+        results: ReplyFuture[Resolved] = ReplyFuture()
+        self._unsent, self._results = queries, results
         try:
             try:
                 await self.caller.checkpoint()
             finally:
-                if self._unsent is paths:
+                if self._unsent is queries:
                     self._unsent = None
-            answers.resolve(await self.at_each(paths))
+            results.resolve(await self.send(queries))
         finally:
-            answers.resolve(NO_RESULTS)
-        return answers.result()
+            results.resolve(NO_RESULTS)
+        return results.result()
 
 
 # --- the resolver -----------------------------------------------------------------------------------------------------
@@ -173,19 +183,17 @@ class Paths:
     caller: Caller
     _directories: dict[bytes, Gfid] = field(init=False, factory=lambda: {b"": ROOT_GFID})
     """The directory last seen at each path, relative to the root."""
-    _glances: ResolveBatcher = field(init=False)
+    _batcher: ResolveBatcher = field(init=False)
     _filling: Gfid | None = field(init=False, default=None)
     """The directory of the last file creation, if that name was free."""
 
     def __attrs_post_init__(self) -> None:
-        self._glances = ResolveBatcher(self.caller)
+        self._batcher = ResolveBatcher(self.caller)
 
     async def find(self, path: StrPath, *, follow: bool = True) -> Place:
         """Resolve a path to an existing object. Raise ENOENT, ENOTDIR or ELOOP."""
         raw = as_bytes(path)
-        if self.caller.yield_due():
-            await self.caller.yield_now()
-        place = await self._asked(raw, follow) if self.caller.waits_for_others else self._told(raw, follow)
+        place = await self._resolve_whole(raw, follow)
         if place is None:
             place = await self._walk(raw, follow or wants_directory(raw), False)
             if wants_directory(raw) and not place.found.is_dir:
@@ -199,9 +207,7 @@ class Paths:
         With `file`, the caller may create a file there, so a trailing slash raises EISDIR even if the entry is absent.
         """
         raw = as_bytes(path)
-        if self.caller.yield_due():
-            await self.caller.yield_now()
-        place = await self._asked(raw, follow) if self.caller.waits_for_others else self._told(raw, follow)
+        place = await self._resolve_whole(raw, follow)
         place = place or await self._walk(raw, follow, file)
         if file and self.caller.waits_for_others:
             self._filling = place.parent if place.iatt is None else None
@@ -213,64 +219,59 @@ class Paths:
         Return None if the caller must look it up. A wrong guess costs a round trip, so this is tried only in a
         directory that is being filled.
         """
-        question = self._question(as_bytes(path)) if self._filling is not None else None
-        if question is None or question[0] != self._filling or not self.caller.top.checks_free_paths:
+        query = self._remote_query(as_bytes(path)) if self._filling is not None else None
+        if query is None or query.parent != self._filling or not features_of(self.caller.top).checked_create:
             return None
-        parent, below = question
-        return Loc(NULL_GFID, parent, below.rpartition(b"/")[2]), {CHECKED_CREATE_KEY: below}
+        return Loc(NULL_GFID, query.parent, query.path.rpartition(b"/")[2]), {CHECKED_CREATE_KEY: query.path}
 
-    async def _both(self, old: StrPath, new: StrPath) -> tuple[Place, Place]:
+    async def _place_both(self, old: StrPath, new: StrPath) -> tuple[Place, Place]:
         """Resolve two paths, concurrently if servers are involved."""
         if not self.caller.waits_for_others:
             return await self.place(old), await self.place(new)
         raw_old, raw_new = as_bytes(old), as_bytes(new)
-        if self._glances.is_supported and (one := self._question(raw_old)) and (two := self._question(raw_new)):
-            seen = await self._glances.at_each([one, two])
-            source = self._answered(*one, seen[0]) if seen[0] else await self._walk(raw_old, False, False)
-            return source, self._answered(*two, seen[1]) if seen[1] else await self._walk(raw_new, False, False)
-        coming = self.caller.graph.tasks.start(self.place(new))
-        return await self.place(old), await coming
+        if self._batcher.is_supported and (one := self._remote_query(raw_old)) and (two := self._remote_query(raw_new)):
+            found = await self._batcher.send([one, two])
+            source = self._cache_result(one, found[0]) if found[0] else await self._walk(raw_old, False, False)
+            return source, self._cache_result(two, found[1]) if found[1] else await self._walk(raw_new, False, False)
+        target = self.caller.graph.tasks.start(self.place(new))
+        return await self.place(old), await target
 
-    def _told(self, raw: bytes, follow: bool) -> Place | None:
-        """Resolve a path synchronously. Return None if that fails, or ends at a symlink to be followed."""
-        path = b"" if self.caller.waits_always else plain(raw)
-        place = self._glance(path) if path else None
-        if place is None or (follow and place.is_symlink):
-            return None
-        return place
+    async def _resolve_whole(self, raw: bytes, follow: bool) -> Place | None:
+        """Resolve a plain path in one step. Return None if that fails, or ends at a symlink to be followed."""
+        caller, place = self.caller, None
+        if caller.yield_due():
+            await caller.yield_now()
+        if caller.waits_for_others and self._batcher.is_supported:
+            if (query := self._remote_query(raw)) and (iatt := await self._batcher.resolve(query)):
+                place = self._cache_result(query, iatt)
+        elif not caller.waits_always and (path := plain(raw)):
+            place = self._resolve_local(path)
+        return None if follow and place is not None and place.is_symlink else place
 
-    async def _asked(self, raw: bytes, follow: bool) -> Place | None:
-        """Like `_told`, for a volume with servers: resolve the whole path in one request, if they support it."""
-        if not self._glances.is_supported:
-            return self._told(raw, follow)
-        question = self._question(raw)
-        if question is None:
-            return None
-        iatt = await self._glances.at(*question)
-        return None if iatt is None or (follow and iatt.is_symlink) else self._answered(*question, iatt)
-
-    def _question(self, raw: bytes) -> tuple[Gfid, bytes] | None:
-        """Return the (parent, path) query for servers, or None if the path does not qualify.
+    def _remote_query(self, raw: bytes) -> PathQuery | None:
+        """Return the query for servers, or None if the path does not qualify.
 
         Known directories are excluded: they are dirty while their entries change, so a lookup would have to follow.
         """
         path = plain(raw)
         parent = self._directories.get(path.rpartition(b"/")[0])
-        return None if parent is None or path in self._directories or not within_path_limits(path) else (parent, path)
+        if parent is None or path in self._directories or not within_path_limits(path):
+            return None
+        return PathQuery(parent, path)
 
-    def _answered(self, parent: Gfid, path: bytes, iatt: Iatt) -> Place:
-        place = Place(parent, path.rpartition(b"/")[2], None if iatt is NO_OBJECT else iatt)
-        self._remember(path, place)
+    def _cache_result(self, query: PathQuery, iatt: Iatt) -> Place:
+        place = Place(query.parent, query.path.rpartition(b"/")[2], None if iatt is NO_OBJECT else iatt)
+        self._remember(query.path, place)
         return place
 
-    def _glance(self, path: bytes) -> Place | None:
+    def _resolve_local(self, path: bytes) -> Place | None:
         """Resolve a plain path synchronously, or return None."""
         above, _, name = path.rpartition(b"/")
         parent = self._directories.get(above)
         if parent is None:
             return None
-        caller, loc = self.caller, Loc(self._directories.get(path, NULL_GFID), parent, name)
-        iatt = caller.graph.top.glance(caller.call, loc, path)
+        query = PathQuery(parent, path, self._directories.get(path, NULL_GFID))
+        iatt = resolve_cached(self.caller.top, self.caller.call, query)
         return None if iatt is None else Place(parent, name, None if iatt is NO_OBJECT else iatt)
 
     async def _walk(self, raw: bytes, follow: bool, file: bool) -> Place:
@@ -324,19 +325,19 @@ class Paths:
 
         Return those directories and the entry after them, or `([], None)` if none are cached or they have moved.
         """
-        way: list[Loc] = []
+        hint: list[Loc] = []
         above = b""
         for name in path.split(b"/"):
             parent = self._directories.get(above)
             if parent is None:
                 break
             above = above + b"/" + name if above else name
-            way.append(Loc(self._directories.get(above, NULL_GFID), parent, name))
-        if len(way) < 2:
+            hint.append(Loc(self._directories.get(above, NULL_GFID), parent, name))
+        if len(hint) < 2:
             return [], None
-        *directories, last = way
+        *directories, last = hint
         try:
-            place = await self._looked_up(Loc(parent=last.parent, name=last.name), directories)
+            place = await self._lookup(Loc(parent=last.parent, name=last.name), directories)
         except OSError as error:
             if error.errno != errno.ESTALE:
                 raise
@@ -347,7 +348,7 @@ class Paths:
     async def _next(self, trail: list[Loc], name: bytes) -> Place:
         """Find the next component below a trail of directories."""
         path = b"/".join([*(directory.name for directory in trail[1:]), name])
-        place = self._glance(path) or await self.child(trail[-1].gfid, name)
+        place = self._resolve_local(path) or await self.child(trail[-1].gfid, name)
         self._remember(path, place)
         return place
 
@@ -361,7 +362,8 @@ class Paths:
     async def _directory(self, trail: list[Loc]) -> Place:
         """Return the last directory of a trail, for a path that ends in `.` or `..`, or is the root."""
         caller, end = self.caller, trail[-1]
-        iatt = caller.top.glance(caller.call, end, b"/".join(directory.name for directory in trail[1:]))
+        path = b"/".join(directory.name for directory in trail[1:])
+        iatt = resolve_cached(caller.top, caller.call, PathQuery(end.parent, path, end.gfid))
         if iatt is None or iatt.gfid != end.gfid:
             iatt = (await caller.wind(caller.top.lookup, caller.call, Loc(end.gfid))).iatt
         return Place(end.parent, end.name, iatt)
@@ -410,7 +412,7 @@ class Paths:
     async def to_move(self, old: StrPath, new: StrPath) -> tuple[Place, Place]:
         """Resolve both paths of a rename. Raise ENOENT or ENOTDIR, or EBUSY if either is `nameless`."""
         nameless = await self.nameless(old)
-        source, target = await self._both(old, new)
+        source, target = await self._place_both(old, new)
         if await self.nameless(new) or nameless:
             raise fail(errno.EBUSY)
         if (wants_directory(as_bytes(old)) or wants_directory(as_bytes(new))) and not source.found.is_dir:
@@ -419,13 +421,13 @@ class Paths:
 
     async def child(self, parent: Gfid, name: bytes) -> Place:
         """Look up one name."""
-        return await self._looked_up(Loc(parent=parent, name=name), ())
+        return await self._lookup(Loc(parent=parent, name=name), ())
 
-    async def _looked_up(self, loc: Loc, above: Sequence[Loc]) -> Place:
+    async def _lookup(self, loc: Loc, above: Sequence[Loc]) -> Place:
         """Look up a name, verifying the ancestors in `above` if given. An object without a gfid is assigned one."""
         wind, top, call = self.caller.wind, self.caller.top, self.caller.making()
         try:
-            reply = await (wind(top.lookup_along, call, [*above, loc]) if above else wind(top.lookup, call, loc))
+            reply = await (wind(lookup_path, top, call, [*above, loc]) if above else wind(top.lookup, call, loc))
         except OSError as error:
             if errno_of(error) != errno.ENOENT:
                 raise
@@ -434,5 +436,5 @@ class Paths:
 
     async def target(self, place: Place) -> bytes:
         """Return a symlink's target."""
-        wound = self.caller.top.readlink
-        return (await self.caller.wind(wound, self.caller.call, place.loc, TARGET_BYTES_MAX)).target
+        caller = self.caller
+        return (await caller.wind(caller.top.readlink, caller.call, place.loc, TARGET_BYTES_MAX)).target

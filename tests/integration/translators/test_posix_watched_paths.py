@@ -10,7 +10,8 @@ import pytest
 
 import volgraph
 from tests.support.storage.ordinary_user import in_a_process_of_its_own, users_folder
-from volgraph.graph import Call, Loc
+from volgraph.graph import Call
+from volgraph.graph.features import PathQuery, resolve_cached
 from volgraph.translators import Posix
 
 pytestmark = pytest.mark.anyio
@@ -56,12 +57,12 @@ async def test_no_path_leads_to_a_directory_that_has_left_the_brick(tmp_path):
 
 
 @pytest.mark.parametrize("level", ["disk", "disk/brick"])
-async def test_a_brick_that_is_moved_answers_no_glance(tmp_path, level):
+async def test_a_brick_that_is_moved_resolves_nothing(tmp_path, level):
     async with in_use(tmp_path / "disk/brick") as vol:
-        question = Call(), Loc(parent=vol._paths._directories[b"a/b/c"], name=b"x"), b"a/b/c/x"
-        assert vol.graph.top.glance(*question).size == 3
+        question = vol.graph.top, Call(), PathQuery(vol._paths._directories[b"a/b/c"], b"a/b/c/x")
+        assert resolve_cached(*question).size == 3
         moved(tmp_path / level)
-        assert vol.graph.top.glance(*question) is None
+        assert resolve_cached(*question) is None
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="NOT RUN: a mount inside a brick (needs root)")

@@ -95,14 +95,14 @@ def open_folders_are_anywhere(path: bytes, **more: int) -> bytes:
     return Anywhere(target) if os.fsencode(path).startswith(b"/proc/self/fd/") else target
 
 
-def sizes_ignored_by_glance(one: Iatt, other: Iatt, alike=fast_path.alike) -> bool:
+def sizes_ignored_by_resolve(one: Iatt, other: Iatt, alike=fast_path.alike) -> bool:
     """Lookups are the reference of the comparison, so they keep the real function."""
-    is_fast_path = sys._getframe(1).f_code is fast_path.glance.__code__
+    is_fast_path = sys._getframe(1).f_code is fast_path.resolve_by_cached_state.__code__
     return one.gfid == other.gfid if is_fast_path else alike(one, other)
 
 
 FAULTS: dict[str, tuple[object, str, object, str, str]] = {
-    "sizes are not compared": (fast_path, "alike", sizes_ignored_by_glance, "edited", "stat"),
+    "sizes are not compared": (fast_path, "alike", sizes_ignored_by_resolve, "edited", "stat"),
     "a folder made anew counts as the old one": (
         *(Disk, "readlink", staticmethod(open_folders_are_anywhere)),
         *("folder made anew", "unlink"),

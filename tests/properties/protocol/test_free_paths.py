@@ -15,7 +15,7 @@ from tests.support.protocol.path_hints import A, record_messages, served, with_f
 from tests.support.protocol.simulated import CALL, both_backends, fails, in_a_world
 from volgraph import testing
 from volgraph.graph import ROOT_GFID, Graph, Loc, Translator
-from volgraph.graph.features import CHECKED_CREATE_KEY
+from volgraph.graph.features import CHECKED_CREATE_KEY, features_of
 from volgraph.translators import Afr, Client, Memory, Posix, Server
 from volgraph.vfs.resolver import Paths
 
@@ -229,7 +229,7 @@ def test_only_nodes_that_need_not_see_the_look_offer_to_do_without():
             Graph(server, testing.simulated(1, "server", network)),
             volgraph.open(top, seams=testing.simulated(1, "client", network), wait=100),
         ):
-            return top.checks_free_paths
+            return features_of(top).checked_create
 
     def offers(at_server, at_client):
         return testing.run(partial(main, at_server, at_client), seed=1).value

@@ -29,6 +29,7 @@ from volgraph.graph import (
     Translator,
     fail,
 )
+from volgraph.graph.features import Features
 from volgraph.graph.xdata import XATTR_BARRIER_KEY
 from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.storage.memory import Memory
@@ -48,9 +49,8 @@ class Switch(Translator):
     makes_whole: ClassVar[bool] = False
     """May a `mknod` bring the contents of the file? Not over a connection to GlusterFS."""
 
-    @property
-    def whole_files(self) -> bool:
-        return self.makes_whole and self.child.whole_files
+    def features(self, inherited: Features) -> Features:
+        return inherited.only("inline_contents") if self.makes_whole else inherited.only()
 
     def relay(self, fop: Any, *args: Any, **kwargs: Any) -> Any:
         name, args = fop.__name__, (self._over_this_connection(args[0]), *args[1:])

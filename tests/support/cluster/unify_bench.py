@@ -57,7 +57,6 @@ class Plan:
 class Gate(Translator):
     """Hands fops on unless the plan says otherwise."""
 
-    waits_in_any_task = True  # as the bricks below
     plan: Plan = attrs.field(factory=Plan, kw_only=True)
     on: bool = True
     dither: Random | None = None

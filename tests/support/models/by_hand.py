@@ -88,7 +88,7 @@ def play(folder: Path, steps: Sequence[Step], at_once: bool, seed: int = 0) -> t
         top = Afr("mirror", [Posix(brick.name, directory=str(brick)) for brick in bricks])
         async with volgraph.open(top, seams=testing.simulated(seed)) as vol:
             if not at_once:
-                top.__dict__["glance"] = lambda *_: None
+                vol.graph.options.disabled_features = frozenset({"resolve"})
             for step in steps:
                 found.append(await made(vol, bricks, step))
             await anyio.sleep(60)  # the healer does what the calls have noticed

@@ -5,6 +5,7 @@ from typing import Any
 from unittest import mock
 
 from volgraph.graph import Call, Entries, Fd, Loc, NewAttributes, ReadyReply, Renamed, Translator
+from volgraph.graph.features import Features, PathQuery
 from volgraph.translators import Memory
 
 
@@ -74,8 +75,11 @@ class RemembersNames(Translator):
             self.__dict__.setdefault("known", {})[loc.parent, loc.name] = reply.iatt.gfid
         return reply
 
-    def glance(self, call: Call, loc: Loc, path: bytes) -> Any:
-        gfid = self.__dict__.get("known", {}).get((loc.parent, loc.name))
+    def features(self, inherited: Features) -> Features:
+        return Features(resolve=lambda call, queries, _: ReadyReply([self.remembered(call, each) for each in queries]))
+
+    def remembered(self, call: Call, query: PathQuery) -> Any:
+        gfid = self.__dict__.get("known", {}).get((query.parent, query.path.rpartition(b"/")[2]))
         try:
             return None if gfid is None else self.child.stat(call, Loc(gfid)).value.iatt  # type: ignore[attr-defined]
         except OSError:

@@ -5,8 +5,8 @@ from typing import Any, ClassVar, Concatenate, ParamSpec, TypeVar
 
 import attrs
 
-from volgraph.graph import Call, ChildDown, ChildUp, Event, LookedUp, Translator
-from volgraph.graph.features import PathHint
+from volgraph.graph import ChildDown, ChildUp, Event, Translator
+from volgraph.graph.features import Features
 from volgraph.translators import Client, Server
 
 R = TypeVar("R")
@@ -46,8 +46,8 @@ class Wired(Translator):
         answer: Awaitable[R] = getattr(self.client, fop.__name__)(*args, **kwargs)
         return answer
 
-    def lookup_along(self, call: Call, way: PathHint) -> Awaitable[LookedUp]:
-        return self.client.lookup_along(call, way)
+    def features(self, inherited: Features) -> Features:
+        return Features(checked_lookup=True)
 
     def release(self, fd: Any) -> None:
         self.client.release(fd)

@@ -7,7 +7,7 @@ import os
 import stat
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, ClassVar, Concatenate, ParamSpec, TypeVar
+from typing import Any, Concatenate, ParamSpec, TypeVar
 
 import attrs
 
@@ -46,7 +46,7 @@ from volgraph.graph import (
 )
 from volgraph.graph.errors import ReplicasDiffer
 from volgraph.graph.fanout import answers_of, wind_fast
-from volgraph.graph.features import CHECKED_CREATE_KEY, PathHint
+from volgraph.graph.features import CHECKED_CREATE_KEY, Features, HintedLoc
 from volgraph.graph.xdata import DRIFT_KEY, SETTLE_KEY, SUSPECT_KEY
 from volgraph.translators.common.missed_changes import MISSED_KEY, expected_by, expecting
 from volgraph.translators.storage.changelog import INDEX_GFID_OF_KEY
@@ -60,7 +60,7 @@ from .listing import GLUSTERFS_OWN
 from .locks.internal import EntryLock, InodeLock
 from .locks.open_fds import NOT_FOR_CHILDREN, Missing, OpenFd
 from .quorum import with_agreed_drift
-from .read.fast_path import glance, glances, is_plain, takes_glances
+from .read.fast_path import afr_features
 from .read.inode_read import read
 from .read.inspection import nothing_is_pending, readable_copies
 from .read.lookup import lookup, lookup_along, lookup_settled, object_at
@@ -96,29 +96,18 @@ class Afr(Assembly):
     children remembered the lock, another client may have got it meanwhile: then the fd gives EBADFD until it is closed.
     """
 
-    gives_back_fds: ClassVar[bool] = True
-
     def implementation(self, protocol: type[Q]) -> Q | None:
         admin = AfrAdmin(self)
         return admin if isinstance(admin, protocol) else super().implementation(protocol)
 
+    def features(self, inherited: Features) -> Features:
+        return afr_features(self)
+
     # --- directory entries -------------------------------------------------------------------------------------
 
-    glance = glance
-    glances = glances
-
-    @property
-    def takes_glances(self) -> bool:
-        return takes_glances(self)
-
-    @property
-    def checks_free_paths(self) -> bool:
-        return all(child.checks_free_paths for child in self.children) and is_plain(self)
-
-    async def lookup_along(self, call: Call, way: PathHint) -> LookedUp:
-        return await lookup_along(self, call, way)
-
     async def lookup(self, call: Call, loc: Loc) -> LookedUp:
+        if isinstance(loc, HintedLoc):
+            return await lookup_along(self, call, loc.hint)
         if call.xdata:
             self.mirrors_above.observe(call, call.xdata)
             self.is_inner = self.is_inner or call.client in self.mirrors_above
@@ -148,12 +137,6 @@ class Afr(Assembly):
                 emptied = await self.truncate(call, Loc(made.iatt.gfid), 0)
                 made = attrs.evolve(made, iatt=emptied.post or made.iatt)
         return made, done.blame
-
-    @property
-    def whole_files(self) -> bool:
-        """False if there are arbiters, which would be sent the contents along with the `mknod`."""
-        everywhere = self.wanted_copies.everywhere and not self.copies.keys.arbiters
-        return everywhere and all(child.whole_files for child in self.children)
 
     async def mknod(self, call: Call, loc: Loc, mode: int, rdev: int, umask: int) -> Made:
         if stat.S_ISREG(mode):

@@ -6,12 +6,11 @@ import errno
 import os
 import re
 from collections.abc import Awaitable, Callable, Collection, Mapping
-from typing import Any, ClassVar, TypeVar
+from typing import ClassVar, TypeVar
 
 import attrs
 
 from volgraph.graph import (
-    FOPS,
     ROOT_LOC,
     Acknowledged,
     Attributes,
@@ -53,7 +52,8 @@ from volgraph.graph import (
     option,
 )
 from volgraph.graph import options as kinds
-from volgraph.graph.features import RESOLVE_METHODS, PathHint
+from volgraph.graph.features import Features, HintedLoc
+from volgraph.graph.translator import FopTable
 from volgraph.translators.common.cluster import reply_of_all, total_space
 from volgraph.translators.common.missed_changes import MISSED_KEY
 from volgraph.translators.storage.changelog import ENTRY_CHANGES_KEY
@@ -75,7 +75,7 @@ from .file_ops import (
 )
 from .layout import RSYNC_NAMES, FreeSpace
 from .locks import InnerLocks
-from .lookup import find, found_by_gfid, lookup_along, place_of
+from .lookup import find, found_by_gfid, hinted_lookup, place_of
 from .members import ABSENT, OWN_PREFIX, Children, are_offline
 from .readdir import PAGE_BYTES, Listing
 
@@ -166,7 +166,6 @@ class Distribute(Translator):
     """True until every child has reported its state, or `INITIAL_STATE_SECONDS` have passed."""
 
     children_allowed: ClassVar[tuple[int, int | None]] = (1, None)
-    listed_at_once: ClassVar[int] = PAGE_BYTES
     ignored_options: ClassVar[frozenset[str]] = frozenset(("*",))
 
     def __attrs_post_init__(self) -> None:
@@ -181,11 +180,16 @@ class Distribute(Translator):
     async def start(self) -> None:
         self.dht.owner_salt = self.seams.random.getrandbits(64).to_bytes(8, "big")
 
-    def detours(self) -> Mapping[str, Callable[..., Awaitable[Any]]]:
+    def features(self, inherited: Features) -> Features:
+        if len(self.children) > 1:
+            return Features(checked_lookup=True, readdir_size=PAGE_BYTES)
+        return inherited.only("resolve", "batched_resolve", "checked_lookup")
+
+    def wrap_fops(self, fops: FopTable) -> FopTable:
         """With a single child, bind all fops directly to that child."""
         if len(self.children) > 1:
             return {}
-        return {name: getattr(self.child, name) for name in (*FOPS, *RESOLVE_METHODS)}
+        return {name: getattr(self.child, name) for name in fops}
 
     # --- child events -------------------------------------------------------------------------------------------------
 
@@ -218,10 +222,9 @@ class Distribute(Translator):
     # --- fops: entries; changes run in the graph's tasks, so they complete even if the caller is cancelled ------------
 
     async def lookup(self, call: Call, loc: Loc) -> LookedUp:
+        if isinstance(loc, HintedLoc):
+            return await hinted_lookup(self.dht, call, loc.hint)
         return (await find(self.dht, call, loc)).answer
-
-    async def lookup_along(self, call: Call, way: PathHint) -> LookedUp:
-        return await lookup_along(self.dht, call, way)
 
     def create(self, call: Call, loc: Loc, flags: int, mode: int, umask: int, fd: Fd) -> Awaitable[Made]:
         return self.tasks.start(entry_ops.create(self.dht, call, loc, flags, mode, umask, fd))

@@ -31,7 +31,7 @@ from volgraph.graph import (
 )
 from volgraph.graph._attrs import define
 from volgraph.graph.errors import with_errno
-from volgraph.graph.features import PathHint, lookup_with_hint
+from volgraph.graph.features import PathHint, lookup_path, lookup_with_hint
 from volgraph.graph.status import Remedy, refusal
 from volgraph.translators.common.cluster import version_of
 
@@ -386,8 +386,8 @@ async def place_of(children: Children, call: Call, gfid: Gfid) -> Translator | N
 # that name in the same message.
 
 
-async def lookup_along(children: Children, call: Call, way: PathHint) -> LookedUp:
-    """See `Translator.lookup_along`."""
+async def hinted_lookup(children: Children, call: Call, way: PathHint) -> LookedUp:
+    """Look up a `HintedLoc`."""
     last = way[-1]
     directory = children.known.known(last.parent)
     hashed = None
@@ -397,7 +397,7 @@ async def lookup_along(children: Children, call: Call, way: PathHint) -> LookedU
         return await lookup_with_hint(children.node, call, way)
     reported: Outcome[LookedUp] = Outcome(hashed)
     try:
-        reported.value = await hashed.lookup_along(asking(call), way)
+        reported.value = await lookup_path(hashed, asking(call), way)
     except FileNotFoundError as error:
         reported.error = error
     except OSError as error:

@@ -11,7 +11,7 @@ import errno
 from collections.abc import Collection, Sequence
 
 from volgraph.graph import Call, Entries, Entry, Fd, Gfid, Loc, ReplyFuture, Translator, fail
-from volgraph.graph.helpers import LISTING_BYTES
+from volgraph.graph.features import LISTING_BYTES
 from volgraph.graph.replies import DIRECTORY, FILE
 
 from .dir_heal import layout_of

@@ -34,7 +34,7 @@ from volgraph.graph import (
 )
 from volgraph.graph._attrs import define
 from volgraph.graph.errors import ReplicasDiffer
-from volgraph.graph.translator import NO_OBJECT
+from volgraph.graph.features import NO_OBJECT, PathQuery, resolve_cached
 
 from .attrs import ABSENT, merged, of_same_type, only_data_child
 from .backlog import MOVED_KEY, BacklogEntry, LocationRecord, add_to_backlog
@@ -551,15 +551,15 @@ def _place(members: Members, call: Call, target: Loc | Fd) -> Awaitable[Lease]:
 # --- synchronous path resolution --------------------------------------------------------------------------------------
 
 
-def glance(members: Members, call: Call, loc: Loc, path: bytes) -> Iatt | None:
-    """Implement `Translator.glance`.
+def resolve_path(members: Members, call: Call, query: PathQuery) -> Iatt | None:
+    """Resolve a path synchronously (see `Features.resolve`).
 
     Return None, which forces a lookup, if the object may have an intent, or if it is a directory that has not been
     compared across the children since one of them came up. The comparison is not required while a child is offline.
     """
     if not (members.is_verified and members.is_exclusive):
         return None
-    entry = members.namespace.glance(call, loc, path)
+    entry = resolve_cached(members.namespace, call, query)
     if entry is None or entry is NO_OBJECT:
         return entry
     place = members.settled_place(entry.gfid)
@@ -568,7 +568,7 @@ def glance(members: Members, call: Call, loc: Loc, path: bytes) -> Iatt | None:
     if entry.is_dir:
         is_compared = members.inodes[entry.gfid].compared == members.epoch
         return entry if is_compared or members.children_offline else None
-    held = place.glance(call, loc, path)
+    held = resolve_cached(place, call, query)
     if held is None or held.gfid != entry.gfid or held.kind != entry.kind:
         return None
     return merged(entry, held)

@@ -29,7 +29,7 @@ from volgraph.graph import (
     wind,
 )
 from volgraph.graph._attrs import define
-from volgraph.graph.helpers import LISTING_BYTES
+from volgraph.graph.features import LISTING_BYTES
 
 from .attrs import merged, only_data_child
 from .backlog import PREFIX_BYTES, location_prefix

@@ -28,13 +28,13 @@ from volgraph.graph import (
     Event,
     Fd,
     Gfid,
-    Iatt,
     Loc,
     LockType,
     LookedUp,
     Made,
     NewAttributes,
     ParentUp,
+    ReadyReply,
     Removed,
     Renamed,
     Space,
@@ -46,6 +46,7 @@ from volgraph.graph import (
 )
 from volgraph.graph import options as kinds
 from volgraph.graph.admin import MigrationProgress, MigrationReport
+from volgraph.graph.features import Features, PathQuery, Resolved, features_of, unresolved
 from volgraph.graph.status import one_line
 from volgraph.graph.xdata import HOLDER_KEY, SUSPECT_KEY
 from volgraph.translators.common.cluster import pattern_warning, reply_of_all, total_space
@@ -59,7 +60,7 @@ from .entry_ops import Create, Mknod, Symlink
 from .file_ops import FileOps
 from .generation import advance_generation, advance_periodically
 from .intents import IntentPending
-from .locate import Found, Opened, closed, find, glance, iatt_for, is_from_translator, opened, place_of
+from .locate import Found, Opened, closed, find, iatt_for, is_from_translator, opened, place_of, resolve_path
 from .maintenance.adopt import adopt_replacement
 from .maintenance.drain import rescuable_disk
 from .members import Members
@@ -401,8 +402,18 @@ class Unify(FileOps):
 
     # --- fops: entries; changes run in the graph's tasks, so they complete even if the caller is cancelled ------------
 
-    def glance(self, call: Call, loc: Loc, path: bytes) -> Iatt | None:
-        return glance(self.members, call, loc, path)
+    def features(self, inherited: Features) -> Features:
+        below = [features_of(node) for node in self.below]
+        return Features(
+            resolve=self._resolve,
+            inline_contents=all(each.inline_contents for each in below),
+            max_write=min(each.max_write for each in below),
+        )
+
+    def _resolve(self, call: Call, queries: Sequence[PathQuery], cached: bool) -> Awaitable[Resolved]:
+        if not cached:
+            return unresolved(queries)
+        return ReadyReply([resolve_path(self.members, call, query) for query in queries])
 
     async def lookup(self, call: Call, loc: Loc) -> LookedUp:
         """Look up an object.
@@ -449,10 +460,6 @@ class Unify(FileOps):
         refuse_reserved(call, loc)
         new = Create(self.members, self._scheduler, call, loc, flags, mode, umask, fd)
         return self._change(change_names(self.members, (loc,), new.make))
-
-    @property
-    def whole_files(self) -> bool:
-        return all(node.whole_files for node in self.below)
 
     def mknod(self, call: Call, loc: Loc, mode: int, rdev: int, umask: int) -> Awaitable[Made]:
         refuse_reserved(call, loc)

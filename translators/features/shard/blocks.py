@@ -21,8 +21,9 @@ from volgraph.graph import (
     started,
 )
 from volgraph.graph._attrs import define, field
+from volgraph.graph.features import LISTING_BYTES, MESSAGE_BYTES
 from volgraph.graph.fops import stamp_of
-from volgraph.graph.helpers import LISTING_BYTES, MESSAGE_BYTES, read_in_full, write_in_full
+from volgraph.graph.helpers import read_in_full, write_in_full
 from volgraph.graph.xdata import SYNC_DIR_ONLY_KEY
 
 R = TypeVar("R")

@@ -56,9 +56,9 @@ from volgraph.graph import (
     option,
 )
 from volgraph.graph import options as kinds
-from volgraph.graph.features import PathHint
+from volgraph.graph.features import MESSAGE_BYTES, Features, HintedLoc, lookup_path
 from volgraph.graph.fops import Stamp, stamped
-from volgraph.graph.helpers import MESSAGE_BYTES, read_in_full
+from volgraph.graph.helpers import read_in_full
 from volgraph.graph.xdata import APPEND_KEY, CONTENT_KEY, DRIFT_KEY
 from volgraph.translators.storage.base import check_offset
 
@@ -126,7 +126,6 @@ class Shard(Translator):
     shard_block_size: int = option(kinds.size(low=UNIT), default=64 << 20, help="the size of the blocks of new files")
 
     ignored_options = frozenset(("shard-lru-limit", "shard-deletion-rate"))
-    bytes_at_once = 8 * MESSAGE_BYTES
     """Large writes are preferred, because each extending write costs several round trips to update the size."""
 
     _files: Inodes[ShardedFile] = attrs.field(init=False, factory=lambda: Inodes(ShardedFile))
@@ -308,14 +307,17 @@ class Shard(Translator):
 
     # --- directory entries --------------------------------------------------------------------------------------------
 
+    def features(self, inherited: Features) -> Features:
+        """A large write is spread over several shards, so it may exceed the child's limit."""
+        return Features(checked_lookup=True, max_write=8 * MESSAGE_BYTES, readdir_size=inherited.readdir_size)
+
     async def lookup(self, call: Call, loc: Loc) -> LookedUp:
+        if isinstance(loc, HintedLoc):
+            for component in loc.hint:
+                refuse_own(component)
+            return self._found(call, await lookup_path(self.child, asking(call), loc.hint))
         refuse_own(loc)
         return self._found(call, await self.child.lookup(asking(call), loc))
-
-    async def lookup_along(self, call: Call, way: PathHint) -> LookedUp:
-        for loc in way:
-            refuse_own(loc)
-        return self._found(call, await self.child.lookup_along(asking(call), way))
 
     def _found(self, call: Call, reply: LookedUp) -> LookedUp:
         iatt = self._told(reply.iatt, reply.xdata)

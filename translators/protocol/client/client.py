@@ -52,8 +52,16 @@ from volgraph.graph import (
     started,
 )
 from volgraph.graph import options as kinds
-from volgraph.graph.fanout import Step
-from volgraph.graph.features import PathHint, Paths, Seen, lookup_with_hint
+from volgraph.graph.features import (
+    Features,
+    HintedLoc,
+    PathHint,
+    PathQuery,
+    Resolved,
+    Step,
+    lookup_with_hint,
+    unresolved,
+)
 from volgraph.graph.runtime.seams import monotonic_here
 from volgraph.graph.translator import FIRST_RELEASE, IN_SPEC
 from volgraph.translators.common.missed_changes import MISSED_KEY
@@ -335,11 +343,11 @@ class Client(Translator):
                     note(self, silent=True)
             self._go_down(reason)
             self._attempts += 1
-            if self.graph.patient or self._correction:
+            if self.graph.options.wait_for_servers or self._correction:
                 self.graph.node_changed()  # the failure reason may have changed
             if self.state is State.UNKNOWN:
                 pause = 0.0
-            elif self.graph.patient and self._candidates[0].may_start:
+            elif self.graph.options.wait_for_servers and self._candidates[0].may_start:
                 pause = min(pause, AGAIN_SECONDS)
             await self._next_candidate(pause)
 
@@ -648,31 +656,40 @@ class Client(Translator):
         if send is not None:
             send()
 
-    @property
-    def refuses_others(self) -> bool:
-        return self._ready is not None and self._ready.limits.refuses_others
+    def features(self, inherited: Features) -> Features:
+        """`inline_contents` is that of the last attach, so that a mirror need not switch modes while we are offline."""
+        if self._ready is None:
+            return Features(checked_lookup=True, inline_contents=self._accepts_contents)
+        limits = self._ready.limits
+        return Features(
+            resolve=self._resolve if limits.glances else None,
+            batched_resolve=limits.glances,
+            checked_lookup=True,
+            checked_create=limits.free_paths,
+            checked_rename=limits.refuses_others,
+            inline_contents=self._accepts_contents,
+            compound=self.chain if limits.chain else None,
+            native_server=limits.chain,
+        )
 
     @property
     def server_heals(self) -> bool | None:
         """Whether the server has anything to heal on request. None for an older volgraph server, which cannot."""
         return self._ready is not None and self._ready.limits.known and self._ready.limits.heals
 
-    @property
-    def takes_glances(self) -> bool:
-        return self._ready is not None and self._ready.limits.glances
-
-    @property
-    def checks_free_paths(self) -> bool:
-        return self._ready is not None and self._ready.limits.free_paths
-
-    def glances(self, call: Call, paths: Paths) -> Awaitable[Seen]:
-        if self._ready is None or not self._ready.limits.glances:
-            return Translator.glances(self, call, paths)
+    def _resolve(self, call: Call, queries: Sequence[PathQuery], cached: bool) -> Awaitable[Resolved]:
+        if cached or self._ready is None:
+            return unresolved(queries)
         if call.groups and not self.send_gids:
             call = attrs.evolve(call, groups=())
-        return self._ready.glances(call, wire_owner(call), paths)
+        return self._ready.resolve(call, wire_owner(call), queries)
 
-    def lookup_along(self, call: Call, way: PathHint) -> Awaitable[LookedUp]:
+    def lookup(self, call: Call, loc: Loc) -> Awaitable[LookedUp]:
+        if isinstance(loc, HintedLoc):
+            return self._lookup_path(call, loc.hint)
+        return self._wind(BY_FOP["lookup"], call, loc)
+
+    def _lookup_path(self, call: Call, way: PathHint) -> Awaitable[LookedUp]:
         """Look up a path with its path hint, in one message if the server supports that."""
         if self._ready is None or self._ready.connection is None or len(way) < 2:
             return lookup_with_hint(self, call, way)
@@ -681,14 +698,6 @@ class Client(Translator):
         return self._wind(
             BY_FOP["lookup"], call.with_xdata({**(call.xdata or {}), WAY_KEY: encode_path_hint(way)}), way[-1]
         )
-
-    @property
-    def whole_files(self) -> bool:
-        """Whether the server accepts inline contents, as of the last attach.
-
-        The value persists while the server is offline, so that a mirror does not have to switch modes.
-        """
-        return self._accepts_contents
 
     @property
     def health(self) -> str:

@@ -18,7 +18,7 @@ import anyio
 from volgraph.graph import Buffer, Call, Fd, Outcome, ProtocolError, ReplyFuture, Translator, fail
 from volgraph.graph._attrs import define, frozen
 from volgraph.graph.fanout import Step
-from volgraph.graph.features import Paths
+from volgraph.graph.features import PathQuery
 from volgraph.graph.net.base import Connection
 from volgraph.graph.options import OptionType, address, integer
 from volgraph.graph.types import as_buffer
@@ -247,10 +247,10 @@ class Calls:
         self._send_or_queue(pending, CHAIN, call, owner, body, b"")
         return pending
 
-    def glances(self, call: Call, owner: bytes, paths: Paths) -> Pending:
+    def resolve(self, call: Call, owner: bytes, paths: Sequence[PathQuery]) -> Pending:
         """Send a batched request to resolve `paths`."""
         body = encode_paths(call.xdata, paths)
-        self._check_size("glances", body)
+        self._check_size("resolve", body)
         pending = Pending(partial(read_seen, len(paths)), self._now(), size=0)
         self._send_or_queue(pending, GLANCES, call, owner, body, b"")
         return pending

@@ -102,7 +102,7 @@ class SharedLookups:
         """Identifies the batch of unsent messages that these lookups are in. None if the connection exposes none."""
 
     def along(self, connection: Connection, call: Call, way: PathHint) -> ReplyFuture[LookedUp]:
-        """See `Translator.lookup_along`."""
+        """See `lookup_path`."""
         among, self._among = self._among, None
         if among is None or among is not getattr(connection, "held_back", None):
             self._unsent.clear()

@@ -35,7 +35,16 @@ from volgraph.graph import (
     fail,
 )
 from volgraph.graph._attrs import define, field
-from volgraph.graph.features import CHECKED_CREATE_KEY, CONTENTS_KEY, NO_OBJECT, Paths, Seen
+from volgraph.graph.features import (
+    CHECKED_CREATE_KEY,
+    CONTENTS_KEY,
+    NO_OBJECT,
+    PathQuery,
+    Resolved,
+    features_of,
+    lookup_path,
+    resolve,
+)
 from volgraph.graph.graph import exported_volume
 from volgraph.graph.helpers import subscribe_changes, times_below, unsubscribe_changes
 from volgraph.graph.net.base import Connection
@@ -166,7 +175,7 @@ def make_file(volume: Translator, call: Call, args: Sequence[Any]) -> Awaitable[
 
     Raise EOPNOTSUPP if the call has inline contents and a translator in the volume needs to see every write.
     """
-    if call.asked(CONTENTS_KEY) is not None and not volume.whole_files:
+    if call.asked(CONTENTS_KEY) is not None and not features_of(volume).inline_contents:
         raise fail(errno.EOPNOTSUPP, CONTENTS_KEY)
     return HEALER_FOPS["mknod"](volume, call, args)
 
@@ -191,7 +200,8 @@ def supports_resolve(volume: Translator) -> bool:
 
     Only a single local brick does. It replies synchronously, so such a call is never in flight on the server.
     """
-    return volume.takes_glances and all(len(node.below) < 2 and not node.remote for node in children_first(volume))
+    is_local_brick = all(len(node.below) < 2 and not node.remote for node in children_first(volume))
+    return is_local_brick and features_of(volume).batched_resolve
 
 
 def serve_resolve(serving: ResolveOwner, header: CallHeader, reader: Reader) -> None:
@@ -205,7 +215,7 @@ def serve_resolve(serving: ResolveOwner, header: CallHeader, reader: Reader) -> 
         serving.send((rpc.denied(header.xid),))
         return
     call.xdata = xdata
-    body = encode_seen(_seen(serving, call, paths))
+    body = encode_seen(_resolve_now(serving, call, paths))
     serving.send((rpc.reply(header.xid, len(body)), body))
 
 
@@ -218,20 +228,20 @@ def require_free_path(serving: ResolveOwner, call: Call, loc: Loc) -> None:
     path = xdata.pop(CHECKED_CREATE_KEY)
     if not isinstance(path, bytes) or not is_path(path) or path.rpartition(b"/")[2] != loc.name:
         raise ProtocolError("a path that does not lead to the new name")
-    if _seen(serving, call.with_xdata(None), [(loc.parent, path)])[0] is not NO_OBJECT:
+    if _resolve_now(serving, call.with_xdata(None), [PathQuery(loc.parent, path)])[0] is not NO_OBJECT:
         raise fail(errno.EOPNOTSUPP, CHECKED_CREATE_KEY)
 
 
-def _seen(serving: ResolveOwner, call: Call, paths: Paths) -> Seen:
+def _resolve_now(serving: ResolveOwner, call: Call, paths: Sequence[PathQuery]) -> Resolved:
     """Resolve `paths`. On error return None for each, so that the client looks them up and gets the error then."""
     try:
-        if serving.supports_resolve and isinstance(answer := serving.volume.glances(call, paths), ReadyReply):
-            seen: Seen = answer.value
-            return seen
+        if serving.supports_resolve and isinstance(answer := resolve(serving.volume, call, paths), ReadyReply):
+            results: Resolved = answer.value
+            return results
     except OSError:
         pass
     except Exception as error:
-        log.error("%s: glances: %s", serving.volume.name, describe_fault(error), exc_info=error)
+        log.error("%s: resolve: %s", serving.volume.name, describe_fault(error), exc_info=error)
     return [None] * len(paths)
 
 
@@ -247,7 +257,7 @@ def serve_hinted_lookup(volume: Translator, call: Call, args: Sequence[Any]) -> 
         raise ProtocolError("a way that is no bytes")
     call.xdata = xdata = dict(call.xdata or {})
     del xdata[WAY_KEY]
-    return volume.lookup_along(call, decode_path_hint(way, args[0]))
+    return lookup_path(volume, call, decode_path_hint(way, args[0]))
 
 
 # --- virtual xattrs ---------------------------------------------------------------------------------------------------

@@ -290,7 +290,7 @@ class Server(Translator):
 
     async def start(self) -> None:
         self.process_uuid = self.seams.new_gfid().text
-        if not self.graph.serves:
+        if not self.graph.options.listen:
             return
         for warning in await self.resolve_hosts():
             log.warning("volume %s: %s", self.name, warning)

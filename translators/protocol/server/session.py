@@ -23,6 +23,7 @@ from volgraph.graph import (
     children_first,
     fail,
 )
+from volgraph.graph.features import features_of
 from volgraph.graph.net.base import Connection
 from volgraph.graph.runtime.seams import Seams, monotonic_here
 from volgraph.graph.runtime.tasks import Tasks
@@ -267,16 +268,17 @@ class Session:
         self._lease_seconds = handshake.lease_from_options(options)
         self._records.limit = self._server.record_size_max
         self._state_told = _state_of(volume)
+        features = features_of(volume)
         limits = handshake.Limits(
             self._server.record_size_max,
             FDS_MAX,
             chain=True,
             ways=True,
             brief=True,
-            contents=volume.whole_files,
+            contents=features.inline_contents,
             glances=self.serving.supports_resolve,
-            flush_only_unlocks=volume.flush_only_unlocks,
-            refuses_others=volume.refuses_others,
+            flush_only_unlocks=features.noop_flush,
+            refuses_others=features.checked_rename,
             free_paths=self.serving.supports_resolve,
             heals=heals_on_request(volume),
         )

@@ -17,7 +17,15 @@ from collections.abc import Sequence
 from typing import Any
 
 from volgraph.graph import NULL_GFID, ROOT_GFID, Gfid, Loc, ProtocolError, Xdata
-from volgraph.graph.features import NO_OBJECT, PATH_BYTES_MAX, PATHS_MAX, PathHint, Paths, Seen, within_path_limits
+from volgraph.graph.features import (
+    NO_OBJECT,
+    PATH_BYTES_MAX,
+    PATHS_MAX,
+    PathHint,
+    PathQuery,
+    Resolved,
+    within_path_limits,
+)
 
 from . import codecs
 from . import codecs as iatts
@@ -96,12 +104,12 @@ NO_NAME = re.compile(rb"[\0/]\.{0,2}[\0/]")
 """Matches an empty, `.` or `..` component in paths that have a NUL at both ends."""
 
 
-def encode_paths(xdata: Xdata | None, paths: Paths) -> bytes:
-    parents, names = zip(*paths, strict=True)
+def encode_paths(xdata: Xdata | None, queries: Sequence[PathQuery]) -> bytes:
+    parents, names, _ = zip(*queries, strict=True)
     return codecs.encode(xdata) + opaque(b"".join(parents)) + opaque(b"\0".join(names))
 
 
-def read_paths(reader: Reader) -> tuple[Xdata | None, Paths]:
+def read_paths(reader: Reader) -> tuple[Xdata | None, Sequence[PathQuery]]:
     xdata = codecs.decode(reader)
     parents, joined = reader.opaque(PATHS_MAX * GFID_BYTES), reader.opaque(PATHS_MAX * (PATH_BYTES_MAX + 1))
     reader.done()
@@ -110,7 +118,9 @@ def read_paths(reader: Reader) -> tuple[Xdata | None, Paths]:
         raise ProtocolError("paths without their directories, or with more than names in them")
     if not all(map(within_path_limits, names)):
         raise ProtocolError("a path that is too long")
-    return xdata, [(Gfid(parents[at * GFID_BYTES : (at + 1) * GFID_BYTES]), path) for at, path in enumerate(names)]
+    return xdata, [
+        PathQuery(Gfid(parents[at * GFID_BYTES : (at + 1) * GFID_BYTES]), path) for at, path in enumerate(names)
+    ]
 
 
 def is_path(path: bytes) -> bool:
@@ -118,11 +128,11 @@ def is_path(path: bytes) -> bool:
     return 0 not in path and within_path_limits(path) and not NO_NAME.search(b"\0%b\0" % path)
 
 
-def encode_seen(seen: Seen) -> bytes:
+def encode_seen(seen: Resolved) -> bytes:
     return b"".join([FREE if iatt is NO_OBJECT else iatts.pack(iatt) for iatt in seen])
 
 
-def read_seen(count: int, reader: Reader) -> Seen:
+def read_seen(count: int, reader: Reader) -> Resolved:
     raw = reader.take(count * IATT_BYTES)
     reader.done()
     parts = [raw[at : at + IATT_BYTES] for at in range(0, len(raw), IATT_BYTES)]

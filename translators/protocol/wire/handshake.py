@@ -180,9 +180,9 @@ class Limits:
     glances: bool = False
     """The server accepts batched path resolution (see `wire.extensions`)."""
     flush_only_unlocks: bool = False
-    """See `Translator.flush_only_unlocks`."""
+    """See `Features.noop_flush`."""
     refuses_others: bool = False
-    """See `Translator.refuses_others`."""
+    """See `Features.checked_rename`."""
     free_paths: bool = False
     """The server checks the path of a new file (see `graph.features`)."""
     first_release: bool = False

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Sequence
 
 import attrs
 
 from volgraph.graph import Acknowledged, Call, EntryLockCommand, Fd, Flock, Gfid, Loc, LockCommand, Locked, LockType
-from volgraph.graph.features import Paths, Seen, resolve_by_lookups
+from volgraph.graph.features import Features, PathQuery, Resolved, resolve_by_lookups, unresolved
 
 from . import attr_ops, entry_ops, file_ops
 from .node import MemoryNode
@@ -86,23 +86,12 @@ class Memory(MemoryNode):
     see `Keep`.
     """
 
-    waits_in_any_task = True
-    refuses_others = True
+    def features(self, inherited: Features) -> Features:
+        return Features(self._resolve, batched_resolve=True, checked_rename=True, inline_contents=True, noop_flush=True)
 
-    @property
-    def flush_only_unlocks(self) -> bool:
-        return True
-
-    @property
-    def whole_files(self) -> bool:
-        return True
-
-    @property
-    def takes_glances(self) -> bool:
-        return True
-
-    def glances(self, call: Call, paths: Paths) -> Awaitable[Seen]:
-        return resolve_by_lookups(self.lookup, call, paths)
+    def _resolve(self, call: Call, queries: Sequence[PathQuery], cached: bool) -> Awaitable[Resolved]:
+        """Serve a batch by lookups. A local caller gains nothing by that, and makes them itself."""
+        return unresolved(queries) if cached else resolve_by_lookups(self.lookup, call, queries)
 
     # Each fop is a function that takes `self`, defined in the module named here. Assigning it in the class body makes
     # it an ordinary method, with no extra call overhead, which a subclass can override.

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import errno
 import random
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 import attrs
@@ -33,6 +33,7 @@ from volgraph.graph import (
 )
 from volgraph.graph._attrs import define
 from volgraph.graph.options import size
+from volgraph.graph.translator import FopTable
 from volgraph.graph.xdata import CONTENT_KEY, DRIFT_KEY, SUSPECT_KEY
 
 from .. import permissions
@@ -70,9 +71,8 @@ class MemoryNode(Leaf):
 
     # --- lifecycle ---------------------------------------------------------------------------------------------------
 
-    def detours(self) -> Mapping[str, Callable[..., Awaitable[Any]]]:
-        faults = self.store.faults
-        return super().detours() if faults is None else faults.detours(self)
+    def wrap_fops(self, fops: FopTable) -> FopTable:
+        return {} if self.store.faults is None else self.store.faults.wrap(fops)
 
     def notify(self, event: Event) -> None:
         if isinstance(event, ParentUp) and not self._crashed:

@@ -27,6 +27,7 @@ import attrs
 
 from volgraph.graph import FOPS, ROOT_GFID, FopKind, Gfid, Stat, fail
 from volgraph.graph._attrs import define, frozen
+from volgraph.graph.translator import FopTable
 from volgraph.translators.common.baseline import Baseline
 
 from ..changelog import AFR_PREFIX, ENTRY_CHANGES, INDEX_OF_GFID, INDEXES, BaselineTable, index_of, marked
@@ -58,10 +59,10 @@ class Faults:
     plan: Mapping[int, Fault]
     calls: int = 0
 
-    def detours(self, node: object) -> Mapping[str, Callable[..., Any]]:
-        """Return the node's fops, wrapped to inject these faults."""
+    def wrap(self, fops: FopTable) -> FopTable:
+        """Return the fops, wrapped to inject these faults."""
         counted = [name for name, kind in FOPS.items() if kind is not FopKind.LOCK and name not in ("ipc", "getspec")]
-        return {name: partial(self._call, name, getattr(node, name)) for name in counted}
+        return {name: partial(self._call, name, fops[name]) for name in counted}
 
     def _call(self, name: str, fop: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         self.calls += 1

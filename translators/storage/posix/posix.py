@@ -7,7 +7,6 @@ from collections.abc import Awaitable, Mapping
 import attrs
 
 from volgraph.graph import (
-    FOPS,
     Acknowledged,
     Attributes,
     Buffer,
@@ -20,7 +19,6 @@ from volgraph.graph import (
     EntryLockCommand,
     Fd,
     Flock,
-    Iatt,
     Loc,
     LockCommand,
     Locked,
@@ -38,7 +36,7 @@ from volgraph.graph import (
     XattropKind,
     Xattrs,
 )
-from volgraph.graph.features import Paths, Seen
+from volgraph.graph.features import Features
 
 from .disk.brick import Brick
 from .fds import Slot
@@ -120,7 +118,7 @@ class Posix(PosixLifecycle):
     xattrs: XattrFops = attrs.field(init=False, repr=False)
     listing: ListingFops = attrs.field(init=False, repr=False)
     locking: LockFops = attrs.field(init=False, repr=False)
-    glancing: PathResolver = attrs.field(init=False, repr=False)
+    resolver: PathResolver = attrs.field(init=False, repr=False)
 
     def __attrs_post_init__(self) -> None:
         super().__attrs_post_init__()
@@ -134,46 +132,29 @@ class Posix(PosixLifecycle):
         self.xattrs = XattrFops(self, self.objects, self.xdata)
         self.listing = ListingFops(self, self.objects, self.xdata)
         self.locking = LockFops(self, self.objects)
-        self.glancing = PathResolver(self, self.times)
+        self.resolver = PathResolver(self, self.times)
 
     def _reopen_file(self, slot: Slot) -> int:
         return self.objects.open_again(slot)
 
-    def detours(self) -> FopTable:
+    def wrap_fops(self, fops: FopTable) -> FopTable:
         """On some bricks, wrap the fops to maintain client timestamps or to run on the worker thread."""
-        implemented = [name for name in FOPS if getattr(type(self), name) is not getattr(Translator, name)]
-        fops: FopTable = {name: getattr(self, name) for name in implemented}
+        fops = {name: fop for name, fop in fops.items() if getattr(type(self), name) is not getattr(Translator, name)}
         on_worker = self.choose_thread()
         if self.ctime and (on_worker or self.times.may_exist()):  # do not probe a disk that may hang
             fops = self.times.keeping(fops)
         return WorkerFops(self, self.objects, self.locking).sending(fops) if on_worker else fops
 
-    waits_in_any_task = True
-    refuses_others = True
-
-    @property
-    def locks_at_once(self) -> bool:
-        return not self._on_worker
-
-    @property
-    def flush_only_unlocks(self) -> bool:
-        return True
-
-    @property
-    def whole_files(self) -> bool:
-        return (self._opened is None or self._opened.links) and self.times.never_existed
-
-    # --- directory entries -------------------------------------------------------------------------------------------
-
-    def glance(self, call: Call, loc: Loc, path: bytes) -> Iatt | None:
-        return self.glancing.glance(call, loc, path)
-
-    @property
-    def takes_glances(self) -> bool:
-        return not self._on_worker
-
-    def glances(self, call: Call, paths: Paths) -> Awaitable[Seen]:
-        return self.glancing.glances(call, paths)
+    def features(self, inherited: Features) -> Features:
+        on_loop = not self._on_worker
+        return Features(
+            resolve=self.resolver.resolve,
+            batched_resolve=on_loop,
+            checked_rename=True,
+            inline_contents=(self._opened is None or self._opened.links) and self.times.never_existed,
+            noop_flush=True,
+            local_locks=on_loop,
+        )
 
     @property
     def plain_brick(self) -> Brick | None:
@@ -185,6 +166,8 @@ class Posix(PosixLifecycle):
     def gathers_syncs(self) -> bool:
         """True if an fsync with `BATCH_FSYNC_KEY` syncs all files of the brick."""
         return self.contents.gathered.possible and not self.works_apart
+
+    # --- directory entries -------------------------------------------------------------------------------------------
 
     def lookup(self, call: Call, loc: Loc) -> Awaitable[LookedUp]:
         return self.names.lookup(call, loc)

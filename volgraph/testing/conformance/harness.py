@@ -40,8 +40,10 @@ from volgraph.graph import (
     started,
 )
 from volgraph.graph.fops import FOPS
+from volgraph.graph.graph import intercept
 from volgraph.graph.helpers import read_in_full, write_in_full
 from volgraph.graph.runtime.tasks import Tasks
+from volgraph.graph.translator import FopTable
 from volgraph.graph.types import Buffer
 
 from .._common import innermost, line_of
@@ -92,7 +94,7 @@ class FailingDisks:
         """Install the fault hooks. Call this before entering the graph, when nodes bind their children's fops."""
         for node in children_first(top):
             if not node.below:
-                vars(node)["detours"] = partial(self._detours, node, node.detours)
+                intercept(node, self._wrap_fops)
 
     @contextmanager
     def failing(self, **faults: Fault) -> Iterator[None]:
@@ -113,9 +115,8 @@ class FailingDisks:
         """Whether faults are active. False after the timeout, so that a shielded retry loop terminates."""
         return self._patience is not None and not self._patience.cancel_called
 
-    def _detours(self, disk: Translator, own_detours: Callable[[], Mapping[str, Fop]]) -> Mapping[str, Fop]:
-        own = dict(own_detours())
-        return own | {name: partial(self._answer, name, own.get(name, getattr(disk, name))) for name in FOPS_THAT_FAIL}
+    def _wrap_fops(self, fops: FopTable) -> FopTable:
+        return {name: partial(self._answer, name, fops[name]) for name in FOPS_THAT_FAIL}
 
     def _answer(self, name: str, fop: Fop, /, *args: Any, **kwargs: Any) -> Awaitable[Any]:
         if self.still_failing and name in self._faults:

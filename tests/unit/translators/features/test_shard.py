@@ -31,7 +31,8 @@ from volgraph.graph import (
     Xattrs,
     Xdata,
 )
-from volgraph.graph.helpers import MESSAGE_BYTES, bytes_at_once, entries_of
+from volgraph.graph.features import MESSAGE_BYTES, features_of
+from volgraph.graph.helpers import entries_of
 from volgraph.testing import run
 from volgraph.translators import Afr, DelayGen, Distribute, Memory, Posix, Shard, Unify
 from volgraph.translators.features.shard.blocks import DIRECTORY, REMOVED
@@ -553,8 +554,9 @@ async def test_a_long_write_to_a_file_that_is_not_cut() -> None:
 
 def test_callers_write_so_much_at_once_as_every_way_to_the_bricks_takes() -> None:
     blocks = shard(Memory("a"))
-    assert bytes_at_once(PassThrough("cache", [blocks])) == 8 * MESSAGE_BYTES
-    assert bytes_at_once(Afr("mirror", [blocks, Memory("b")])) == bytes_at_once(Memory("c")) == MESSAGE_BYTES
+    assert features_of(PassThrough("cache", [blocks])).max_write == 8 * MESSAGE_BYTES
+    assert features_of(Afr("mirror", [blocks, Memory("b")])).max_write == MESSAGE_BYTES
+    assert features_of(Memory("c")).max_write == MESSAGE_BYTES
 
 
 # --- no block outlives its file ---------------------------------------------------------------------------------------

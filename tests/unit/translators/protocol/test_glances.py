@@ -15,7 +15,7 @@ from tests.support.protocol.path_hints import OTHER, A, B, make, record_messages
 from tests.support.protocol.simulated import CALL, RawPeer, both_backends, fails, in_a_world
 from volgraph import testing
 from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Graph, Loc, ProtocolError, Translator, XattropKind
-from volgraph.graph.features import NAMES_MAX, NO_OBJECT, PATH_BYTES_MAX, PATHS_MAX
+from volgraph.graph.features import NAMES_MAX, NO_OBJECT, PATH_BYTES_MAX, PATHS_MAX, PathQuery, features_of, resolve
 from volgraph.translators import Afr, Client, Memory, Posix, Server
 from volgraph.translators.protocol.wire import codecs, rpc
 from volgraph.translators.protocol.wire.extensions import GLANCES, encode_paths, read_seen
@@ -184,7 +184,7 @@ def test_a_translator_with_a_lookup_of_its_own_sees_each_one():
             volgraph.open(top, seams=testing.simulated(1, "client", network), wait=100) as vol,
         ):
             await make(brick, way((A, b"secret")))
-            return top.takes_glances, await vol.exists("/secret")
+            return features_of(top).batched_resolve, await vol.exists("/secret")
 
     for at_server in (True, False):
         assert testing.run(partial(main, Hiding, at_server), seed=1).value == (False, False)
@@ -207,7 +207,7 @@ async def brick(request, tmp_path):
 
 
 async def told(brick, call, *paths):
-    seen = await brick.glances(call, paths)
+    seen = await resolve(brick, call, [PathQuery(*each) for each in paths])
     return [each if each is None else "free" if each is NO_OBJECT else each.gfid for each in seen]
 
 
@@ -263,7 +263,8 @@ async def test_a_file_that_a_person_has_replaced_on_one_disk_is_not_told(tmp_pat
         (tmp_path / "b/new").write_bytes(b"new")
         (tmp_path / "b/new").rename(tmp_path / "b/anew")
         (tmp_path / "b/gone").unlink()
-        same, *others = await mirror.glances(Call(), [(ROOT_GFID, n) for n in (b"same", b"longer", b"anew", b"gone")])
+        queries = [PathQuery(ROOT_GFID, name) for name in (b"same", b"longer", b"anew", b"gone")]
+        same, *others = await resolve(mirror, Call(), queries)
         assert (same.size, others) == (3, [None] * 3)
 
 
@@ -290,7 +291,7 @@ def request(parents, paths):
         request(ROOT_GFID, b"a/./b"),
         request(ROOT_GFID, b"a/" * NAMES_MAX + b"a"),
         request(ROOT_GFID, b"a" * (PATH_BYTES_MAX + 1)),
-        encode_paths(None, [(ROOT_GFID, b"a")] * (PATHS_MAX + 1)),
+        encode_paths(None, [PathQuery(ROOT_GFID, b"a")] * (PATHS_MAX + 1)),
         request(ROOT_GFID, b"a") + b"more",
     ],
     ids=lambda body: f"{body[12:][-12:]!r} of {len(body)}",

@@ -9,6 +9,7 @@ from tests.support.protocol.simulated import CALL, fails
 from tests.support.protocol.wired import wired
 from tests.support.waiting import until
 from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Graph, Loc, ReplyFuture
+from volgraph.graph.features import lookup_path
 from volgraph.translators import Memory
 from volgraph.translators.protocol.wire import handshake
 
@@ -45,9 +46,9 @@ async def served(monkeypatch):
 async def test_one_lookup_of_a_directory_serves_all_callers_of_one_user(served, monkeypatch):
     client, _ = served
     sent = count_messages(monkeypatch)
-    coming = [client.lookup_along(CALL, TO_B) for _ in range(5)]
+    coming = [lookup_path(client, CALL, TO_B) for _ in range(5)]
     assert len(sent) == 1 + 5
-    coming.append(client.lookup_along(Call(uid=4711), TO_B))
+    coming.append(lookup_path(client, Call(uid=4711), TO_B))
     assert len(sent) == 2 + 6
     assert [(await each).iatt.gfid for each in coming] == [B] * 6
 
@@ -55,11 +56,11 @@ async def test_one_lookup_of_a_directory_serves_all_callers_of_one_user(served, 
 async def test_a_lookup_that_has_left_is_not_shared(served):
     client, brick = served
     brick.gate, brick.asked = ReplyFuture(), 0
-    earlier = client.lookup_along(CALL, TO_B)
+    earlier = lookup_path(client, CALL, TO_B)
     await until(lambda: brick.asked >= 2)
     await brick.rename(CALL, Loc(A, ROOT_GFID, b"a"), Loc(parent=ROOT_GFID, name=b"moved"))
     client.stat(CALL, Loc(A))  # other messages wait for the end of this turn
-    later = client.lookup_along(CALL, TO_B)
+    later = lookup_path(client, CALL, TO_B)
     brick.gate.resolve(None)
     assert (await earlier).iatt.gfid == B
     with fails(errno.ESTALE):

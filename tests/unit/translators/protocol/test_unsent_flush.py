@@ -10,6 +10,7 @@ from tests.support.protocol.path_hints import record_messages
 from tests.support.protocol.simulated import CALL, fails, in_a_world, made
 from volgraph import testing
 from volgraph.graph import Call, Fd, Flock, Graph, LockCommand, Translator
+from volgraph.graph.features import features_of
 from volgraph.translators import Afr, Client, Memory, Server
 
 
@@ -84,6 +85,6 @@ def test_the_error_of_a_served_flush_reaches_the_program(volume):
 
 
 def test_which_volumes_do_nothing_at_a_flush():
-    assert Plain("v", [Memory("m")]).flush_only_unlocks
-    assert not SeesAll("v", [Memory("m")]).flush_only_unlocks
-    assert not Afr("v", [Memory("a"), Memory("b")]).flush_only_unlocks
+    assert features_of(Plain("v", [Memory("m")])).noop_flush
+    assert not features_of(SeesAll("v", [Memory("m")])).noop_flush
+    assert not features_of(Afr("v", [Memory("a"), Memory("b")])).noop_flush

@@ -14,6 +14,7 @@ from tests.support.protocol.path_hints import OTHER, A, B, count_messages, make,
 from tests.support.protocol.simulated import CALL, RawPeer, World, both_backends, fails, in_a_world
 from volgraph import testing
 from volgraph.graph import NULL_GFID, ROOT_GFID, ROOT_LOC, Call, ChildDown, ChildUp, Gfid, Graph, Loc, fail
+from volgraph.graph.features import lookup_path
 from volgraph.translators import Afr, Memory, Posix
 from volgraph.translators.protocol.wire import handshake, rpc
 from volgraph.translators.protocol.wire.extensions import PLACES_MAX, WAY_KEY, decode_path_hint, encode_path_hint
@@ -28,7 +29,7 @@ def test_the_server_looks_whether_the_way_still_leads_there(backend: str) -> Non
             await make(client, way((A, b"a"), (B, b"b")))
 
             async def found(*places: tuple[Gfid, bytes]) -> Gfid:
-                return (await client.lookup_along(CALL, way(*places))).iatt.gfid
+                return (await lookup_path(client, CALL, way(*places))).iatt.gfid
 
             assert await found((A, b"a"), (NULL_GFID, b"b")) == B
             with fails(errno.ENOENT):
@@ -86,11 +87,11 @@ async def test_each_directory_on_the_way_checks_the_rights_of_the_caller(tmp_pat
         brick, user = graph.top, Call(uid=4711, gid=4711)
         await make(brick, way((A, b"a"), (B, b"b"), (OTHER, b"c")))
         to_c = way((A, b"a"), (B, b"b"), (NULL_GFID, b"c"))
-        assert (await brick.lookup_along(user, to_c)).iatt.gfid == OTHER
+        assert (await lookup_path(brick, user, to_c)).iatt.gfid == OTHER
         tmp_path.joinpath("a").chmod(0o700)
         with fails(errno.ESTALE):  # then the user looks up one name after the other, and is told which one is closed
-            await brick.lookup_along(user, to_c)
-        assert (await brick.lookup_along(Call(), to_c)).iatt.gfid == OTHER
+            await lookup_path(brick, user, to_c)
+        assert (await lookup_path(brick, Call(), to_c)).iatt.gfid == OTHER
 
 
 # --- a mirror of two servers ------------------------------------------------------------------------------------------
@@ -98,7 +99,7 @@ async def test_each_directory_on_the_way_checks_the_rights_of_the_caller(tmp_pat
 
 @pytest.mark.parametrize("knows_ways", [True, False], ids=["volgraph", "as GlusterFS"])
 def test_a_path_costs_one_message_to_each_copy(knows_ways: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Memory, "takes_glances", False)
+    monkeypatch.setenv("VOLGRAPH_DISABLE_FEATURES", "batched_resolve")
     if not knows_ways:
         monkeypatch.setattr(handshake, "WAYS_KEY", "another-key")
         monkeypatch.setattr(handshake.Limits, "from_options", lambda answered: handshake.Limits())
@@ -150,7 +151,7 @@ def test_a_copy_that_is_known_to_have_missed_a_move_is_not_asked_for_the_way() -
             old = way(
                 ((await mirror.lookup(CALL, Loc(parent=ROOT_GFID, name=b"a"))).iatt.gfid, b"a"), (NULL_GFID, b"b")
             )
-            assert (await mirror.lookup_along(CALL, old)).iatt.is_dir
+            assert (await lookup_path(mirror, CALL, old)).iatt.is_dir
             await anyio.sleep(10)  # by then the copies bear no marks
             stale.rise(ChildDown(stale, "away"))
             await vol.rename("/a", "/moved")
@@ -161,9 +162,9 @@ def test_a_copy_that_is_known_to_have_missed_a_move_is_not_asked_for_the_way() -
             def gone(*_: Any) -> Any:
                 raise fail(errno.ENOTCONN, "good")
 
-            good.__dict__ |= {"lookup": gone, "lookup_along": gone}
+            good.__dict__ |= {"lookup": gone}
             with fails(errno.ENOTCONN):
-                await mirror.lookup_along(CALL, old)
+                await lookup_path(mirror, CALL, old)
 
     testing.run(main, seed=1)
 

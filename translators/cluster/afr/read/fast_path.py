@@ -1,19 +1,19 @@
 """Fast paths for stat and lookup, for objects whose copies are all good and agree.
 
-`glance` is a synchronous stat by path, `glances` a batched one, and `fast_lookup` and `fast_enoent` shorten a
-lookup. None of them decides between replicas: in any other case they decline, and the caller falls back to the full
-lookup.
+`resolve` is a stat by path; `fast_lookup` and `fast_enoent` shorten a lookup. None of them decides between replicas: in
+any other case they decline, and the caller falls back to the full lookup.
 """
 
 from __future__ import annotations
 
 import errno
 import stat as mode_bits
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Awaitable, Collection, Mapping, Sequence
+from functools import partial
 
-from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Iatt, Loc, LookedUp, Outcome, Translator, Xdata, wind
-from volgraph.graph.features import Paths, Seen
-from volgraph.graph.translator import NO_OBJECT
+from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Iatt, Loc, LookedUp, Outcome, ReadyReply, Xdata
+from volgraph.graph.fanout import call_each
+from volgraph.graph.features import NO_OBJECT, Features, PathQuery, Resolved, features_of, resolve, resolve_cached
 
 from ..changelog import ZEROS, Keys, without_own
 from ..listing import GLUSTERFS_OWN
@@ -21,8 +21,36 @@ from ..replica_set import ReplicaSet
 from ..replicas import SAME_TIME_NS, Copies
 
 
-def glance(afr: ReplicaSet, call: Call, loc: Loc, path: bytes) -> Iatt | None:
-    """See `Translator.glance`.
+def afr_features(afr: ReplicaSet) -> Features:
+    """Return the fast paths that the replicas and their state allow now."""
+    below = [features_of(child) for child in afr.children]
+    max_write = min(each.max_write for each in below)
+    if not hasattr(afr, "copies"):  # not started yet
+        return Features(max_write=max_write)
+    plain = is_plain(afr)
+    # An arbiter must not be sent the contents, as it would be along with the `mknod`.
+    contents_everywhere = afr.wanted_copies.everywhere and not afr.copies.keys.arbiters
+    return Features(
+        resolve=partial(_resolve, afr),
+        batched_resolve=plain and all(each.batched_resolve for each in below),
+        checked_lookup=True,
+        checked_create=plain and all(each.checked_create for each in below),
+        inline_contents=contents_everywhere and all(each.inline_contents for each in below),
+        max_write=max_write,
+    )
+
+
+def _resolve(afr: ReplicaSet, call: Call, queries: Sequence[PathQuery], cached: bool) -> Awaitable[Resolved]:
+    if cached:
+        return ReadyReply([resolve_by_cached_state(afr, call, query) for query in queries])
+    return resolve_by_counters(afr, call, queries)
+
+
+# --- stat by path, on replicas that only this afr uses ----------------------------------------------------------------
+
+
+def resolve_by_cached_state(afr: ReplicaSet, call: Call, query: PathQuery) -> Iatt | None:
+    """Resolve a path synchronously.
 
     The afr knows the changelog counters, because it alone changes them. It does not know the state of the copies,
     because one may have been changed out of band, so every online replica is asked. All must be good and agree on the
@@ -32,12 +60,12 @@ def glance(afr: ReplicaSet, call: Call, loc: Loc, path: bytes) -> Iatt | None:
     up = copies.up
     if afr.strict_reads or not afr.is_alone or not copies.quorum.met(up):
         return None
-    if path and copies.known_readable(loc.parent) != up:
+    if query.path and copies.known_readable(query.parent) != up:
         return None
     found: dict[int, Iatt] = {}
     first: Iatt | None = None
     for child in up:
-        iatt = afr.children[child].glance(call, loc, path)
+        iatt = resolve_cached(afr.children[child], call, query)
         if iatt is None:
             return None
         if not (first is None or first is iatt or alike(first, iatt) or _may_be_arbiter(copies, first, iatt)):
@@ -81,10 +109,6 @@ def _are_alike(iatts: Sequence[Iatt]) -> bool:
 # changelog counters.
 
 
-def takes_glances(afr: ReplicaSet) -> bool:
-    return all(child.takes_glances for child in afr.children) and is_plain(afr)
-
-
 def is_plain(afr: ReplicaSet) -> bool:
     """Return whether all replicas are online and a lookup would depend on nothing but their replies."""
     if len(afr.copies.up) < len(afr.children) or afr.suspects.children or afr.copies.keys.arbiters:
@@ -94,26 +118,26 @@ def is_plain(afr: ReplicaSet) -> bool:
     return afr.copies.quorum.met(afr.copies.up)
 
 
-async def glances(afr: ReplicaSet, call: Call, paths: Paths) -> Seen:
-    """See `Translator.glances`. As after a lookup, all copies of a returned object are then known to be good.
+async def resolve_by_counters(afr: ReplicaSet, call: Call, queries: Sequence[PathQuery]) -> Resolved:
+    """Resolve paths in one round trip. As after a lookup, all copies of a returned object are then known to be good.
 
     The counters of the ancestors do not matter: whichever replica is good there gave the same reply as the others.
     """
     if not is_plain(afr):
-        return [None] * len(paths)
+        return [None] * len(queries)
     copies = afr.copies
     generation, moment, everyone = copies.generation, copies.moment, frozenset(copies.up)
     asking = call.with_xdata({**call.xdata, **copies.keys.asked} if call.xdata else copies.keys.asked)
-    told = [outcome.reply for outcome in await wind(afr.children, Translator.glances, asking, paths).all()]
+    replies = [outcome.reply for outcome in await call_each(afr.children, resolve, asking, queries).all()]
     if generation != copies.generation or afr.suspects.children:
-        return [None] * len(paths)
-    seen: list[Iatt | None] = []
-    for (_, path), found in zip(paths, zip(*told, strict=True), strict=True):
-        iatt = _agreed(afr, everyone, found) if GLUSTERFS_OWN not in path else None
+        return [None] * len(queries)
+    results: list[Iatt | None] = []
+    for query, found in zip(queries, zip(*replies, strict=True), strict=True):
+        iatt = _agreed(afr, everyone, found) if GLUSTERFS_OWN not in query.path else None
         if iatt is not None and iatt is not NO_OBJECT:
             copies.inodes[iatt.gfid].cache_all_good(generation, moment, everyone)
-        seen.append(iatt)
-    return seen
+        results.append(iatt)
+    return results
 
 
 def _agreed(afr: ReplicaSet, everyone: frozenset[int], found: Sequence[Iatt | None]) -> Iatt | None:

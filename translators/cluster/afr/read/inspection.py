@@ -12,7 +12,8 @@ from typing import NoReturn
 
 from volgraph.graph import ROOT_LOC, Call, Fd, Gfid, Loc, LookedUp, Outcome, Translator, Xdata, fail, wind
 from volgraph.graph.errors import DAMAGED, ReplicasDiffer
-from volgraph.graph.features import PathHint
+from volgraph.graph.fanout import call_each
+from volgraph.graph.features import PathHint, lookup_path
 from volgraph.translators.common.cluster import Remembered, UnreachableFile
 from volgraph.translators.storage.changelog import COUNT_KEY, COUNT_VALUE, XATTROP_KEY
 
@@ -112,10 +113,7 @@ async def look(
     """
     counters, children = afr.copies.keys.asked, afr.copies.children_up()
     asking = call.with_xdata({**asked, **counters} if asked else counters)
-    if way:
-        answers = wind(children, Translator.lookup_along, asking, way)
-    else:
-        answers = wind(children, Translator.lookup, asking, loc)
+    answers = call_each(children, lookup_path, asking, way) if way else wind(children, Translator.lookup, asking, loc)
     if afr.laggard_timeout:
         good = afr.copies.known_readable(loc.gfid) or frozenset(afr.copies.up)
         outcomes = await afr.laggards.gather(answers, good)

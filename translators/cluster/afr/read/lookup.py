@@ -477,7 +477,7 @@ def _answer(afr: ReplicaSet, outcomes: dict[int, Outcome[LookedUp]], good: Colle
 
 
 async def lookup_along(afr: ReplicaSet, call: Call, way: PathHint) -> LookedUp:
-    """See `Translator.lookup_along`.
+    """Look up a `HintedLoc`.
 
     In a component-by-component lookup, only the good copies of each directory decide its entries. So every online
     replica must be known to be good for every ancestor, and all must confirm the ancestor chain. Otherwise a replica

@@ -8,7 +8,7 @@ from __future__ import annotations
 import errno
 import os
 import stat as mode_bits
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import lru_cache
 
@@ -33,11 +33,12 @@ from volgraph.graph.features import (
     CONTENTS_KEY,
     NO_OBJECT,
     InlineFile,
-    Paths,
-    Seen,
+    PathQuery,
+    Resolved,
     any_nonzero,
     resolve_by_lookup,
     resolve_by_lookups,
+    unresolved,
 )
 from volgraph.graph.xdata import NAMELESS_KEY
 from volgraph.translators.common.missed_changes import PRE_IMAGE_KEY, refuse_others
@@ -468,13 +469,13 @@ def _or_enotempty(loc: Loc, call: Callable[[], None], happened: Callable[[], boo
 # A file's gfid is the one that an earlier lookup cached for its inode. A directory is the one that the caller expects
 # at the path if their inodes match.
 #
-# `glance` reads no xattrs and repairs nothing; any mismatch is left to a full lookup. `glances` also reads the
-# changelog counters, because other clients set them, and looks up whatever is not cached.
+# A `cached` call reads no xattrs and repairs nothing; any mismatch is left to the caller's lookups. Any other also
+# reads the changelog counters, because other clients set them, and looks up whatever is not cached.
 
 
 @define(eq=False)
 class PathResolver:
-    """The implementation of `Translator.glance` and `Translator.glances`."""
+    """The implementation of `Features.resolve`."""
 
     node: PosixLifecycle
     times: ClientTimes
@@ -483,77 +484,62 @@ class PathResolver:
     _root: bytes = field(init=False, default=b"")
     """The path of the brick root as the kernel reports it, with a trailing slash."""
 
-    def glance(self, call: Call, loc: Loc, path: bytes) -> Iatt | None:
-        """See `Translator.glance`. Always returns None in worker mode, where system calls may hang."""
-        brick = self.node.brick
-        try:
-            if brick is not self._brick and not self._cache_root_path(brick):
-                return None
-            if call.uid and not access_checks.exempt(brick, call):
-                return None  # a lookup checks the caller's permissions on each ancestor
-            if not path:
-                return self.times.shown(Iatt(ROOT_GFID, brick.disk.fstat(brick.root_fd)))
-            above = path[: -len(loc.name) - 1]
-            if not above:
-                if loc.name == RESERVED_IN_ROOT or loc.parent != ROOT_GFID:
-                    return None
-            elif not self._stands_at(brick, loc.parent, above):
-                return None
-            try:
-                st = brick.disk.stat(path, dir_fd=brick.root_fd, follow_symlinks=False)
-            except FileNotFoundError:
-                return NO_OBJECT
-            if st.st_dev != brick.device:
-                return None
-            gfid = brick.remembered(st)
-            if gfid is not None:
-                return self.times.shown(Iatt(gfid, st, 1))
-            # The inode number of an open directory cannot be reused, so an equal number proves identity.
-            if loc.gfid == NULL_GFID or brick.disk.fstat(brick.directory(loc.gfid)).st_ino != st.st_ino:
-                return None
-            return self.times.shown(Iatt(loc.gfid, st))
-        except OSError:
-            return None
-
-    def glances(self, call: Call, paths: Paths) -> ReadyReply[Seen]:
-        """See `Translator.glances`. The path of each parent directory is verified only once."""
-        brick, marks = self.node.brick, frozenset(call.xdata or ())
+    def resolve(self, call: Call, queries: Sequence[PathQuery], cached: bool) -> ReadyReply[Resolved]:
+        """Resolve nothing in worker mode, where system calls may hang."""
         if self.node.works_apart:
-            return ReadyReply([None] * len(paths))
-        is_plain = _are_counter_keys(marks) and (not call.uid or access_checks.exempt(brick, call))
-        if not is_plain or (brick is not self._brick and not self._cache_root_path(brick)):
-            return resolve_by_lookups(self.node.lookup, call, paths)
-        seen: list[Iatt | None] = []
-        checked = {(ROOT_GFID, b"")}
-        for parent, path in paths:
-            above, _, name = path.rpartition(b"/")
+            return unresolved(queries)
+        brick, counters = self.node.brick, frozenset(() if cached else call.xdata or ())
+        if not self._may_stat_directly(brick, call, counters):
+            return unresolved(queries) if cached else resolve_by_lookups(self.node.lookup, call, queries)
+        results: list[Iatt | None] = []
+        verified = {(ROOT_GFID, b"")}
+        for query in queries:
+            above, _, name = query.path.rpartition(b"/")
+            found = None
             try:
-                if (parent, above) not in checked and not (above and self._stands_at(brick, parent, above)):
-                    seen.append(None)
-                    continue
-                checked.add((parent, above))
-                seen.append(
-                    self._known_file(brick, path, marks) or resolve_by_lookup(self.node.lookup, call, parent, name)
-                )
+                if not name or (query.parent, above) in verified or (above and self._is_at(brick, query.parent, above)):
+                    verified.add((query.parent if name else ROOT_GFID, above))
+                    found = self._stat(brick, query, counters)
+                    # A name may be missing from the root because the brick is gone, which a lookup checks.
+                    if not cached and (found is None or (found is NO_OBJECT and not above)):
+                        found = resolve_by_lookup(self.node.lookup, call, query.parent, name)
             except OSError:
-                seen.append(None)
-        return ReadyReply(seen)
+                found = None
+            results.append(found)
+        return ReadyReply(results)
 
-    def _known_file(self, brick: Brick, path: bytes, marks: frozenset[str]) -> Iatt | None:
-        """Return the attributes of the file at `path` if its gfid is cached and none of `marks` is set on it.
+    def _may_stat_directly(self, brick: Brick, call: Call, counters: frozenset[str]) -> bool:
+        if call.uid and not access_checks.exempt(brick, call):
+            return False  # a lookup checks the caller's permissions on each ancestor
+        return _are_counter_keys(counters) and (brick is self._brick or self._cache_root_path(brick))
+
+    def _stat(self, brick: Brick, query: PathQuery, counters: frozenset[str]) -> Iatt | None:
+        """Return the attributes at a path if the gfid is known and none of `counters` is set.
 
         Return `NO_OBJECT` if the name does not exist, and None if a lookup is needed.
         """
+        path = query.path
+        if not path:
+            return self.times.shown(Iatt(ROOT_GFID, brick.disk.fstat(brick.root_fd)))
+        if path == RESERVED_IN_ROOT:
+            return None
         try:
             st = brick.disk.stat(path, dir_fd=brick.root_fd, follow_symlinks=False)
         except FileNotFoundError:
-            return NO_OBJECT if b"/" in path else None  # in the root, a lookup must check whether the brick is gone
-        gfid = brick.remembered(st) if st.st_dev == brick.device else None
-        if gfid is None or (marks and any_nonzero(brick.metadata.some(gfid, self._root + path, marks).values())):
+            return NO_OBJECT
+        if st.st_dev != brick.device:
             return None
-        return self.times.shown(Iatt(gfid, st, 1))
+        if (gfid := brick.remembered(st)) is not None:
+            if counters and any_nonzero(brick.metadata.some(gfid, self._root + path, counters).values()):
+                return None
+            return self.times.shown(Iatt(gfid, st, 1))
+        if counters or query.directory == NULL_GFID:
+            return None
+        # The inode number of an open directory cannot be reused, so an equal number proves identity.
+        is_same = brick.disk.fstat(brick.directory(query.directory)).st_ino == st.st_ino
+        return self.times.shown(Iatt(query.directory, st)) if is_same else None
 
-    def _stands_at(self, brick: Brick, directory: Gfid, path: bytes) -> bool:
+    def _is_at(self, brick: Brick, directory: Gfid, path: bytes) -> bool:
         """Return whether the directory is currently at `path`. The kernel's path is never stale and has no symlinks."""
         place = brick.disk.readlink(link_to(brick.directory(directory)))
         if place != self._root + path:
@@ -565,11 +551,15 @@ class PathResolver:
     def _cache_root_path(self, brick: Brick) -> bool:
         """Cache the root path of a newly opened brick, which may be on another disk.
 
-        Return False in worker mode, or if a lookup must first determine whether the brick stores client timestamps.
+        Return False if a lookup must first determine whether the brick stores client timestamps.
         """
-        if self.node.works_apart or not self.times.is_known(brick):
+        if not self.times.is_known(brick):
             return False
-        self._brick, self._root = brick, brick.disk.readlink(link_to(brick.root_fd)).rstrip(b"/") + b"/"
+        try:
+            root = brick.disk.readlink(link_to(brick.root_fd))
+        except OSError:
+            return False
+        self._brick, self._root = brick, root.rstrip(b"/") + b"/"
         return True
 
 

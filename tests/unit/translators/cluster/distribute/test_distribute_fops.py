@@ -28,6 +28,7 @@ from volgraph.graph import (
     Translator,
     fail,
 )
+from volgraph.graph.features import lookup_path
 from volgraph.translators import Distribute, Memory
 from volgraph.translators.cluster.distribute.layout import LAYOUT_KEY, LINKTO_KEY
 from volgraph.translators.cluster.distribute.members import MDS_KEY
@@ -187,14 +188,14 @@ async def test_a_path_is_looked_up_by_the_child_that_its_last_name_belongs_to() 
         way = [Loc(outer, ROOT_GFID, b"d"), Loc(inner, outer, b"e"), Loc(parent=inner, name=name.encode())]
 
         bench.plan.seen.clear()
-        assert (await bench.top.lookup_along(bench.call, way)).iatt.size == 4
+        assert (await lookup_path(bench.top, bench.call, way)).iatt.size == 4
         assert {child for child, _ in bench.plan.seen} == {"c1"}
-        assert (await bench.top.lookup_along(bench.call, way[:2])).iatt.gfid == inner
-        assert await error_of(bench.top.lookup_along(bench.call, [*way[:2], Loc(parent=inner, name=b"no")])) == (
+        assert (await lookup_path(bench.top, bench.call, way[:2])).iatt.gfid == inner
+        assert await error_of(lookup_path(bench.top, bench.call, [*way[:2], Loc(parent=inner, name=b"no")])) == (
             errno.ENOENT
         )
         await bench.rename("d/e", "moved")
-        assert await error_of(bench.top.lookup_along(bench.call, way)) == errno.ESTALE
+        assert await error_of(lookup_path(bench.top, bench.call, way)) == errno.ESTALE
 
 
 async def test_a_file_behind_a_link_file_is_looked_up_once_to_be_removed() -> None:

@@ -10,7 +10,7 @@ import pytest
 import volgraph
 from volgraph import testing
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Fd, Translator, fail
-from volgraph.graph.helpers import LISTING_BYTES, listed_at_once
+from volgraph.graph.features import LISTING_BYTES, features_of
 from volgraph.translators import Afr, Distribute, Memory
 from volgraph.translators.cluster.distribute import readdir
 
@@ -102,6 +102,6 @@ def test_pages_of_any_size_have_each_name_once_with_the_attributes_of_now(size):
 
 def test_no_brick_is_asked_for_the_large_page():
     several = Distribute("dht", [Memory("a"), Memory("b")])
-    assert listed_at_once(Far("above", [several])) == readdir.PAGE_BYTES
-    assert listed_at_once(Distribute("one", [Memory("c")])) == LISTING_BYTES
-    assert listed_at_once(Afr("mirror", [several, Memory("d")])) == LISTING_BYTES
+    assert features_of(Far("above", [several])).readdir_size == readdir.PAGE_BYTES
+    assert features_of(Distribute("one", [Memory("c")])).readdir_size == LISTING_BYTES
+    assert features_of(Afr("mirror", [several, Memory("d")])).readdir_size == LISTING_BYTES

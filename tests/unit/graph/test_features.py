@@ -1,0 +1,132 @@
+"""The `Features` record: what wrappers inherit, what they mask, how they opt in, and the switch."""
+
+import errno
+
+import pytest
+
+import volgraph
+from volgraph.graph import FOPS, ROOT_GFID, Call, Graph, Translator
+from volgraph.graph.features import (
+    MASKED_BY,
+    NO_FEATURES,
+    NO_OBJECT,
+    Features,
+    PathQuery,
+    fast_paths,
+    features_of,
+    resolve_cached,
+    unresolved,
+)
+from volgraph.graph.translator import DISABLE_FEATURES, OpenOptions
+from volgraph.translators import Afr, Memory, Posix
+
+pytestmark = pytest.mark.anyio
+
+FACTS = {"native_server": True, "max_write": 5, "readdir_size": 7}
+ALL = Features(**dict.fromkeys(MASKED_BY, True), **FACTS)._replace(resolve=unresolved, compound=print)
+
+
+class Leaf(Translator):
+    children_allowed = (0, 0)
+
+    def features(self, inherited):
+        return ALL
+
+
+def offered(node):
+    return {name for name in MASKED_BY if getattr(features_of(node), name)}
+
+
+def overriding(base, *names):
+    return type("Own", (base,), dict.fromkeys(names, lambda *args: None))
+
+
+def test_every_field_is_a_fast_path_or_a_fact():
+    assert set(Features._fields) == {*MASKED_BY, *FACTS}
+    assert {fop for fops in MASKED_BY.values() for fop in fops} <= FOPS.keys()
+
+
+def test_a_wrapper_without_fops_has_the_features_of_its_child():
+    assert features_of(Translator("top", [Translator("middle", [Leaf("leaf")])])) == ALL
+
+
+def test_a_cluster_inherits_nothing():
+    assert features_of(Translator("top", [Leaf("a"), Leaf("b")])) == NO_FEATURES
+
+
+@pytest.mark.parametrize(
+    ("fop", "kept"),
+    [
+        ("lookup", {"inline_contents", "noop_flush"}),
+        ("writev", {"resolve", "batched_resolve", "checked_lookup", "checked_create", "checked_rename", "noop_flush"}),
+        ("statfs", MASKED_BY.keys() - {"local_locks", "compound"}),
+        ("relay", set()),
+        ("wrap_fops", set()),
+    ],
+)
+def test_wrappers_and_subclasses_lose_what_would_bypass_their_fops(fop, kept):
+    for node in (overriding(Translator, fop)("wrapper", [Leaf("leaf")]), overriding(Leaf, fop)("subclass")):
+        assert offered(node) == kept
+        assert features_of(node).only() == Features(**FACTS)
+
+
+def test_masking_does_not_change_the_class():
+    cls = overriding(Leaf, "lookup")
+    before = dict(vars(cls))
+    features_of(Graph(cls("node")).top)
+    assert vars(cls) == before
+
+
+class Counting(Translator):
+    lookups = 0
+
+    def lookup(self, call, loc):
+        self.lookups += 1
+        return self.child.lookup(call, loc)
+
+
+class OptedIn(Counting):
+    features = Translator.features
+
+
+def test_a_subclass_does_not_inherit_the_opt_in_for_its_own_fops():
+    assert offered(OptedIn("node", [Leaf("leaf")])) == MASKED_BY.keys()
+    assert "resolve" not in offered(overriding(OptedIn, "lookup")("node", [Leaf("leaf")]))
+
+
+@pytest.mark.parametrize(("cls", "lookups"), [(Counting, 2), (OptedIn, 0)])
+async def test_one_line_lets_a_stat_bypass_a_wrapper(cls, lookups, tmp_path):
+    top = cls("top", [Posix("brick", directory=str(tmp_path))])
+    async with volgraph.open(top) as vol:
+        await vol.mkdir("/d")
+        await vol.write_bytes("/d/f", b"text")
+        await vol.stat("/d/f")
+        top.lookups = 0
+        assert (await vol.stat("/d/f")).st_size == 4
+        assert top.lookups == lookups
+
+
+@pytest.mark.parametrize(
+    ("value", "disabled"), [("", set()), ("all", MASKED_BY.keys()), ("resolve, compound", {"resolve", "compound"})]
+)
+def test_the_environment_disables_features_on_every_node(value, disabled, monkeypatch):
+    monkeypatch.setenv(DISABLE_FEATURES, value)
+    for node in Graph(OptedIn("top", [Leaf("leaf")])).nodes:
+        assert offered(node) == MASKED_BY.keys() - disabled
+        assert features_of(node).max_write == 5
+
+
+def test_an_unknown_feature_is_rejected(monkeypatch):
+    monkeypatch.setenv(DISABLE_FEATURES, "resolve,max_write")
+    with pytest.raises(OSError, match="max_write") as caught:
+        Graph(Memory("brick"))
+    assert caught.value.errno == errno.EINVAL
+
+
+@pytest.mark.parametrize(("disabled", "found"), [("", NO_OBJECT), ("resolve", None)])
+async def test_a_graph_has_its_own_switch(disabled, found, tmp_path):
+    mirror = Afr("mirror", [Posix("brick", directory=str(tmp_path))])
+    async with Graph(mirror, options=OpenOptions(disabled_features=fast_paths(disabled))) as graph:
+        await graph.up(10)
+        await volgraph.Volume(graph).stat("/")
+        assert resolve_cached(mirror, Call(), PathQuery(ROOT_GFID, b"free")) is found
