@@ -16,7 +16,7 @@ import anyio
 import anyio.abc
 
 from ..errors import fail
-from .futures import Awaited, ReadyReply, ReplyFuture, running_loop
+from .futures import Awaited, ReplyFuture, running_loop
 
 R = TypeVar("R")
 
@@ -159,24 +159,6 @@ class Tasks:
             self._guards.add(guard)
             self._working -= 1
 
-    def begin(self, work: Coroutine[Any, Any, R]) -> ReplyFuture[R] | ReadyReply[R]:
-        """Like `start`, but eager, for work that usually finishes without waiting and costs less than a task.
-
-        The coroutine starts in the caller's task, and moves to its own at its first suspension. By then it must not
-        have opened anything tied to a task, such as a timeout (see `Translator.waits_in_any_task`).
-        """
-        if self._loop is None or self._closed:
-            return self.start(work)
-        try:
-            awaited = work.send(None)
-        except StopIteration as end:
-            return ReadyReply(end.value)
-        except Exception as error:
-            failed: ReplyFuture[R] = ReplyFuture()
-            failed.reject(error)
-            return failed
-        return self.start(_continued(work, awaited))
-
     def _start_on_trio(self, work: Coroutine[Any, Any, R], future: ReplyFuture[R]) -> None:
         """Run `work` in a system task, which is not cancelled with its caller or with the application's tasks."""
         import trio  # deferred: asyncio applications do not need trio
@@ -310,10 +292,6 @@ async def _raised(bug: Exception) -> None:
 
 async def _awaited(answer: Awaitable[R]) -> R:
     return await answer
-
-
-async def _continued(work: Coroutine[Any, Any, R], awaited: object) -> R:
-    return await rest_of(work, awaited)
 
 
 @coroutine

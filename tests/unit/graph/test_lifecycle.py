@@ -15,7 +15,7 @@ import pytest
 
 from tests.support.leaf import Both, Leaf
 from tests.support.waiting import HANG_SECONDS
-from volgraph.graph import ROOT_LOC, Call, ChildDown, ChildUp, Event, Graph, ReplyFuture, State, Translator
+from volgraph.graph import ROOT_LOC, Call, ChildDown, ChildUp, Event, Graph, State, Translator
 from volgraph.graph.graph import DEPTH_MAX
 from volgraph.graph.runtime.tasks import DRAIN_SECONDS
 from volgraph.translators.storage.posix import Posix
@@ -239,34 +239,6 @@ async def test_work_under_way_is_finished_though_a_scope_around_the_whole_graph_
             scope.cancel()
             await anyio.sleep_forever()
     assert done == ["work"]
-
-
-@pytest.mark.parametrize("anyio_backend", ["asyncio"])
-async def test_work_that_never_waits_gets_no_task_and_other_work_outlives_its_caller() -> None:
-    news: ReplyFuture[str] = ReplyFuture()
-
-    async def at_once(name: str) -> str:
-        return {"known": "value"}[name]
-
-    async def later() -> str:
-        with contextlib.suppress(ValueError):
-            await refused
-        return await news
-
-    refused: ReplyFuture[None] = ReplyFuture()
-    async with Graph(Leaf("leaf")) as graph:
-        before = asyncio.all_tasks()
-        assert await graph.tasks.begin(at_once("known")) == "value"
-        with pytest.raises(KeyError):
-            await graph.tasks.begin(at_once("other"))
-        assert asyncio.all_tasks() == before
-
-        with anyio.move_on_after(0.01):
-            coming = graph.tasks.begin(later())
-            await coming
-        refused.reject(ValueError())
-        news.resolve("news")
-        assert await coming == "news"
 
 
 @pytest.fixture
