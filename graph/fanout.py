@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, runtime_checkable
+from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
 
 from ._attrs import define
 from .errors import fail, with_errno
@@ -237,13 +237,6 @@ async def fan_out(
 
 
 # --- compound requests ------------------------------------------------------------------------------------------------
-
-
-@runtime_checkable
-class Chaining(Protocol):
-    @property
-    def chains(self) -> bool: ...
-    def chain(self, steps: Sequence[Step]) -> Awaitable[Sequence[Outcome[Any]]]: ...
 
 
 class Chain(Answers[Any]):

@@ -17,7 +17,6 @@ from ._attrs import define, field, frozen
 from .class_checks import refuse_undecorated, reject_shadowing_fields, remember_source, warn_of_misspelt_fops
 from .compat import ADDED_MEMBERS, RetiredHooks, find_hook, retired_overrides, with_retired_hooks
 from .features import NO_FEATURES, Features, fast_paths, masked_features
-from .features import NO_OBJECT as NO_OBJECT
 from .fops import Fops
 from .runtime.seams import Seams
 from .runtime.tasks import Tasks

@@ -8,6 +8,7 @@ import pytest
 import volgraph
 from tests.support.gluster.our_server import our_server
 from tests.support.gluster.real_gluster import Gluster
+from volgraph.graph.features import features_of
 from volgraph.translators import Afr, Client
 
 pytestmark = pytest.mark.anyio
@@ -31,7 +32,7 @@ async def test_both_have_every_change(gluster: Gluster, tmp_path: Path) -> None:
     with our_server(tmp_path) as ours:
         copies = [copy_on(theirs.remote, "theirs"), copy_on(ours.remote, "ours")]
         async with volgraph.open(Afr("mirror", copies, self_heal_daemon=False)) as vol:
-            assert [copy.chains for copy in copies] == [False, True]
+            assert [features_of(copy).native_server for copy in copies] == [False, True]
             await vol.mkdir("/folder")
             for number in range(10):
                 await vol.write_bytes(f"/folder/{number}", b"text")

@@ -5,12 +5,14 @@ from collections.abc import Sequence
 from functools import partial
 
 from volgraph.graph import Outcome, ReadyReply, Translator
-from volgraph.graph.fanout import Step
+from volgraph.graph.features import Step, features_of
 
 
 def chaining(children: Sequence[Translator]) -> Sequence[Translator]:
     for child in children:
-        child.chains, child.chain = True, partial(carried_out, child)
+        offered = features_of(child)._replace(compound=partial(carried_out, child), native_server=True)
+        child.features = partial(lambda offered, inherited: offered, offered)
+        child._feature_source = None
     return children
 
 

@@ -18,8 +18,7 @@ from tests.support.storage.bricks import MODES
 from tests.support.storage.ordinary_user import in_a_process_of_its_own, users_folder
 from volgraph import Graph, Translator, testing
 from volgraph.graph import ROOT_GFID, Call, Iatt, Loc, ReadyReply
-from volgraph.graph.features import Features, PathQuery, Resolved
-from volgraph.graph.translator import NO_OBJECT
+from volgraph.graph.features import NO_OBJECT, Features, PathQuery, Resolved
 from volgraph.testing.runtime.loop import call_later
 from volgraph.translators import Afr, Client, Memory, Posix, ReadOnly, Server, Unify
 from volgraph.translators.cluster.afr.read.fast_path import resolve_by_cached_state

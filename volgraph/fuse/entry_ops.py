@@ -21,8 +21,8 @@ from volgraph.graph import (
     is_outcome_unknown,
 )
 from volgraph.graph._attrs import define, field
+from volgraph.graph.features import NO_OBJECT
 from volgraph.graph.replies import DIRECTORY
-from volgraph.graph.translator import NO_OBJECT
 from volgraph.translators.storage.permissions import ACCESS, DEFAULT, without_set_id
 
 from ..vfs.attr_ops import BRICKS_KEYS, HIDDEN_KEYS
@@ -41,7 +41,7 @@ class Names:
 
     async def lookup(self, caller: Caller, node: Node, body: bytes) -> bytes | int:
         name = abi.name_of(body)
-        iatt = self.session.glance(caller, node, name)
+        iatt = self.session.resolve_entry(caller, node, name)
         if iatt is None:
             try:
                 iatt = await self._looked_up(caller, Loc(parent=node.gfid, name=name))
@@ -381,7 +381,7 @@ class Attributes:
         top = self.session.top
         if node.opened:
             return (await top.fstat(caller.full, node.opened[-1].fd)).iatt
-        return self.session.glance_at(caller, node) or (await top.stat(caller.full, node.loc)).iatt
+        return self.session.resolve_node(caller, node) or (await top.stat(caller.full, node.loc)).iatt
 
     async def setattr(self, caller: Caller, node: Node, body: bytes) -> bytes:
         valid, _, number, size, _, atime, mtime, _, atime_ns, mtime_ns, _, mode, _, uid, gid, _ = (

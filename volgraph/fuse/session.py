@@ -28,8 +28,7 @@ from volgraph.graph import (
     fail,
 )
 from volgraph.graph._attrs import define, field
-from volgraph.graph.features import PathQuery, resolve_cached
-from volgraph.graph.translator import NO_OBJECT
+from volgraph.graph.features import NO_OBJECT, PathQuery, resolve_cached
 from volgraph.volspec.errors import printable
 
 from ..text import SpecWords
@@ -410,7 +409,7 @@ class Session:
     def answers(self) -> abi.Answers:
         return NOT_CACHED if self.overtaken else self._answers
 
-    def glance(self, caller: Caller, parent: Node, name: bytes) -> Iatt | None:
+    def resolve_entry(self, caller: Caller, parent: Node, name: bytes) -> Iatt | None:
         """Resolve an entry synchronously. Return its attributes, `NO_OBJECT`, or None if a lookup is needed."""
         path = self.nodes.path(parent, name)
         return None if path is None else self._resolve_cached(caller, self.nodes.loc(parent, name), path)
@@ -418,12 +417,12 @@ class Session:
     def _resolve_cached(self, caller: Caller, loc: Loc, path: bytes) -> Iatt | None:
         return resolve_cached(self.top, caller.brief, PathQuery(loc.parent, path, loc.gfid))
 
-    def glance_at(self, caller: Caller, node: Node) -> Iatt | None:
+    def resolve_node(self, caller: Caller, node: Node) -> Iatt | None:
         """Return an object's attributes if the volume can supply them synchronously, else None."""
         if node is self.nodes.root:
             return self._resolve_cached(caller, node.loc, b"")
         place = self.nodes.place(node)
-        found = None if place is None else self.glance(caller, *place)
+        found = None if place is None else self.resolve_entry(caller, *place)
         return found if found is not None and found is not NO_OBJECT and found.gfid == node.gfid else None
 
     def found(self, iatt: Iatt, parent: Node, name: bytes) -> bytes:

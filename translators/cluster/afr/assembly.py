@@ -207,7 +207,11 @@ class Assembly(ReplicaSet):
                     self.known.filling.notes.append(self.tasks.start(self._mark_if_outdated(child, have_it)))
             if blame_each_other(self, self.known.blaming) and not self.known.filling.marks:
                 self.known.filling.notes.append(self.tasks.start(self._mark_both_outdated()))
-            if self.self_heal_daemon and not self.graph.brief and may_blame_unseen_copy(self, self.known.blaming):
+            if (
+                self.self_heal_daemon
+                and not self.graph.options.one_shot
+                and may_blame_unseen_copy(self, self.known.blaming)
+            ):
                 self.tasks.start_daemon(remember_blamed_copy(self))
             for child in sorted(self.known.generation_numbers.rolled_back & self.known.kept_out):
                 self.known.filling.mark_rolled_back(child, self.known.generation_numbers.witnesses(child))

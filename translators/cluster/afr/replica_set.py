@@ -16,7 +16,7 @@ import attrs
 from volgraph.graph import NULL_GFID, Gfid, ReplyFuture, State, Translator, children_first
 from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import Checkable, find_all
-from volgraph.graph.fanout import Chaining
+from volgraph.graph.features import features_of
 from volgraph.graph.graph import own_nodes, reached_only_through
 from volgraph.translators.storage.drift import MirrorClients
 
@@ -205,24 +205,24 @@ class ReplicaSet(AfrSettings):
     @cached_property
     def servers(self) -> Sequence[Translator]:
         """The nodes below that connect to a server, or simulate one."""
-        return [node for node in children_first(self) if node.remote or isinstance(node, Chaining)]
+        return [node for node in children_first(self) if node.remote or features_of(node).native_server]
 
     @property
     def children_refuse_others(self) -> bool:
         """Whether every child refuses to replace an object other than the one the caller expects."""
-        return all(child.refuses_others for child in self.children)
+        return all(features_of(child).checked_rename for child in self.children)
 
     @property
     def has_only_our_bricks(self) -> bool:
         """Whether all bricks are in this process or behind connected volgraph servers."""
         servers = self.servers
-        return not servers or all(getattr(node, "chains", False) for node in servers)
+        return not servers or all(features_of(node).native_server for node in servers)
 
     @property
     def reaches_only_our_servers(self) -> bool:
         """Whether at least one server is up and all that are up are volgraph servers."""
         up = [node for node in self.servers if node.state is State.UP]
-        return bool(up) and all(getattr(node, "chains", False) for node in up)
+        return bool(up) and all(features_of(node).native_server for node in up)
 
     @property
     def healing_domain(self) -> str:

@@ -11,6 +11,7 @@ from tests.support.protocol.fake_server import ATTACHED, Liar, whole
 from tests.support.protocol.simulated import PORT, RawPeer, World, both_backends, in_a_world, made
 from volgraph.graph import ROOT_LOC, Call, EntryLockCommand, Graph, Loc, LockType, State, XattropKind
 from volgraph.graph.fanout import Step
+from volgraph.graph.features import features_of
 from volgraph.graph.net.base import Connection
 from volgraph.testing.runtime.loop import run
 from volgraph.testing.runtime.network import SimNetwork, simulated
@@ -50,7 +51,7 @@ def test_the_steps_are_carried_out_in_order_until_one_fails(backend: str) -> Non
     async def test(world: World) -> None:
         brick = brick_of(world)
         async with world.connected() as (_, client):
-            assert client.chains
+            assert features_of(client).compound
             locked, marked = await client.chain([lock(), mark()])
             assert locked.ok
             assert marked.reply.values == {KEY: ONE}

@@ -44,7 +44,7 @@ from volgraph.graph import (
     wind,
 )
 from volgraph.graph._attrs import define, field, frozen
-from volgraph.graph.features import InlineFile
+from volgraph.graph.features import InlineFile, features_of
 from volgraph.graph.fops import Stamp, stamped
 from volgraph.graph.xdata import BATCH_FSYNC_KEY, CONTENT_KEY, XATTR_BARRIER_KEY
 from volgraph.translators.common.cluster import NEVER_SYNCED
@@ -372,7 +372,7 @@ class Batch:
         asking = self.call.with_xdata(asked)
         asking_for_bytes = self.call.with_xdata({CONTENT_KEY: BYTES_MAX, **asked})
 
-        tell_bytes = [node.whole_files for node in self.afr.children]
+        tell_bytes = [features_of(node).inline_contents for node in self.afr.children]
 
         def ask(file: SmallFile, to: Answers[Any]) -> None:
             empty = self.run.made.get(file.healing.gfid, ())
@@ -610,7 +610,7 @@ def can_create_with_data(afr: ReplicaSet, run: Run) -> bool:
     They may not if a child does not support that or is an arbiter. Nor if the spec omits a replica, since what that
     replica has missed must be journaled on the new copies too.
     """
-    return can_batch_heal(afr, run) and afr.whole_files and not afr.copies.left_out
+    return can_batch_heal(afr, run) and features_of(afr).inline_contents and not afr.copies.left_out
 
 
 @define(eq=False)

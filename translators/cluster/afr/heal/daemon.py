@@ -381,7 +381,7 @@ class HealDaemon:
 
     def _may_exit_soon(self) -> bool:
         """Return whether this process may exit at any moment, like a command that only lists a directory."""
-        return self.afr.graph.brief or self.afr.seams.clock.monotonic() - self._began < STAYS_SECONDS
+        return self.afr.graph.options.one_shot or self.afr.seams.clock.monotonic() - self._began < STAYS_SECONDS
 
     async def _wake_after_pause(self) -> None:
         """Wake the healer after the retry delay. If too few children are online then, the next to come up wakes it."""

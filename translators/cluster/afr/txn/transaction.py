@@ -49,7 +49,8 @@ from volgraph.graph import (
 )
 from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import ReplicasDiffer
-from volgraph.graph.fanout import Chain, Chaining, answers_of, wind_fast
+from volgraph.graph.fanout import Chain, answers_of, wind_fast
+from volgraph.graph.features import features_of, send_compound
 from volgraph.graph.xdata import BYPASS_KEY
 from volgraph.translators.common.missed_changes import (
     MISSED_KEY,
@@ -83,7 +84,7 @@ def accept_compound(afr: ReplicaSet, children: Collection[int]) -> bool:
     """
     if not afr.servers or afr.laggard_timeout:
         return False
-    return all(getattr(afr.children[child], "chains", False) for child in children)
+    return all(features_of(afr.children[child]).compound for child in children)
 
 
 def may_use_compound(afr: ReplicaSet, gfids: Collection[Gfid]) -> bool:
@@ -151,7 +152,7 @@ def _phase(name: str, transaction: Transaction, chains: Mapping[int, Chain]) -> 
     def send() -> Answers[Any]:
         answers: Answers[Any] = Answers()
         for child in sorted(chains):
-            answers.wind((transaction.afr.children[child],), Chaining.chain, chains[child].steps)
+            answers.call((transaction.afr.children[child],), send_compound, chains[child].steps)
         return answers
 
     return Phase(name, send)
@@ -891,7 +892,7 @@ class Transaction:
 # --- deferred locking -------------------------------------------------------------------------------------------------
 # A transaction on an open file on local bricks defers its lock, and usually never takes it.
 #
-# The lock excludes other clients and healers. Bricks with `locks_at_once` have no client other than this afr, whose own
+# The lock excludes other clients and healers. Bricks with `local_locks` have no client other than this afr, whose own
 # healers and strict reads announce themselves through `OpenTransactions.released`. The lock is taken only then, before
 # they can request it. The on-disk changelog is the same as in any other transaction.
 
@@ -901,7 +902,7 @@ ADD = XattropKind.ADD_ARRAY
 def may_defer_lock(afr: ReplicaSet, fd: Fd) -> bool:
     """Return whether every replica is an exclusive local brick that is online, good and has the file open."""
     for child in afr.children:
-        if not child.locks_at_once or child not in fd.slots:
+        if child not in fd.slots or not features_of(child).local_locks:
             return False
     copies = afr.copies
     if not afr.is_alone or afr.laggard_timeout or afr.suspects.children or copies.keys.arbiters:

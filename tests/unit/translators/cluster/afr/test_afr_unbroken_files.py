@@ -105,7 +105,7 @@ def test_a_long_file_is_not_overwritten_before_the_program_has_stayed(
 
     async def look() -> list[bytes]:
         async with behind() as bench:
-            bench.graph.brief = brief
+            bench.graph.options.one_shot = brief
             await bench.write("short", b"old")
             afr_of(bench).self_heal_daemon = True
             with bench.without(1):
