@@ -35,6 +35,7 @@ import errno
 import struct
 from collections.abc import Collection, Container, Iterable, Mapping, Sequence
 from enum import Enum, IntEnum
+from functools import reduce
 from operator import sub
 from typing import Any
 
@@ -117,12 +118,6 @@ def added(counters: Counters, more: Counters) -> Counters:
 def made_whole(source: Iatt) -> Counters:
     """Return the `incomplete` counters for a copy that a heal creates with the contents and times of `source`."""
     return CREATED_BY_HEAL, 0, source.mtime_ns % 2**31
-
-
-def taken_back(counters: Counters) -> bytes:
-    """Return the xattrop value that subtracts previously read counters."""
-    data, metadata, entry = counters
-    return COUNTERS.pack(-data % 2**32, -metadata % 2**32, -entry % 2**32)
 
 
 def unpacked(value: object) -> Counters:
@@ -261,7 +256,8 @@ def clear(observed: Mapping[str, Counters]) -> Update:
     Whatever was added since they were read stays. Once a copy no longer blames a replica, its brick deletes the journal
     entries for that replica.
     """
-    return Update({key: taken_back(counters) for key, counters in observed.items() if any(counters)})
+    negated = {key: [-count % 2**32 for count in counters] for key, counters in observed.items() if any(counters)}
+    return Update({key: COUNTERS.pack(*counters) for key, counters in negated.items()})
 
 
 @frozen
@@ -418,13 +414,6 @@ class Keys:
         """Return the name of a replica in the journal."""
         return replica_tag(self.pending[child])
 
-    def owed(self, failed: Collection[int], kinds: Sequence[Kind]) -> dict[str, bytes]:
-        """Return the xattrop values that blame `failed` for one missed change of each kind."""
-        owed = NONE
-        for kind in kinds:
-            owed = added(owed, one_miss(kind))
-        return {self.pending[child]: COUNTERS.pack(*owed) for child in failed}
-
     def blame(
         self, sinks: Collection[int], kinds: Sequence[Kind], held: Mapping[bytes, PreImage] = NO_PRE_IMAGES
     ) -> Update:
@@ -433,8 +422,9 @@ class Keys:
         `held` is what the sinks hold instead, by entry name or `CONTENTS`, and goes into the journal. With no `kinds`,
         the update only adds to the journal.
         """
+        amounts = COUNTERS.pack(*reduce(added, map(one_miss, kinds), NONE))
         journal = {name: dict.fromkeys(sinks, pre_image) for name, pre_image in held.items()}
-        return Update(self.owed(sinks, kinds)) | self.journal_entries(journal, sinks)
+        return Update({self.pending[sink]: amounts for sink in sinks}) | self.journal_entries(journal, sinks)
 
     def heal_targets(self, gfid: Gfid, sinks: Collection[int]) -> Update:
         """Return the update that journals the `sinks` as heal targets: the volume itself writes their copies of a file.

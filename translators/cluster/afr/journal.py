@@ -312,16 +312,6 @@ async def _blamed(afr: ReplicaSet, call: Call, gfid: Gfid, witness: int) -> list
     return [child for child in everyone if any(copy.record.pending[child])]
 
 
-def journal_entries_for(afr: ReplicaSet, missed: Journal, copies: Collection[int]) -> list[MissedChange]:
-    """Return the journal entries for the given replicas, ready to be stored on other children."""
-    return [
-        MissedChange(name, replica_tag(afr.copies.keys.pending[child]), stood)
-        for name, parts in missed.items()
-        for child, stood in parts.items()
-        if child in copies
-    ]
-
-
 async def forget(afr: ReplicaSet, call: Call, gfid: Gfid, copies: Iterable[int], witnesses: Iterable[int]) -> None:
     """Delete an object's journal entries for replicas that have been healed."""
     nodes = [afr.children[witness] for witness in sorted(witnesses)]

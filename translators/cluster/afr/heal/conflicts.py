@@ -27,6 +27,7 @@ from ..quorum import direction, stand_ins
 from ..read.inspection import copies_of, look
 from ..reconcile.votes import competing
 from ..report import NOWHERE_WHOLE, difference
+from ..scan import walk
 from ..superblock import history_of
 from .compare import Seen, device, difference_of_xattrs, has_all, targets
 from .pending import LOOKED_AT_MAX, copies_with_counters, count
@@ -155,15 +156,13 @@ async def _target_difference(afr: Assembly, copies: Mapping[str, Iatt]) -> str:
     return ""
 
 
-async def _some_below(afr: Assembly, top: Iatt) -> list[Gfid]:
+async def _some_below(afr: Assembly, top: Iatt) -> set[Gfid]:
     """Return an object and its descendants on any replica. A large tree is truncated, as the user is waiting."""
-    found, directories = [top.gfid], [top.gfid] if top.is_dir else []
-    while directories and len(found) < DESCENDANTS_MAX:
-        await anyio.lowlevel.checkpoint()
-        for iatt in (await entries_below(afr, directories.pop())).values():
-            found.append(iatt.gfid)
-            if iatt.is_dir:
-                directories.append(iatt.gfid)
+    found = {top.gfid}
+    async for directory in walk(afr.copies.children_up, afr.copies.own_call(), top.gfid, skips=lambda *_: True):
+        found.update(iatt.gfid for iatt in directory.objects)
+        if len(found) >= DESCENDANTS_MAX:
+            break
     return found
 
 

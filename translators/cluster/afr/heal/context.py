@@ -32,7 +32,6 @@ from volgraph.graph import (
     NewAttributes,
     Outcome,
     Translator,
-    XattropKind,
     fail,
     fan_out,
 )
@@ -41,10 +40,11 @@ from volgraph.graph.errors import DAMAGED
 from volgraph.graph.fops import stamped
 from volgraph.graph.xdata import BATCH_FSYNC_KEY
 from volgraph.translators.common.cluster import NEVER_SYNCED
-from volgraph.translators.common.missed_changes import MISSED_KEY, MissedChange, PreImage, pack
+from volgraph.translators.common.missed_changes import PreImage
 
 from ..changelog import (
     CONTENTS,
+    NO_PRE_IMAGES,
     NONE,
     Changelog,
     Journal,
@@ -569,13 +569,16 @@ class HealContext:
     # --- changelog counters ------------------------------------------------------------------------------------------
 
     async def blame(
-        self, kind: Kind, witnesses: Collection[int], sinks: Iterable[int], missed: Collection[MissedChange] = ()
+        self,
+        kind: Kind,
+        witnesses: Collection[int],
+        sinks: Iterable[int],
+        held: Mapping[bytes, PreImage] = NO_PRE_IMAGES,
     ) -> None:
         """Make the good copies blame the sinks, before the sinks are changed.
 
         If the healer is killed midway, the sinks are then known to be stale. A sink is skipped if it is already blamed,
-        or if it is an unclean replica being rebuilt, which counts as blamed. `missed` is journaled along with the
-        blame.
+        or if it is an unclean replica being rebuilt, which counts as blamed. For `held`, see `Keys.blame`.
         """
         for sink in sinks:
             self.afr.copies.missed(self.gfid, [sink])
@@ -584,7 +587,7 @@ class HealContext:
             ):
                 continue
             for witness in sorted(witnesses):
-                await self.add(witness, self.loc, self.afr.copies.keys.owed([sink], [kind]), missed)
+                await self.store(self.keys.blame([sink], [kind], held), [witness])
                 pending = self.copies[witness].record.pending
                 pending[sink] = added(pending[sink], one_miss(kind))
 
@@ -738,14 +741,6 @@ class HealContext:
         for outcome in outcomes.values():
             if outcome.error is not None and outcome.errno not in NEVER_SYNCED:
                 raise outcome.error
-
-    async def add(
-        self, number: int, loc: Loc, values: Mapping[str, bytes], missed: Collection[MissedChange] = ()
-    ) -> None:
-        """Add to the counters of an object on one child, and journal `missed` in the same xattrop."""
-        call = self.call.with_xdata({MISSED_KEY: pack(missed)}) if missed else self.call
-        with naming_full_replica(self.name(number)):
-            await self.child(number).xattrop(call, loc, XattropKind.ADD_ARRAY, values)
 
     async def store(self, update: Update, on: Iterable[int], gfid: Gfid | None = None) -> None:
         """Apply a changelog update to this object, or to `gfid`, on one child after another, unless it is empty."""

@@ -23,10 +23,10 @@ from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import DAMAGED, UNUSABLE
 from volgraph.graph.replies import FILE
 from volgraph.translators.common.cluster import is_conflict_copy
-from volgraph.translators.common.missed_changes import LACKED, MissedChange, PreImage, replica_tag
+from volgraph.translators.common.missed_changes import LACKED, PreImage
 from volgraph.volspec.errors import printable
 
-from ..changelog import Kind
+from ..changelog import CONTENTS, Kind, Update
 from ..journal import blame_contents, forget, keeps_journal, merged_journal
 from ..listing import COPYING, GLUSTERFS_OWN, PARKED_PREFIX, attributes_of, entries_of, inside
 from ..quorum import conflict, contents_of, taking_part
@@ -94,16 +94,17 @@ async def note_damage(healing: HealContext) -> None:
     afr = healing.afr
     newer = await may_be_newer(afr, healing.gfid, healing.damaged - healing.found.keys(), healing.found)
     for witness, copy in sorted(healing.found.items()):
-        values, missed = dict[str, bytes](), list[MissedChange]()
+        update = Update()
         for child in sorted(healing.damaged - {witness, *newer}):
             cannot_list = child in healing.run.unreadable.get(healing.gfid, ())  # its attributes are intact
             all_kinds = (Kind.ENTRY,) if cannot_list else contents_of(copy.iatt)
             kinds = [kind for kind in all_kinds if not copy.record.pending[child][kind]]
-            values |= afr.copies.keys.owed([child], kinds) if kinds else {}
-            if Kind.DATA in kinds:
-                missed.append(MissedChange(b"", replica_tag(afr.copies.keys.pending[child]), PreImage.of(copy.iatt)))
-        if values:
-            await healing.add(witness, healing.loc, values, missed)
+            if kinds:
+                update |= healing.keys.blame(
+                    [child], kinds, {CONTENTS: PreImage.of(copy.iatt)} if Kind.DATA in kinds else {}
+                )
+        if update:
+            await healing.store(update, [witness])
             afr.copies.ask_again(healing.gfid)
         if copy.iatt.is_dir and witness not in healing.damaged:
             for iatt in await inside(healing.child(witness), healing.call, healing.gfid):
@@ -132,9 +133,7 @@ async def journal_damaged_entries(healing: HealContext, damaged: Mapping[bytes, 
         await forget(healing.afr, healing.call, healing.gfid, [child], witnesses)
         # Keep the pre-images, from which the next heal can tell whether the entries are unchanged.
         stood = {name: on_record.get(name, {}).get(child, LACKED) for name in sorted(names)}
-        told = [MissedChange(name, replica_tag(keys.pending[child]), each) for name, each in stood.items()]
-        for witness in witnesses:
-            await healing.add(witness, healing.loc, keys.owed([child], [Kind.ENTRY]), told)
+        await healing.store(keys.blame([child], [Kind.ENTRY], stood), witnesses)
     return True
 
 
@@ -617,9 +616,8 @@ class Names:
                 pending = self.healing.copies[witness].record.pending
                 others = [other for other in holding if holding[other].gfid != iatt.gfid]
                 if any(not pending[other][Kind.ENTRY] for other in others):
-                    told = others if await keeps_journal(self.healing.child(witness), self.healing.call) else ()
-                    missed = [MissedChange(name, replica_tag(keys.pending[other]), LACKED) for other in told]
-                    await self.healing.add(witness, self.healing.loc, keys.owed(others, [Kind.ENTRY]), missed)
+                    held = {name: LACKED} if await keeps_journal(self.healing.child(witness), self.healing.call) else {}
+                    await self.healing.store(keys.blame(others, [Kind.ENTRY], held), [witness])
         self.healing.afr.copies.ask_again(self.healing.gfid)
 
     async def _bring_back(self) -> None:

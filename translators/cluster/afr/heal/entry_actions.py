@@ -17,22 +17,21 @@ import attrs
 from volgraph.graph import Gfid, Iatt, Loc
 from volgraph.graph._attrs import define, field
 from volgraph.graph.fops import Stamp, stamped
-from volgraph.translators.common.missed_changes import LACKED, MissedChange, ours, replica_tag
+from volgraph.translators.common.missed_changes import LACKED, PreImage, ours
 
-from ..changelog import Kind, packed
+from ..changelog import CONTENTS, Kind, packed
 from ..journal import (
     delete_entry_index,
     forget,
-    journal_entries_for,
     keeps_journal,
     merged_journal,
     pre_images_at,
     was_removed,
 )
-from ..listing import PARKED_PREFIX, entries_of, list_all, list_directory, parked_name
+from ..listing import PARKED_PREFIX, entries_of, list_all, parked_name
 from ..quorum import contents_of, naming_full_replica
-from ..read.inspection import ABSENT
 from ..report import NameChange
+from ..scan import find_on, walk
 from .conflict_copies import rename_to_free_name
 from .context import HealBlocked, HealContext
 from .replica_count import arbiter_xattrs
@@ -113,19 +112,19 @@ class Places:
             self._lacking.add((child, iatt.gfid))
         return has
 
-    async def _to_record(self, witness: int, sink: int, iatt: Iatt, by_hand: bool) -> list[MissedChange]:
-        """Return the journal entries that accompany the blame for a new object.
+    async def _to_record(self, witness: int, iatt: Iatt, by_hand: bool) -> dict[bytes, PreImage]:
+        """Return the pre-images that accompany the blame for a new object.
 
         - A file is journaled as a heal target.
         - For a directory whose creation the sink did not miss, the journal says that the sink merely lacks its entries.
           Otherwise they would count as missed moves, and if the directory was moved out of the brick, they would become
           links to the moved files.
         """
-        healing, tag = self.healing, replica_tag(self.healing.afr.copies.keys.pending[sink])
+        healing = self.healing
         if iatt.is_dir and by_hand:
             entries = await entries_of(healing.child(witness), healing.call, iatt.gfid)
-            return [MissedChange(entry.name, tag, LACKED) for entry in entries[:1]]
-        return [MissedChange(b"", tag, ours(iatt.gfid))] if iatt.is_file else []
+            return {entry.name: LACKED for entry in entries[:1]}
+        return {CONTENTS: ours(iatt.gfid)} if iatt.is_file else {}
 
     async def _make(self, sink: int, name: bytes, iatt: Iatt, holders: Sequence[int], by_hand: bool) -> None:
         """Create an object on a sink.
@@ -135,8 +134,8 @@ class Places:
         """
         healing, node = self.healing, self.healing.child(sink)
         for witness in holders if sink not in healing.afr.suspects.being_recopied else ():
-            missed = await self._to_record(witness, sink, iatt, by_hand)
-            await healing.add(witness, Loc(iatt.gfid), healing.afr.copies.keys.owed([sink], contents_of(iatt)), missed)
+            held = await self._to_record(witness, iatt, by_hand)
+            await healing.store(healing.keys.blame([sink], contents_of(iatt), held), [witness], iatt.gfid)
         healing.afr.copies.ask_again(iatt.gfid)
         asked: dict[str, Any] = {"gfid-req": iatt.gfid}
         if iatt.is_file:  # it starts empty, and must not be read like that if the other replicas go offline
@@ -161,27 +160,34 @@ class Places:
         another object, and is parked otherwise.
         """
         node, call = self.healing.child(child), self.healing.call
-        doomed = [(self.at(name), iatt)]
         directories: list[Loc] = []
         paths = {self.healing.gfid: b""}
         gone = dict[bytes, bool]()
         """By path, whether the removal succeeded. A disk that cannot be written refuses it."""
+
+        async def remove(place: Loc, iatt: Iatt) -> bool:
+            """Unlink or set aside one object. Return True instead if it is a directory that has to be emptied."""
+            if await self.healing.any_has(self.healing.witnesses(holders, self.sources), iatt.gfid):
+                await self.set_aside(child, place, iatt, stays=place.parent == self.healing.gfid and not needed)
+                return False
+            self.healing.strays.pop((child, iatt.gfid), None)
+            path = paths[iatt.gfid] = os.path.join(paths[place.parent], place.name)
+            gone[path] = False
+            if iatt.is_dir:
+                directories.append(attrs.evolve(place, gfid=iatt.gfid))
+            else:
+                await node.unlink(call, place)
+                gone[path] = True
+            return iatt.is_dir
+
         try:
-            while doomed:
-                place, iatt = doomed.pop()
-                if await self.healing.any_has(self.healing.witnesses(holders, self.sources), iatt.gfid):
-                    await self.set_aside(child, place, iatt, stays=place.parent == self.healing.gfid and not needed)
-                    continue
-                self.healing.strays.pop((child, iatt.gfid), None)
-                path = paths[iatt.gfid] = os.path.join(paths[place.parent], place.name)
-                gone[path] = False
-                if iatt.is_dir:
-                    directories.append(attrs.evolve(place, gfid=iatt.gfid))
-                    below = await list_directory(node, call, iatt.gfid, needs_all=True)
-                    doomed += [(Loc(parent=iatt.gfid, name=inside), each) for inside, each in below]
-                else:
-                    await node.unlink(call, place)
-                    gone[path] = True
+            if await remove(self.at(name), iatt):
+                async for below in walk([node], call, iatt.gfid, needs_all=True):
+                    below.entries = [
+                        entry
+                        for entry in below.entries
+                        if entry.iatt is not None and await remove(Loc(parent=below.gfid, name=entry.name), entry.iatt)
+                    ]
             for place in reversed(directories):
                 await node.rmdir(call, place)
                 gone[paths[place.gfid]] = True
@@ -199,14 +205,14 @@ class Places:
 
         They belong at those other locations, and must not be discarded with the losing version.
         """
-        healing, todo = self.healing, [loser.gfid]
-        while todo:
-            directory = todo.pop()
-            for name, iatt in await list_directory(healing.child(child), healing.call, directory):
-                if await healing.any_has(winners, iatt.gfid):
-                    await self.set_aside(child, Loc(parent=directory, name=name), iatt, stays=False)
-                elif iatt.is_dir:
-                    todo.append(iatt.gfid)
+        healing = self.healing
+        async for directory in walk([healing.child(child)], healing.call, loser.gfid):
+            entries, directory.entries = directory.entries, []
+            for entry in entries:
+                if entry.iatt is not None and await healing.any_has(winners, entry.iatt.gfid):
+                    await self.set_aside(child, Loc(parent=directory.gfid, name=entry.name), entry.iatt, stays=False)
+                else:
+                    directory.entries.append(entry)
 
     async def become(self, child: int, name: bytes, iatt: Iatt, wanted: Iatt) -> None:
         """Give a directory the gfid that it has on other replicas, after it was created on several independently.
@@ -220,11 +226,11 @@ class Places:
             making = call.with_xdata({"gfid-req": wanted.gfid})
             await node.mkdir(making, new, stat.S_IMODE(iatt.mode), 0)
         others = [other for other in range(len(healing.afr.copies.keys.pending)) if other != child]
-        missed = journal_entries_for(healing.afr, await merged_journal(healing.afr, call, iatt.gfid), others)
+        missed = healing.keys.journal_entries(await merged_journal(healing.afr, call, iatt.gfid), others)
         # Without this blame, a file that was moved in here would be mistaken for one that was moved out. On GlusterFS
         # bricks, a file would count as replaced by the file of the same name in the other directory.
-        if missed or (below and not await keeps_journal(node, call)):
-            await healing.add(child, Loc(wanted.gfid), healing.afr.copies.keys.owed(others, [Kind.ENTRY]), missed)
+        if missed.entries or (below and not await keeps_journal(node, call)):
+            await healing.store(healing.keys.blame(others, [Kind.ENTRY]) | missed, [child], wanted.gfid)
         for inside, _ in below:
             await node.rename(call, Loc(parent=iatt.gfid, name=inside), Loc(parent=wanted.gfid, name=inside))
         await node.rmdir(call, self.at(name))
@@ -259,8 +265,9 @@ class Places:
         The replica is blamed first, so that the next heal looks here if the healer is killed.
         """
         healing, former = self.healing, _former(name) or name
-        missed = [MissedChange(former, replica_tag(healing.afr.copies.keys.pending[child]), LACKED)]
-        await healing.blame(Kind.ENTRY, (self.sources or frozenset(healing.members)) - {child}, [child], missed)
+        await healing.blame(
+            Kind.ENTRY, (self.sources or frozenset(healing.members)) - {child}, [child], {former: LACKED}
+        )
         return self.at(parked_name(former, gfid))
 
     async def bring_back(self, child: int, name: bytes, iatt: Iatt) -> bytes:
@@ -291,12 +298,8 @@ class Places:
         return place is not None and place.name.startswith(PARKED_PREFIX)
 
     async def _stands_at(self, child: int, place: Loc, gfid: Gfid) -> bool:
-        try:
-            return (await self.healing.child(child).lookup(self.healing.call, place)).iatt.gfid == gfid
-        except OSError as error:
-            if error.errno in ABSENT:
-                return False
-            raise
+        found = await find_on(self.healing.child(child), self.healing.call, place)
+        return found is not None and found.iatt.gfid == gfid
 
 
 def _former(name: bytes) -> bytes:

@@ -23,16 +23,14 @@ from volgraph.graph import (
     Iatt,
     Loc,
     Translator,
-    XattropKind,
     children_first,
 )
 from volgraph.graph.xdata import PATH_KEY
-from volgraph.translators.common.missed_changes import LACKED, MISSED_KEY, NOTHING, pack, replica_tag
+from volgraph.translators.common.missed_changes import LACKED, NOTHING
 
-from ..changelog import ZEROS, Changelog, Kind, taken_back
+from ..changelog import Changelog, Journal, Kind, Update, clear
 from ..journal import (
     LONG,
-    Journal,
     blame_contents,
     forget,
     merged_journal,
@@ -40,12 +38,12 @@ from ..journal import (
     pre_images_at,
     read_journal,
 )
-from ..listing import PARKED_PREFIX, inside
+from ..listing import PARKED_PREFIX
 from ..locks.held import held
 from ..locks.internal import InodeLock
 from ..read.inspection import ABSENT, copies_of, look, lookup_move_counters, moved_copies
 from ..replica_set import ReplicaSet
-from ..scan import MISSED, index_of, stands
+from ..scan import MISSED, index_of, stands, walk
 from .context import HealBlocked, HealContext, Run
 
 # --- out-of-band renames ----------------------------------------------------------------------------------------------
@@ -280,10 +278,9 @@ async def _marks_of(afr: ReplicaSet, call: Call, gfid: Gfid) -> dict[int, Change
 
 
 async def _take_back(afr: ReplicaSet, call: Call, gfid: Gfid, child: int, record: Changelog) -> None:
-    marks = zip(afr.copies.keys.moved, record.pending, strict=True)
-    values = {key: taken_back(counters) for key, counters in marks if any(counters)}
+    update = clear(dict(zip(afr.copies.keys.moved, record.pending, strict=True)))
     try:
-        await afr.children[child].xattrop(call, Loc(gfid), XattropKind.ADD_ARRAY, values)
+        await update.store(afr.children[child], call, Loc(gfid))
     except OSError as error:
         if error.errno not in ABSENT:  # otherwise the object is gone, along with its counters
             raise
@@ -364,15 +361,17 @@ async def protect_archive(healing: HealContext, child: int, old: Iatt, others: C
 
     The others may have renamed `old` rather than removed it.
     """
-    todo = [old] if await was_used_alone(healing, child) else []
-    while todo:
-        iatt = todo.pop()
-        if iatt.is_file:
-            await _protect_data(healing, child, iatt.gfid, others)
-        elif iatt.is_dir:
+    if not await was_used_alone(healing, child):
+        return
+    if old.is_file:
+        await _protect_data(healing, child, old.gfid, others)
+    elif old.is_dir:
+        async for directory in walk([healing.child(child)], healing.call, old.gfid):
             for other in sorted(others):
-                await _protect_entries(healing, child, iatt.gfid, other, old.gfid)
-            todo += await inside(healing.child(child), healing.call, iatt.gfid)
+                await _protect_entries(healing, child, directory.gfid, other, old.gfid)
+            for iatt in directory.objects:
+                if iatt.is_file:
+                    await _protect_data(healing, child, iatt.gfid, others)
 
 
 async def protect_if_archived(healing: HealContext) -> bool:
@@ -417,10 +416,8 @@ async def _protect_entries(healing: HealContext, child: int, directory: Gfid, ot
     This includes removals further down. The files on `other` then count as created out of band. Removed directories
     stay journaled, or they would be merged with their replacements. Return whether the journal was modified.
     """
-    afr, call, key = healing.afr, healing.call, healing.afr.copies.keys.pending[other]
-    entries = [
-        each for each in await read_journal(healing.child(child), call, directory) if each.copy == replica_tag(key)
-    ]
+    afr, call, tag = healing.afr, healing.call, healing.keys.tag(other)
+    entries = [each for each in await read_journal(healing.child(child), call, directory) if each.copy == tag]
     if not any(each.name for each in entries) or afr.below_a_unify:
         return False
     top, path = [await _path_on(healing, other, each) for each in (archive, directory)]
@@ -438,8 +435,8 @@ async def _protect_entries(healing: HealContext, child: int, directory: Gfid, ot
         entries = [attrs.evolve(each, stood=NOTHING) if each.stood.gfid in files else each for each in entries]
         await forget(afr, call, directory, [other], [child])
         for start in range(0, len(entries), LONG):
-            telling = call.with_xdata({MISSED_KEY: pack(entries[start : start + LONG])})
-            await healing.child(child).xattrop(telling, Loc(directory), XattropKind.ADD_ARRAY, {key: ZEROS})
+            update = healing.keys.blame([other], ()) | Update(entries=entries[start : start + LONG])
+            await healing.store(update, [child], directory)
     return bool(gone)
 
 
