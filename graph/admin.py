@@ -28,7 +28,7 @@ from ._attrs import define, field, frozen
 from .healing import Backlog, HealHistory, HealProgress, HealReport, HealRequest
 from .status import Problem
 from .status.text import with_remedies
-from .translator import State, Translator
+from .translator import State, Translator, implementation_of
 from .types import Gfid, Iatt, Loc
 
 P = TypeVar("P")
@@ -36,14 +36,14 @@ P = TypeVar("P")
 
 def find(node: Translator, protocol: type[P]) -> P | None:
     """Return the implementation of a protocol at `node`, looking through nodes that have a single child."""
-    while (found := node.implementation(protocol)) is None and len(node.below) == 1:
+    while (found := implementation_of(node, protocol)) is None and len(node.below) == 1:
         node = node.below[0]
     return found
 
 
 def find_all(nodes: Iterable[Translator], protocol: type[P]) -> dict[Translator, P]:
     """Return the implementations of a protocol by node, in the order of `nodes`."""
-    return {node: found for node in nodes if (found := node.implementation(protocol)) is not None}
+    return {node: found for node in nodes if (found := implementation_of(node, protocol)) is not None}
 
 
 class Diagnosable(ABC):
@@ -273,7 +273,7 @@ class Membership(ABC):
 
 def members_of(node: Translator) -> dict[str, MemberInfo]:
     """Return the members of any cluster by name, starting with its children."""
-    membership = node.implementation(Membership)
+    membership = implementation_of(node, Membership)
     children = {child.name: MemberInfo(child.name, child.state is State.UP) for child in node.children}
     return children | {member.name: member for member in (membership.members() if membership else ())}
 
@@ -399,6 +399,23 @@ class EagerLocking(ABC):
     @abstractmethod
     def release_locks(self) -> None:
         """Start releasing the idle locks, because the event loop is about to block and could not reply."""
+
+
+# --- servers ----------------------------------------------------------------------------------------------------------
+
+
+class Remote(ABC):
+    """A leaf that stands for a volume on a server."""
+
+    @property
+    @abstractmethod
+    def server(self) -> str:
+        """The server in use, as HOST:PORT."""
+
+    @property
+    def standbys(self) -> Sequence[object]:
+        """The addresses to try if that server fails."""
+        return ()
 
 
 # --- local disks ------------------------------------------------------------------------------------------------------

@@ -43,8 +43,8 @@ if TYPE_CHECKING:
         option,
     )
     from .graph.healing import HealItem, HealReport
+    from .graph.status.tree import NodeStatus
     from .opening import open
-    from .status import NodeStatus
     from .sync.volume import VolumeSync
     from .volspec import Spec, SpecError, load, parse
     from .volume import Volume
@@ -60,7 +60,7 @@ _HOMES = {
     **dict.fromkeys(("Spec", "SpecError", "load", "parse"), ".volspec"),
     **dict.fromkeys(("HealItem", "HealReport"), ".graph.healing"),
     "Health": ".admin.health",
-    "NodeStatus": ".status",
+    "NodeStatus": ".graph.status.tree",
     "Volume": ".volume",
     "VolumeSync": ".sync.volume",
 }

@@ -52,7 +52,7 @@ def _run(argv: Sequence[str] | None) -> int:
         code = args.run(args)
         sys.stdout.flush()
     except Exception as error:
-        return _failed(error)
+        return _failed(error, args)
     return int(code or 0)
 
 
@@ -83,9 +83,10 @@ def _parser(argv: Sequence[str]) -> argparse.ArgumentParser:
     return parser
 
 
-def _failed(error: Exception) -> int:
+def _failed(error: Exception, args: argparse.Namespace) -> int:
     """Print an error that the user can fix, and return the exit status. Any other error is a bug, and is raised."""
     from volgraph.graph.reply_checks import InvalidReply
+    from volgraph.graph.status.text import UNNAMED
     from volgraph.volspec import SpecError
     from volgraph.volspec.errors import printable
 
@@ -109,5 +110,5 @@ def _failed(error: Exception) -> int:
         with open(os.devnull, "wb") as nowhere:
             os.dup2(nowhere.fileno(), 1)
         return 1
-    complain(error)
+    complain(error, getattr(args, "opened", UNNAMED))
     return 1

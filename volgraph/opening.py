@@ -15,13 +15,15 @@ from typing import NoReturn, ParamSpec, TypeAlias
 
 from volgraph.graph import Graph, Seams, State, Translator, all_that_is_wrong, fail, link
 from volgraph.graph.link import check
+from volgraph.graph.status.diagnosis import absences, not_up
+from volgraph.graph.status.text import lines
 from volgraph.volspec import Dialect, Option, Params, Spec, SpecError, Word, load, parse
 from volgraph.volspec import Volume as VolumeSpec
 from volgraph.volspec.reading import SCHEME as SCHEME
 
-from .diagnosis import DownNode, why_down
 from .errors import CLOSED, StrPath, at_path
 from .sharing import owner_of
+from .text import spec_words
 from .vfs.bricks import bricks_of
 from .vfs.portal import loop_options as loop_options
 from .volume import Volume
@@ -30,7 +32,7 @@ from .volume import Volume
 
 URL = re.compile(r"gluster://(\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9._-]+)(?::([0-9]{1,5}))?/(.+?)/*", re.DOTALL)
 PORT = 24007
-AGAIN_SECONDS = 0.2
+RETRY_SECONDS = 0.2
 """The interval between attempts to reach a server that has not started yet."""
 
 
@@ -63,19 +65,19 @@ async def fetched(
 
     host, port, key = address_of(url)
     try:
-        handed_out = await fetch_spec((seams or Seams()).network, host, key, port, wait)
+        reply = await fetch_spec((seams or Seams()).network, host, key, port, wait)
     except OSError as error:
         if error.errno is None:  # a failed name lookup has no errno
             error = fail(errno.EHOSTUNREACH)
         if error.errno == errno.ECONNREFUSED:
-            error.strerror = f"Connection refused: neither glusterd nor volgraph serve listens at port {port} there"
+            error.strerror = f"Connection refused: no glusterd or volgraph server listens on port {port}"
         raise at_path(error, url) from None
     try:
-        spec = parse(handed_out.text, url, dialect=dialect, params=params)
+        spec = parse(reply.text, url, dialect=dialect, params=params)
     except SpecError as error:
         raise all_that_is_wrong(error, types) from None
     refuse_local_types(spec, url)
-    if handed_out.by_glusterd:
+    if reply.by_glusterd:
         complete(spec, host)
         _watch(spec, host, port, key)
     return spec
@@ -96,9 +98,9 @@ async def fetch_with_retry(
         try:
             return await fetched(url, until - clock.monotonic(), params, types, dialect, seams)
         except ConnectionRefusedError:
-            if clock.monotonic() + AGAIN_SECONDS >= until:
+            if clock.monotonic() + RETRY_SECONDS >= until:
                 raise
-        await clock.sleep(AGAIN_SECONDS)
+        await clock.sleep(RETRY_SECONDS)
 
 
 def _watch(spec: Spec, host: str, port: int, key: str) -> None:
@@ -106,8 +108,8 @@ def _watch(spec: Spec, host: str, port: int, key: str) -> None:
     from volgraph.translators.protocol.spec_watch import bricks_of
 
     name = f"{spec.top}-watched"
-    said = {"remote-host": host, "remote-port": str(port), "volfile-id": key, "bricks": ",".join(bricks_of(spec))}
-    options = tuple(Option(Word(option), Word(value)) for option, value in said.items())
+    values = {"remote-host": host, "remote-port": str(port), "volfile-id": key, "bricks": ",".join(bricks_of(spec))}
+    options = tuple(Option(Word(option), Word(value)) for option, value in values.items())
     spec.volumes[name] = VolumeSpec(Word(name), Word("protocol/spec-watch"), options, (Word(spec.top),))
     spec.top = name
 
@@ -261,7 +263,7 @@ async def started(graph: Graph, wait: float, brief: bool = False) -> AsyncIterat
     """
     async with entered(graph, wait, brief) as running:
         if running.top.state is not State.UP:
-            raise not_connected(running, wait)
+            raise not_up(running.top, wait, spec_words(running))
         await warn_of_missing_replicas(running)
         yield running
 
@@ -312,110 +314,7 @@ def graph_of(
 
 
 async def warn_of_missing_replicas(graph: Graph) -> None:
-    """Log one warning that names all inactive children. A degraded volume would otherwise go unnoticed."""
-    if missing := await missing_replicas(graph):
-        log.warning("%s", _expand_commands("; ".join(missing), graph))
-
-
-def _expand_commands(advice: str, graph: Graph) -> str:
-    """Write out the commands in the advice in full, if the spec is a file."""
-    from .admin.health import expand_commands
-    from .text import spec_file, spec_words
-
-    return expand_commands(advice, spec_words(graph)) if spec_file(graph) else advice
-
-
-async def missing_replicas(graph: Graph) -> list[str]:
-    """Describe each inactive child and the reason. If another process owns the bricks, ask it.
-
-    The remaining replicas may lack changes from a time when they were offline themselves. They cannot know that if the
-    missing replica could have been written alone.
-    """
-    if (owner := owner_of(graph)) is not None:
-        return await owner.missing()
-    clusters = [node for node in graph.nodes if len(node.below) > 1 and node.state is State.UP]
-    missing = list[str]()
-    for node in clusters:
-        unused = node.kept_out
-        for child in node.below:
-            if child.state is not State.UP:
-                notes = "; ".join(filter(None, (child.way_back, await _stale_note(node, child))))
-                silent = "no answer yet" if child.state is State.UNKNOWN else "down"
-                why = (child.down_reason or silent) + (f" ({notes})" if notes else "")
-                missing.append(f"{node.name} works without {child.name}: {why}")
-            elif child.name in unused:
-                note = await _may_be_unmounted(node, child, unused[child.name])
-                missing.append(f"{node.name} works without {child.name}: {unused[child.name]}{note}")
-    return missing + _left_out(graph)
-
-
-def _left_out(graph: Graph) -> list[str]:
-    """Describe the replicas that a mirror knows but the spec omits."""
-    if all(node.type_name != "cluster/afr" for node in graph.nodes):
-        return []
-    from volgraph.translators.cluster.afr import Afr
-
-    afrs = [afr for afr in graph.find(Afr) if afr.state is State.UP]
-    return [f"{afr.name} works without {name}: it {why}" for afr in afrs for name, why in afr.left_out.items()]
-
-
-async def _may_be_unmounted(node: Translator, child: Translator, why: str) -> str:
-    """Return the note of `_stale_note` for a quarantined replica that may be just an empty mount point."""
-    from volgraph.translators.cluster.afr.membership.identity import UNKNOWN
-
-    note = await _stale_note(node, child) if why.startswith(UNKNOWN) else ""
-    return note and f"; {note}"
-
-
-async def _stale_note(node: Translator, missing: Translator) -> str:
-    """Return a note for the warning if the missing replica may have changes that the others lack.
-
-    Return "" once the others have been written without it: the operator has decided, and needs no reminder.
-    """
-    from volgraph.translators.cluster.afr import Afr
-
-    if not isinstance(node, Afr):
-        return _stale_note_above(node)
-    if node.copies.quorum.overlaps:
-        return ""
-    from volgraph.translators.cluster.afr.membership.outdated import has_missed_something, last_change
-    from volgraph.translators.cluster.afr.membership.reconfigure import only_empty_ones, were_never_filled
-
-    from .admin.health import newer_files_warning
-
-    here = [child.name for child in node.copies.children_up()]
-    try:
-        if await were_never_filled(node, node.copies.up):
-            return only_empty_ones(here, [missing.name])
-        if await has_missed_something(node, node.copies.index[missing], await node.crawler.marked() or ()):
-            return ""
-        return newer_files_warning(missing.name, " and ".join(here), await last_change(node))
-    except OSError:  # a replica is unreachable
-        return newer_files_warning(missing.name, " and ".join(here), None)
-
-
-def _stale_note_above(cluster: Translator) -> str:
-    """Like `_stale_note`, for part of a GlusterFS volume that is one replica of a mirror.
-
-    Only that part records which changes to its files the other replicas have missed.
-    """
-    from volgraph.translators.cluster.afr import Afr
-
-    for above in cluster.parents:
-        if not isinstance(above, Afr):
-            return _stale_note_above(above)
-        others = [above.children[copy].name for copy in sorted(above.copies.up - above.choice.shared)]
-        if others and above.copies.index[cluster] in above.choice.shared:
-            return f"its files are read from {' and '.join(others)}, without changes that were not healed yet"
-    return ""
-
-
-def not_connected(graph: Graph, waited: float) -> OSError:
-    """Return the ENOTCONN for a top that is not up. It names each down node and its reason, lowest first."""
-    silent = f"no answer in {waited:g} s"
-    down = [
-        DownNode(node.name, node.down_reason or (silent if node.state is State.UNKNOWN else "down"), node.way_back)
-        for node in graph.nodes
-        if node.state is not State.UP
-    ]
-    return OSError(errno.ENOTCONN, f"{graph.top.name} is not up: {_expand_commands(why_down(down), graph)}")
+    """Log one warning that names all inactive members. A degraded volume would otherwise go unnoticed."""
+    owner = owner_of(graph)
+    if problems := await (absences(graph.nodes) if owner is None else owner.absences()):
+        log.warning("%s", "\n".join(lines(*problems, spec=spec_words(graph))))

@@ -19,17 +19,18 @@ from volgraph.graph.runtime.futures import running_loop
 
 from . import copy as copying
 from .errors import StrPath, retry_stale
-from .sharing import owner_of
+from .sharing import owner_of, state_of
 from .vfs.entry_ops import NO_OBJECT
 from .vfs.file_ops import VolumeFiles
 
 if TYPE_CHECKING:
     from volgraph.graph.healing import Backlog, HealReport
+    from volgraph.graph.status.probe import Probe
+    from volgraph.graph.status.tree import NodeStatus
 
     from . import admin
     from .admin.health import Health
     from .copy import Choose, CopyCount, OnError, Progress
-    from .status import NodeStatus, Probe
 
 
 class Volume(VolumeFiles):
@@ -54,9 +55,9 @@ class Volume(VolumeFiles):
                 "a Volume is opened: write `async with volgraph.open(SPEC)`, or `with volgraph.open_sync(SPEC)`"
             )
         super().__init__(graph, umask, label)
-        self._waiting: dict[str, Backlog] = {}
+        self._backlogs: dict[str, Backlog] = {}
         self._probes: dict[str, Probe] = {}
-        self._told: NodeStatus | None = None
+        self._owners_status: NodeStatus | None = None
 
     def __repr__(self) -> str:
         return f"<Volume {self._caller.volume_name!r}>"
@@ -182,7 +183,7 @@ class Volume(VolumeFiles):
         report = await admin.heal(self, path, verify or full or accept is not None, decided, progress, rate or math.inf)
         if old:
             await admin.add_restored_entries(self.graph, old, report)
-        self._waiting = await admin.waiting(self.graph.nodes)
+        await self._count_backlogs()
         return report
 
     async def pending(self, path: StrPath = "/") -> HealReport:
@@ -196,7 +197,7 @@ class Volume(VolumeFiles):
 
         await self._require(path)
         report = await admin.pending(self.graph)
-        self._waiting = await admin.waiting(self.graph.nodes)
+        await self._count_backlogs()
         return admin.narrowed(report, path)
 
     @retry_stale
@@ -205,15 +206,20 @@ class Volume(VolumeFiles):
 
         await gfid_on_any_replica(self.graph, path)
 
+    async def _count_backlogs(self) -> None:
+        from volgraph.graph.status.probe import backlogs
+
+        self._backlogs = await backlogs(self.graph.nodes)
+
     async def probe(self) -> NodeStatus:
         """Measure the latency and space of every online brick, then return `status()`.
 
         Values that a brick does not deliver within five seconds are None.
         """
         if (owner := owner_of(self.graph)) is not None:
-            self._told = await owner.status()
-            return self._told
-        from .admin.probe import probe
+            self._owners_status = await owner.status()
+            return self._owners_status
+        from volgraph.graph.status.probe import probe
 
         self._probes = await probe(self.graph.nodes)
         return self.status()
@@ -224,21 +230,22 @@ class Volume(VolumeFiles):
         Heal counts are from the last `pending()` or `heal()`, and latency and space from the last `probe()`; until then
         they are None. If another process owns the bricks, this is its reply to the last `probe()`.
         """
-        if self._told is not None and self.graph.top.state is State.UP:
-            return self._told
-        from .status import status_of
+        if self._owners_status is not None and self.graph.top.state is State.UP:
+            return self._owners_status
+        from volgraph.graph.status.probe import status_of
 
-        return status_of(self.graph.top, self._waiting, self._probes)
+        return status_of(self.graph.top, self._backlogs, self._probes)
 
     async def health(self, spec: str = "") -> Health:
         """Query every node, and return a verdict with suggested next steps.
 
         `spec` is the name to use for the spec in the suggested commands. It defaults to the label or the spec's file.
         """
-        from .admin.health import health_of
-        from .text import spec_words
+        from .admin.health import judge
+        from .text import SpecWords, spec_words
 
-        return await health_of(self.graph, spec or self._caller.label or spec_words(self.graph).name)
+        words = SpecWords(spec or self._caller.label or spec_words(self.graph).name)
+        return judge(await state_of(self.graph), words)
 
 
 # --- a move that rename(2) allows but mv(1) refuses, because it would lose a file -------------------------------------

@@ -39,4 +39,4 @@ def problems_from_text(
         if warning in FLAGS:
             yield Problem(Code(warning), node, f"{node} is {warning}", remedies if warning == Code.READ_ONLY else ())
         else:
-            yield Problem(Code.UNKNOWN, node, f"{node}: {warning}")
+            yield Problem(Code.UNKNOWN, node, warning)

@@ -8,10 +8,10 @@ from contextlib import suppress
 
 import anyio
 
-from ..admin import Diagnosable, Membership, find_all
+from ..admin import Diagnosable, find_all
 from ..graph import children_first, copies_below
 from ..helpers import NO_FILES, entries_of
-from ..translator import State, Translator
+from ..translator import State, Translator, implementation_of
 from ..types import ROOT_GFID, Call
 from .compat import problems_from_hooks
 from .problems import Code, Impact, Problem, Remedy
@@ -26,11 +26,17 @@ def diagnose(node: Translator) -> list[Problem]:
 
     If the node is not up, the result includes an `OFFLINE` problem with the reason.
     """
-    source = node.implementation(Diagnosable)
+    source = implementation_of(node, Diagnosable)
     problems = list(problems_from_hooks(node) if source is None else source.diagnose())
     if node.state is not State.UP and not any(_explains(problem, node) for problem in problems):
         problems.insert(0, Problem(Code.UNKNOWN, node.name, down_reason(node), impact=Impact.OFFLINE))
     return problems
+
+
+def quarantines(cluster: Translator) -> dict[str, Problem]:
+    """Return the problem of each child that is up and that a cluster does not use, by name."""
+    up = {child.name for child in cluster.below if child.state is State.UP}
+    return {each.node: each for each in diagnose(cluster) if each.impact is Impact.QUARANTINED and each.node in up}
 
 
 def causes(top: Translator) -> list[Problem]:
@@ -59,7 +65,7 @@ def remedies_in(problems: Iterable[Problem]) -> tuple[Remedy, ...]:
 
 async def investigate(node: Translator) -> Sequence[Problem]:
     """Return the problems that a node finds with I/O, or none if that fails."""
-    if (source := node.implementation(Diagnosable)) is not None:
+    if (source := implementation_of(node, Diagnosable)) is not None:
         with suppress(OSError):
             return await source.investigate()
     return ()
@@ -132,13 +138,9 @@ async def blank_clusters(nodes: Sequence[Translator]) -> list[Problem]:
 
     The disks of an existing cluster may just be unmounted. `nodes` is a whole graph, children first.
     """
-    new = [node for node, membership in find_all(nodes, Membership).items() if membership.is_new()]
+    new = [problem for node in nodes if node.below for problem in diagnose(node) if problem.code == Code.NEW]
     for brick in copies_below(nodes[-1]) if new else ():  # the volume does not list files added out of band yet
         with suppress(OSError):
             if {entry.name for entry in await entries_of(brick, Call(), ROOT_GFID)} - NO_FILES:
                 return []
-    check = Remedy("if you expected existing data, check that the disks are mounted")
-    on = {node: " and ".join(child.name for child in node.children) for node in new}
-    return [
-        Problem(Code.NEW, node.name, f"initialized a new mirror on {on[node]}", (check,), Impact.NOTICE) for node in new
-    ]
+    return new

@@ -183,7 +183,7 @@ def row_text(node: NodeStatus, brief: bool = False) -> str:
     """Format a node: `near (storage/posix) up, suspect, 0.1 ms, 7.5 GiB of 20 GiB free`."""
     reason = "" if brief and node.children and node.state == "down" else node.reason
     facts = [f"{node.state}: {reason}" if reason else node.state]
-    if node.is_quarantined:
+    if node.is_up and node.is_quarantined:
         facts.append("quarantined")
     facts += [entry for entry in node.health if not brief or entry in (*FLAGS, missed(node.misses))]
     if node.standbys and node.is_up:

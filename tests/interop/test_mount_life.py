@@ -262,7 +262,7 @@ import sys
 from volgraph.command import main
 from volgraph.fuse import status as health
 
-health.ANSWER_SECONDS = 1.0
+health.REPLY_SECONDS = 1.0
 sys.exit(main(["status", sys.argv[1]]))
 """
 

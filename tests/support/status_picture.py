@@ -1,4 +1,4 @@
-"""The picture of `volgraph status` in the README: `python -m tests.support.status_picture` draws it anew."""
+"""The picture of `volgraph status` in the README: `python -m tests.support.status_picture` redraws it."""
 
 from __future__ import annotations
 
@@ -6,10 +6,9 @@ from xml.sax.saxutils import escape
 
 from tests.support.paths import ROOT
 from volgraph import NodeStatus
-from volgraph.admin.health import judged
-from volgraph.admin.render import lines_of
-from volgraph.graph.render import Strokes
-from volgraph.text import SpecWords
+from volgraph.admin.health import judge
+from volgraph.graph.status import Code, Impact, Problem, Remedy, SpecWords
+from volgraph.graph.status.probe import with_problems
 
 PICTURE = ROOT / "docs/status.svg"
 COMMAND = "volgraph status mirror.vol"
@@ -23,17 +22,18 @@ STYLE = (
 
 
 def shown() -> list[str]:
-    """What the command prints while a disk is away."""
+    """What the command prints while a disk is offline."""
     a = NodeStatus("a", "storage/posix", "up", latency=0.00003, size=252 * GIB, free=73 * GIB)
-    away = {"reason": "/mnt/b: No such file or directory", "way_back": "mount the disk at /mnt/b"}
-    b = NodeStatus("b", "storage/posix", "down", **away, health=("misses 2",), misses=2)
+    reason, mount = "/mnt/b is not mounted", Remedy("to bring the disk back", ("mount", "/mnt/b"))
+    b = NodeStatus("b", "storage/posix", "down", reason, misses=2)
+    b = with_problems(b, [Problem(Code.UNMOUNTED, "b", reason, (mount,), Impact.OFFLINE)])
     mirror = NodeStatus("mirror", "cluster/afr", "up", pending=2, is_mirror=True, children=(a, b))
-    return list("\n".join(lines_of(judged(mirror, SpecWords("mirror.vol")), Strokes())).split("\n"))
+    return str(judge(mirror, SpecWords("mirror.vol"))).split("\n")
 
 
 def drawn() -> str:
     lines = [f"$ {COMMAND}", *shown()]
-    typed = {0, *(number for number, line in enumerate(lines) if line.startswith("  volgraph "))}
+    typed = {0, *(number for number, line in enumerate(lines) if line.startswith("hint: "))}
     width, height = max(map(len, lines)) * LETTER + 2 * EDGE, len(lines) * LINE + 2 * EDGE
     texts = []
     for number, line in enumerate(lines):

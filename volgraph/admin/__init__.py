@@ -1,8 +1,6 @@
 """Administration of a running graph: health, heals and membership changes.
 
-probe       status queries to the nodes
 health      the verdict on a status tree, with suggested next steps
-render      text output of that verdict
 report      pending heals and the versions of each conflict
 heal        healing every mirror (`cluster/afr`) of a graph
 subtrees    healing the mirrors behind servers
@@ -22,13 +20,10 @@ from .heal import (
 from .membership import accept, children_of_mirrors, children_of_unifies, eject, forget
 from .pools import balance, drain, look_over, undo_drain, unknown_to_unify
 from .report import (
-    kept_out,
     latest_change,
     mirrors_up,
     narrowed,
     pending,
-    versions_kept,
-    waiting,
     with_paths,
 )
 
@@ -45,7 +40,6 @@ __all__ = [
     "entries_only_on",
     "forget",
     "heal",
-    "kept_out",
     "latest_change",
     "look_over",
     "mirrors_up",
@@ -54,8 +48,6 @@ __all__ = [
     "pending",
     "undo_drain",
     "unknown_to_unify",
-    "versions_kept",
-    "waiting",
     "with_paths",
     "without_self_heal",
 ]

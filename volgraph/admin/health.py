@@ -1,194 +1,76 @@
-"""`Health`: a verdict on a volume, with the commands that fix its problems.
+"""`Health`: the verdict on a status tree, with its findings and the commands that fix them.
 
-The verdict depends only on the node states. So a process that received them from the owner reaches the same verdict,
-while naming the spec as its own user did.
+The verdict depends only on the tree. So a process that received the tree from the owner of the bricks reaches the same
+verdict, while naming the spec as its own user did.
+
+A finding is a `Problem` of the whole volume. Nodes supply what only they know: causes, and their own remedies. This
+module adds what follows from states and counts, and holds for any cluster.
 """
 
 from __future__ import annotations
 
-import math
-import re
-from collections import deque
-from collections.abc import Callable, Collection, Iterator, Sequence
-from time import localtime, strftime, time
-from typing import TYPE_CHECKING, Any, Literal, TypeAlias, get_args
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any, Literal, TypeAlias, get_args
+
+import attrs
 
 from volgraph.graph._attrs import frozen
-from volgraph.graph.translator import ELSEWHERE, FIRST_RELEASE, IN_SPEC, MAKE_WRITABLE
-
-from ..diagnosis import DownNode, why_down
-from ..sharing import state_of
-from ..status import (
-    NOT_USED_YET,
-    READ_ONLY,
-    UNIFY,
+from volgraph.graph.healing import HealProgress
+from volgraph.graph.render import Strokes
+from volgraph.graph.status import SPEC, Code, Impact, Problem, Remedy, SpecWords
+from volgraph.graph.status.diagnosis import remedies_in
+from volgraph.graph.status.problems import FLAGS
+from volgraph.graph.status.text import counted, duration, hint, human, lines, moment
+from volgraph.graph.status.tree import (
     Fields,
-    HealProgress,
     NodeStatus,
-    missed,
     node_as_json,
     node_from_json,
+    nodes_of,
+    problem_as_json,
+    problem_from_json,
+    tree_text,
     unreadable,
+    with_served,
 )
-from ..text import SpecWords, human, quoted
-
-if TYPE_CHECKING:
-    from volgraph.graph import Graph
-
-# --- suggested commands -----------------------------------------------------------------------------------------------
-# Status text abbreviates commands, as in `heal --accept b`. These functions expand them into full command lines.
-
-
-@frozen
-class NextCommand:
-    """A suggested next step for the operator."""
-
-    line: str
-    """The command line, quoted for a shell."""
-    purpose: str = ""
-    """What it does, or when to run it."""
-    host: str = ""
-    """The host to run it on, if not this one."""
-
-
-MOUNT = re.compile(r"\(to mount it: mount (.+)\)")
-MOUNTED_WRONG = re.compile(r"\(to mount it right: umount (.+?); then (mount that disk at [^)]+)\)")
-WRITABLE = re.compile(re.escape(MAKE_WRITABLE) + r"([^;)]+)")
-IF_REFUSED = "; if it has errors, unmount it and run fsck, or copy it to a new disk with cp -a"
-"""The kernel remounts a disk with errors read-only, and may refuse to undo that."""
-FIRST = "first, if the disk has errors:"
-"""Commands with this prefix are listed first, because any write may finish off the disk."""
-HANGS = re.compile(r"the server on ([^\s)]+) hangs")
-GLUSTER = re.compile(
-    r"to (start it|find its process|let this client in|allow changes): "
-    r"(gluster volume [a-z]+ [\w-]+ [\w.-]+(?: on| off)?)",
-    re.ASCII,
-)
-GLUSTER_DOES = {
-    "start it": "on a server of the cluster: starts the bricks that do not run; a lost disk needs replace-brick",
-    "find its process": "on a server of the cluster: shows the pid of the brick that hangs; kill it, then start it",
-    "let this client in": "on a server of the cluster: lets clients call from any port, after a stop and a start",
-    "allow changes": "on a server of the cluster: lets clients change the volume, unless features.worm is on",
-}
-LEFT_OUT = re.compile(r"(\S+) is (?:missing in the|not in this) spec")
-OLDER_DISK = ("bring this one up to date", "joins them", "an older state of itself")
-"""Phrases that identify a previously used disk, which may have files that the volume has since deleted."""
-HAS_SUCCESSOR = "another disk has taken its place"
-BEHIND = re.compile(r"misses changes that (.+?) has: bring that back")
-ABBREVIATED_COMMAND = re.compile(r"(?<!volgraph )\bheal --(?:(?:accept|forget) [^\s);,]+(?: --join)?|verify\b|adopt\b)")
-SERVER = re.compile(r"start the server on ([^\s)]+)")
-
-
-def expand_commands(advice: str, spec: SpecWords) -> str:
-    """Return the advice with each abbreviated command written out in full."""
-    advice = HANGS.sub(r"\g<0>: `volgraph serve SPEC` on that machine names the process, and what helps", advice)
-    return ABBREVIATED_COMMAND.sub(lambda found: spec.command(*found[0].split()), advice)
-
-
-def commands_in(advice: str, names: Collection[str], spec: SpecWords) -> Iterator[NextCommand]:
-    """Yield the commands that a piece of advice calls for. `names` are the replicas it may refer to."""
-    for point in MOUNT.findall(advice):
-        yield NextCommand(f"mount {quoted(point)}", "brings the disk back")
-    for point, then in MOUNTED_WRONG.findall(advice):
-        yield NextCommand(f"umount {quoted(point)}", f"takes the disk away from the wrong place: then {then}")
-    for point in dict.fromkeys(WRITABLE.findall(advice)):
-        yield NextCommand(f"mount -o remount,rw {quoted(point)}", f"makes the disk writable{IF_REFUSED}")
-    for purpose, command in dict.fromkeys(GLUSTER.findall(advice)):
-        yield NextCommand(command, GLUSTER_DOES[purpose])
-    for host in dict.fromkeys(SERVER.findall(advice)):
-        yield NextCommand("volgraph serve SPEC", f"on {host}: starts the server; SPEC is its own spec", host)
-    for host in dict.fromkeys(HANGS.findall(advice)):
-        purpose = f"on {host}: names the process that hangs, and what helps; SPEC is the server's own spec"
-        yield NextCommand("volgraph serve SPEC", purpose, host)
-    for copy in dict.fromkeys(BEHIND.findall(advice)):
-        yield NextCommand(
-            spec.command("status"), f"when the disk or server of {copy} is back: shows whether all is well"
-        )
-        if " " not in copy:
-            lost = f"only if {copy} is lost for good, and with it what it alone has"
-            yield NextCommand(spec.command("heal", "--forget", copy), lost)
-    if IN_SPEC in advice:
-        yield NextCommand(spec.command("status"), "when the spec is corrected: shows whether that was all")
-    for name in (*names, *LEFT_OUT.findall(advice)):
-        if _says(advice, f"heal --accept {name} --join"):
-            yield NextCommand(spec.command("heal", "--accept", name, "--join"), f"joins the files of {name} with these")
-        elif _says(advice, f"in its place: heal --accept {name}"):
-            yield NextCommand(spec.command("heal", "--accept", name), "only if the old disk is lost for good")
-        elif _says(advice, f"keep its files: heal --accept {name}"):
-            yield NextCommand(spec.command("heal", "--accept", name), f"gives {name} an id of its own; its files stay")
-        elif _says(advice, f"if it is a clone: heal --accept {name}"):
-            yield NextCommand(spec.command("heal", "--accept", name), f"only if {name} has a disk of its own")
-        elif _says(advice, f"only if it was replaced: heal --accept {name}"):
-            purpose = f"only if the disk of {name} was replaced: fills the new one from the other copies"
-            yield NextCommand(spec.command("heal", "--accept", name), purpose)
-        elif _says(advice, f"heal --accept {name}") and any(words in advice for words in OLDER_DISK):
-            purpose = f"brings {name} up to date; files that only it has come back, also if they were deleted since"
-            if HAS_SUCCESSOR in advice:
-                purpose = f"only if this disk is to take the other one's place, else the spec is old: {purpose}"
-            yield NextCommand(spec.command("heal", "--accept", name), purpose)
-        elif _says(advice, f"heal --accept {name}"):
-            yield NextCommand(spec.command("heal", "--accept", name), f"fills {name} from the other copies")
-        if _says(advice, f"heal --forget {name}"):
-            yield NextCommand(spec.command("heal", "--forget", name), f"only if {name} is lost for good")
-        if _says(advice, f"drain {name} saves its files"):
-            saves = f"{FIRST} copies the files of {name} to the other disks"
-            yield NextCommand(f"{spec.command('drain')} {quoted(name)}", saves)
-        if _says(advice, f"drain {name} empties it"):
-            yield NextCommand(f"{spec.command('drain')} {quoted(name)}", f"moves all files of {name} to the others")
-        if _says(advice, f"drain --undo {name}"):
-            yield NextCommand(f"{spec.command('drain', '--undo')} {quoted(name)}", f"if {name} is to stay")
-    if _says(advice, "heal --verify"):
-        yield NextCommand(spec.command("heal", "--verify"), "compares all files, and gives each copy what it lacks")
-    if _says(advice, "heal --adopt"):
-        yield NextCommand(
-            spec.command("heal", "--adopt"), "for a new pool, or if the disk with the names is lost for good"
-        )
-    if _says(advice, "heal lists them"):
-        yield NextCommand(spec.command("heal"), "lists the lost files, and the command that removes their names")
-    if _says(advice, "heal shows both"):
-        yield NextCommand(spec.command("heal"), "shows the versions, and the command that keeps each")
-    if _says(advice, "heal copies and removes what differs"):
-        yield NextCommand(spec.command("heal"), "copies what is missing, and removes surplus copies last")
-    if _says(advice, "balance gives them more"):
-        yield NextCommand(spec.command("balance"), "moves these files to the disks of their pattern")
-    if _says(advice, "heal goes on"):
-        yield NextCommand(spec.command("heal"), "goes on")
-
-
-def _says(advice: str, command: str) -> bool:
-    """Return whether the advice contains this command, and not just one for a replica with a longer name."""
-    return re.search(rf"{re.escape(command)}(?=[ );]|$)", advice) is not None
-
-
-# --- the verdict ------------------------------------------------------------------------------------------------------
 
 Verdict: TypeAlias = Literal["healthy", "degraded", "healing", "conflicts", "down"]
 """In order of increasing severity. If several apply, the most severe wins."""
 VERDICTS: tuple[Verdict, ...] = get_args(Verdict)
-FULL = "full"
-"""The entry in `NodeStatus.health` for a brick whose disk is full."""
+
+
+@frozen
+class NextCommand:
+    """A remedy that is a command."""
+
+    line: str
+    """The command line, quoted for a shell."""
+    purpose: str = ""
+    """What it is for, or when to run it."""
+    host: str = ""
+    """The host to run it on, if not this one."""
 
 
 @frozen
 class Health:
     """The health of a volume, as returned by `Volume.health`.
 
-    `verdict` is healthy, degraded, healing, conflicts or down. `sentence` summarises the findings for the user. `tree`
-    is the status of the top node and everything below it. `commands` are the suggested next steps.
+    - `verdict`: healthy, degraded, healing, conflicts or down.
+    - `findings`: the problems of the volume with their remedies, the most severe first.
+    - `sentence`: the verdict and the facts of all findings, on one line.
+    - `commands`: the remedies of all findings that are commands, in the order to try them.
+    - `tree`: the status of the top node and everything below it.
     """
 
     verdict: Verdict
     sentence: str
     tree: NodeStatus
     commands: tuple[NextCommand, ...] = ()
+    findings: tuple[Problem, ...] = ()
 
     def __str__(self) -> str:
         """Return the text that `volgraph status` prints."""
-        from volgraph.graph.render import Strokes
-
-        from .render import lines_of
-
-        return "\n".join(lines_of(self, Strokes()))
+        return health_text(self, Strokes())
 
     @property
     def progress(self) -> HealProgress | None:
@@ -208,9 +90,14 @@ class Health:
         return min(known) if known and len(known) == len(times) else None
 
     def as_json(self) -> dict[str, Any]:
-        """Return a JSON value with the keys of the top node, plus `verdict`, `sentence` and `commands`."""
-        commands = [{"line": each.line, "purpose": each.purpose} for each in self.commands]
-        return {**node_as_json(self.tree), "verdict": self.verdict, "sentence": self.sentence, "commands": commands}
+        """Return a JSON value with the keys of the top node, plus `verdict`, `sentence`, `commands` and `findings`."""
+        return {
+            **node_as_json(self.tree),
+            "verdict": self.verdict,
+            "sentence": self.sentence,
+            "commands": [attrs.asdict(command) for command in self.commands],
+            "findings": [problem_as_json(finding) for finding in self.findings],
+        }
 
     @classmethod
     def from_json(cls, told: object) -> Health:
@@ -219,458 +106,260 @@ class Health:
         verdict = fields.get("verdict", str, None)
         if verdict not in VERDICTS:
             raise unreadable("a verdict", verdict)
-        commands = [Fields(each) for each in fields.all("commands", dict)]
         try:
             tree = node_from_json(told)
         except RecursionError:
-            raise unreadable("a tree of this depth", "") from None
-        return cls(
-            verdict,
-            fields.get("sentence", str, verdict),
-            tree,
-            tuple(NextCommand(each.get("line", str, ""), each.get("purpose", str, "")) for each in commands),
+            raise unreadable("a tree of limited depth", "") from None
+        commands = tuple(
+            NextCommand(*(Fields(each).get(key, str, "") for key in ("line", "purpose", "host")))
+            for each in fields.all("commands", dict)
         )
-
-
-async def health_of(graph: Graph, spec: str = "SPEC", options: Sequence[str] = ()) -> Health:
-    """Query every node of a running graph, or the owner of its bricks, and return the health.
-
-    `spec` and `options` (such as `--set`) appear in the suggested commands, and should be as the user gave them.
-    """
-    return judged(await state_of(graph), SpecWords(spec, options))
-
-
-def judged(tree: NodeStatus, spec: SpecWords) -> Health:
-    """Derive the health from a status tree."""
-    findings = sorted(_findings(tree, spec), key=lambda each: VERDICTS.index(each.verdict), reverse=True)
-    if not findings:
-        return Health("healthy", "healthy", tree)
-    verdict, words = findings[0].verdict, "; ".join(dict.fromkeys(each.words for each in findings))
-    if verdict == "healthy":
-        sentence = f"{verdict}; {words}"
-    else:
-        sentence = words if verdict in ("healing", "conflicts") else f"{verdict}: {words}"
-    commands = dict[object, NextCommand]()
-    for each in (command for found in findings for command in found.commands):
-        commands.setdefault(each if each.host else each.line, each)  # the same line may be needed on several hosts
-    in_order = sorted(commands.values(), key=lambda each: not each.purpose.startswith(FIRST))
-    if any(" --accept " in each.line for each in in_order):  # `--adopt` is refused while a disk is quarantined
-        in_order.sort(key=lambda each: " --adopt " in each.line)
-    return Health(verdict, sentence, tree, tuple(in_order))
-
-
-def nodes_of(tree: NodeStatus) -> list[NodeStatus]:
-    """Return each node of one graph once, top down, excluding the volumes behind servers."""
-    found, todo = dict[str, NodeStatus](), deque([tree])
-    while todo:
-        node = todo.popleft()
-        if node.name not in found:
-            found[node.name] = node
-            todo += node.children
-    return list(found.values())
-
-
-def with_served(tree: NodeStatus) -> list[NodeStatus]:
-    """Like `nodes_of`, but include the volumes behind servers."""
-    found = nodes_of(tree)
-    for node in found:  # the list grows during iteration
-        found += nodes_of(node.behind) if node.behind is not None else ()
-    return found
-
-
-def is_tiered(tree: NodeStatus) -> bool:
-    """True if a child of a mirror is a mirror too, in this process or behind a server."""
-    children = [child for node in nodes_of(tree) if node.is_mirror for child in node.children]
-    return any((child.behind or child).is_mirror for child in children)
+        findings = tuple(map(problem_from_json, fields.all("findings", dict)))
+        return cls(verdict, fields.get("sentence", str, verdict), tree, commands, findings)
 
 
 def progress_of(tree: NodeStatus) -> HealProgress | None:
     """Return the combined progress of all running heals, or None."""
-    at_work = [node.progress for node in with_served(tree) if node.progress is not None]
-    if not at_work:
+    running = [node.progress for node in with_served(tree) if node.progress is not None]
+    if not running:
         return None
-    left = [each.seconds_left for each in at_work if each.seconds_left is not None]
+    left = [each.seconds_left for each in running if each.seconds_left is not None]
     return HealProgress(
-        done=sum(each.done for each in at_work),
-        total=sum(each.total for each in at_work),
-        seconds_left=max(left) if len(left) == len(at_work) else None,
-        begun=sum(each.begun for each in at_work),
-        bytes=sum(each.bytes for each in at_work),
-        fills=any(each.fills for each in at_work),
+        done=sum(each.done for each in running),
+        total=sum(each.total for each in running),
+        seconds_left=max(left) if len(left) == len(running) else None,
+        begun=sum(each.begun for each in running),
+        bytes=sum(each.bytes for each in running),
+        fills=any(each.fills for each in running),
     )
 
 
-# --- findings --------------------------------------------------------------------------------------------------------
-
-
-@frozen
-class Finding:
-    """One problem or pending operator decision, with the commands that address it."""
-
-    verdict: Verdict
-    words: str
-    commands: tuple[NextCommand, ...] = ()
-
-
-def _findings(tree: NodeStatus, spec: SpecWords) -> Iterator[Finding]:
-    """Yield the findings for a status tree, starting at the top."""
-    nodes = nodes_of(tree)
-    names = [node.name for node in nodes]
-
-    def found(words: str, advice: str, *commands: NextCommand) -> Finding:
-        return Finding("degraded", words, (*commands_in(advice, names, spec), *commands))
-
-    balance = NextCommand(spec.command("balance"), "moves files from full disks to those with room")
-    pooled = {part.name for node in nodes if node.type in UNIFY for child in node.children for part in nodes_of(child)}
-    if tree.state != "up":
-        why = _why_down(nodes)
-        yield Finding(
-            "down",
-            why.replace(IN_SPEC, f"in {spec.name}"),
-            (
-                *_reconnect_hint(nodes, spec),
-                *_rebuild_namespace_hint(nodes, spec),
-                *commands_in(why, names, spec),
-                *_without_dead_servers(nodes, spec),
-                *_rescue_hint(nodes, spec),
-                *(_takes_back(node, spec) for node in nodes if not node.children and _is_ejected(node)),
-            ),
-        )
-    if conflicts := _count_over_tree(tree, lambda node: node.conflicts):
-        look = NextCommand(spec.command("heal", "--info"), "shows the versions, and the command that keeps each")
-        yield Finding("conflicts", _counted(conflicts, "conflict"), (look,))
-    if versions := _count_over_tree(tree, lambda node: node.versions):
-        # A conflict copy may be newer than its file, so the command that discards them all is shown only after the
-        # list.
-        look = NextCommand(spec.command("heal", "--versions"), "lists them, and says how to keep one or the other")
-        yield Finding("healthy", conflict_copies_notice(versions), (look,))
-    for node in nodes:
-        if node.progress is not None:
-            if full := [child.name for child in node.children if _is_full(child)]:  # no time estimate is possible
-                words = f"{node.name} heals, and {' and '.join(full)} {'has' if len(full) == 1 else 'have'} no room"
-                yield found(words, "", _free_space_hint(spec), NextCommand(spec.command("heal"), "when there is room"))
-            elif node.progress.fills:
-                yield Finding("healing", f"healing, {_counted(node.progress.done, 'object')} so far")
-            else:
-                yield Finding("healing", f"healing {node.progress.percent} %{_time_left(node.progress)}")
-        yield from _replica_findings(node, spec, found)
-        if node.type in UNIFY and (full := [each.name for each in nodes_of(node) if _is_nearly_full(each)]):
-            words = f"{' and '.join(full)} {'is' if len(full) == 1 else 'are'} full: new files go to other disks"
-            yield Finding("healthy", words, (balance,))
-        told = [child.kept_out for child in node.children if child.kept_out]
-        for warning in node.health:
-            if warning.startswith(NOT_USED_YET):
-                wait = "in some seconds: stop no server before; if it stays, see that all clients reach that copy"
-                yield found(f"{node.name}: {warning}", "", NextCommand(spec.command("status"), wait))
-            elif warning == FIRST_RELEASE:
-                yield Finding("healthy", f"{node.name} is {warning}: update that server before you add or replace one")
-            elif warning != missed(node.misses) and not any(why in warning for why in told):
-                verify = NextCommand(spec.command("heal", "--verify"), "compares all files")
-                words = f"{node.name}: {warning}" if node.children else f"{node.name} is {warning}"
-                room = [balance, _free_space_hint(spec)] if node.name in pooled else [_free_space_hint(spec)]
-                room *= tree.state == "up"  # else nothing can be removed or moved
-                helps = {"suspect": [verify], FULL: room, READ_ONLY: list(_remount_hint(node))}
-                yield found(words, warning, *helps.get(warning, ()))
-        if node.behind is not None:
-            yield from _at_server(node, node.behind, spec)
-
-
-def _count_over_tree(node: NodeStatus, count: Callable[[NodeStatus], int]) -> int:
-    """Total a count over a tree. Nested mirrors may count the same file, so take the larger; siblings add up."""
-    return max(count(node), sum(_count_over_tree(child, count) for child in node.children))
-
-
-def _at_server(client: NodeStatus, served: NodeStatus, spec: SpecWords) -> Iterator[Finding]:
-    """Report the findings of a served volume, each command with the machine to run it on.
-
-    Heals and changes of files go through this client's spec, so that the mirrors above see them. Decisions about the
-    replicas behind a server need that server's spec. The commands for a plain brick come from the mirror above it.
-    """
-    there = spec_at_server(served)
-    anywhere = [("status",), ("heal",), ("heal", "--verify"), ("heal", "--versions")]
-    from_here = {there.command(*words): spec.command(*words) for words in anywhere}
-    from_here[_free_space_hint(there).line] = _free_space_hint(spec).line
-    has_cluster = any(node.is_mirror or len(node.children) > 1 for node in with_served(served))
-
-    def placed(command: NextCommand) -> NextCommand:
-        if command.host:
-            return command
-        if command.line in from_here:
-            return NextCommand(from_here[command.line], command.purpose)
-        return on_server(client, command)
-
-    for each in _findings(served, there):
-        words = each.words if each.verdict == "healthy" else f"{each.words}, at the server of {client.name}"
-        yield Finding(each.verdict, words, tuple(map(placed, each.commands)) if has_cluster else ())
-
-
-def spec_at_server(served: NodeStatus) -> SpecWords:
-    """Return how a command on the server names this volume. Older servers do not report their spec, and their commands
-    need `--top`."""
-    return SpecWords(served.spec[0], served.spec[1:]) if served.spec else SpecWords("SPEC", ("--top", served.name))
-
-
-def on_server(client: NodeStatus, command: NextCommand) -> NextCommand:
-    """Return the command, marked to be run on the machine that `client` is connected to."""
-    host = re.sub(r":[0-9]+$", "", client.server) or f"the server of {client.name}"
-    unnamed = "; SPEC is the server's own spec" if command.line.endswith(" SPEC") else ""
-    return NextCommand(command.line, f"on {host}: {command.purpose}{unnamed}", host)
-
-
-def commands_for_servers(tree: NodeStatus, spec: SpecWords) -> list[NextCommand]:
-    """Return the next steps for the replicas behind servers that have to be run on other machines."""
-    found = [each for node in nodes_of(tree) if node.behind for each in _at_server(node, node.behind, spec)]
-    return list(dict.fromkeys(command for each in found for command in each.commands if command.host))
-
-
-def _why_down(nodes: Sequence[NodeStatus]) -> str:
-    down = [node for node in reversed(nodes) if node.state != "up"]
-    forgotten = f"it was forgotten: delete its name {IN_SPEC}"
-    return why_down(
-        DownNode(node.name, node.reason or "down", forgotten if _is_forgotten(node) else node.way_back) for node in down
-    )
-
-
-def _is_forgotten(copy: NodeStatus) -> bool:
-    return copy.state == "down" and "forgotten" in copy.kept_out
-
-
-def _without_dead_servers(nodes: Sequence[NodeStatus], spec: SpecWords) -> Iterator[NextCommand]:
-    """Suggest forgetting dead servers, for a mirror that has a complete replica but no quorum."""
-    for node in nodes:
-        if node.is_mirror and node.state != "up" and any(c.state == "up" and not c.kept_out for c in node.children):
-            for child in node.children:
-                if child.state == "down" and not child.kept_out and SERVER.search(remedies(child)):
-                    lost = f"only if the server of {child.name} is lost for good: then leave it out of {spec.name}"
-                    yield NextCommand(spec.command("heal", "--forget", child.name), lost)
-
-
-def _rescue_hint(nodes: Sequence[NodeStatus], spec: SpecWords) -> Iterator[NextCommand]:
-    """Suggest copying the files off a read-only disk. A mirror will not use it, but it may be the last one."""
-    for node in nodes:
-        for child in node.children if node.is_mirror and node.state != "up" else ():
-            if MAKE_WRITABLE in child.way_back:
-                saves = f"copies the files of {child.name} to a new FOLDER, also if its disk stays read-only"
-                yield NextCommand(spec.command("cp", "-r", "--copy", child.name, path="/", after="FOLDER"), saves)
-
-
-def _reconnect_hint(nodes: Sequence[NodeStatus], spec: SpecWords) -> Iterator[NextCommand]:
-    """Suggest bringing back the offline replica that could fill a quarantined one.
-
-    This is listed first, because forgetting that replica instead would lose every file that the other lacks.
-    """
-    from volgraph.translators.cluster.afr.membership.identity import UNKNOWN
-    from volgraph.translators.cluster.afr.membership.outdated import NOT_COMPLETE
-
-    for node in nodes:
-        away = [child for child in node.children if child.state == "down" and not child.kept_out]  # not forgotten
-        for child in node.children if away else ():
-            back = "; ".join(f"bring {each.name} back ({remedies(each) or each.reason})" for each in away)
-            if child.kept_out.startswith(NOT_COMPLETE):
-                yield NextCommand(spec.command("heal"), f"first {back}: then this finishes {child.name}")
-            elif child.kept_out.startswith(UNKNOWN):
-                yield NextCommand(spec.command("status"), f"first {back}: then this says what {child.name} needs")
-
-
-def _rebuild_namespace_hint(nodes: Sequence[NodeStatus], spec: SpecWords) -> Iterator[NextCommand]:
-    """Suggest rebuilding a unify's lost namespace. A running client will not adopt an empty directory."""
-    for node in nodes:
-        if node.type in UNIFY and node.children and may_be_new(names := node.children[-1]):
-            lost = f"only if the disk of {names.name} is lost for good: first unmount, and end all programs that use it"
-            yield NextCommand(spec.command("heal", "--adopt"), lost)
+def is_tiered(tree: NodeStatus) -> bool:
+    """Return whether a child of a mirror is a mirror too, in this process or behind a server."""
+    children = [child for node in nodes_of(tree) if node.is_mirror for child in node.children]
+    return any((child.behind or child).is_mirror for child in children)
 
 
 def missing_children(tree: NodeStatus) -> list[tuple[NodeStatus, NodeStatus]]:
-    """Return (parent, child) for each down or silent child of a cluster that is up, except forgotten ones."""
-    clusters = [node for node in nodes_of(tree) if len(node.children) > 1 and node.state == "up"]
-    return [(node, child) for node in clusters for child in node.children if child.state != "up" and not child.kept_out]
+    """Return (parent, child) for each offline child of a cluster that is up, except forgotten ones."""
+    clusters = [node for node in nodes_of(tree) if len(node.children) > 1 and node.is_up]
+    return [(node, child) for node in clusters for child in node.children if _is_missing(child)]
 
 
-def remedies(away: NodeStatus) -> str:
-    """Return the remedies for an offline node and those below it."""
-    return "; ".join(dict.fromkeys(each.way_back for each in nodes_of(away) if each.state != "up" and each.way_back))
+# --- the verdict ------------------------------------------------------------------------------------------------------
 
 
-def _replica_findings(node: NodeStatus, spec: SpecWords, found: Callable[..., Finding]) -> Iterator[Finding]:
-    """Yield findings for a cluster's children that are offline, quarantined or stale."""
-    heal = spec.command("heal")
-    if node.is_mirror and (words := _space_quorum_finding(node)):
-        yield found(words, "", _free_space_hint(spec))
-    for child in node.children if len(node.children) > 1 else ():
-        what = f"{'copy' if node.is_mirror else 'part'} {child.name}"
-        if child.state != "up" and node.state == "up":
-            since = "" if child.away_since is None else f" since {moment(child.away_since)}"
-            way_back = child.way_back.replace(IN_SPEC, f"in {spec.name}")
-            why = f" ({'; '.join(filter(None, (child.reason, way_back)))})" if child.reason else ""
-            # If the remedy is a spec edit, waiting does not help, and the message says what does.
-            comes_back = way_back == child.way_back or ELSEWHERE in child.way_back
-            again = [NextCommand(heal, f"when {child.name} is back")] if node.is_mirror and comes_back else []
-            if node.is_mirror and _was_replaced(child):  # the new directory is checked within seconds
-                again = [
-                    NextCommand(spec.command("status"), f"in a moment: tells whether {child.name} has its own disk")
-                ]
-            if child.kept_out:  # a heal would skip it
-                why = f" (it was forgotten: leave it out of {spec.name})"
-                again = [NextCommand(spec.command("heal", "--accept", child.name), f"if {child.name} is found again")]
-            if node.is_mirror and may_be_new(child):
-                again.append(fills_new_disk(child, spec))
-            if node.type in UNIFY and (may_be_new(child) or _was_replaced(child)):
-                takes = "uses the disk that is there now: only if the old one is lost for good"
-                again.append(NextCommand(spec.command("heal", "--accept", child.name), takes))
-            if _is_ejected(child):
-                again.append(_takes_back(child, spec))
-            about = "" if child.kept_out else f"{child.reason} {remedies(child)}"
-            yield found(f"{what} is away{since}{why}", about, *again)
-            if not child.kept_out:
-                yield from _may_be_newer(node, child)
-        elif child.kept_out and node.state != "up" and child.kept_out in node.reason:
-            continue  # already part of the mirror's down reason
-        elif child.kept_out:
-            yield from _kept_out(node, child, what, spec)
-        elif child.damaged and node.progress is None:
-            yield found(f"{what} {damaged_on_disk(child.damaged)}", "", *_repairs(child, spec))
-        elif child.misses and node.progress is None:
-            behind = f"{what} misses {_counted(child.misses, 'object')}"
-            if child.removes:
-                behind += (
-                    f", and has {_counted(child.removes, 'name')} that the volume has removed: a heal removes these"
-                )
-            if any(_remount_hint(child)):
-                yield found(behind, "", *_remount_hint(child), NextCommand(heal, f"when {child.name} can be written"))
-                continue
-            short = _bytes_lacking(child)
-            if short > 0:
-                behind += f", and its disk lacks {human(short)} of room"
-            if short > 0 or _is_full(child):
-                yield found(behind, "", _free_space_hint(spec), NextCommand(heal, f"when {child.name} has room"))
-            else:
-                yield found(behind, "", NextCommand(heal, "brings it up to date"))
-    if node.unfinished and node.progress is None:
-        changed = _counted(node.unfinished, "object")
-        if full := [child.name for child in node.children if _is_full(child)]:
-            words = f"{node.name}: {' and '.join(full)} had no room while a program changed {changed}"
-            yield found(words, "", _free_space_hint(spec), NextCommand(heal, "when there is room"))
-        else:
-            ended = f"{node.name}: a change of {changed} was cut off"
-            yield found(ended, "", NextCommand(heal, "makes the copies equal again"))
+def judge(tree: NodeStatus, spec: SpecWords) -> Health:
+    """Derive the health from a status tree. `spec` appears in the remedies, and should be as the user gave it."""
+    findings = [spec.resolve_problem(finding) for finding in dict.fromkeys(_findings(tree))]
+    findings.sort(key=lambda each: (-VERDICTS.index(_verdict(each)), not any(step.urgent for step in each.remedies)))
+    verdict = _verdict(findings[0]) if findings else "healthy"
+    facts = "; ".join(dict.fromkeys(finding.message for finding in findings))
+    commands = dict[tuple[str, str], NextCommand]()
+    for remedy in remedies_in(findings):
+        if remedy.argv:
+            line, purpose = spec.line(remedy.argv), f"on {remedy.host}: " * bool(remedy.host) + remedy.purpose
+            commands.setdefault((line, remedy.host), NextCommand(line, purpose, remedy.host))
+    sentence = _PREFIXES[verdict] + facts if facts else verdict
+    return Health(verdict, sentence, tree, tuple(commands.values()), tuple(findings))
 
 
-def _kept_out(node: NodeStatus, child: NodeStatus, what: str, spec: SpecWords) -> Iterator[Finding]:
-    """Yield the findings for a quarantined child.
-
-    If its directory is unrecognised, the disk may just be unmounted. Mounting is then suggested first, because
-    accepting would create a new replica on the system disk and leave newer files offline.
-    """
-    from volgraph.translators.cluster.afr.membership.identity import UNKNOWN
-
-    commands = tuple(commands_in(child.kept_out, [child.name], spec))
-    if node.state == "up" and child.kept_out.startswith(UNKNOWN):
-        commands = NextCommand(spec.command("heal"), f"when the disk of {child.name} is mounted"), *commands
-    yield Finding("degraded", f"{what} is kept out: {child.kept_out}", commands)
-    yield from _may_be_newer(node, child)
+_PREFIXES = {"healthy": "healthy; ", "degraded": "degraded: ", "healing": "", "conflicts": "", "down": "down: "}
+"""What precedes the first fact. That of a heal or a conflict begins with the verdict or the count."""
 
 
-def _may_be_newer(node: NodeStatus, child: NodeStatus) -> Iterator[Finding]:
-    if child.may_be_newer and not _is_empty(node):
-        left = " and ".join(each.name for each in node.children if each.state == "up" and not each.kept_out)
-        yield Finding("degraded", f"work goes on; {newer_files_warning(child.name, left, node.last_change)}")
+def _verdict(finding: Problem) -> Verdict:
+    if finding.impact is Impact.OFFLINE:
+        return "down"
+    if finding.impact is Impact.NOTICE:
+        return "healthy"
+    return "conflicts" if finding.code == Code.CONFLICTS else "healing" if finding.code == Code.HEALING else "degraded"
 
 
-def _is_empty(mirror: NodeStatus) -> bool:
-    from volgraph.translators.cluster.afr.membership.reconfigure import MAY_HAVE_ALL
-
-    return any(MAY_HAVE_ALL in warning for warning in mirror.health)
-
-
-def _bytes_lacking(copy: NodeStatus) -> int:
-    """Return how many more free bytes a replica needs for its pending heals."""
-    return 0 if copy.free is None else max(copy.lacks - copy.free, 0)
-
-
-def _is_full(copy: NodeStatus) -> bool:
-    return any(FULL in each.health or each.free == 0 for each in with_served(copy))
-
-
-def _space_quorum_finding(mirror: NodeStatus) -> str:
-    """Describe a mirror in which full and offline replicas leave no majority for new files, or return "".
-
-    A mirror of two replicas can continue with one.
-    """
-    up = [copy for copy in mirror.children if copy.state == "up" and not copy.kept_out]
-    full = [copy.name for copy in up if _is_full(copy) or _is_nearly_full(copy) or _bytes_lacking(copy) > 0]
-    away = [copy.name for copy in mirror.children if copy not in up]
-    if len(mirror.children) < 3 or not full or not away or len(up) - len(full) > len(mirror.children) // 2:
-        return ""
-    return (
-        f"programs may get 'No space left on device', as {' and '.join(full)} {'is' if len(full) == 1 else 'are'} full"
-        f" and {' and '.join(away)} {'is' if len(away) == 1 else 'are'} away"
-    )
+def health_text(health: Health, strokes: Strokes) -> str:
+    """Format the verdict, each finding with its hints, and the tree."""
+    if health.findings:
+        first, *others = health.findings
+        labelled = [attrs.evolve(first, message=_PREFIXES[health.verdict] + first.message)]
+        for each in others:
+            label = "note" if each.impact is Impact.NOTICE else "warning"
+            labelled.append(attrs.evolve(each, message=f"{label}: {each.message}"))
+        head = list(lines(*labelled))
+    else:  # the volume is healthy, or an older process has judged it
+        head = list(lines(Problem(Code.UNKNOWN, health.tree.name, health.sentence)))
+        head += [hint(Remedy(f"{command.purpose}: {command.line}")) for command in health.commands]
+    parts = ["\n".join(head), tree_text(health.tree, strokes, brief=True)]
+    if any(node.is_mirror for node in with_served(health.tree)):
+        healed, compared = ("never" if at is None else moment(at) for at in (health.healed_at, health.compared_at))
+        parts.append(f"last heal: {healed}; last comparison of all files: {compared}")
+    return "\n\n".join(parts)
 
 
-def _is_nearly_full(disk: NodeStatus) -> bool:
-    """Return whether a disk has under 1% free. One that reports `FULL` itself gets a separate finding."""
-    return disk.free is not None and disk.free * 100 < (disk.size or 0) and FULL not in disk.health
+# --- findings ---------------------------------------------------------------------------------------------------------
 
 
-def _remount_hint(copy: NodeStatus) -> Iterator[NextCommand]:
-    """Yield the command that remounts a read-only disk, which may be on a server."""
-    for each in with_served(copy):
-        if READ_ONLY in each.health and (point := each.way_back.partition(MAKE_WRITABLE)[2]):
-            where = ", on its server" if copy.behind is not None else ""
-            does = f"makes the disk of {copy.name} writable{where}{IF_REFUSED}"
-            yield NextCommand(f"mount -o remount,rw {quoted(point)}", does)
+def _run(purpose: str, *words: str) -> Remedy:
+    return Remedy(purpose, ("volgraph", *words, SPEC))
 
 
-def _repairs(copy: NodeStatus, spec: SpecWords) -> Iterator[NextCommand]:
-    unmounted = f"repairs the disk of {copy.name}, while it is not mounted; DEVICE is its name, as lsblk shows it"
-    yield NextCommand("fsck -f DEVICE", unmounted)
-    yield NextCommand(spec.command("heal"), f"when the disk is mounted again: gives {copy.name} these files anew")
+BALANCE = _run("to move files off full disks", "balance")
+VERIFY = _run("to compare all files", "heal", "--verify")
+LIST_CONFLICTS = _run("to list the versions and choose one", "heal", "--info")
+LIST_CONFLICT_COPIES = _run("to review them", "heal", "--versions")
+"""A conflict copy may be newer than its file, so the command that discards them all is shown only after the list."""
+FREE_SPACE = Remedy("to free space by deleting a file", ("volgraph", "rm", f"{SPEC}:/PATH"))
+"""Deleting a file on the brick frees nothing, as `.glusterfs` holds a second link."""
 
 
-def _free_space_hint(spec: SpecWords) -> NextCommand:
-    """Suggest `volgraph rm`. Deleting on the brick frees nothing, as `.glusterfs` holds a second link."""
-    return NextCommand(spec.command("rm", path="/PATH"), "makes room: PATH is a file that you can spare")
+def _findings(tree: NodeStatus) -> Iterator[Problem]:
+    """Yield the findings for a status tree, from the top down."""
+    nodes = nodes_of(tree)
+    if not tree.is_up:
+        yield from _outage(nodes)
+    if conflicts := _total(tree, lambda node: node.conflicts):
+        yield Problem(Code.CONFLICTS, tree.name, counted(conflicts, "conflict"), (LIST_CONFLICTS,))
+    if copies := _total(tree, lambda node: node.versions):
+        message = conflict_copies_notice(copies)
+        yield Problem(Code.CONFLICT_COPIES, tree.name, message, (LIST_CONFLICT_COPIES,), Impact.NOTICE)
+    pooled = {part.name for node in nodes if node.is_pool for part in nodes_of(node)}
+    for node in nodes:
+        yield from _healing(node)
+        yield from _no_space_for_quorum(node)
+        for child in node.children if len(node.children) > 1 else ():
+            yield from _member(node, child, tree.is_up)
+        yield from _nearly_full_parts(node)
+        for problem in node.problems_of(Impact.DEGRADED, Impact.NOTICE):
+            if problem.code != Code.NEW:  # only the command that started the cluster reports that
+                yield _reported(node, problem, tree.is_up, node.name in pooled)
+        if node.behind is not None:
+            yield from _behind_server(node, node.behind)
 
 
-def may_be_new(copy: NodeStatus) -> bool:
-    """Return whether an offline replica's disk may have been replaced by a new one."""
-    from volgraph.translators.storage.posix.disk.diagnose import EMPTY_DISK, NO_COPY
-
-    return NO_COPY in copy.reason or EMPTY_DISK in remedies(copy)
+def conflict_copies_notice(count: int) -> str:
+    return "1 conflict copy awaits review" if count == 1 else f"{count:,} conflict copies await review"
 
 
-def fills_new_disk(copy: NodeStatus, spec: SpecWords) -> NextCommand:
-    purpose = f"if it is a new disk: fills {copy.name} from the other copies"
-    return NextCommand(spec.command("heal", "--accept", copy.name), purpose)
+def _total(node: NodeStatus, count: Callable[[NodeStatus], int]) -> int:
+    """Total a count over a tree. Nested mirrors may count the same file, so take the larger; siblings add up."""
+    return max(count(node), sum(_total(child, count) for child in node.children))
 
 
-def _was_replaced(part: NodeStatus) -> bool:
-    from volgraph.translators.storage.posix.disk.health import REPLACED
-
-    return REPLACED in part.reason
-
-
-def _takes_back(copy: NodeStatus, spec: SpecWords) -> NextCommand:
-    return NextCommand(f"{spec.command('eject', '--undo')} {quoted(copy.name)}", "if its disk stays in")
-
-
-def _is_ejected(copy: NodeStatus) -> bool:
-    from volgraph.translators.storage.posix.disk.lockfile import EJECTED
-
-    return EJECTED in copy.reason
+def _reported(node: NodeStatus, problem: Problem, volume_is_up: bool, pooled: bool) -> Problem:
+    """Return the finding for a node's own problem. A brick does not know the remedies that the volume offers."""
+    if problem.code == Code.UNKNOWN:  # such text does not name its node
+        return attrs.evolve(problem, message=f"{node.name}: {problem.message}")
+    if problem.code not in FLAGS:
+        return problem
+    remedies = problem.remedies
+    if problem.code == Code.SUSPECT:
+        remedies += (VERIFY,)
+    elif problem.code == Code.FULL and volume_is_up:  # otherwise nothing can be moved or removed
+        remedies += (BALANCE, FREE_SPACE) if pooled else (FREE_SPACE,)
+    return attrs.evolve(problem, message=f"{node.name} is {problem.code}", remedies=remedies)
 
 
-# --- formatting ------------------------------------------------------------------------------------------------------
+# --- nodes that are offline or quarantined ----------------------------------------------------------------------------
 
 
-def newer_files_warning(away: str, here: str, since: float | None) -> str:
-    """Word the warning that an offline replica may have newer files.
+def _is_missing(node: NodeStatus) -> bool:
+    """Return whether a node is offline and expected back, which one that was forgotten is not."""
+    return not node.is_up and not node.is_quarantined
 
-    The online replicas cannot know what it was sent since they were last together; only the operator knows whether it
-    was used. The time identifies the period in question.
-    """
-    when = "" if since is None else f" since {moment(since)}"
-    return f"if {away} was used without {here}{when}, it has newer files: bring it back first"
+
+def _causes(top: NodeStatus) -> list[Problem]:
+    """Return why a node and those below it are offline, lowest first."""
+    return [each for node in reversed(nodes_of(top)) if _is_missing(node) for each in node.problems_of(Impact.OFFLINE)]
+
+
+def _title(cluster: NodeStatus, child: NodeStatus) -> str:
+    return f"replica {child.name}" if cluster.is_mirror else child.name
+
+
+def _outage(nodes: Sequence[NodeStatus]) -> Iterator[Problem]:
+    """Yield a finding for each offline node of a volume that is down, unless it only repeats its child's reason."""
+    mirror_of = {child.name: node for node in nodes if node.is_mirror and not node.is_up for child in node.children}
+    for node in filter(_is_missing, nodes):
+        remedies = remedies_in(node.problems_of(Impact.OFFLINE))
+        if node.name in mirror_of:
+            remedies += tuple(_last_resorts(mirror_of[node.name], node))
+        if remedies or not (node.reason and any(child.reason == node.reason for child in node.children)):
+            yield Problem(Code.OFFLINE, node.name, f"{node.name} is offline{_because(node)}", remedies, Impact.OFFLINE)
+
+
+def _because(node: NodeStatus) -> str:
+    return f" ({node.reason})" if node.reason else ""
+
+
+def _last_resorts(mirror: NodeStatus, replica: NodeStatus) -> Iterator[Remedy]:
+    """Yield the ways to reach the files of a mirror that is down, if an offline replica cannot be repaired."""
+    codes, name = {cause.code for cause in _causes(replica)}, replica.name
+    if Code.UNREACHABLE in codes and any(child.is_active for child in mirror.children):
+        lost = f"only if the server of {name} is lost for good (afterwards, remove {name} from {SPEC})"
+        yield _run(lost, "heal", "--forget", name)
+    if replica.has(Code.READ_ONLY):  # a mirror does not use such a disk, but it may be the last one
+        argv = ("volgraph", "cp", "-r", "--copy", name, f"{SPEC}:/", "DIRECTORY")
+        yield Remedy(f"to save the files of {name} while its disk is read-only", argv)
+
+
+def _member(cluster: NodeStatus, child: NodeStatus, volume_is_up: bool) -> Iterator[Problem]:
+    """Yield the findings for a child that is quarantined, offline or stale."""
+    if child.is_quarantined:
+        yield _quarantined(cluster, child)
+    elif not child.is_up and cluster.is_up and volume_is_up:
+        yield offline(cluster, child)
+    elif child.is_up and cluster.progress is None:
+        yield from _stale(cluster, child)
+    if child.may_be_newer and cluster.is_up and not child.has(Code.MAY_BE_NEWER):  # from an older peer
+        since = "" if cluster.last_change is None else f" after {moment(cluster.last_change)}"
+        yield Problem(
+            Code.MAY_BE_NEWER, child.name, f"reads may be stale if {child.name} was written on its own{since}"
+        )
+
+
+def _quarantined(cluster: NodeStatus, child: NodeStatus) -> Problem:
+    """Return the finding for a quarantined child."""
+    first, *_ = problems = child.problems_of(Impact.QUARANTINED)
+    message = f"{_title(cluster, child)} is {'quarantined' if child.is_up else 'offline'}: {first.message}"
+    return Problem(first.code, child.name, message, remedies_in(problems))
+
+
+def offline(cluster: NodeStatus, child: NodeStatus) -> Problem:
+    """Return the finding for an offline child of a cluster that is up."""
+    causes, name = _causes(child), child.name
+    remedies, codes = remedies_in(causes), {cause.code for cause in causes}
+    if Code.MISCONFIGURED in codes:
+        remedies += (_run("then, to check the result", "status"),)
+    elif cluster.is_mirror and child.has(Code.REPLACED):  # the brick checks the new directory within seconds
+        remedies += (_run(f"in a few seconds, to see whether {name} has its own disk", "status"),)
+    elif cluster.is_mirror:
+        remedies += (_run(f"when {name} is back", "heal"),)
+    if cluster.is_mirror and Code.BLANK in codes:
+        remedies += (_run(f"if {name} has a new disk, to fill it from the others", "heal", "--accept", name),)
+    since = "" if child.away_since is None else f" since {moment(child.away_since)}"
+    return Problem(Code.OFFLINE, name, f"{_title(cluster, child)} is offline{since}{_because(child)}", remedies)
+
+
+# --- heals and free space ---------------------------------------------------------------------------------------------
+
+
+def _stale(mirror: NodeStatus, replica: NodeStatus) -> Iterator[Problem]:
+    """Yield the finding for an active replica that needs a heal, with what has to be done before it."""
+    name = replica.name
+    if replica.damaged:
+        fsck = Remedy(f"to repair it, unmount the disk of {name} and look up its device", ("fsck", "-f", "DEVICE"))
+        message = f"{_title(mirror, replica)} {damaged_on_disk(replica.damaged)}"
+        yield Problem(Code.DAMAGED, name, message, (fsck, _run("when the disk is mounted again", "heal")))
+    elif replica.misses:
+        message = f"{_title(mirror, replica)} misses {counted(replica.misses, 'object')}"
+        if replica.removes:
+            message += f", and a heal will remove {counted(replica.removes, 'deleted file')} from it"
+        remedies: tuple[Remedy, ...] = (_run(f"to bring {name} up to date", "heal"),)
+        if read_only := _read_only(replica):
+            remedies = (*remedies_in(read_only), _run(f"when {name} is writable", "heal"))
+        elif _shortfall(replica) or _is_full(replica):
+            message += f", and needs {human(_shortfall(replica))} more free space" if _shortfall(replica) else ""
+            remedies = (FREE_SPACE, _run(f"when {name} has free space", "heal"))
+        yield Problem(Code.STALE, name, message, remedies)
 
 
 def damaged_on_disk(paths: Sequence[str]) -> str:
@@ -679,32 +368,107 @@ def damaged_on_disk(paths: Sequence[str]) -> str:
     return f"cannot read {paths[0]}{more}: its file system is damaged"
 
 
-def conflict_copies_notice(count: int) -> str:
-    """Describe the conflict copies that heals have saved."""
-    return (
-        "1 other version of a file waits for your decision"
-        if count == 1
-        else f"{count:,} other versions of files wait for your decision"
+def _healing(mirror: NodeStatus) -> Iterator[Problem]:
+    """Yield the finding for a running heal, or for interrupted changes that await one."""
+    name, progress = mirror.name, mirror.progress
+    if progress is None and not mirror.unfinished:
+        return
+    full, changed = [child for child in mirror.children if _is_full(child)], counted(mirror.unfinished, "object")
+    make_space = (FREE_SPACE, _run("when there is free space", "heal"))
+    if progress is None and full:
+        yield Problem(
+            Code.UNFINISHED, name, f"{name} could not finish changing {changed}: {_are(full)} full", make_space
+        )
+    elif progress is None:
+        heal = _run("to make the replicas equal again", "heal")
+        yield Problem(Code.UNFINISHED, name, f"a change to {changed} in {name} was interrupted", (heal,))
+    elif full:  # no estimate is possible
+        yield Problem(Code.FULL, name, f"{name} cannot finish healing: {_are(full)} full", make_space)
+    elif progress.fills:
+        yield Problem(Code.HEALING, name, f"healing, {counted(progress.done, 'object')} so far")
+    else:
+        left = "" if progress.seconds_left is None else f", {duration(progress.seconds_left)} left"
+        yield Problem(Code.HEALING, name, f"healing {progress.percent} %{left}")
+
+
+def _no_space_for_quorum(mirror: NodeStatus) -> Iterator[Problem]:
+    """Yield a finding if full and inactive replicas leave no majority for new files. One of two is enough."""
+    if not mirror.is_mirror or len(mirror.children) < 3:
+        return
+    active = [replica for replica in mirror.children if replica.is_active]
+    inactive = [replica for replica in mirror.children if not replica.is_active]
+    full = [replica for replica in active if _is_full(replica) or _is_nearly_full(replica) or _shortfall(replica)]
+    if full and inactive and len(active) - len(full) <= len(mirror.children) // 2:
+        message = f"writes may fail with 'No space left on device': {_are(full)} full and {_are(inactive)} not in use"
+        yield Problem(Code.FULL, mirror.name, message, (FREE_SPACE,))
+
+
+def _nearly_full_parts(pool: NodeStatus) -> Iterator[Problem]:
+    if pool.is_pool and (full := [each for each in nodes_of(pool) if _is_nearly_full(each)]):
+        message = f"{_are(full)} nearly full: new files go to other disks"
+        yield Problem(Code.FULL, pool.name, message, (BALANCE,), Impact.NOTICE)
+
+
+def _shortfall(replica: NodeStatus) -> int:
+    """Return how many more free bytes a replica needs for its pending heals."""
+    return 0 if replica.free is None else max(replica.lacks - replica.free, 0)
+
+
+def _is_full(replica: NodeStatus) -> bool:
+    return any(each.has(Code.FULL) or each.free == 0 for each in with_served(replica))
+
+
+def _is_nearly_full(brick: NodeStatus) -> bool:
+    """Return whether a brick has under 1% free. One that reports `FULL` itself gets a separate finding."""
+    return brick.free is not None and brick.free * 100 < (brick.size or 0) and not brick.has(Code.FULL)
+
+
+def _read_only(replica: NodeStatus) -> list[Problem]:
+    """Return the findings for the read-only disks of a replica, which may be behind servers."""
+    found = [problem for node in nodes_of(replica) for problem in node.problems if problem.code == Code.READ_ONLY]
+    for client in nodes_of(replica):
+        if client.behind is not None:
+            found += [_from_server(client, client.behind, problem) for problem in _read_only(client.behind)]
+    return found
+
+
+def _are(nodes: Sequence[NodeStatus]) -> str:
+    return f"{' and '.join(node.name for node in nodes)} {'is' if len(nodes) == 1 else 'are'}"
+
+
+# --- volumes behind servers -------------------------------------------------------------------------------------------
+
+_THROUGH_CLIENT = (_run("", "status"), _run("", "heal"), VERIFY, LIST_CONFLICT_COPIES, FREE_SPACE)
+"""Heals and changes of files go through the client's spec, so that the mirrors above see them."""
+
+
+def _behind_server(client: NodeStatus, served: NodeStatus) -> Iterator[Problem]:
+    for finding in _findings(served):
+        where = "" if finding.impact is Impact.NOTICE else f", at the server of {client.name}"
+        yield _from_server(client, served, attrs.evolve(finding, message=finding.message + where))
+
+
+def _from_server(client: NodeStatus, served: NodeStatus, problem: Problem) -> Problem:
+    """Return a problem of a served volume as the client's operator must see it."""
+    remedies = tuple(
+        remedy if any(remedy.argv == each.argv for each in _THROUGH_CLIENT) else on_server(client, served, remedy)
+        for remedy in problem.remedies
     )
+    return attrs.evolve(problem, message=_server_spec(served).fill(problem.message), remedies=remedies)
 
 
-def _counted(count: int, what: str) -> str:
-    return f"{count:,} {what}{'' if count == 1 else 's'}"
+def on_server(client: NodeStatus, served: NodeStatus, remedy: Remedy) -> Remedy:
+    """Return a remedy for the machine that `client` is connected to, with the spec that is served there."""
+    host = remedy.host or client.server.rpartition(":")[0] or f"the server of {client.name}"
+    return attrs.evolve(_server_spec(served).resolve(remedy), host=host)
 
 
-def _time_left(progress: HealProgress) -> str:
-    return "" if progress.seconds_left is None else f", {duration(progress.seconds_left)} left"
+def _server_spec(served: NodeStatus) -> SpecWords:
+    """Return how a command on the server names a volume. An older server does not report its spec."""
+    return SpecWords(served.spec[0], served.spec[1:]) if served.spec else SpecWords("SPEC", ("--top", served.name))
 
 
-def duration(seconds: float) -> str:
-    """Format a duration as `20 s`, `3 min`, `5 h` or `2 days`, rounded up so that estimates err on the long side."""
-    for unit, size, least in (("days", 86400, 172800), ("h", 3600, 7200), ("min", 60, 60)):
-        if seconds > least:
-            return f"{math.ceil(seconds / size)} {unit}"
-    return f"{math.ceil(seconds)} s"
-
-
-def moment(seconds: float) -> str:
-    """Format a local time as `14:03` if it is today, otherwise as `2025-12-31 14:03`."""
-    then, now = localtime(seconds), localtime(time())
-    return strftime("%H:%M" if then[:3] == now[:3] else "%Y-%m-%d %H:%M", then)
+def remedies_on_servers(tree: NodeStatus) -> Iterable[Remedy]:
+    """Return the commands for the volumes behind servers that have to be run on other machines."""
+    findings = [each for node in nodes_of(tree) if node.behind for each in _behind_server(node, node.behind)]
+    return [remedy for remedy in remedies_in(findings) if remedy.host and remedy.argv]

@@ -11,9 +11,11 @@ from volgraph.graph.admin import Healable, LocalDisk, Membership, Remaining, fin
 from volgraph.graph.healing import HealReport
 from volgraph.graph.runtime.mounts import types_by_mount_point
 from volgraph.graph.runtime.syscalls import Disk
-from volgraph.graph.status import Remedy, refusal
+from volgraph.graph.status import SPEC, Remedy, refusal
+from volgraph.graph.status.tree import nodes_of, with_served
 
 from ..sharing import owner_of, state_of
+from .health import on_server
 
 
 def children_of_mirrors(graph: Graph) -> list[str]:
@@ -116,18 +118,15 @@ async def forget(graph: Graph, name: str, anyway: bool = True) -> Remaining:
 
 async def _refuse_if_behind_server(graph: Graph, name: str, option: str) -> None:
     """Raise EINVAL, with the command to run instead, if `name` is a replica behind a server."""
-    from .health import NextCommand, nodes_of, on_server, spec_at_server, with_served
-
     steps = []
     for client in with_served(await state_of(graph)):
         served = client.behind
         for cluster in nodes_of(served) if served else ():
             if served and len(cluster.children) > 1 and any(child.name == name for child in cluster.children):
-                line = spec_at_server(served).command("heal", option, name)
-                steps.append(on_server(client, NextCommand(line, f"for {name} of {cluster.name}")))
+                decide = Remedy(f"for {name} of {cluster.name}", ("volgraph", "heal", option, name, SPEC))
+                steps.append(on_server(client, served, decide))
     if steps:
-        commands = "; or ".join(f"{step.line} ({step.purpose})" for step in steps)
-        raise OSError(errno.EINVAL, f"'{name}' is behind a server, and only its spec can decide that. Run: {commands}")
+        raise refusal(errno.EINVAL, f"'{name}' is behind a server, and only that server's spec can decide this", *steps)
 
 
 # --- eject ------------------------------------------------------------------------------------------------------------

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Collection, Iterable
+from collections.abc import Iterable
 
 from volgraph.graph import (
     NULL_GFID,
@@ -20,11 +20,10 @@ from volgraph.graph import (
     fail,
 )
 from volgraph.graph.admin import Healable, find_all
-from volgraph.graph.healing import Backlog, HealCode, HealItem, HealReport, NamedPath
+from volgraph.graph.healing import HealCode, HealItem, HealReport, NamedPath
 from volgraph.graph.walk import fill_paths, visit_tree
 
 from ..errors import StrPath
-from ..sharing import owner_of
 from ..vfs.resolver import as_bytes, components
 
 # --- finding the nodes to ask -----------------------------------------------------------------------------------------
@@ -105,22 +104,6 @@ async def latest_change(graph: Graph) -> int | None:
 
 
 # --- reports ----------------------------------------------------------------------------------------------------------
-
-
-def kept_out(graph: Graph) -> dict[str, str]:
-    """Map each quarantined child to the reason and the remedy."""
-    if (owner := owner_of(graph)) is not None:
-        return owner.kept_out
-    return {name: why for node in graph.nodes for name, why in node.kept_out.items()}
-
-
-async def waiting(nodes: Collection[Translator]) -> dict[str, Backlog]:
-    """Count the pending heals of each mirror in `nodes` that is up. Large counts are estimates."""
-    return {node.name: await each.backlog() for node, each in healables_up(nodes).items() if each.is_mirror}
-
-
-async def versions_kept(node: Translator) -> int:
-    return await find_all([node], Healable)[node].conflict_copies()
 
 
 async def with_paths(graph: Graph, report: HealReport) -> HealReport:

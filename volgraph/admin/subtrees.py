@@ -28,11 +28,14 @@ from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Graph, ReplyFuture, State,
 from volgraph.graph._attrs import define, field, frozen
 from volgraph.graph.graph import Branch
 from volgraph.graph.healing import HealItem, HealReport, NamedPath
+from volgraph.graph.status import one_line
+from volgraph.graph.status.diagnosis import needs_decision
+from volgraph.graph.status.probe import status_behind, status_of
+from volgraph.graph.status.tree import Fields, NodeStatus, with_served
 from volgraph.graph.xdata import HEAL_KEY
 from volgraph.translators.protocol.client.client import Client
 
 from ..sharing.rpc import report_as_json, report_from_json
-from ..status import Fields, NodeStatus, status_of
 
 log = logging.getLogger("volgraph")
 
@@ -121,8 +124,6 @@ class Subtrees:
 
 
 async def _heal_behind(client: Client, request: Request) -> HealReport:
-    from .probe import status_behind
-
     if client.server_heals is None:
         served = await status_behind(client)
         if served is not None and served.children and request.verify:
@@ -170,15 +171,13 @@ def _attributed(report: HealReport, client: Client) -> HealReport:
 
 def _unavailable(tree: NodeStatus) -> Iterator[HealItem]:
     """Yield an item for each child that a heal cannot reach, and for each mirror that reports pending heals."""
-    from .health import with_served
-
     for node in with_served(tree):
         if node.pending:
             yield _about_volume(f"{node.name} has {node.pending:,} to be healed: run volgraph heal on its server")
         for child in node.children if len(node.children) > 1 else ():
-            if child.state == "up" and child.kept_out:
+            if child.is_up and child.is_quarantined:
                 yield _about_volume(f"{child.name} of {node.name} is quarantined", child.name)
-            elif child.state != "up" and not child.kept_out:  # else it was forgotten
+            elif not child.is_up and not child.is_quarantined:  # else it was forgotten
                 yield _about_volume(f"{child.name} of {node.name} is offline: {child.reason}", child.name)
 
 
@@ -246,7 +245,6 @@ async def _run_job(volume: Translator, request: Request, job: Job, remove: Calla
 
 
 async def _heal_served(top: Translator, request: Request) -> HealReport:
-    from ..diagnosis import advice
     from ..volume import Volume
     from .heal import heal
 
@@ -256,5 +254,7 @@ async def _heal_served(top: Translator, request: Request) -> HealReport:
     with closing(Volume(graph)) as volume:
         report = await heal(volume, request.path, request.verify, rate=request.rate or math.inf, passes=1)
     unavailable = list(_unavailable(status_of(top, {}, {})))
-    report.pending += unavailable or [_about_volume(f"{name}: {what}") for name, what in (await advice(graph)).items()]
+    report.pending += unavailable or [
+        _about_volume(one_line(each.message, each.remedies)) for each in await needs_decision(graph.nodes)
+    ]
     return report

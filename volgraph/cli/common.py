@@ -23,13 +23,14 @@ from unicodedata import combining, normalize
 
 import anyio
 
-from volgraph.graph import ROOT_GFID, Call, Graph, Translator, all_that_is_wrong, copies_below, load_class
+from volgraph.graph import Graph, Translator, all_that_is_wrong, load_class
 from volgraph.graph._attrs import frozen
 from volgraph.graph.net.base import name_of_user
 from volgraph.graph.options import size
 from volgraph.graph.render import ASCII, Strokes
-from volgraph.graph.status import Remedy
-from volgraph.graph.status.text import hints, other_notes, remedies_of, with_remedies
+from volgraph.graph.status import Remedy, SpecWords
+from volgraph.graph.status.diagnosis import blank_clusters
+from volgraph.graph.status.text import UNNAMED, hints, other_notes, remedies_of, with_remedies
 from volgraph.volspec import Spec, SpecError, load, parse
 from volgraph.volspec.errors import printable
 from volgraph.volspec.reading import SCHEME, in_cluster, not_found
@@ -344,6 +345,7 @@ async def linked(args: argparse.Namespace, spec: str, serve: bool = False) -> Gr
             with_remedies(error, [Remedy(f"name its spec instead: {quoted(point.source)}")])
         raise
     graph.patient = patient(args)
+    args.opened = SpecWords(spec, spec_options_of(args))  # for the hints of an error that ends the command
     return graph
 
 
@@ -423,8 +425,8 @@ def describe(error: OSError) -> str:
     return printable(text)
 
 
-def complain(error: OSError) -> None:
-    report(describe(error), remedies_of(error))
+def complain(error: OSError, spec: SpecWords = UNNAMED) -> None:
+    report(describe(error), map(spec.resolve, remedies_of(error)))
 
 
 def report(fact: str, remedies: Iterable[Remedy] = ()) -> None:
@@ -611,34 +613,19 @@ def _plain(name: str) -> str:
 
 async def warn_if_new(graph: Graph, spec: str) -> None:
     """Warn if a new mirror was started and is empty. If it has files, the directories in use are evidently there."""
-    if all(node.type_name != "cluster/afr" for node in graph.nodes):
-        return
-    from volgraph.graph.helpers import NO_FILES
-    from volgraph.translators.cluster.afr import Afr
-    from volgraph.translators.cluster.afr.listing import entries_of
-
-    if not any(afr.known.began_new for afr in graph.find(Afr)):
-        return
-    names = set[bytes]()  # read the replicas directly: the volume does not list files added out of band yet
-    for copy in copies_below(graph.top):
-        with suppress(OSError):
-            names |= {entry.name for entry in await entries_of(copy, Call(), ROOT_GFID)}
-    if names <= NO_FILES:
-        print(
-            printable(f"volgraph: {spec}: a new mirror begins: if yours is not new, mount its disks first"),
-            file=sys.stderr,
-        )
+    for problem in await blank_clusters(graph.nodes):
+        report(f"{spec}: {problem.message}", problem.remedies)
 
 
 # --- hints for brick files of another user ----------------------------------------------------------------------------
 # An unprivileged user cannot heal files that another user, such as root, owns.
 
-REFUSED = (os.strerror(errno.EPERM), os.strerror(errno.EACCES))
+REFUSED = (errno.EPERM, errno.EACCES)
 
 
 def foreign_owner_hints(graph: Graph, report: HealReport) -> Iterator[str]:
     """For each local brick with such failures, yield the files' owner and the `chown` command that fixes them."""
-    paths = [item.path for item in report.failed if item.path and item.reason.rstrip(")").endswith(REFUSED)]
+    paths = [item.path for item in report.failed if item.path and any(code in REFUSED for _, code in item.errors)]
     if not paths or not os.geteuid():
         return
     for brick, directory in bricks_of(graph).items():

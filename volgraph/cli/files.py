@@ -14,9 +14,9 @@ from typing import Any, TypeAlias
 from volgraph.graph import ROOT_GFID
 from volgraph.graph.status import Remedy
 from volgraph.graph.status.text import with_remedies
-from volgraph.volspec.errors import printable
 
-from ..diagnosis import advice
+from ..sharing import decisions_of
+from ..text import SpecWords
 from ..vfs.dirs import DirEntry, stat_result
 from ..vfs.file import IO_BYTES_MAX
 from ..volume import Volume
@@ -32,6 +32,7 @@ from .common import (
     name_of,
     opened,
     path_or_root,
+    report,
     run,
     strokes,
     suggest_mkdir,
@@ -126,8 +127,8 @@ async def ls(args: argparse.Namespace, volume: Volume, where: VolumePath) -> Non
 async def warn_if_empty_replica(volume: Volume, where: VolumePath) -> None:
     """Print advice when the root is empty, since the mirror may have one empty replica and one full one."""
     if (await volume.stat(where)).st_ino == ROOT_GFID.ino:
-        for name, what in (await advice(volume.graph)).items():
-            print(f"volgraph: {printable(f'{where.spec}: {name}: {what}')}", file=sys.stderr)
+        for problem in map(SpecWords(where.spec).resolve_problem, await decisions_of(volume.graph)):
+            report(f"{where.spec}: {problem.message}", problem.remedies)
 
 
 async def _long(volume: Volume, where: VolumePath, name: str, st: os.stat_result, literal: bool) -> str:

@@ -22,6 +22,9 @@ from volgraph.graph import Graph, State
 from volgraph.graph.admin import Remaining
 from volgraph.graph.errors import ReplicasDiffer
 from volgraph.graph.healing import HealCode, HealItem, HealReport
+from volgraph.graph.status.diagnosis import not_up
+from volgraph.graph.status.text import lines
+from volgraph.graph.status.tree import nodes_of
 from volgraph.volspec.errors import printable
 
 from ..admin import (
@@ -32,18 +35,15 @@ from ..admin import (
     children_of_unifies,
     entries_only_on,
     forget,
-    kept_out,
     latest_change,
     look_over,
     with_paths,
     without_self_heal,
 )
-from ..admin.health import commands_for_servers, commands_in, is_tiered, missing_children, progress_of
+from ..admin.health import is_tiered, missing_children, progress_of, remedies_on_servers
 from ..admin.pools import has_mirrored_pools
-from ..admin.probe import current_state
-from ..diagnosis import advice
-from ..opening import entered, not_connected, started, warn_of_missing_replicas
-from ..sharing import owner_of, state_of
+from ..opening import entered, started, warn_of_missing_replicas
+from ..sharing import current_state, decisions_of, owner_of, state_of
 from ..text import SpecWords
 from ..vfs.dirs import stat_result
 from ..volume import Volume
@@ -71,9 +71,11 @@ from .heal_output import (
     ProgressLine,
     found_as_json,
     found_lines,
+    hint_lines,
     is_left,
     lines_of,
     missing_lines,
+    quarantine_lines,
     report_as_json,
 )
 
@@ -481,8 +483,9 @@ async def heal(args: argparse.Namespace) -> int:
                 print(*lines_of(report, words, healed=False, limit=limit, all_names=args.list), sep="\n")
             raise
         # Query while the volume is open: a protocol client goes down as soon as it is closed.
-        out, advised, away = kept_out(volume.graph), await advice(volume.graph), _away(volume.graph)
+        advised, away = await decisions_of(volume.graph), _away(volume.graph)
         tree = await current_state(volume.graph)
+        out = [node for node in nodes_of(tree) if node.is_up and node.is_quarantined]
         missing = missing_children(tree)
         if (missing or not report.clean) and any(node.remote for node in volume.graph.nodes):
             tree = await state_of(volume.graph)  # includes the volumes behind servers
@@ -503,18 +506,14 @@ async def heal(args: argparse.Namespace) -> int:
         print(printable(line))
     for line in missing_lines(missing, words):
         print(line)
-    for each in commands_for_servers(tree, words):
-        print(printable(f"{'':11}  {each.line}  # {each.purpose}"))
+    for line in hint_lines(remedies_on_servers(tree), words):
+        print(line)
     for line in found_lines(found, words, where.path, limit):
         print(line)
     for line in foreign_owner_hints(volume.graph, report):
         print(line)
-    for name, why in out.items():
-        print(printable(f"{'kept out':11}  {name}: {why}"))
-        for each in commands_in(why, [name], words):
-            print(f"{'':11}  {each.line}  # {printable(each.purpose)}")
-    for name, what in advised.items():
-        print(printable(f"{name}: {what}"))
+    for line in (*quarantine_lines(out, words), *lines(*advised, spec=words)):
+        print(line)
     return status
 
 
@@ -659,7 +658,7 @@ async def opened_to_inspect(args: argparse.Namespace, spec: str) -> AsyncIterato
     """Open a volume for inspection, with background healing off."""
     async with entered(without_self_heal(await linked(args, spec)), args.wait, brief=True) as graph:
         if graph.top.state is not State.UP:
-            raise not_connected(graph, args.wait)
+            raise not_up(graph.top, args.wait, SpecWords(spec, spec_options_of(args)))
         await warn_of_missing_replicas(graph)
         await warn_if_new(graph, spec)
         volume = Volume(graph, label=spec)

@@ -9,7 +9,7 @@ import math
 import os
 import sys
 from collections import Counter, deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import groupby
 from pathlib import PurePosixPath
 from typing import TYPE_CHECKING, Any
@@ -17,20 +17,21 @@ from typing import TYPE_CHECKING, Any
 import attrs
 
 from volgraph.graph._attrs import define, field, frozen
-from volgraph.graph.translator import IN_SPEC
+from volgraph.graph.healing import HealProgress
+from volgraph.graph.status import Impact, Problem, Remedy, one_line
+from volgraph.graph.status.diagnosis import remedies_in
+from volgraph.graph.status.text import duration, hints
 from volgraph.volspec.errors import printable
 
-from ..admin.health import commands_in, duration, fills_new_disk, may_be_new, remedies
-from ..status import HealProgress
+from ..admin.health import offline
 from ..text import SpecWords, human
 from .common import DirectoryCounts
 from .files import when
 
 if TYPE_CHECKING:
     from volgraph.graph.admin import Finding
+    from volgraph.graph.status.tree import NodeStatus
     from volgraph.translators.cluster.afr.report import Conflict, HealItem, HealReport, NameChange, Version
-
-    from ..status import NodeStatus
 
 
 def lines_of(
@@ -67,17 +68,23 @@ def lines_of(
 
 
 def missing_lines(missing: Iterable[tuple[NodeStatus, NodeStatus]], spec: SpecWords) -> Iterator[str]:
-    """Yield a line per offline child, followed by the commands that help. `missing` has (parent, child) pairs.
-
-    For example: `away         part b: nas:/b: Connection refused`.
-    """
+    """Yield a line per offline child, followed by its hints. `missing` has (parent, child) pairs."""
     for parent, child in missing:
-        reason = f": {child.reason}" if child.reason else ""
-        back = f" ({remedies(child).replace(IN_SPEC, f'in {spec.name}')})" if remedies(child) else ""
-        yield printable(f"{'away':11}  {'copy' if parent.is_mirror else 'part'} {child.name}{reason}{back}")
-        new = [fills_new_disk(child, spec)] if parent.is_mirror and may_be_new(child) else []
-        for each in (*commands_in(f"{child.reason} {remedies(child)}", [child.name], spec), *new):
-            yield printable(f"{'':11}  {each.line}  # {each.purpose}")
+        problem = offline(parent, child)
+        yield printable(f"{'away':11}  {spec.fill(problem.message)}")
+        yield from hint_lines(problem.remedies, spec)
+
+
+def quarantine_lines(nodes: Iterable[NodeStatus], spec: SpecWords) -> Iterator[str]:
+    """Yield a line per quarantined child, followed by its hints."""
+    for node in nodes:
+        problems = node.problems_of(Impact.QUARANTINED)
+        yield printable(f"{'quarantined':11}  {node.name}: {spec.fill(problems[0].message)}")
+        yield from hint_lines(remedies_in(problems), spec)
+
+
+def hint_lines(remedies: Iterable[Remedy], spec: SpecWords) -> list[str]:
+    return [f"{'':11}  {line}" for line in hints(remedies, spec)]
 
 
 def _name_lines(title: str, word: str, names: Sequence[tuple[HealItem, NameChange]], limit: float) -> Iterator[str]:
@@ -234,8 +241,8 @@ def _of_many(group: Sequence[ConflictAt]) -> str:
 
 def report_as_json(
     report: HealReport,
-    kept_out: Mapping[str, str],
-    advice: Mapping[str, str],
+    quarantined: Iterable[NodeStatus],
+    advice: Iterable[Problem],
     missing: Iterable[tuple[NodeStatus, NodeStatus]],
 ) -> dict[str, Any]:
     """Return the report as a JSON value. Undecodable bytes in names become U+DC80 to U+DCFF, as in `os.fsdecode`."""
@@ -244,8 +251,8 @@ def report_as_json(
         "pending": list(map(_item, report.pending)),
         "conflicts": list(map(_item, report.split_brain)),
         "failed": list(map(_item, report.failed)),
-        "kept_out": dict(kept_out),
-        "advice": dict(advice),
+        "kept_out": {node.name: node.kept_out for node in quarantined},
+        "advice": {each.node: one_line(each.message, each.remedies) for each in advice},
         "away": {child.name: child.reason for _, child in missing},
     }
 

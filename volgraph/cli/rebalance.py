@@ -14,10 +14,10 @@ import anyio
 
 from volgraph.graph import Graph
 from volgraph.graph.status import SPEC, Remedy, hint
+from volgraph.graph.status.text import duration
 from volgraph.volspec.errors import printable
 
 from ..admin import balance, drain, undo_drain, without_self_heal
-from ..admin.health import duration
 from ..opening import started
 from ..text import SpecWords, human
 from .common import (

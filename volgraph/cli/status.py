@@ -12,12 +12,15 @@ from typing import Any, NoReturn
 
 import anyio
 
+from volgraph.graph.status import Remedy, SpecWords
+from volgraph.graph.status.text import refusal
+from volgraph.graph.status.tree import with_served
 from volgraph.volspec.errors import printable
 
 from ..admin import without_self_heal
-from ..admin.health import Health, health_of, with_served
-from ..admin.render import lines_of
+from ..admin.health import Health, health_text, judge
 from ..opening import entered
+from ..sharing import state_of
 from .common import (
     UsageError,
     add_command,
@@ -39,8 +42,8 @@ def register(commands: Any) -> None:
     parser = add_command(
         commands,
         "status",
-        "The output has the verdict (healthy, degraded, healing, conflicts or down), the state of each"
-        " node, and suggested commands. Nothing is changed. The exit status is 1 if the volume is down.",
+        "The output has the verdict (healthy, degraded, healing, conflicts or down), each problem with"
+        " its hints, and the state of each node. Nothing is changed. The exit status is 1 if the volume is down.",
     )
     parser.add_argument("spec", metavar="SPEC", help="a spec file, gluster://HOST[:PORT]/ID, or a mount point")
     parser.add_argument("--format", choices=("tree", "json"), default="tree", help="output format (default tree)")
@@ -66,7 +69,7 @@ async def status(args: argparse.Namespace) -> int:
     check = args.check or args.strict
     if check + args.watch + (args.format != "tree") > 1:
         flag = "--strict" if args.strict else "--check"
-        raise UsageError(f"status: {flag}, --watch and --format json exclude each other: type one of them")
+        raise UsageError(f"status: {flag}, --watch and --format json exclude each other")
     if args.spec.endswith(":/") and not os.path.lexists(args.spec):  # accept `SPEC:/`, like the other commands
         args.spec = args.spec.removesuffix(":/")
     if args.watch:
@@ -82,8 +85,8 @@ async def status(args: argparse.Namespace) -> int:
     if args.format == "json":
         print(json.dumps(health.as_json(), indent=2))
     else:
-        print("\n".join(lines_of(health, strokes())))
-    return 0 if health.tree.state == "up" else 1
+        print(health_text(health, strokes()))
+    return 0 if health.tree.is_up else 1
 
 
 async def _health(args: argparse.Namespace) -> Health:
@@ -94,10 +97,10 @@ async def _health(args: argparse.Namespace) -> Health:
 
         return await ask(args.spec)
     if os.path.isdir(args.spec):
-        hint = "nothing is mounted here: type `volgraph mount SPEC DIR`, or name the spec of the volume"
-        raise OSError(errno.EINVAL, hint, args.spec)
+        mount = Remedy("to mount a volume here", ("volgraph", "mount", "SPEC", args.spec))
+        raise refusal(errno.EINVAL, f"{args.spec}: no volume is mounted here", Remedy("name the volume's spec"), mount)
     async with entered(without_self_heal(await linked(args, args.spec)), args.wait, brief=True) as graph:
-        health = await health_of(graph, args.spec, spec_options_of(args))
+        health = judge(await state_of(graph), SpecWords(args.spec, spec_options_of(args)))
         await warn_if_new(graph, args.spec)
     return health
 
@@ -113,13 +116,13 @@ async def _watch(args: argparse.Namespace) -> NoReturn:
         try:
             health = await _health(args)
             news, sentence = _news(health), printable(health.sentence)
-            picture = "\n".join(lines_of(health, strokes()))
+            screen = health_text(health, strokes())
         except OSError as error:
             if last is None and error.errno != errno.EBUSY:
                 raise
-            news = sentence = picture = describe(error)
+            news = sentence = screen = describe(error)
         if sys.stdout.isatty():
-            print(HOME + picture.replace("\n", f"{CLEAR_LINE}\n"), CLEAR_BELOW, sep="\n", end="", flush=True)
+            print(HOME + screen.replace("\n", f"{CLEAR_LINE}\n"), CLEAR_BELOW, sep="\n", end="", flush=True)
         elif news != last:
             print(strftime("%Y-%m-%d %H:%M:%S", localtime()), sentence, flush=True)
         last = news
@@ -132,5 +135,5 @@ def _news(health: Health) -> object:
     It excludes the reason why a node is offline, because that varies between polls: one sees the replica go, the next
     finds it gone.
     """
-    away = [node.name for node in with_served(health.tree) if node.state != "up"]
-    return (health.verdict, away) if away else health.sentence
+    offline = [node.name for node in with_served(health.tree) if not node.is_up]
+    return (health.verdict, offline) if offline else health.sentence

@@ -25,7 +25,6 @@ from volgraph.graph.features import INLINE_BYTES_MAX, InlineFile, features_of
 from volgraph.graph.xdata import HOLDER_KEY
 
 from ..sharing import state_of
-from ..status import UNIFY
 from ..text import human
 from ..vfs.bricks import bricks_of
 from ..vfs.dirs import stat_result
@@ -34,8 +33,7 @@ from ..vfs.file_ops import VolumeFiles
 
 if TYPE_CHECKING:
     from volgraph.graph import Space
-
-    from ..status import NodeStatus
+    from volgraph.graph.status.tree import NodeStatus
 
 BLOCK_BYTES = 512
 """The unit of `st_blocks`."""
@@ -71,8 +69,9 @@ def max_file_space(node: NodeStatus, holder: str = "") -> float:
     if node.behind is not None:
         return max_file_space(node.behind, holder)
     children = node.children
-    if node.type in UNIFY:  # its last child is the namespace
-        children = tuple(child for child in children if child.name == holder) or children[:-1]
+    if node.is_pool:
+        parts = tuple(child for child in children if child.name != node.namespace)
+        children = tuple(child for child in parts if child.name == holder) or parts
     rooms = sorted((max_file_space(child, holder) for child in children if child.state == "up"), reverse=True)
     if not rooms:
         return math.inf if node.free is None or not node.size else node.free

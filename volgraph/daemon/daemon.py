@@ -13,15 +13,17 @@ from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from weakref import WeakSet
 
-from volgraph.graph import Graph, State, Translator, children_first
+import attrs
+
+from volgraph.graph import Graph, State, Translator
 from volgraph.graph._attrs import frozen
 from volgraph.graph.admin import Membership, SelfHealing, find_all, members_of
-from volgraph.graph.translator import IN_SPEC
+from volgraph.graph.status import Code, Problem, Remedy, one_line
+from volgraph.graph.status.diagnosis import causes, quarantines, remedies_in
 
-from ..admin.health import commands_in
 from ..admin.report import unhealable
 from ..text import SpecWords
-from .events import EventHook, HealReporter, events_sent_to, tell
+from .events import EventHook, HealReporter, events_sent_to, log_event
 from .schedule import ScrubSchedule, healers_of
 
 # --- state events: volume down or up, replica quarantined -------------------------------------------------------------
@@ -32,43 +34,52 @@ ACCEPTING_SECONDS = 1.0
 
 async def log_state_changes(graph: Graph, spec: SpecWords, changed: Callable[[], object] = lambda: None) -> None:
     """Log state changes for as long as the graph runs. Call `changed` after each one."""
-    down, kept_out = dict[Translator, set[str]](), dict[Translator, set[str]]()
+    down, quarantined = dict[Translator, set[Remedy]](), dict[Translator, set[str]]()
     while True:
         mirrors = list(healers_of(graph))  # when a cluster changes, its mirrors are replaced
-        for afr in mirrors:
-            before = kept_out.get(afr, set())
-            if set(afr.kept_out) - before:
+        for mirror in mirrors:
+            before = quarantined.get(mirror, set())
+            if quarantines(mirror).keys() - before:
                 await graph.seams.clock.sleep(ACCEPTING_SECONDS)
-            kept_out[afr] = set(afr.kept_out)
-            for copy in sorted(kept_out[afr] - before):
-                _log_quarantine(afr, copy, spec)
+            problems = quarantines(mirror)
+            quarantined[mirror] = set(problems)
+            for name in sorted(problems.keys() - before):
+                _log_quarantine(mirror, problems[name], spec)
         for node in dict.fromkeys([*mirrors, graph.top]):
-            ways = _ways_back(node) if node.state is State.DOWN else []
-            if node.state is State.DOWN and not (node in down and down[node].issuperset(ways)):
-                down.setdefault(node, set()).update(ways)  # log again for a new remedy, such as a wrong password
-                reason = (node.down_reason or "down") + (f" ({'; '.join(ways)})" if ways else "")
-                tell(logging.WARNING, f"{node.name} is down: {reason}", "down", volume=node.name, reason=reason)
+            remedies = _ways_back(node) if node.state is State.DOWN else ()
+            if node.state is State.DOWN and not (node in down and down[node].issuperset(remedies)):
+                down.setdefault(node, set()).update(remedies)  # log again for a new one, as after a wrong password
+                reason = one_line(node.down_reason or "down", remedies, spec)
+                log_event(logging.WARNING, f"{node.name} is down: {reason}", "down", volume=node.name, reason=reason)
             elif node.state is State.UP and node in down:
                 del down[node]
-                tell(logging.WARNING, f"{node.name} is up again", "up", volume=node.name)
+                log_event(logging.WARNING, f"{node.name} is up again", "up", volume=node.name)
         changed()
         await graph.next_change()
 
 
-def _log_quarantine(afr: Translator, copy: str, spec: SpecWords) -> None:
-    """Log a quarantine with the command that ends it, since only the operator can."""
-    reason = afr.kept_out[copy]
-    commands = list(commands_in(reason, [copy], spec))
-    facts = {"mirror": afr.name, "copy": copy, "reason": reason, "command": commands[0].line if commands else ""}
-    where = "" if afr.exported_by is None else f", on {os.uname().nodename}"
-    what_to_type = f". To type next{where}: {commands[0].line} ({commands[0].purpose})" if commands else ""
-    tell(logging.WARNING, f"{afr.name} keeps {copy} out: {reason}{what_to_type}", "kept-out", **facts)
+def _log_quarantine(mirror: Translator, problem: Problem, spec: SpecWords) -> None:
+    """Log a quarantine with its remedies, since only the operator can end it."""
+    host = "" if mirror.exported_by is None else os.uname().nodename
+    remedies = [attrs.evolve(remedy, host=remedy.host or host) for remedy in problem.remedies]
+    # The event names the decision, such as `heal --accept b`, and not a plain `heal` or `status` that precedes it.
+    commands = sorted((each.argv for each in remedies if each.argv), key=lambda argv: problem.node not in argv)
+    log_event(
+        logging.WARNING,
+        one_line(f"{mirror.name} has quarantined {problem.node}: {problem.message}", remedies, spec),
+        "kept-out",
+        mirror=mirror.name,
+        copy=problem.node,
+        reason=spec.fill(problem.message),
+        command=spec.line(commands[0]) if commands else "",
+    )
 
 
-def _ways_back(top: Translator) -> list[str]:
+def _ways_back(top: Translator) -> tuple[Remedy, ...]:
     """Return the remedies for the offline servers and bricks below a node."""
-    ways = dict.fromkeys(node.way_back for node in children_first(top) if node.state is State.DOWN and node.way_back)
-    return [f"{way} and start this program again" if way.endswith(IN_SPEC) else way for way in ways]
+    problems = causes(top)
+    needs_restart = any(problem.code == Code.MISCONFIGURED for problem in problems)
+    return (*remedies_in(problems), *[Remedy("then restart this process")] * needs_restart)
 
 
 # --- service manager notifications; see sd_notify(3) ------------------------------------------------------------------

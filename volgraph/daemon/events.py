@@ -22,7 +22,6 @@ from __future__ import annotations
 
 import logging
 import os
-import re
 import time
 from collections import Counter, deque
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
@@ -35,15 +34,15 @@ from volgraph.graph import Gfid, Graph, ReplyFuture, Translator
 from volgraph.graph._attrs import define, field, frozen
 from volgraph.graph.admin import SelfHealing
 from volgraph.graph.healing import Conflict, HealItem, HealReport
+from volgraph.graph.status import SPEC, Remedy, SpecWords, hint
 
 from ..admin import mirrors_up, unknown_to_unify, with_paths
-from ..admin.health import conflict_copies_notice
-from ..text import SpecWords
+from ..admin.health import LIST_CONFLICT_COPIES, LIST_CONFLICTS, conflict_copies_notice
 
 log = logging.getLogger("volgraph")
 
 
-def tell(level: int, text: str, event: str, **facts: str) -> None:
+def log_event(level: int, text: str, event: str, **facts: str) -> None:
     """Log one event."""
     log.log(level, "%s", text, extra={"facts": {"event": event, **facts}})
 
@@ -139,8 +138,8 @@ class EventHook(logging.Handler):
         facts = event_fields(record)
         if facts is not None and self._command:
             when = time.strftime("%Y-%m-%dT%H:%M:%S%z", time.localtime(record.created))
-            told = {**facts, "text": visible(record.getMessage()), "time": when, "spec": self._spec}
-            self._waiting.append({f"VOLGRAPH_{name.upper()}": value.replace("\0", "") for name, value in told.items()})
+            fields = {**facts, "text": visible(record.getMessage()), "time": when, "spec": self._spec}
+            self._waiting.append({f"VOLGRAPH_{key.upper()}": value.replace("\0", "") for key, value in fields.items()})
             self._news.resolve(None)
 
     async def run(self) -> None:
@@ -164,13 +163,13 @@ class EventHook(logging.Handler):
                 done = await anyio.run_process(
                     self._command, env={**os.environ, **facts}, stdout=None, stderr=None, check=False
                 )
-            trouble = f"ended with status {done.returncode}" if done.returncode else ""
+            failure = f"exited with status {done.returncode}" if done.returncode else ""
         except TimeoutError:
-            trouble = f"was killed after {COMMAND_SECONDS:g} s"
+            failure = f"was killed after {COMMAND_SECONDS:g} s"
         except OSError as error:
-            trouble = str(error)
-        if trouble:
-            log.warning("the command for events, %s, %s", self._command[0], trouble)
+            failure = str(error)
+        if failure:
+            log.warning("the command for events, %s, %s", self._command[0], failure)
 
 
 # --- heal events ------------------------------------------------------------------------------------------------------
@@ -182,7 +181,6 @@ SEARCH_SECONDS = 10.0
 """The time limit for finding paths. An object does not record its path, and the tree may be large."""
 NAMED = 3
 """The number of healed files that an event names. The rest are counted."""
-ERRNO = re.compile(r"^\[Errno \d+\] ")
 CONFLICT_EVENTS_MAX = 20
 """The number of conflicts per heal that get their own event."""
 
@@ -226,7 +224,7 @@ class HealReporter:
     """Unreported results, by mirror name."""
     _nameless: dict[str, UnreportedHeals] = field(init=False, factory=dict)
     """The unreported results whose paths are being looked up."""
-    _troubles: set[tuple[str, str]] = field(init=False, factory=set)
+    _failures: set[tuple[str, str]] = field(init=False, factory=set)
     """The errors that have been reported and still persist."""
     _versions: Counter[str] = field(init=False, factory=Counter)
     """The last count of conflict copies, by mirror name."""
@@ -234,18 +232,18 @@ class HealReporter:
 
     def __attrs_post_init__(self) -> None:
         for node, healer in self.healers.items():
-            healer.subscribe(partial(self._heard, node.name))
+            healer.subscribe(partial(self._collect, node.name))
 
-    def _heard(self, mirror: str, gfid: Gfid | None, compared: bool, report: HealReport) -> None:
+    def _collect(self, mirror: str, gfid: Gfid | None, compared: bool, report: HealReport) -> None:
         new = self._new.setdefault(mirror, UnreportedHeals())
         new.healed += report.healed
         new.unlisted += report.unlisted
         new.conflicts += self._new_conflicts(mirror, gfid, compared, report)
         if gfid is None and not report.failed:
-            self._troubles = {trouble for trouble in self._troubles if trouble[0] != mirror}
+            self._failures = {each for each in self._failures if each[0] != mirror}
         for item in report.failed:
-            if (mirror, item.reason) not in self._troubles:
-                self._troubles.add((mirror, item.reason))
+            if (mirror, item.reason) not in self._failures:
+                self._failures.add((mirror, item.reason))
                 new.failed.append(item)
         if new.healed or new.conflicts or new.failed:
             self._news.resolve(None)
@@ -294,12 +292,18 @@ class HealReporter:
             with suppress(OSError):  # the namespace is offline; `volgraph heal` finds them too
                 if not (strays := await unknown_to_unify(self.graph, mirror, items)):
                     continue
-                names, command = [path_of(item) for item in strays], self.spec.command("heal", "--adopt")
+                names = [path_of(item) for item in strays]
                 more = f" and {len(names) - NAMED:,} more" if len(names) > NAMED else ""
                 shown = ", ".join(names[:NAMED]) + more
-                text = f"{mirror} has {shown}, which the volume does not show. To enter: {command}"
-                facts = {"count": str(len(names)), "paths": "\n".join(map(visible, names[:NAMED])), "command": command}
-                tell(logging.WARNING, text, "strays", mirror=mirror, **facts)
+                fact = f"{mirror} has {shown}, which the volume does not list"
+                adopt = Remedy("to add them", ("volgraph", "heal", "--adopt", SPEC))
+                paths = "\n".join(map(visible, names[:NAMED]))
+                self._ask_operator(fact, adopt, "strays", mirror=mirror, count=str(len(names)), paths=paths)
+
+    def _ask_operator(self, fact: str, remedy: Remedy, event: str, **facts: str) -> None:
+        """Log an event that needs a decision, with the command for it."""
+        text = f"{fact}; {hint(remedy, self.spec)}"
+        log_event(logging.WARNING, text, event, **facts, command=self.spec.line(remedy.argv))
 
     async def log_conflict_copies(self) -> None:
         """Warn if the number of conflict copies has grown.
@@ -310,9 +314,8 @@ class HealReporter:
             with suppress(OSError):  # a replica went offline; the next heal reports it
                 count = await healable.conflict_copies()
                 if count > self._versions[mirror.name]:
-                    command = self.spec.command("heal", "--versions")
-                    text = f"{mirror.name}: {conflict_copies_notice(count)}. To list them: {command}"
-                    tell(logging.WARNING, text, "versions", mirror=mirror.name, count=str(count), command=command)
+                    fact = f"{mirror.name}: {conflict_copies_notice(count)}"
+                    self._ask_operator(fact, LIST_CONFLICT_COPIES, "versions", mirror=mirror.name, count=str(count))
                 self._versions[mirror.name] = count
 
     def log_remaining(self) -> None:
@@ -322,25 +325,24 @@ class HealReporter:
 
     def _log_all(self, news: dict[str, UnreportedHeals]) -> None:
         while news:
-            self._tell(*news.popitem())
+            self._log_results(*news.popitem())
 
-    def _tell(self, mirror: str, new: UnreportedHeals) -> None:
+    def _log_results(self, mirror: str, new: UnreportedHeals) -> None:
         if new.healed:
             self._log_healed(mirror, new.healed, new.unlisted)
         for each in new.conflicts[:CONFLICT_EVENTS_MAX]:
             path, reason = each.path, each.conflict.reason
-            command = self.spec.command("heal", "--info", path=path)
-            text = f"{mirror} has a conflict at {path}: {reason}. To decide it: {command}"
-            tell(logging.WARNING, text, "conflict", mirror=mirror, path=path, reason=reason, command=command)
+            decide = Remedy(LIST_CONFLICTS.purpose, ("volgraph", "heal", "--info", f"{SPEC}:{path}"))
+            fact = f"{mirror} has a conflict at {path}: {reason}"
+            self._ask_operator(fact, decide, "conflict", mirror=mirror, path=path, reason=reason)
         others = len(new.conflicts) - CONFLICT_EVENTS_MAX
         if others > 0:
-            command = self.spec.command("heal", "--info")
-            text = f"{mirror} has {others:,} more conflicts. To see them: {command}"
-            tell(logging.WARNING, text, "conflict", mirror=mirror, count=str(others), command=command)
+            fact = f"{mirror} has {others:,} more conflicts"
+            self._ask_operator(fact, LIST_CONFLICTS, "conflict", mirror=mirror, count=str(others))
         for item in new.failed:
-            path, reason = path_of(item), ERRNO.sub("", item.reason)
+            path, reason = path_of(item), item.reason
             text = f"{mirror} cannot heal {path} now: {reason}"
-            tell(logging.WARNING, text, "failing", mirror=mirror, path=path, reason=reason)
+            log_event(logging.WARNING, text, "failing", mirror=mirror, path=path, reason=reason)
 
     def _log_healed(self, mirror: str, items: Iterable[HealItem], unlisted: int) -> None:
         """Log one event for each set of healed replicas.
@@ -361,7 +363,7 @@ class HealReporter:
         for copy, count in sorted(Counter(each.copy for item in items for each in item.removed).items()):
             what = f"{count:,} name{'' if count == 1 else 's'}"
             text = f"{mirror} has removed {what} on {copy} that the volume had removed"
-            tell(logging.INFO, text, "removed", mirror=mirror, copy=copy, count=str(count))
+            log_event(logging.INFO, text, "removed", mirror=mirror, copy=copy, count=str(count))
 
     def _log_group(self, mirror: str, copies: str, items: Sequence[HealItem], unlisted: int) -> None:
         """Log one `healed` event. Objects without a path are only counted; most have been deleted since."""
@@ -371,7 +373,7 @@ class HealReporter:
         more = f" and {count - len(names):,} more" if names and count > len(names) else ""
         text = f"{mirror} has healed {what}{more}{f' on {copies}' if copies else ''}"
         facts = {"copies": copies, "count": str(count), "paths": "\n".join(map(visible, names))}
-        tell(logging.INFO, text, "healed", mirror=mirror, **facts)
+        log_event(logging.INFO, text, "healed", mirror=mirror, **facts)
 
 
 def path_of(item: HealItem) -> str:

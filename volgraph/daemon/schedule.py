@@ -18,7 +18,7 @@ from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import Healable, HealListener, SelfHealing, find_all, members_of
 from volgraph.graph.healing import HealHistory, HealReport, HealRequest
 
-from .events import tell
+from .events import log_event
 
 log = logging.getLogger("volgraph")
 
@@ -76,7 +76,7 @@ class ScrubSchedule:
         self._ended_at = self._now()
         healed, conflicts = len(report.healed), len(report.split_brain)
         text = f"{self.node.name} has compared all files: {healed:,} healed, {conflicts:,} in conflict"
-        tell(logging.INFO, text, "verified", mirror=self.node.name, healed=str(healed), conflicts=str(conflicts))
+        log_event(logging.INFO, text, "verified", mirror=self.node.name, healed=str(healed), conflicts=str(conflicts))
 
     def _now(self) -> float:
         return self.node.seams.clock.time_ns() / 1e9

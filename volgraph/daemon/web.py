@@ -10,7 +10,6 @@ machine and read through a visitor's browser, which would send that name as the 
 
 from __future__ import annotations
 
-import errno
 import ipaddress
 import json
 import logging
@@ -20,24 +19,23 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping
 from functools import partial
 from http import HTTPStatus
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Generic, TypeAlias, TypeVar
+from typing import Any, Generic, TypeAlias, TypeVar
 
 import anyio
 import attrs
 
 from volgraph.graph import Buffer, Graph, ReplyFuture, State
 from volgraph.graph._attrs import define, field, frozen
+from volgraph.graph.admin import SelfHealing, find_all
+from volgraph.graph.healing import Backlog
 from volgraph.graph.net.base import Connection, Listener
+from volgraph.graph.status import Remedy, SpecWords
+from volgraph.graph.status.probe import Probe, backlogs, probe, status_of
+from volgraph.graph.status.text import with_remedies
+from volgraph.graph.status.tree import NodeStatus, nodes_of
 
-from ..admin import waiting
-from ..admin.health import VERDICTS, Health, NextCommand, judged, nodes_of
-from ..admin.probe import probe
-from ..status import NodeStatus, Probe, status_of
-from ..text import SpecWords
+from ..admin.health import VERDICTS, Health, judge
 from .events import HealReporter, OpenConflict, event_fields, visible
-
-if TYPE_CHECKING:
-    from volgraph.translators.cluster.afr.heal.pending import Waiting
 
 log = logging.getLogger("volgraph")
 
@@ -78,7 +76,7 @@ class Refusal(Exception):
 class HttpServer:
     def __init__(self, graph: Graph, host: str, port: int, pages: Pages) -> None:
         self.graph, self.pages = graph, pages
-        self.visits: dict[HttpConnection, None] = {}
+        self.connections: dict[HttpConnection, None] = {}
         self._host, self._port = host, port
         self._listener: Listener | None = None
 
@@ -87,15 +85,15 @@ class HttpServer:
         try:
             self._listener = await self.graph.seams.network.listen(self._host, self._port, self._accept)
         except OSError as error:
-            why = "another program has the port" if error.errno == errno.EADDRINUSE else error.strerror
-            raise OSError(error.errno, f"{why}: choose another one with --http", f"{self._host}:{self._port}") from None
+            failure = OSError(error.errno, error.strerror, f"{self._host}:{self._port}")
+            raise with_remedies(failure, [Remedy("choose another address with --http")]) from None
         self.graph.tasks.start_daemon(self._close_old())
 
     def stop(self) -> None:
         if self._listener is not None:
             self._listener.close()
-        for visit in list(self.visits):
-            visit.connection.close()
+        for each in list(self.connections):
+            each.connection.close()
 
     @property
     def url(self) -> str:
@@ -115,19 +113,19 @@ class HttpServer:
             raise Refusal(HTTPStatus.MISDIRECTED_REQUEST, advice) from None
 
     def _accept(self, connection: Connection) -> HttpConnection:
-        visit = HttpConnection(self, connection, self.graph.seams.clock.monotonic())
-        self.visits[visit] = None
-        if len(self.visits) > CONNECTIONS_MAX:
+        accepted = HttpConnection(self, connection, self.graph.seams.clock.monotonic())
+        self.connections[accepted] = None
+        if len(self.connections) > CONNECTIONS_MAX:
             connection.close()
-        return visit
+        return accepted
 
     async def _close_old(self) -> None:
         clock = self.graph.seams.clock
         while True:
             await clock.sleep(CHECK_SECONDS)
-            for visit in list(self.visits):
-                if clock.monotonic() - visit.began_at > CONNECTION_SECONDS:
-                    visit.connection.close()
+            for each in list(self.connections):
+                if clock.monotonic() - each.began_at > CONNECTION_SECONDS:
+                    each.connection.close()
 
 
 class HttpConnection:
@@ -155,20 +153,20 @@ class HttpConnection:
         pass
 
     def lost(self, error: OSError | None) -> None:
-        self._server.visits.pop(self, None)
+        self._server.connections.pop(self, None)
 
     async def _answer(self, head: str) -> None:
         try:
             method, path, host = _read(head)
             self._server.check_host(host)
             if path not in self._server.pages:
-                raise Refusal(HTTPStatus.NOT_FOUND, f"there are {', '.join(self._server.pages)}")
+                raise Refusal(HTTPStatus.NOT_FOUND, f"the pages are {', '.join(self._server.pages)}")
             self._send(HTTPStatus.OK, await self._server.pages[path](), method == "HEAD")
         except Refusal as refusal:
             self._refuse(refusal)
         except Exception:  # a failing page must not stop the volume
-            log.exception("the page %s cannot be made", head.partition("\r\n")[0])
-            self._refuse(Refusal(HTTPStatus.INTERNAL_SERVER_ERROR, "the log of volgraph tells more"))
+            log.exception("cannot build the page for %s", head.partition("\r\n")[0])
+            self._refuse(Refusal(HTTPStatus.INTERNAL_SERVER_ERROR, "see the log of volgraph"))
 
     def _refuse(self, refusal: Refusal) -> None:
         text = f"{refusal.status.phrase}{f': {refusal.advice}' if refusal.advice else ''}\n"
@@ -189,7 +187,7 @@ def _read(head: str) -> tuple[str, str, str]:
     if len(words) != 3 or not words[2].startswith("HTTP/1."):
         raise Refusal(HTTPStatus.BAD_REQUEST)
     if words[0] not in ("GET", "HEAD"):
-        raise Refusal(HTTPStatus.METHOD_NOT_ALLOWED, "these pages can only be read")
+        raise Refusal(HTTPStatus.METHOD_NOT_ALLOWED, "these pages are read-only")
     hosts = [value.strip() for name, _, value in (line.partition(":") for line in lines) if name.lower() == "host"]
     if len(hosts) != 1:
         raise Refusal(HTTPStatus.BAD_REQUEST, "exactly one Host is needed")
@@ -243,11 +241,11 @@ class CachedResult(Generic[R]):
         began = now()
         self._old_at = math.inf
         try:
-            answer = await self.work()
+            result = await self.work()
         except Exception as error:  # raised in the callers
             self._new.reject(error)
         else:
-            self._new.resolve(answer)
+            self._new.resolve(result)
         self._old_at = min(self._old_at, now() + max(FRESH_SECONDS, SHARE * (now() - began)))
 
 
@@ -255,22 +253,22 @@ class CachedResult(Generic[R]):
 
 NODE_METRICS: dict[str, tuple[str, Callable[[NodeStatus], float | None]]] = {
     "volgraph_up": (
-        "1 if the node is up, and not kept out",
-        lambda node: int(node.state == "up" and not node.kept_out),
+        "1 if the node is up and not quarantined",
+        lambda node: int(node.is_active),
     ),
     "volgraph_pending": ("objects that a mirror has to heal", lambda node: node.pending),
     "volgraph_conflicts": (
-        "those of them that a person decides",
+        "pending objects that need the operator's decision",
         lambda node: node.conflicts if node.is_mirror else None,
     ),
     "volgraph_versions": (
-        "other versions of files that heals have kept beside them",
+        "conflict copies that heals have saved",
         lambda node: node.versions if node.is_mirror else None,
     ),
-    "volgraph_misses": ("objects that a copy has missed", lambda node: None if node.is_mirror else node.misses),
-    "volgraph_latency_seconds": ("time of one question to a brick", lambda node: node.latency),
+    "volgraph_misses": ("objects that a replica has missed", lambda node: None if node.is_mirror else node.misses),
+    "volgraph_latency_seconds": ("duration of one lookup on a brick", lambda node: node.latency),
     "volgraph_size_bytes": ("size of a brick", lambda node: node.size),
-    "volgraph_free_bytes": ("free room of a brick", lambda node: node.free),
+    "volgraph_free_bytes": ("free space of a brick", lambda node: node.free),
     "volgraph_healed_timestamp_seconds": ("end of the last heal", lambda node: node.healed_at),
     "volgraph_compared_timestamp_seconds": ("end of the last comparison of all files", lambda node: node.compared_at),
 }
@@ -288,11 +286,11 @@ def _lines(health: Health) -> Iterator[str]:
         yield f'volgraph_verdict{{verdict="{verdict}"}} {int(verdict == health.verdict)}'
     nodes = nodes_of(health.tree)
     for name, (text, value_of) in NODE_METRICS.items():
-        told = [(node, value) for node in nodes if (value := value_of(node)) is not None]
-        if told:
+        samples = [(node, value) for node in nodes if (value := value_of(node)) is not None]
+        if samples:
             yield f"# HELP {name} {text}"
             yield f"# TYPE {name} gauge"
-        for node, value in told:
+        for node, value in samples:
             yield f'{name}{{node="{_escaped(node.name)}",type="{_escaped(node.type)}"}} {value}'
 
 
@@ -302,7 +300,7 @@ def _escaped(text: str) -> str:
 
 # --- the status page --------------------------------------------------------------------------------------------------
 
-Answers: TypeAlias = "tuple[dict[str, Waiting], dict[str, Probe]]"
+Measurements: TypeAlias = tuple[dict[str, Backlog], dict[str, Probe]]
 """The heal backlog and the probe results, by node name."""
 
 FOLDER = Path(__file__).parent / "browser"
@@ -322,7 +320,7 @@ class HealthPage(logging.Handler):
         super().__init__()
         self._graph, self._spec, self._heals = graph, spec, heals
         self._events: deque[dict[str, Any]] = deque(maxlen=EVENTS_SHOWN)
-        self._answers: CachedResult[Answers] = CachedResult(graph, self._ask, ({}, {}))
+        self._measurements: CachedResult[Measurements] = CachedResult(graph, self._measure, ({}, {}))
 
     @property
     def pages(self) -> Pages:
@@ -332,9 +330,9 @@ class HealthPage(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         facts = event_fields(record)
         if facts is not None:
-            told = {"time": record.created, "event": facts["event"], "text": visible(record.getMessage())}
-            self._events.appendleft(told)
-            self._answers.expire()
+            event = {"time": record.created, "event": facts["event"], "text": visible(record.getMessage())}
+            self._events.appendleft(event)
+            self._measurements.expire()
 
     async def _health(self) -> Health:
         """Return the volume's health.
@@ -342,34 +340,34 @@ class HealthPage(logging.Handler):
         Node states are always current; only probe results may be cached. Those of offline bricks are dropped, so that
         no size is shown for them.
         """
-        to_heal, probes = await self._answers()
-        away = {node.name for node in self._graph.nodes if not node.below and node.state is not State.UP}
-        known = {name: probe for name, probe in probes.items() if name not in away}
-        return judged(status_of(self._graph.top, to_heal, known), self._spec)
+        to_heal, probes = await self._measurements()
+        offline = {node.name for node in self._graph.nodes if not node.below and node.state is not State.UP}
+        known = {name: probe for name, probe in probes.items() if name not in offline}
+        return judge(status_of(self._graph.top, to_heal, known), self._spec)
 
-    async def _ask(self) -> Answers:
+    async def _measure(self) -> Measurements:
         """Collect everything that needs I/O to bricks and servers."""
         nodes = self._graph.nodes
         try:
-            return await waiting(nodes), await probe(nodes)
+            return await backlogs(nodes), await probe(nodes)
         except OSError:  # a replica went offline during the query
             return {}, {}
 
     async def _as_json(self) -> Page:
         health, conflicts = await self._health(), list(self._heals.conflicts.values())
-        told = {
-            **attrs.evolve(health, commands=tuple(filter(self._is_needed, health.commands))).as_json(),
+        content = {
+            **self._without_needless_heal(health).as_json(),
             "decisions": [self._decision(each) for each in conflicts[:CONFLICTS_SHOWN]],
             "events": list(self._events),
         }
-        return Page("application/json", json.dumps(told).encode())
+        return Page("application/json", json.dumps(content).encode())
 
-    def _is_needed(self, command: NextCommand) -> bool:
-        """Return False for a plain `heal` command if every mirror has self-heal-daemon on, as it then heals itself."""
-        from volgraph.translators.cluster.afr import Afr
-
-        by_itself = all(afr.self_heal_daemon for afr in self._graph.find(Afr))
-        return not by_itself or command.line != self._spec.command("heal")
+    def _without_needless_heal(self, health: Health) -> Health:
+        """Drop the plain `heal` command, unless a mirror has its background healer turned off."""
+        if not all(healer.auto_heal for healer in find_all(self._graph.nodes, SelfHealing).values()):
+            return health
+        heal = self._spec.command("heal")
+        return attrs.evolve(health, commands=tuple(each for each in health.commands if each.line != heal))
 
     def _decision(self, open: OpenConflict) -> dict[str, Any]:
         """Return a conflict as JSON, with the command that selects each version."""

@@ -21,9 +21,11 @@ import anyio
 
 from volgraph.graph import Graph, fail
 from volgraph.graph.admin import LocalDisk, find_all
+from volgraph.graph.status import Remedy, SpecWords
+from volgraph.graph.status.text import with_remedies
 
-from ..admin.health import Health, health_of
-from ..text import SpecWords
+from ..admin.health import Health, judge
+from ..sharing import state_of
 from ..vfs.bricks import is_stopped
 from .mountpoint import MountPoint, mounted_at, real_path
 
@@ -85,7 +87,7 @@ def _liveness_prefix(point: MountPoint) -> str:
 KEY = "volgraph.health"
 BYTES_MAX = 65536
 """The largest xattr value that Linux supports."""
-ANSWER_SECONDS = 15.0
+REPLY_SECONDS = 15.0
 """Timeout for the query. The mount process itself gives up on a hung node after 5 seconds."""
 
 
@@ -98,7 +100,7 @@ async def told(graph: Graph, spec: SpecWords, size: int) -> bytes:
         raise fail(errno.ERANGE)
     for disk in find_all(graph.nodes, LocalDisk).values():
         disk.check_location()  # so that a disk that was just removed is not reported as healthy
-    return zlib.compress(json.dumps((await health_of(graph, spec.name, spec.options)).as_json()).encode())
+    return zlib.compress(json.dumps(judge(await state_of(graph), spec).as_json()).encode())
 
 
 async def ask(directory: str) -> Health:
@@ -107,42 +109,46 @@ async def ask(directory: str) -> Health:
     If the mount process is suspended, only SIGKILL interrupts a call that waits for it. The call therefore runs in a
     daemon thread, which does not prevent this process from exiting.
     """
-    answer: Future[bytes] = Future()
+    reply: Future[bytes] = Future()
 
     def wait() -> None:
         try:
-            answer.set_result(os.getxattr(directory, KEY))
+            reply.set_result(os.getxattr(directory, KEY))
         except OSError as error:
-            answer.set_exception(error)
+            reply.set_exception(error)
 
     threading.Thread(target=wait, daemon=True).start()
     try:
-        with anyio.fail_after(ANSWER_SECONDS):
-            packed: bytes = await asyncio.wrap_future(answer)
+        with anyio.fail_after(REPLY_SECONDS):
+            packed: bytes = await asyncio.wrap_future(reply)
         return Health.from_json(json.loads(zlib.decompress(packed)))
     except TimeoutError:
-        error = OSError(errno.ETIMEDOUT, "its program does not answer", directory)
+        error = OSError(errno.ETIMEDOUT, os.strerror(errno.ETIMEDOUT), directory)
     except OSError as failed:
         error = failed
-    error.strerror = _advice(directory).get(error.errno or 0, error.strerror)
-    raise error
+    raise _explained(error, directory)
 
 
-def _advice(directory: str) -> dict[int, str]:
+def _explained(error: OSError, directory: str) -> OSError:
+    """Return the error of a health query with its likely cause and the remedies."""
     point = mounted_at(real_path(directory))
     running = servers(point) if point is not None else []
-    pids = " ".join(map(str, running)) or "PID"
-    advice = {
-        errno.ETIMEDOUT: f"its program does not answer: if it was stopped, `kill -CONT {pids}` lets it go on",
-        errno.ENOTCONN: f"its program was killed: type `volgraph unmount {directory}`, and mount again",
-        errno.EACCES: "another user has mounted it, and only that user may ask",
-    }
-    # the kernel first requests the directory's attributes, which can fail in these ways
-    if point is not None and running:
-        status = SpecWords(point.source).command("status")
-        if not any(map(is_stopped, running)):
-            advice[errno.ETIMEDOUT] = f"its program is busy, or waits for a copy that hangs: `{status}` tells which"
-        again = f"If that finds no fault, the mount has an old spec: `volgraph unmount {directory}`, and mount again"
-        down = f"its volume cannot be used: `{status}` tells why. {again}"
-        advice |= dict.fromkeys((errno.ENOTCONN, errno.ESTALE, errno.EIO), down)
-    return advice
+    unmount = ("volgraph", "unmount", directory)
+    status = Remedy("to see why", ("volgraph", "status", point.source if point is not None else "SPEC"))
+    remedies: tuple[Remedy, ...] = ()
+    if error.errno == errno.EACCES:
+        fact = "only the user who mounted it can query it"
+    elif error.errno == errno.ETIMEDOUT and running and not any(map(is_stopped, running)):
+        fact, remedies = "the mount process is busy, or waits for a replica that hangs", (status,)
+    elif error.errno == errno.ETIMEDOUT:
+        resume = Remedy("if it is suspended", ("kill", "-CONT", *(map(str, running) if running else ["PID"])))
+        fact, remedies = "the mount process does not reply", (resume,)
+    elif error.errno in (errno.ENOTCONN, errno.ESTALE, errno.EIO) and running:
+        # The kernel first requests the directory's attributes, which can fail in these ways.
+        remount = Remedy("if that finds no fault, the mount has an old spec; before mounting it again", unmount)
+        fact, remedies = "its volume is down", (status, remount)
+    elif error.errno == errno.ENOTCONN:
+        fact, remedies = "the mount process was killed", (Remedy("before mounting it again", unmount),)
+    else:
+        return error
+    return with_remedies(OSError(error.errno, fact, directory), remedies)

@@ -13,6 +13,6 @@ its own user.
     remote_admin          control requests of an attached process: status, heal and so on
 """
 
-from .remote_admin import owner_of, state_of
+from .remote_admin import current_state, decisions_of, owner_of, state_of
 
-__all__ = ["owner_of", "state_of"]
+__all__ = ["current_state", "decisions_of", "owner_of", "state_of"]

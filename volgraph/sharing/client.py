@@ -41,6 +41,7 @@ from volgraph.graph import (
 from volgraph.graph.errors import ReplicasDiffer
 from volgraph.graph.graph import exported_volume
 from volgraph.graph.runtime.syscalls import Disk
+from volgraph.graph.status.text import lines
 from volgraph.translators.common.mountpoints import remedy_for_missing
 from volgraph.translators.protocol.client.client import Client
 from volgraph.translators.protocol.client.connection import Calls
@@ -253,8 +254,9 @@ class FailoverClient(Translator):
 
     async def _warn_of_missing_replicas(self) -> None:
         """The next owner may have other replicas than the last one, and the log of `volgraph keep` is discarded."""
-        if missing := await OwnerProxy(self.client).missing():
-            log.warning("%s", "; ".join(missing))
+        if problems := await OwnerProxy(self.client).absences():
+            assert isinstance(self.graph, Graph)
+            log.warning("%s", "\n".join(lines(*problems, spec=spec_words(self.graph))))
 
     @property
     def _waits_for_owner(self) -> bool:

@@ -9,13 +9,15 @@ from typing import TYPE_CHECKING, Any
 
 from volgraph.graph import Graph
 from volgraph.graph.admin import Remaining
+from volgraph.graph.status import Code, Problem
+from volgraph.graph.status.diagnosis import needs_decision
 
 if TYPE_CHECKING:
     from volgraph.graph.admin import Finding, MigrationReport
     from volgraph.graph.healing import HealReport
+    from volgraph.graph.status.tree import NodeStatus
 
     from ..errors import StrPath
-    from ..status import NodeStatus
     from .client import OwnerClient
     from .rpc import Progress
 
@@ -35,11 +37,25 @@ def owner_of(graph: Graph) -> OwnerProxy | None:
 
 async def state_of(graph: Graph) -> NodeStatus:
     """Return the status of every node, from the owner if the graph is attached."""
-    from ..admin.probe import asked
+    from volgraph.graph.status.probe import query
 
     if (owner := owner_of(graph)) is not None:
         return await owner.status()
-    return await asked(graph.top)
+    return await query(graph.top)
+
+
+async def current_state(graph: Graph) -> NodeStatus:
+    """Like `state_of`, but do not probe the nodes of a local graph."""
+    from volgraph.graph.status.probe import status_of
+
+    owner = owner_of(graph)
+    return status_of(graph.top, {}, {}) if owner is None else await owner.status()
+
+
+async def decisions_of(graph: Graph) -> list[Problem]:
+    """Return the problems that no heal resolves without the operator, from the owner if the graph is attached."""
+    owner = owner_of(graph)
+    return await (needs_decision(graph.nodes) if owner is None else owner.needs_decision())
 
 
 class OwnerProxy:
@@ -53,15 +69,29 @@ class OwnerProxy:
         self._node, self._ask = node, node.ask
 
     async def status(self) -> NodeStatus:
-        from ..status import node_from_json
+        from volgraph.graph.status.tree import node_from_json
 
         return node_from_json(await self._ask("status", {"volume": self._node.remote_subvolume}))
 
-    async def missing(self) -> list[str]:
-        """Describe the inactive replicas. Errors are ignored, since the volume is usable without this report."""
+    async def absences(self) -> list[Problem]:
+        """Describe the inactive members. Errors are ignored, since the volume is usable without this report."""
         with suppress(OSError):
-            return [str(each) for each in await self._ask("missing")]
+            return await self._problems("missing")
         return []
+
+    async def needs_decision(self) -> list[Problem]:
+        return await self._problems("advice")
+
+    async def _problems(self, request: str) -> list[Problem]:
+        """Request a list of problems. An older owner replies with sentences, as a list or by node name."""
+        reply = await self._ask(request, {"problems": True})
+        if isinstance(reply, dict):
+            return [Problem(Code.UNKNOWN, str(node), f"{node}: {text}") for node, text in reply.items()]
+        if not reply:
+            return []
+        from volgraph.graph.status.tree import problem_from_json
+
+        return [Problem(Code.UNKNOWN, "", each) if isinstance(each, str) else problem_from_json(each) for each in reply]
 
     async def pending(self, path: StrPath) -> HealReport:
         return await self._report("pending", {"path": os.fsdecode(path)})
@@ -118,9 +148,6 @@ class OwnerProxy:
 
         return moved_from_json(await self._ask(question, how, lambda told: progress(moved_from_json(told))))
 
-    async def advice(self) -> dict[str, str]:
-        return {str(name): str(what) for name, what in (await self._ask("advice")).items()}
-
     @property
     def why_read_only(self) -> str:
         """The reason why this client is read-only, or "".
@@ -137,11 +164,6 @@ class OwnerProxy:
     def bricks(self) -> dict[str, str]:
         """Brick directories, by their names in this process's spec."""
         return self._node.bricks
-
-    @property
-    def kept_out(self) -> dict[str, str]:
-        """The quarantined children and the reasons, as the owner last reported them."""
-        return dict(self._node.copies.get("kept_out", {}))
 
     @property
     def away(self) -> list[str]:

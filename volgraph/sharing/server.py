@@ -18,6 +18,10 @@ from volgraph.graph.admin import Handover, LocalDisk, find_all
 from volgraph.graph.errors import errno_of
 from volgraph.graph.graph import exported_volume
 from volgraph.graph.net.base import Connection
+from volgraph.graph.status import one_line
+from volgraph.graph.status.diagnosis import absences, needs_decision, quarantines
+from volgraph.graph.status.probe import query
+from volgraph.graph.status.tree import node_as_json, problem_as_json
 from volgraph.graph.types import Buffer
 from volgraph.translators.features.read_only import ReadOnly
 from volgraph.translators.protocol.server.server import Server
@@ -26,11 +30,7 @@ from volgraph.translators.protocol.wire import codecs
 from volgraph.translators.protocol.wire.rpc import CallHeader
 from volgraph.translators.protocol.wire.xdr import Reader
 
-from ..admin import accept, balance, children_of_mirrors, drain, eject, forget, kept_out, look_over, undo_drain
-from ..admin.probe import asked
-from ..diagnosis import advice
-from ..opening import missing_replicas
-from ..status import node_as_json
+from ..admin import accept, balance, children_of_mirrors, drain, eject, forget, look_over, undo_drain
 from ..vfs.client import what_is_down
 from ..volume import Volume
 from .fingerprint import described
@@ -53,7 +53,7 @@ async def _status(volume: Volume, arguments: Mapping[str, Any], progress: Progre
     """Return the status of the subvolume that the client opened. For the whole volume, include servers above it."""
     top = volume.graph.top
     part = arguments["volume"]
-    return node_as_json(await asked(top if part == exported_volume(top).name else volume.graph.node(part)))
+    return node_as_json(await query(top if part == exported_volume(top).name else volume.graph.node(part)))
 
 
 async def _pending(volume: Volume, arguments: Mapping[str, Any], progress: Progress) -> Any:
@@ -115,11 +115,16 @@ def _rate_limited(volume: Volume, progress: Progress) -> Callable[[MigrationRepo
 async def _copies(volume: Volume, arguments: Mapping[str, Any], progress: Progress) -> Any:
     names = children_of_mirrors(volume.graph)
     away = [node.name for node in volume.graph.nodes if node.name in names and node.state is State.DOWN]
-    return {"kept_out": kept_out(volume.graph), "names": names, "away": away}
+    quarantined = [problem for node in volume.graph.nodes for problem in quarantines(node).values()]
+    kept_out = {each.node: one_line(each.message, each.remedies) for each in quarantined}  # only older clients read it
+    return {"kept_out": kept_out, "names": names, "away": away}
 
 
 async def _missing(volume: Volume, arguments: Mapping[str, Any], progress: Progress) -> Any:
-    return await missing_replicas(volume.graph)
+    problems = await absences(volume.graph.nodes)
+    if arguments.get("problems"):
+        return list(map(problem_as_json, problems))
+    return [one_line(each.message, each.remedies) for each in problems]  # for an older client
 
 
 async def _down(volume: Volume, arguments: Mapping[str, Any], progress: Progress) -> Any:
@@ -127,7 +132,10 @@ async def _down(volume: Volume, arguments: Mapping[str, Any], progress: Progress
 
 
 async def _advice(volume: Volume, arguments: Mapping[str, Any], progress: Progress) -> Any:
-    return await advice(volume.graph)
+    problems = await needs_decision(volume.graph.nodes)
+    if arguments.get("problems"):
+        return list(map(problem_as_json, problems))
+    return {each.node: one_line(each.message, each.remedies) for each in problems}  # for an older client
 
 
 def stale_replicas(mirrors: Mapping[Translator, Handover]) -> dict[str, Mapping[str, Sequence[str]]]:

@@ -17,10 +17,10 @@ from typing import TYPE_CHECKING, Any, AnyStr, Literal, ParamSpec, TypeAlias, Ty
 
 from volgraph.graph import Graph, State
 from volgraph.graph.runtime.futures import running_loop
+from volgraph.graph.status.tree import NodeStatus
 
 from ..errors import StrPath, Unpicklable
 from ..sharing import owner_of
-from ..status import NodeStatus
 from ..vfs.file import File
 from ..vfs.portal import Blocking, OtherLoop, Steps, blocking, calling_back, entering, iterating
 from ..volume import Volume

@@ -18,7 +18,7 @@ from volgraph import HealItem, HealReport, Volume
 from volgraph.cli.files import when
 from volgraph.cli.heal_output import PeriodicProgress, ProgressLine
 from volgraph.graph import ROOT_GFID
-from volgraph.status import HealProgress
+from volgraph.graph.healing import HealProgress
 
 
 @pytest.fixture

@@ -1,5 +1,6 @@
 """The output of status, df and tree."""
 
+import errno
 import json
 import os
 import re
@@ -17,16 +18,18 @@ import pytest
 
 import volgraph
 from tests.support.commands import Runner, runner
+from tests.support.mirrors import disk_mirror
+from tests.support.status import commands, findings, printed_commands
 from tests.support.status_picture import PICTURE, drawn
 from tests.support.waiting import HANG_SECONDS
-from volgraph import NodeStatus, Volume
-from volgraph.admin.health import judged
-from volgraph.admin.probe import SUSPECT_KEY
-from volgraph.admin.render import line_of
+from volgraph import Health, NodeStatus, Volume
+from volgraph.admin.health import judge
+from volgraph.graph.status.tree import row_text
+from volgraph.graph.xdata import SUSPECT_KEY
 from volgraph.text import SpecWords, human
 from volgraph.translators import Afr, Memory, Posix
 
-NEW = "volgraph: m.vol: a new mirror begins: if yours is not new, mount its disks first\n"
+NEW = "new mirror"
 
 
 @pytest.fixture
@@ -44,8 +47,12 @@ def told(run: Runner) -> dict[str, dict[str, Any]]:
     return nodes
 
 
+def health(run: Runner, *words: str) -> Health:
+    return Health.from_json(json.loads(run("status", "--format", "json", *(words or ["m.vol"]))[1]))
+
+
 def tree(out: str) -> list[str]:
-    """The lines of the tree: the verdict stands above it, and what to type below."""
+    """The lines of the tree: the verdict and the hints are above it."""
     return out.split("\n\n")[1].splitlines()
 
 
@@ -58,7 +65,8 @@ def test_status_shows_state_latency_and_room_of_each_brick(run: Runner, tmp_path
     nodes = told(run)
     room = os.statvfs(tmp_path)
 
-    assert (status, error) == (0, NEW)
+    assert status == 0
+    assert NEW in error
     assert top == "mirror (cluster/afr) up, 0 to be healed"
     for line in (a, b):
         assert " (storage/posix) up, " in line
@@ -80,7 +88,6 @@ def test_status_says_which_brick_is_down_and_why_and_what_it_has_missed(run: Run
 
     assert status == 0
     (b,) = (line for line in out.splitlines() if line.startswith("└── b (storage/posix) down: "))
-    assert "No such file or directory" in b
     assert f"{tmp_path}/b" in b
     assert nodes["mirror"]["pending"] >= 1
     assert nodes["b"]["state"] == "down"
@@ -113,16 +120,14 @@ def test_status_says_what_a_mirror_waits_for_at_first_use(run: Runner, tmp_path:
     )
     with socket.create_server(("127.0.0.1", 0)) as mute:
         given = ("--set", f"port={mute.getsockname()[1]}", "--wait", "0.3", "m.vol")
-        status, out, _ = run("status", *given)
-        _, _, error = run("ls", *given)
+        found = health(run, *given)
+        status, _, error = run("ls", *given)
 
-    top, _, far = tree(out)
-    assert status == 1
-    why = "no copy here is known yet, and a new mirror needs every child: no word yet from far"
-    assert top == f"mirror (cluster/afr) unknown: {why}"
-    assert far == "└── far (protocol/client) unknown: no answer yet"
-    hangs = "the server on 127.0.0.1 hangs: `volgraph serve SPEC` on that machine names the process, and what helps"
-    assert error == f"volgraph: mirror is not up: far: no answer in 0.3 s ({hangs}); mirror: {why}\n"
+    assert (status, found.verdict) == (1, "down")
+    assert (found.tree.state, found.tree.children[1].state) == ("unknown", "unknown")
+    assert findings(found) == [("offline", "mirror"), ("offline", "far")]
+    assert "0.3 s" in error
+    assert printed_commands(error) == commands(found) == ["volgraph serve SPEC"]
 
 
 def test_status_names_each_server_that_is_down_though_all_are_on_one_host(run: Runner, tmp_path: Path) -> None:
@@ -139,21 +144,21 @@ def test_status_names_each_server_that_is_down_though_all_are_on_one_host(run: R
         (tmp_path / "m.vol").write_text(
             f"{clients}volume mirror\n  type cluster/afr\n  subvolumes one two\nend-volume\n"
         )
-        status, out, _ = run("status", "m.vol")
+        found = health(run)
 
-    assert status == 1
-    for name, port in servers.items():
-        assert f"{name} (127.0.0.1:{port})" in out.splitlines()[0]
+    assert [each.node for each in found.findings] == ["mirror", *servers]
+    for finding, port in zip(found.findings[1:], servers.values(), strict=True):
+        assert f"127.0.0.1:{port}" in finding.message
 
 
 def test_a_full_directory_beside_an_empty_one_is_told_with_what_to_do(run: Runner, tmp_path: Path) -> None:
     """The first listing records it."""
     (tmp_path / "a/photos").mkdir()
-    hint = "b is empty and a is not: heal --accept b fills it"
+    found = health(run)
 
-    assert tree(run("status", "m.vol")[1])[0] == f"mirror (cluster/afr) up, {hint}, 0 to be healed"
-    assert told(run)["mirror"]["health"] == [hint]
-    assert run("heal", "--info", "m.vol")[1].splitlines()[-1] == f"mirror: {hint}"
+    assert findings(found) == [("empty", "mirror")]
+    assert commands(found) == [f"volgraph heal --set dir={tmp_path} --accept b m.vol"]
+    assert printed_commands(run("heal", "--info", "m.vol")[1]) == commands(found)
     assert run("ls", "m.vol") == (0, "photos\n", "")
     assert run("heal", "--info", "m.vol")[1].splitlines()[-1] == "0 healed, 1 pending, 0 in conflict, 0 failed"
     assert run("heal", "m.vol")[0] == 0
@@ -168,12 +173,11 @@ def test_a_copy_that_was_restored_from_a_backup_is_named_with_what_to_do(run: Ru
     assert run("cp", "new", "m.vol:/f")[0] == 0
     shutil.rmtree(tmp_path / "b")
     (tmp_path / "backup").rename(tmp_path / "b")
-    what = "it is an older state of itself: restored from a backup? (if it is to be filled: heal --accept b)"
+    found = health(run)
 
-    assert tree(run("status", "m.vol")[1])[0] == f"mirror (cluster/afr) up, b kept out: {what}, 0 to be healed"
-    kept_out, command = run("heal", "--info", "m.vol")[1].splitlines()[-2:]
-    assert kept_out == f"kept out     b: {what}"
-    assert command.endswith("files that only it has come back, also if they were deleted since")
+    assert findings(found) == [("rolled-back", "b")]
+    assert commands(found) == [f"volgraph heal --set dir={tmp_path} --accept b m.vol"]
+    assert printed_commands(run("heal", "--info", "m.vol")[1]) == commands(found)
     assert run("cat", "m.vol:/f")[1] == "today"
     assert run("heal", "--accept", "b", "m.vol")[0] == 0
     assert (tmp_path / "b/f").read_text() == "today"
@@ -181,7 +185,7 @@ def test_a_copy_that_was_restored_from_a_backup_is_named_with_what_to_do(run: Ru
 
 
 def test_an_empty_mirror_and_one_that_is_to_be_healed_get_no_such_advice(run: Runner, tmp_path: Path) -> None:
-    assert run("ls", "m.vol") == (0, "", NEW)
+    assert NEW in run("ls", "m.vol")[2]
     assert run("ls", "m.vol") == (0, "", "")
     (tmp_path / "b").rename(tmp_path / "away")
     run("mkdir", "m.vol:/d")
@@ -217,7 +221,7 @@ async def test_a_brick_that_is_suspect_or_full_says_so_here_and_behind_a_server(
 @pytest.mark.both_loops
 @pytest.mark.anyio
 async def test_a_silent_brick_delays_no_other_answer(anyio_backend: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("volgraph.admin.probe.PROBE_SECONDS", 0.05)
+    monkeypatch.setattr("volgraph.graph.status.diagnosis.PROBE_SECONDS", 0.05)
     slow, quick = Memory("slow"), Memory("quick")
 
     async def never(*args: Any) -> None:
@@ -236,13 +240,13 @@ def test_a_node_is_one_line_whatever_is_known_of_it() -> None:
     node = NodeStatus("near", "storage/posix", "up", health=("suspect", "full"), latency=0.00123, size=2048, free=1024)
     down = NodeStatus("far", "protocol/client", "down", reason="host: \x1b[31mrefused\n")
 
-    assert line_of(node) == "near (storage/posix) up, suspect, full, 1.2 ms, 1.0 KiB of 2.0 KiB free"
-    assert line_of(down) == "far (protocol/client) down: host: ?[31mrefused?"
+    assert row_text(node) == "near (storage/posix) up, suspect, full, 1.2 ms, 1.0 KiB of 2.0 KiB free"
+    assert row_text(down) == "far (protocol/client) down: host: ?[31mrefused?"
 
 
 def test_a_latency_too_short_for_its_digits_is_not_told_as_none() -> None:
     node = NodeStatus("near", "storage/posix", "up")
-    told = [line_of(attrs.evolve(node, latency=seconds)) for seconds in (0.0, 0.00004, 0.0001, 0.25)]
+    told = [row_text(attrs.evolve(node, latency=seconds)) for seconds in (0.0, 0.00004, 0.0001, 0.25)]
 
     assert [line.partition(" up, ")[2] for line in told] == ["<0.1 ms", "<0.1 ms", "0.1 ms", "250.0 ms"]
 
@@ -264,7 +268,8 @@ def test_df_tells_the_room_of_volumes_for_people_and_for_programs(run: Runner, t
     posix, memory = json.loads(as_json)
     room = os.statvfs(tmp_path)
 
-    assert (status, error) == (0, NEW)
+    assert status == 0
+    assert NEW in error
     lines = [line.split() for line in out.splitlines()]
     assert lines[0] == ["VOLUME", "SIZE", "USED", "FREE", "USED", "%"]
     assert [line[0] for line in lines[1:]] == ["m.vol:/", "small.vol:/"]
@@ -327,12 +332,7 @@ def test_check_prints_nothing_if_all_is_well_and_else_the_verdict(run: Runner, t
 
     assert well == (0, "", "")
     assert (status, error) == (1, "")
-    why = f"{tmp_path}/b: No such file or directory; mount the disk at {tmp_path}/b"
-    since = "if b was used without a since NOW, it has newer files: bring it back first"
-    assert (
-        re.sub(r"since \d\d:\d\d", "since NOW", out)
-        == f"m.vol: degraded: copy b is away ({why}); work goes on; {since}\n"
-    )
+    assert out == f"m.vol: {health(run).sentence}\n"
     assert run("status", "m.vol")[0] == 0
     assert run("status", "--check", "--format", "json", "m.vol")[0] == 2
 
@@ -343,48 +343,95 @@ def test_the_warning_of_newer_files_ends_when_a_person_writes_without_the_copy_t
     """A disk is dead, and each command would repeat it."""
     run("mkdir", "m.vol:/d")
     (tmp_path / "b").rename(tmp_path / "dead")
-    run("ls", "m.vol")
-    assert "if b was used without a since " in caplog.text
-    run("mkdir", "m.vol:/d/e")
-    caplog.clear()
-    run("ls", "m.vol")
-    assert "mirror works without b: " in caplog.text
-    assert "was used" not in caplog.text + run("status", "m.vol")[1]
+    for expected in ([("offline", "b"), ("may-be-newer", "b")], [("offline", "b")]):
+        caplog.clear()
+        run("ls", "m.vol")
+        assert findings(health(run)) == expected
+        assert len([line for line in caplog.messages[0].splitlines() if not line.startswith("hint: ")]) == len(expected)
+        run("mkdir", "-p", "m.vol:/d/e")
 
 
 def test_a_copy_that_is_empty_beside_a_full_one_says_so_also_when_it_is_alone(
     run: Runner, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     (tmp_path / "a/beach.jpg").write_text("beach")
-    assert "b is empty and a is not" in run("status", "m.vol")[1]
+    assert findings(health(run)) == [("empty", "mirror")]
     (tmp_path / "a").rename(tmp_path / "away")
 
-    assert "b is empty, and a may have the files" in run("status", "m.vol")[1]
+    alone = health(run)
+    assert findings(alone) == [("offline", "a"), ("may-be-newer", "a")]
     run("cat", "m.vol:/beach.jpg")
-    assert "b is empty, and a may have the files" in caplog.text
+    assert alone.findings[1].message in caplog.text
 
 
+@pytest.mark.parametrize("kind", ["cluster/afr", "cluster/replicate"])
 def test_a_copy_that_the_spec_leaves_out_may_be_newer(
-    run: Runner, tmp_path: Path, caplog: pytest.LogCaptureFixture
+    run: Runner, tmp_path: Path, caplog: pytest.LogCaptureFixture, kind: str
 ) -> None:
     """So this one may be old, and every command says so."""
     run("mkdir", "m.vol:/d")
-    (tmp_path / "alone.vol").write_text((tmp_path / "m.vol").read_text().replace("subvolumes a b", "subvolumes b"))
-    why = "is not in this spec and may have newer files (is the spec old? get the present one; lost? heal --forget a)"
+    text = (tmp_path / "m.vol").read_text()
+    (tmp_path / "alone.vol").write_text(text.replace("subvolumes a b", "subvolumes b").replace("cluster/afr", kind))
 
-    said = run("status", "alone.vol")[1]
-    assert said.startswith(f"degraded: mirror: a {why}\n")
-    *_, command = said.partition("To type next:\n")[2].splitlines()
-    assert command.partition("#")[2] == " only if a is lost for good"
+    found = health(run, "alone.vol")
+    assert (found.verdict, findings(found)) == ("degraded", [("left-out", "a")])
     caplog.clear()
     run("ls", "alone.vol")
-    assert "; lost? volgraph heal --forget a alone.vol)" in caplog.text
-    _, *words = command.partition("#")[0].split()
-    run(*words)
-    assert run("status", "alone.vol")[1].startswith("healthy")
+    assert printed_commands(caplog.text) == ["volgraph heal --forget a alone.vol"]
+    run(*commands(found)[0].split()[1:])
+    assert health(run, "alone.vol").verdict == "healthy"
 
 
-def test_status_ends_with_what_to_type_and_the_words_work(run: Runner, tmp_path: Path) -> None:
+def test_a_mirror_built_in_python_warns_of_a_copy_that_it_leaves_out(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    for name in "abc":
+        (tmp_path / name).mkdir()
+    for names in ("abc", "ab"):
+        with volgraph.open_sync(disk_mirror(*(tmp_path / name for name in names))) as vol:
+            vol.write_text("/f", names)
+
+    assert printed_commands(caplog.text) == ["volgraph heal --forget c SPEC"]
+
+
+@pytest.mark.parametrize("kind", ["cluster/afr", "cluster/replicate"])
+def test_a_new_mirror_on_empty_directories_is_reported_under_each_type_name(
+    run: Runner, tmp_path: Path, kind: str
+) -> None:
+    """They may be mount points without their disks."""
+    (tmp_path / "m.vol").write_text((tmp_path / "m.vol").read_text().replace("cluster/afr", kind))
+
+    assert NEW in run("ls", "m.vol")[2]
+
+
+def test_each_unmounted_disk_gets_its_own_mount_command(
+    run: Runner, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """This is the usual state after a reboot."""
+    (tmp_path / "fstab").write_text("".join(f"LABEL={name} {tmp_path / name} ext4 noauto 0 0\n" for name in "ab"))
+    monkeypatch.setattr("volgraph.translators.common.mountpoints.FSTAB", str(tmp_path / "fstab"))
+
+    assert printed_commands(run("status", "m.vol")[1]) == [f"mount {tmp_path}/a", f"mount {tmp_path}/b"]
+
+
+def test_the_row_of_a_quarantined_replica_says_so(run: Runner, tmp_path: Path) -> None:
+    run("mkdir", "m.vol:/d")
+    (tmp_path / "b").rename(tmp_path / "old")
+    (tmp_path / "b").mkdir()
+
+    assert ["quarantined" in row for row in tree(run("status", "m.vol")[1])] == [False, False, True]
+
+
+def test_a_refused_forget_has_a_hint_and_no_errno_text(run: Runner) -> None:
+    run("mkdir", "m.vol:/d")
+    status, _, error = run("heal", "--forget", "b", "m.vol")
+
+    assert status == 1
+    assert error.splitlines()[1].startswith("hint: ")
+    assert os.strerror(errno.EBUSY) not in error
+
+
+def test_the_command_in_a_hint_works(run: Runner, tmp_path: Path) -> None:
     """A shell takes them as they are, though the folder has a blank and a quote in its name."""
     odd = tmp_path / "it's odd"
     odd.mkdir()
@@ -394,10 +441,9 @@ def test_status_ends_with_what_to_type_and_the_words_work(run: Runner, tmp_path:
     run("mkdir", "m.vol:/e")
     (tmp_path / "away").rename(tmp_path / "b")
     _, out, _ = run("status", f"{odd}/m.vol")
-    line, purpose = out.splitlines()[-1].split("  # ")
+    (line,) = printed_commands(out)
     subprocess.run(["bash", "-c", line.replace("volgraph", f"{sys.executable} -m volgraph", 1)], check=True)
 
-    assert purpose == "brings it up to date"
     assert (tmp_path / "b/e").is_dir()
     healed = run("status", "m.vol")[1]
     assert healed.startswith("healthy\n")
@@ -412,7 +458,7 @@ def test_watch_tells_a_copy_that_is_away_once_though_the_next_look_knows_another
     gone = NodeStatus("b", "storage/posix", "down", reason="it has just gone", away_since=0.0)
     missing = attrs.evolve(gone, reason="there is none", away_since=None, may_be_newer=True)
     looks = [
-        judged(NodeStatus("m", "cluster/afr", "up", is_mirror=True, children=(a, b)), spec)
+        judge(NodeStatus("m", "cluster/afr", "up", is_mirror=True, children=(a, b)), spec)
         for b in (gone, missing, attrs.evolve(a, name="b"))
     ]
     monkeypatch.setattr("volgraph.cli.status._health", AsyncMock(side_effect=[*looks, KeyboardInterrupt]))
@@ -420,9 +466,7 @@ def test_watch_tells_a_copy_that_is_away_once_though_the_next_look_knows_another
 
     _, out, _ = run("status", "--watch", "m.vol")
 
-    assert [line.split(" ", 2)[2].split(" since")[0] for line in out.splitlines()] == [
-        *("degraded: copy b is away", "healthy")
-    ]
+    assert [line.split(" ", 2)[2] for line in out.splitlines()] == [looks[0].sentence, "healthy"]
 
 
 def test_watch_tells_each_change_once(run: Runner, tmp_path: Path) -> None:
@@ -438,9 +482,7 @@ def test_watch_tells_each_change_once(run: Runner, tmp_path: Path) -> None:
         watching.terminate()
         assert watching.stdout.read() == ""
 
-    assert [line.split(" ", 2)[2].split(" (")[0].strip() for line in (first, second, third)] == [
-        *("healthy", "degraded: copy b is away", "healthy")
-    ]
+    assert [line.split()[2] for line in (first, second, third)] == ["healthy", "degraded:", "healthy"]
 
 
 def test_the_picture_in_the_readme_is_what_status_prints() -> None:

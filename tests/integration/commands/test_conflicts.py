@@ -10,8 +10,8 @@ import pytest
 
 import volgraph
 from tests.support.mirrors import disk_mirror
+from tests.support.status import health_of
 from volgraph import HealItem, HealReport, Volume
-from volgraph.admin.health import health_of
 from volgraph.translators import Afr, Memory
 
 pytestmark = pytest.mark.anyio

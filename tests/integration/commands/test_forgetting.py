@@ -8,8 +8,8 @@ import pytest
 
 from tests.support.cluster.bench import Bench, afr_of
 from tests.support.cluster.identity_bench import disks, mirror_of_stores
+from tests.support.status import health_of
 from volgraph.admin import accept, forget
-from volgraph.admin.health import health_of
 from volgraph.graph import State, fail
 
 pytestmark = pytest.mark.anyio

@@ -17,9 +17,9 @@ from tests.support.commands import command
 from tests.support.mirrors import disk_mirror, memory_mirror, mirror_volfile
 from volgraph import Volume
 from volgraph.admin import accept
-from volgraph.admin.health import judged
+from volgraph.admin.health import judge
 from volgraph.graph import ROOT_LOC, Call, Translator, fail
-from volgraph.status import NodeStatus, node_as_json, node_from_json
+from volgraph.graph.status.tree import NodeStatus, node_as_json, node_from_json
 from volgraph.text import SpecWords
 from volgraph.translators import Afr, Memory, Posix, Unify
 from volgraph.translators.cluster.afr.heal import conflict_copies
@@ -247,8 +247,8 @@ def test_of_a_mirror_of_mirrors_both_levels_count_the_same_file() -> None:
     tree = mirror_status("top", mirror_status("one", count=1), count=1)
     other = attrs.evolve(tree, versions=2)
 
-    assert judged(tree, SpecWords("m.vol")).sentence == f"healthy; {WAITS}"
-    assert judged(other, SpecWords("m.vol")).sentence == "healthy; 2 other versions of files wait for your decision"
+    assert judge(tree, SpecWords("m.vol")).sentence == f"healthy; {WAITS}"
+    assert judge(other, SpecWords("m.vol")).sentence == "healthy; 2 other versions of files wait for your decision"
 
 
 @pytest.mark.parametrize(
@@ -268,7 +268,7 @@ def test_a_version_has_the_name_of_its_file(name: bytes, file: bytes) -> None:
 
 def test_a_client_decides_about_versions_that_the_mirror_of_its_server_has_kept() -> None:
     served = NodeStatus("mirror", "cluster/afr", "up", is_mirror=True, versions=1)
-    health = judged(NodeStatus("far", "protocol/client", "up", behind=served), SpecWords("far.vol"))
+    health = judge(NodeStatus("far", "protocol/client", "up", behind=served), SpecWords("far.vol"))
 
     assert health.sentence == f"healthy; {WAITS}"
     assert health.commands[0].line == "volgraph heal --versions far.vol"

@@ -23,8 +23,8 @@ NOT_NEEDED = [
         "volgraph.graph.net.trio",
         "volgraph.sync.volume",
         "volgraph.admin",
-        "volgraph.status",
-        "volgraph.admin.probe",
+        "volgraph.graph.status.tree",
+        "volgraph.graph.status.probe",
     ),
     *("difflib", "json", "uuid", "tempfile"),
 ]

@@ -17,9 +17,9 @@ import pytest
 import volgraph
 from tests.support.keeping.scene import PLAN, Program, Scene, program, scene
 from tests.support.mirrors import disk_mirror
+from tests.support.status import health_of
 from tests.support.waiting import HANG_SECONDS, until
 from volgraph import Graph, Volume
-from volgraph.admin.health import health_of
 from volgraph.daemon.daemon import kept
 from volgraph.daemon.events import event_fields, logging_to_stderr
 from volgraph.daemon.web import metrics

@@ -14,9 +14,9 @@ import volgraph
 from tests.support.mirrors import disk_mirror
 from tests.support.scenarios.brick_contents import contents, differences
 from tests.support.scenarios.serving import Served, client, client_mirror, until_state
+from tests.support.status import health_of
 from tests.support.waiting import HANG_SECONDS, until
 from volgraph.admin import without_self_heal
-from volgraph.admin.health import health_of
 from volgraph.graph import ROOT_GFID, State, Translator
 from volgraph.opening import graph_of, volume_on
 from volgraph.translators import Afr, Posix, Unify

@@ -14,9 +14,9 @@ import pytest
 import volgraph
 from tests.proofs.power_loss.failing_disk import HangingDisk
 from tests.support.scenarios.file_clock import advance_file_clock
+from tests.support.status import health_of
 from tests.support.storage.sick import seams_with, told
 from volgraph.admin import drain, look_over
-from volgraph.admin.health import health_of
 from volgraph.graph import ROOT_GFID, Call, Loc, State
 from volgraph.translators import Afr, Posix, Unify
 from volgraph.translators.cluster.unify.intents import Intent, write_intent

@@ -26,7 +26,7 @@ from tests.support.histories.model import (
 )
 from tests.support.histories.plans import Freeze, Heal, Kill, Pause, Restart, Step, is_applicable, siblings
 from volgraph import Volume
-from volgraph.admin.health import with_served
+from volgraph.graph.status.tree import with_served
 from volgraph.testing import Tree
 from volgraph.vfs.file import File
 

@@ -78,6 +78,10 @@ class AfrStatus(Diagnosable):
             problems.append(Problem("heal-failed", afr.name, f"the healer {afr.healer.trouble}"))
         if afr.state is not State.UP:
             problems.append(self.down())
+        if self.monitor.began_new:
+            fact = f"initialized a new mirror on {self._names(range(len(afr.children)))}"
+            check = Remedy("if you expected existing data, check that the disks are mounted")
+            problems.append(Problem(Code.NEW, afr.name, fact, (check,), Impact.NOTICE))
         return problems
 
     def down(self) -> Problem:
@@ -233,7 +237,7 @@ class AfrStatus(Diagnosable):
         for name in await not_used_by_all(self.afr):
             fact = f"a running client is not using replica {name} yet"
             wait = "stop no server yet, and if this persists check that all clients reach it; in a few seconds"
-            problems.append(Problem("not-in-use", name, fact, (check_again(wait),)))
+            problems.append(Problem(Code.NOT_IN_USE, name, fact, (check_again(wait),)))
         return problems
 
     async def _mismatched_disks(self) -> list[Problem]:

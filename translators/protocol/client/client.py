@@ -52,6 +52,7 @@ from volgraph.graph import (
     started,
 )
 from volgraph.graph import options as kinds
+from volgraph.graph.admin import Remote
 from volgraph.graph.features import (
     Features,
     HintedLoc,
@@ -124,7 +125,7 @@ def _found_no_server(error: Exception) -> bool:
 
 
 @attrs.define(eq=False, repr=False)
-class Client(Translator):
+class Client(Translator, Remote):
     """A volume that another process serves, over the GlusterFS 4.x protocol.
 
         volume far

@@ -333,10 +333,10 @@ async def _tell(volume: Translator) -> Xattrs:
 
 
 async def _status(volume: Translator) -> bytes:
-    from volgraph.admin.probe import asked  # imported late: few servers are asked
-    from volgraph.status import node_as_json
+    from volgraph.graph.status.probe import query  # imported late: few servers are asked
+    from volgraph.graph.status.tree import node_as_json
 
-    return json.dumps(node_as_json(attrs.evolve(await asked(volume), spec=_spec_words(volume)))).encode()
+    return json.dumps(node_as_json(attrs.evolve(await query(volume), spec=_spec_words(volume)))).encode()
 
 
 def _spec_words(volume: Translator) -> tuple[str, ...]:

@@ -52,7 +52,8 @@ function levels(top) {
 }
 
 function lines(node) {
-  const state = node.reason ? `${node.state}: ${node.reason}` : [node.state, ...node.health].join(", ");
+  const flags = [...(node.kept_out ? ["quarantined"] : []), ...node.health];
+  const state = node.reason ? `${node.state}: ${node.reason}` : [node.state, ...flags].join(", ");
   const facts = [];
   if (node.progress) facts.push(`healing ${node.progress.done} of ${node.progress.total}`);
   else if (node.pending) facts.push(`${node.pending} to be healed`);
@@ -153,7 +154,11 @@ function draw(health) {
   if (last("healed_at")) times.push(`last heal ${moment(last("healed_at"))}`);
   if (last("compared_at")) times.push(`all files compared ${moment(last("compared_at"))}`);
   at("times").textContent = times.join(", ");
-  at("commands").replaceChildren(...health.commands.map(({ line, purpose }) => command(line, purpose)));
+  const hints = health.findings.flatMap(({ remedies }) => remedies).filter(({ argv }) => !argv.length);
+  at("commands").replaceChildren(
+    ...[...new Set(hints.map(({ purpose }) => purpose))].map((text) => made("li", text)),
+    ...health.commands.map(({ line, purpose }) => command(line, purpose)),
+  );
   drawProgress(nodes);
   drawGraph(health);
   fill("decisions", health.decisions.map(decision));
@@ -171,11 +176,11 @@ async function follow() {
       const answer = await fetch("health.json");
       const text = await answer.text();
       if (!answer.ok) throw new Error(text);
-      if (text !== drawn) draw(JSON.parse(text));  // else a person could select no text
+      if (text !== drawn) draw(JSON.parse(text));  // redrawing would clear the user's selection
       drawn = text;
     } catch {
       drawn = "";
-      at("sentence").textContent = "No answer: volgraph has ended, or this machine cannot reach it.";
+      at("sentence").textContent = "No reply: volgraph has exited, or this machine cannot reach it.";
       at("sentence").className = "silent";
     }
     await new Promise((resume) => setTimeout(resume, PAUSE_MS));

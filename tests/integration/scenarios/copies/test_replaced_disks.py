@@ -12,12 +12,12 @@ from tests.support.commands import Run
 from tests.support.mirrors import disk_mirror
 from tests.support.scenarios.histories import SAVING, Save, away, common, files, healed, open_disk_mirror, synced
 from tests.support.scenarios.serving import Served, mirror_of
+from tests.support.status import health_of
 from tests.support.waiting import HANG_SECONDS
-from volgraph import VolumeSync
+from volgraph import Health, VolumeSync
 from volgraph.admin import accept
-from volgraph.admin.health import Health, health_of
 from volgraph.graph import Graph
-from volgraph.opening import missing_replicas
+from volgraph.graph.status.diagnosis import absences
 from volgraph.translators.cluster.afr.membership.identity import ID_BYTES, Identity
 from volgraph.translators.cluster.afr.membership.state import Reject
 from volgraph.translators.cluster.afr.superblock import replaced_before
@@ -158,10 +158,9 @@ def only_the_old_disk(request: pytest.FixtureRequest, a: Path, b: Path) -> Path:
 def test_status_says_first_that_the_disk_may_not_be_mounted(a: Path, b: Path, only_the_old_disk: Path) -> None:
     with open_disk_mirror(a, b) as vol:
         health = vol.health("m.vol")
-        (warning,) = vol._portal.call(missing_replicas, vol.graph)
-    for told in (health.sentence, warning):
-        assert "(mount its disk; only if it was replaced: heal --accept a)" in told
-        assert "if a was used without b since" in told
+        warnings = vol._portal.call(absences, vol.graph.nodes)
+    for problems in (health.findings, warnings):
+        assert [(each.code, each.node) for each in problems] == [("blank", "a"), ("may-be-newer", "a")]
     assert [each.line for each in health.commands] == ["volgraph heal m.vol", "volgraph heal --accept a m.vol"]
     put_back(only_the_old_disk, a)
     assert healed(a, b) == {"photo": b"NEW"}

@@ -13,7 +13,7 @@ import pytest
 import volgraph
 from tests.support.protocol.authority import Authority
 from tests.support.protocol.simulated import both_backends
-from volgraph.admin.health import health_of
+from tests.support.status import health_of
 from volgraph.daemon.daemon import log_state_changes
 from volgraph.graph import Buffer, Call, Graph, Loc, Seams, State, XattropKind, link
 from volgraph.graph.net.base import Connection

@@ -8,8 +8,8 @@ import attrs
 
 import volgraph
 from tests.support.protocol.simulated import PORT, both_backends
+from tests.support.status import health_of
 from volgraph import Volume
-from volgraph.admin.health import health_of
 from volgraph.graph import Call, Entries, Entry, Graph, Xattrs
 from volgraph.testing.runtime.loop import run
 from volgraph.testing.runtime.network import SimNetwork, simulated

@@ -6,7 +6,7 @@ import anyio
 
 import volgraph
 from volgraph import Volume
-from volgraph.status import HealProgress
+from volgraph.graph.healing import HealProgress
 from volgraph.testing import Fated, run
 from volgraph.translators import Afr, Memory
 

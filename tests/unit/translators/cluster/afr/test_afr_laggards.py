@@ -21,7 +21,7 @@ from volgraph.graph import (
     NewAttributes,
     fail,
 )
-from volgraph.status import status_of
+from volgraph.graph.status.probe import status_of
 from volgraph.testing.runtime.loop import BACKENDS, run
 from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.cluster.afr.membership.fencing import enough

@@ -1,0 +1,196 @@
+"""Building the status tree of a running graph.
+
+`probe` and `backlogs` do the I/O. `status_of` combines their results, which may be cached, with the present states and
+problems of the nodes. All of them know a node only by the protocols of `volgraph.graph.admin`.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+
+import anyio
+import attrs
+
+from .._attrs import frozen
+from ..admin import Checkable, Diagnosable, Healable, Rebalancing, Remote, find_all, members_of
+from ..features import features_of
+from ..graph import children_first
+from ..healing import Backlog, HealHistory
+from ..translator import State, Translator, implementation_of
+from ..types import ROOT_LOC, Call
+from ..xdata import STATUS_KEY, SUSPECT_KEY
+from . import diagnosis
+from .problems import FLAGS, Code, Impact, Problem
+from .text import advice, missed, one_line
+from .tree import NodeStatus, node_from_json
+
+
+@frozen
+class Probe:
+    """The parts of one node's status that need I/O to obtain, apart from the backlog of a mirror."""
+
+    problems: tuple[Problem, ...] = ()
+    latency: float | None = None
+    """For a leaf: the duration of one lookup of the root, in seconds."""
+    size: int | None = None
+    free: int | None = None
+    """The bytes that an unprivileged user may take."""
+    behind: NodeStatus | None = None
+    history: HealHistory | None = None
+    conflict_copies: int = 0
+
+
+async def query(top: Translator) -> NodeStatus:
+    """Probe a node and everything below it, and return their status."""
+    nodes = children_first(top)
+    return status_of(top, await backlogs(nodes), await probe(nodes))
+
+
+async def backlogs(nodes: Iterable[Translator]) -> dict[str, Backlog]:
+    """Count the pending heals of each node that is up and can be healed, by name. Large counts may be estimates."""
+    healers = find_all(nodes, Healable).items()
+    return {
+        node.name: await healer.backlog() for node, healer in healers if node.state is State.UP and healer.is_mirror
+    }
+
+
+async def probe(nodes: Iterable[Translator]) -> dict[str, Probe]:
+    """Probe all nodes concurrently. Return the results that arrive in time, by node name."""
+    found = dict[str, Probe]()
+
+    async def ask(node: Translator) -> None:
+        problems = tuple(await diagnosis.investigate(node))
+        found[node.name] = Probe(problems)
+        with suppress(OSError):
+            if (healer := implementation_of(node, Healable)) is not None:
+                history, copies = await healer.history(), await healer.conflict_copies()
+                found[node.name] = Probe(problems, history=history, conflict_copies=copies)
+            elif node.state is State.UP and not node.below:
+                found[node.name] = await _probe_leaf(node, problems)
+
+    with anyio.move_on_after(diagnosis.PROBE_SECONDS):
+        async with anyio.create_task_group() as tasks:
+            for node in nodes:
+                tasks.start_soon(ask, node)
+    return found
+
+
+async def _probe_leaf(leaf: Translator, problems: tuple[Problem, ...]) -> Probe:
+    clock = leaf.seams.clock
+    began = clock.time_ns()  # not monotonic(): a loop's clock may be frozen within one iteration
+    reply = await leaf.lookup(Call(), ROOT_LOC)
+    latency = max(0, clock.time_ns() - began) / 1e9
+    if (reply.xdata or {}).get(SUSPECT_KEY):
+        problems += (Problem(Code.SUSPECT, leaf.name, f"{leaf.name} was in use when its machine went down"),)
+    behind = await status_behind(leaf) if features_of(leaf).native_server else None
+    try:
+        space = await leaf.statfs(Call(), ROOT_LOC)
+    except OSError:
+        return Probe(problems, latency, behind=behind)
+    return Probe(problems, latency, space.blocks * space.frsize, space.room, behind)
+
+
+async def status_behind(client: Translator) -> NodeStatus | None:
+    """Return the status of a served volume, or None if it is malformed or unavailable, as with GlusterFS."""
+    with suppress(OSError, ValueError, RecursionError):
+        values: Mapping[str, bytes] = (await client.getxattr(Call(), ROOT_LOC, STATUS_KEY)).values
+        return node_from_json(json.loads(values.get(STATUS_KEY, b"")))
+    return None
+
+
+def status_of(top: Translator, backlogs: Mapping[str, Backlog], probes: Mapping[str, Probe]) -> NodeStatus:
+    """Build the status tree, without I/O, from backlogs and probes by node name.
+
+    A node with two parents has one status object, which appears below both.
+    """
+    nodes = children_first(top)
+    misses, lacks, removes = Counter[str](), Counter[str](), Counter[str]()
+    for each in backlogs.values():
+        misses.update(each.missed)
+        lacks.update(each.lacks)
+        removes.update(each.removes)
+    damaged = {replica: tuple(paths) for each in backlogs.values() for replica, paths in each.damaged.items()}
+    since = {name: member.offline_since for node in nodes for name, member in members_of(node).items()}
+    problems = _problems_by_node(nodes, probes)
+    made = dict[Translator, NodeStatus]()
+    for node in nodes:
+        name, is_up = node.name, node.state is State.UP
+        backlog, probed = backlogs.get(name), probes.get(name) or Probe()
+        history = probed.history or HealHistory()
+        healer, remote = implementation_of(node, Healable), node.implementation(Remote)
+        is_pool = implementation_of(node, Rebalancing) is not None
+        status = NodeStatus(
+            name=name,
+            type=node.type_name,
+            state=node.state.value,
+            reason=diagnosis.down_reason(node),
+            pending=None if backlog is None else backlog.pending,
+            latency=probed.latency,
+            size=probed.size,
+            free=probed.free,
+            children=tuple(made[child] for child in node.below),
+            is_mirror=healer is not None and healer.is_mirror,
+            conflicts=0 if backlog is None else backlog.conflicts,
+            unfinished=0 if backlog is None else backlog.unfinished,
+            misses=misses[name],
+            lacks=lacks[name],
+            removes=removes[name],
+            damaged=damaged.get(name, ()),
+            away_since=None if is_up else since.get(name),
+            progress=None if healer is None else healer.progress(),
+            healed_at=history.healed_at,
+            compared_at=history.compared_at,
+            last_change=history.last_change,
+            versions=probed.conflict_copies,
+            behind=probed.behind,
+            server="" if remote is None else remote.server,
+            standbys=() if remote is None else tuple(map(str, remote.standbys)),
+            is_pool=is_pool,
+            namespace=next((each.name for each in node.below if is_pool and each not in node.children), ""),
+        )
+        made[node] = with_problems(status, problems[name])
+    return made[top]
+
+
+def _problems_by_node(nodes: Sequence[Translator], probes: Mapping[str, Probe]) -> Mapping[str, list[Problem]]:
+    """Group all problems by the node that they concern: its own first, then those of the clusters above it.
+
+    A problem of a member that is not in the graph stays with the cluster that reports it.
+    """
+    found = defaultdict[str, list[Problem]](list)
+    for node in nodes:  # children first
+        found[node.name] += _unchecked(node)
+        for problem in (*diagnosis.diagnose(node), *(probes[node.name].problems if node.name in probes else ())):
+            known = found[problem.node if problem.node in found else node.name]
+            if not any(each == problem or each.code == problem.code == Code.SUSPECT for each in known):
+                known.append(problem)
+    return found
+
+
+def _unchecked(node: Translator) -> list[Problem]:
+    """Return a notice for a cluster that has no way to report that its children disagree."""
+    speaks = any(implementation_of(node, protocol) is not None for protocol in (Diagnosable, Healable, Checkable))
+    if speaks or len(node.children) < 2 or node.listens:
+        return []
+    message = f"volgraph cannot check or heal {node.name}: {node.type_name} does not implement Healable"
+    return [Problem(Code.UNCHECKED, node.name, message, impact=Impact.NOTICE)]
+
+
+def with_problems(node: NodeStatus, problems: Iterable[Problem]) -> NodeStatus:
+    """Return a status with these problems, and with the text fields that derive from them."""
+    kept = [each for each in problems if not (each.code == Code.NOT_IN_USE and node.misses)]  # it needs a heal first
+    node = attrs.evolve(node, problems=tuple(kept))
+    warnings = [each for each in node.problems_of(Impact.DEGRADED) if each.code != Code.MAY_BE_NEWER]
+    health = [str(each.code) if each.code in FLAGS else one_line(each.message, each.remedies) for each in warnings]
+    blocking = [*node.problems_of(Impact.OFFLINE), *(each for each in warnings if each.code == Code.READ_ONLY)]
+    return attrs.evolve(
+        node,
+        health=tuple(filter(None, (*health, missed(node.misses)))),
+        may_be_newer=node.may_be_newer
+        or any(each.code == Code.MAY_BE_NEWER and each.node == node.name for each in kept),
+        way_back="; ".join(map(advice, diagnosis.remedies_in(blocking))),
+        kept_out="; ".join(one_line(each.message, each.remedies) for each in node.problems_of(Impact.QUARANTINED)),
+    )
