@@ -90,8 +90,8 @@ def test_check_tells_warnings_and_goes_on(run: Runner, tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("line", "warning"),
     [
-        ("subvolumes a", "nothing is mirrored, as it has one copy only: name a second volume in its line subvolumes"),
-        ("subvolumes a b c\n  option replicate *:1", "most files have one copy only, and are lost with its disk"),
+        ("subvolumes a", "nothing is mirrored, because it has only one replica"),
+        ("subvolumes a b c\n  option replicate *:1", "gives most files only one copy"),
         ("subvolumes a b c\n  option replicate *.tmp:1,*:2", ""),
         ("subvolumes a b c", ""),
     ],
@@ -343,8 +343,8 @@ def test_two_clients_of_one_export_are_no_mirror(
     status, said = main(["check", str(spec)]), capsys.readouterr().err
     if cluster == "cluster/afr":
         assert status == 1
-        assert "one and two are one copy: both reach brick of 127.0.0.1:7001" in said
-        assert "give each copy a server of its own" in said
+        assert "one and two are the same replica: both reach brick of 127.0.0.1:7001" in said
+        assert "give each replica its own server" in said
     else:
         assert status == 0
         assert "warning: volume two: it reaches brick of 127.0.0.1:7001, as one does" in said

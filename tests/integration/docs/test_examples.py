@@ -51,7 +51,7 @@ def test_an_example_checks_clean(path: Path, capsys: pytest.CaptureFixture[str])
     assert (status, out.startswith(f"{path}: ok, ")) == (0, True)
     assert all(": warning: " in line for line in err.splitlines())
     if path.name != "stock-glusterfs-client.vol":  # a stock file has options that mean nothing here
-        expected = ("copies is enough to go on", "the password goes over the network")
+        expected = ("replicas allows split-brain", "the password goes over the network")
         assert [line for line in err.splitlines() if not any(each in line for each in expected)] == []
 
 
@@ -244,4 +244,4 @@ def test_only_who_has_copies_on_servers_hears_what_two_of_them_risk(capsys: pyte
     main(["check", f"{EXAMPLES}/mirror.vol"])
     assert capsys.readouterr().err == ""
     main(["check", f"{EXAMPLES}/two-servers.vol"])
-    assert "1 of 2 copies is enough to go on: machines that reach" in capsys.readouterr().err
+    assert "1 of 2 replicas allows split-brain" in capsys.readouterr().err

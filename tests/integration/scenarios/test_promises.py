@@ -319,5 +319,5 @@ def test_copies_without_a_quorum_are_warned_of(copies: int, options: str, warned
     assert len(warnings) == warned
     for warning in warnings:
         assert warning.startswith("volume m: ")
-        assert "can each change a file" in warning
+        assert "split-brain" in warning
         assert f"quorum-count {copies // 2 + 1}" in warning

@@ -123,7 +123,7 @@ def test_the_suggested_command_fills_a_new_leaf_beside_the_inner_server(site: Si
     hint = f"To type next, on {socket.gethostname()}: volgraph heal --accept one"
     wait_until(lambda: hint in (site.folder / "east.log").read_text(), "the hint in the server's log")
     log = (site.folder / "east.log").read_text()
-    assert "2 copies is enough to go on" in log
+    assert "2 replicas allows split-brain" in log
     assert "quorum-count" not in log
 
     status, output = site.run(*shlex.split(line, comments=True)[1:], cwd=site.folder / "two")

@@ -14,7 +14,7 @@ from volgraph.volspec.errors import PROBLEMS_MAX
 FOLDER = ROOT / "examples" / "broken"
 
 BROKEN: dict[str, list[tuple[int, int, str]]] = {
-    "link-arbiter.vol": [(14, 24, "only GlusterFS makes 'c' an arbiter")],
+    "link-arbiter.vol": [(14, 24, "'c' can be an arbiter only")],
     "link-beside-a-syntax-error.vol": [
         (3, 20, "quote is not closed"),
         (6, 8, "storage/posix needs option 'directory'"),
@@ -32,7 +32,7 @@ BROKEN: dict[str, list[tuple[int, int, str]]] = {
     "link-option-misspelt.vol": [(3, 10, "unknown option 'directry'")],
     "link-option-misspelt.yaml": [(7, 7, "unknown option 'quorum-typ'")],
     "link-quorum-of-three.vol": [(12, 23, "a quorum of 3 needs more than 2 children")],
-    "link-read-subvolume.vol": [(11, 25, "'c' is no child")],
+    "link-read-subvolume.vol": [(11, 25, "'c' is not a child")],
     "link-two-children.vol": [(9, 8, "debug/trace takes one subvolume, not 2")],
     "link-unknown-type.vol": [(2, 8, "unknown type 'storage/posixx'")],
     "link-values.vol": [

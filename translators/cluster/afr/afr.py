@@ -77,7 +77,7 @@ T = TypeVar("T", Loc, Fd)
 
 @attrs.define(eq=False)
 class Afr(Assembly):
-    """Keep every file on all children, read from the good copies, and heal the others.
+    """Replicate every file synchronously to all children, and heal the replicas that miss changes.
 
         volume mirror
           type cluster/afr
@@ -86,14 +86,14 @@ class Afr(Assembly):
           subvolumes here there
         end-volume
 
-    If a child misses a change, the children that have it store a mark that blames that child, in `trusted.afr.*`. The
-    blamed copy is not read, and is healed when the child is back. A child may be any translator, even another afr.
+    If a replica misses a change, the others blame it with pending counters in `trusted.afr.*`. A blamed copy is not
+    read, and is healed when its replica is back online. A child may be any translator, including another afr.
 
-    With `option replicate *.pdf:3,*:2` not every child holds the bytes of every file: three have those of PDFs, and two
-    those of all others. Each child has every name, and votes.
+    With `option replicate *.pdf:3,*:2`, three replicas hold the data of PDFs and two that of other files. Every replica
+    still stores all directory entries and counts towards the quorum.
 
-    An fcntl lock is held on all children that are up. It is taken again on each child that comes back. If too few
-    children remembered the lock, another client may have got it meanwhile: then the fd gives EBADFD until it is closed.
+    An fcntl lock is held on all online replicas, and is taken again on each one that returns. If too few replicas kept
+    the lock, another client may have acquired it meanwhile; the fd then fails with EBADFD until it is closed.
     """
 
     def implementation(self, protocol: type[Q]) -> Q | None:

@@ -87,7 +87,7 @@ class ReplicaCounts:
 
 # --- options ----------------------------------------------------------------------------------------------------------
 
-SERVER_EACH = "give each copy a server of its own, or another volume of this one"
+SERVER_EACH = "give each replica its own server, or a different volume of this server"
 
 
 @attrs.define(eq=False, repr=False, slots=False)  # with slots, a `cached_property` slows down all attributes
@@ -97,107 +97,106 @@ class AfrSettings(Translator):
     quorum_type: str = option(
         kinds.one_of("none", "fixed", "auto"),
         default="",
-        help="how many children must take part. none: one; fixed: `quorum-count`; auto: more than half, or half with"
-        " the first child. Unless given, it is auto for more than two children, else none",
+        help="how many replicas must be online. none: one; fixed: `quorum-count`; auto: more than half, or exactly"
+        " half including the first. The default is auto for more than two children, otherwise none",
     )
     quorum_count: int = option(
-        kinds.integer(low=1), default=1, help="with quorum-type fixed: how many children must take part"
+        kinds.integer(low=1), default=1, help="with quorum-type fixed: how many replicas must be online"
     )
-    read_subvolume: str = option(kinds.text, default="", help="read from this child if its copy is good")
-    choose_local: bool = option(kinds.boolean, default=True, help="prefer to read from a child on this host")
+    read_subvolume: str = option(kinds.text, default="", help="the child to read from, if its copy is good")
+    choose_local: bool = option(kinds.boolean, default=True, help="prefer a replica on this host for reads")
     read_hash_mode: int = option(
         kinds.integer(low=0, high=3),
         default=1,
-        help="how reads are spread over good copies. 0: all from the first; 1: by the file's gfid; 2: by gfid and"
-        " client; 3: from the one with the fewest reads under way",
+        help="how reads are spread over the good copies. 0: always the first; 1: by gfid; 2: by gfid and client; 3:"
+        " the one with the fewest outstanding reads",
     )
     strict_reads: bool = option(
         kinds.boolean,
         default=False,
-        help="ask all children before each read, and answer only if a quorum has the same good copy. So no later read"
-        " gives anything older",
+        help="query all replicas before each read, and reply only if a quorum has the same good copy. No later read"
+        " then returns older data",
     )
     eager_lock: bool = option(
         kinds.boolean,
         default=True,
-        help="keep a file locked after a write. The next write then costs one round to the children",
+        help="keep a file locked after a write, so that the next write costs one round trip",
     )
     eager_entry_lock: str = option(
         kinds.one_of("auto", "on", "off"),
         default="auto",
-        help="keep a directory locked after a change of its names. The next change then costs one round to the"
-        " children. If other clients change names there, too, only single names are locked for a while. auto: on unless"
-        " a child is on a server of GlusterFS. If a brick there went down while the directory was kept locked, a healer"
-        " of GlusterFS would bring removed names back",
+        help="keep a directory locked after an entry operation, so that the next one costs one round trip. If other"
+        " clients also change the directory, only single entries are locked for a while. auto: on unless a child"
+        " is on a GlusterFS server, whose healer would resurrect removed entries if a brick went down with the"
+        " directory locked",
     )
     post_op_delay: float = option(
         kinds.duration(low=0),
         default=1.0,
         key="post-op-delay-secs",
-        help="how long a file or directory is kept locked for the next change; it may be twice as long. flush, fsync"
-        " and changes by other clients end it at once",
+        help="how long a file or directory stays locked for the next change; it may take up to twice as long. flush,"
+        " fsync and lock contention release it immediately",
     )
     optimistic_change_log: bool = option(
         kinds.boolean,
         default=False,
-        help="while all copies are good, change names and attributes without marking the copies first. That saves two"
-        " rounds to the children. But if a client dies during a change, copies may differ without any mark",
+        help="while all replicas are current, skip the dirty flag for entry and metadata operations. This saves two"
+        " round trips, but if a client dies during an operation, replicas may differ without any pending counter",
     )
     ensure_durability: bool = option(
-        kinds.boolean, default=True, help="fsync what was overwritten before the marks of the change are cleared"
+        kinds.boolean, default=True, help="fsync overwritten data before clearing the dirty flag"
     )
     laggard_timeout: float = option(
         kinds.duration(low=0),
         default=0.0,
-        help="how long callers wait for a child after a quorum has answered; 0: for ever. Then the child is blamed for"
-        " what it missed, and gets nothing new until it has answered everything, or its connection is cut. Set it for"
-        " all clients of a volume, and set a longer time for an afr above another one",
+        help="how long to wait for a replica after a quorum has replied; 0 waits indefinitely. A late replica is"
+        " blamed for what it misses and is fenced until it has replied to everything or disconnects. Set this on"
+        " all clients of a volume, with a longer time for an afr above another",
     )
     self_heal_daemon: bool = option(
-        kinds.boolean, default=True, help="heal in the background, as soon as a child comes back"
+        kinds.boolean, default=True, help="heal in the background as soon as a replica comes back online"
     )
     pending_names: tuple[str, ...] = option(
         kinds.words(),
         default=(),
         key="afr-pending-xattr",
-        help="the names of the children in the keys of the changelog, one for each child. Unless given: their names in"
-        " the spec",
+        help="the name of each child in the changelog keys. The default is its name in the spec",
     )
     dirty_key: str = option(
         kinds.text,
         default="",
         key="afr-dirty-xattr",
-        help="the key that marks changes in progress. Unless given, it is trusted.afr.dirty; above another afr it is"
-        " trusted.afr.NAME.dirty, with the name of this one",
+        help="the xattr that flags changes in flight. The default is trusted.afr.dirty, or trusted.afr.NAME.dirty,"
+        " with this volume's name, above another afr",
     )
     favorite_child_policy: str = option(
         kinds.text,
         default="",
-        help="which version wins if copies differ and none is known to be right: `source=CHILD`, `newest`, `largest` or"
-        " `majority`. The other versions are kept under other names. Unless given, a person decides each time",
+        help="which version wins a split-brain: `source=CHILD`, `newest`, `largest` or `majority`. The other"
+        " versions are saved as conflict copies. By default the operator decides each case",
     )
     known_children: bool = option(
         kinds.boolean,
         default=True,
-        help="check each child by an id on its root, and keep out new, wrong and restored disks until a person accepts"
-        " them",
+        help="identify each replica by a UUID on its root, and quarantine new, wrong and restored disks until the"
+        " operator accepts them",
     )
     replicate: str = option(
         kinds.text,
         default="",
-        help="how many copies of a file hold its bytes, by its name: `*.pdf:3,*:2`. The first pattern that fits counts,"
-        " in capital letters or small ones. If none fits, every child has a copy. The first children hold the bytes."
-        " The others have every name and vote, and never give data",
+        help="how many replicas hold a file's data, by file name: `*.pdf:3,*:2`. The first matching pattern applies,"
+        " ignoring case; without a match, all do. The first children hold the data. The others are the file's"
+        " arbiters: they store its entry and vote, but are never read",
     )
 
     arbiter_count: int = option(
         kinds.integer(low=0, high=1),
         default=0,
-        help="1: the last child is an arbiter of GlusterFS, in a volume that its servers look after. It has every name,"
-        " but no bytes of any file: it votes, and never gives data. In a mirror of your own `replicate` does the same",
+        help="1: the last child is the arbiter of a volume that GlusterFS manages. It stores all entries and votes,"
+        " but holds no file data. For your own mirrors use `replicate` instead",
     )
     thin_arbiter: str = option(
-        kinds.text, default="", help="must not be given: a child that has only the names of what was missed"
+        kinds.text, default="", help="not supported: a child that records only which replica is stale"
     )
 
     children_allowed: ClassVar[tuple[int, int | None]] = (1, None)
@@ -228,16 +227,21 @@ class AfrSettings(Translator):
         if self.pending_names and len(self.pending_names) != count:
             found.append(("afr-pending-xattr", f"needs {count} names, one per child", f"write {','.join(names)}"))
         if self.read_subvolume and self.read_subvolume not in names:
-            found.append(("read-subvolume", f"'{self.read_subvolume}' is no child", f"one of {', '.join(names)}"))
+            found.append(("read-subvolume", f"'{self.read_subvolume}' is not a child", f"one of {', '.join(names)}"))
         try:
             Policy.parse(self.favorite_child_policy, names)
         except OSError:
             found.append(
-                ("favorite-child-policy", f"'{self.favorite_child_policy}' decides nothing", f"write {RULE_FORMS}")
+                (
+                    "favorite-child-policy",
+                    f"'{self.favorite_child_policy}' does not choose a version",
+                    f"write {RULE_FORMS}",
+                )
             )
         found += self._arbiter_problems()
         found += [
-            (None, f"{one} and {other} are one copy: {export}", SERVER_EACH) for one, other, export in self._twins()
+            (None, f"{one} and {other} are the same replica: {export}", SERVER_EACH)
+            for one, other, export in self._twins()
         ]
         if self.thin_arbiter:
             found.append(("thin-arbiter", f"'{self.thin_arbiter}' is a thin arbiter: not supported", USE_GLUSTERFS))
@@ -248,13 +252,13 @@ class AfrSettings(Translator):
         count = len(self.children)
         foreign = bool(self.pending_names) or not self.known_children
         if self.arbiter_count and count < 3:
-            yield "arbiter-count", f"an arbiter needs two other children, and there are {count} in all", "write 0"
+            yield "arbiter-count", f"an arbiter needs at least 3 children, and there are {count}", "write 0"
         elif self.arbiter_count and not foreign:
             yield (
                 "arbiter-count",
-                f"only GlusterFS makes '{self.children[-1].name}' an arbiter: after a change of the order of these"
-                " children, empty files would be read",
-                f"in its place set replicate to *:{count - 1}",
+                f"'{self.children[-1].name}' can be an arbiter only in a GlusterFS volume: if the children were"
+                " reordered, empty files would be read",
+                f"set replicate to *:{count - 1} instead",
             )
         try:
             wanted = ReplicaCounts.parse(self.replicate, count)
@@ -264,11 +268,11 @@ class AfrSettings(Translator):
         if wanted.everywhere:
             return
         if self.arbiter_count:
-            yield "replicate", "the last child is an arbiter, and holds no bytes anyway", f"*:{count}"
+            yield "replicate", "the last child is already an arbiter and holds no data", f"*:{count}"
         elif foreign:
             yield (
                 "replicate",
-                "a healer of GlusterFS looks after this volume, and would fill every copy",
+                "GlusterFS's healer manages this volume and would copy all data to every replica",
                 f"*:{count}",
             )
 
@@ -288,7 +292,7 @@ class AfrSettings(Translator):
 
     def warnings(self) -> Sequence[str]:
         if len(self.children) == 1:
-            return ["nothing is mirrored, as it has one copy only: name a second volume in its line subvolumes"]
+            return ["nothing is mirrored, because it has only one replica: add a second volume to its subvolumes"]
         # All processes on a host see the same local disks, so only remote replicas can be partitioned.
         found = risks_of(self.asked_quorum) if any(node.remote for node in children_first(self)) else []
         for name in self.pending_names or [child.name for child in self.children]:
@@ -297,7 +301,7 @@ class AfrSettings(Translator):
         with suppress(ValueError):  # `problems` reports an invalid option
             found += filter(None, (pattern_warning(pattern) for pattern, _ in self.wanted_copies.rules))
             if self.wanted_copies.of(b"") == 1:  # the empty name matches only `*`
-                found.append("most files have one copy only, and are lost with its disk: option replicate says so")
+                found.append("option replicate gives most files only one copy, so they are lost if its disk fails")
         return found
 
     @property

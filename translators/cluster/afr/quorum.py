@@ -66,11 +66,10 @@ def risks_of(quorum: Quorum) -> list[str]:
         return []
     most = quorum.children // 2 + 1
     return [
-        f"{quorum.count} of {quorum.children} copies is enough to go on: machines that reach different copies can each "
-        "change a file, which nobody can read then until a person decides which version counts, and a machine that "
-        "reaches only an outdated copy reads old files; to rule that out, write quorum-type fixed and quorum-count "
-        f"{most}: then work stops while fewer copies are up"
-        + ("; with a third copy, one may be down" if quorum.children == 2 else "")
+        f"a quorum of {quorum.count} of {quorum.children} replicas allows split-brain and stale reads if clients reach "
+        f"different replicas; to prevent both, set quorum-type fixed and quorum-count {most}, which makes the volume "
+        "unavailable with fewer replicas online"
+        + ("; with a third replica, one may be offline" if quorum.children == 2 else "")
     ]
 
 

@@ -283,10 +283,10 @@ async def test_more_copies_are_wanted() -> None:
         ("replicate *.pdf", "'*.pdf' is not a pattern with a number", "write *.pdf:3,*:2"),
         ("replicate *:4", "'*:4' asks for 4 copies, and there are 3 children", "write *.pdf:3,*:2"),
         ("replicate *:0", "'*:0' asks for 0 copies", "write *.pdf:3,*:2"),
-        ("replicate *:2\n  option known-children off", "a healer of GlusterFS", "*:3"),
-        ("replicate *:2\n  option afr-pending-xattr a,b,c", "a healer of GlusterFS", "*:3"),
-        ("arbiter-count 1", "only GlusterFS makes 'c' an arbiter", "set replicate to *:2"),
-        ("arbiter-count 1\n  option known-children off\n  option replicate *:1", "holds no bytes anyway", "*:3"),
+        ("replicate *:2\n  option known-children off", "GlusterFS's healer", "*:3"),
+        ("replicate *:2\n  option afr-pending-xattr a,b,c", "GlusterFS's healer", "*:3"),
+        ("arbiter-count 1", "'c' can be an arbiter only", "set replicate to *:2"),
+        ("arbiter-count 1\n  option known-children off\n  option replicate *:1", "already an arbiter", "*:3"),
     ],
 )
 def test_what_cannot_be_done_is_refused_with_what_to_write(options: str, wrong: str, hint: str) -> None:
