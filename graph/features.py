@@ -22,6 +22,8 @@ from .replies import LookedUp
 from .runtime.futures import ReadyReply, ReplyFuture
 from .runtime.tasks import Tasks
 from .types import NULL_GFID, ROOT_GFID, Buffer, Call, Gfid, Iatt, Loc, NewAttributes, Stat, Xdata
+from .xdata import ATTRIBUTES_KEY, CONTENTS_KEY
+from .xdata import CHECKED_CREATE_KEY as CHECKED_CREATE_KEY
 
 R = TypeVar("R")
 
@@ -345,8 +347,6 @@ def send_compound(node: Node, steps: Sequence[Step]) -> Awaitable[Sequence[Any]]
 #
 # Send the key only to a node that has `checked_create`. Any other would create the file unchecked.
 
-CHECKED_CREATE_KEY = "volgraph.free-path"
-
 
 # --- inline contents --------------------------------------------------------------------------------------------------
 # Small files are created with their contents by one `mknod`, and read without an open.
@@ -355,15 +355,6 @@ CHECKED_CREATE_KEY = "volgraph.free-path"
 # transaction instead of four (entry, data, attributes, end of writes). The contents travel in the call's xdata. A
 # translator that ignored them would create an empty file, so they are sent only if every node supports them
 # (`Features.inline_contents`).
-
-CONTENTS_KEY = "volgraph.contents"
-"""The contents of the file.
-
-EOPNOTSUPP means that the brick cannot create it atomically in this directory, and ENOSYS that it cannot do so anywhere
-together with replication's xattrs. In both cases nothing was created.
-"""
-ATTRIBUTES_KEY = "volgraph.attributes"
-"""The packed owner, group, atime and mtime. Only root may set another owner."""
 
 INLINE_BYTES_MAX = 256 * 1024
 """The size limit for inline contents. A larger call would delay the brick's other callers."""

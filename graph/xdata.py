@@ -1,10 +1,72 @@
-"""Xdata keys and virtual xattrs that several translators use.
+"""The xdata keys and virtual xattrs that travel between translators. Their spelling is part of the wire protocol.
 
-The other keys of the change journal are in `volgraph.translators.common.missed_changes`.
+These are volgraph's own, without the prefix `volgraph.`. A GlusterFS brick knows none of them.
+
+    key                    fop                        value           sent by           answered by
+    attributes             mknod                      packed ids      vfs, afr          brick
+    bypass                 any change                 any             afr               brick
+    clients                getxattr of the root       decimal         afr               server
+    clients.knowing.       getxattr of the root       decimal         afr               server
+    clients.not-knowing.   getxattr of the root       decimal         afr               server
+    clocks                 getxattr of the root       packed times    afr               server
+    contents               mknod                      bytes           vfs, afr          brick
+    drift                  stat, fstat, lookup        yes or no       afr               brick
+    free-path              create, mknod              path            vfs               server
+    handle-time            getxattr                   decimal         afr               posix
+    heal                   getxattr of the root       JSON            admin             server
+    holder                 statfs                     child's name    copy              unify
+    itself                 fsyncdir                   any             clusters, shard   posix
+    last-equal             get/setxattr, setattr      baseline        afr               brick
+    marks-first            fsync                      any             afr               posix
+    missed                 xattrop, get/removexattr   journal page    afr               brick
+    missed-name            getxattr of the root       entry name      afr               brick
+    nameless               link                       any             unify             posix
+    settle                 lookup                     bit set         afr               afr below it
+    status                 getxattr of the root       JSON            status            server
+    stood                  unlink, rmdir, rename      pre-images      afr               brick
+    suspect                lookup of the root         0 or 1          clusters, status  brick
+    way                    lookup                     path hint       client            server
+    withdraw               an unlock                  any             afr, client       brick
 """
+
+# --- fast paths (see `graph.features`) --------------------------------------------------------------------------------
+
+CHECKED_CREATE_KEY = "volgraph.free-path"
+"""The path of the new file. The server creates nothing unless it leads to the call's directory and is free."""
+
+CONTENTS_KEY = "volgraph.contents"
+"""The inline contents of a new file.
+
+EOPNOTSUPP means that the brick cannot create it atomically in this directory, and ENOSYS that it cannot do so anywhere
+together with replication's xattrs. In both cases nothing was created.
+"""
+
+ATTRIBUTES_KEY = "volgraph.attributes"
+"""With `CONTENTS_KEY`: the packed owner, group, atime and mtime. Only root may set another owner."""
+
+WAY_KEY = "volgraph.way"
+"""The path hint of a `HintedLoc`, on the wire."""
+
+
+# --- the change journal and baselines (see `translators.common`) ------------------------------------------------------
 
 MISSED_KEY = "volgraph.missed"
 """Carries entries of the change journal."""
+
+ONE_NAME_KEY = "volgraph.missed-name"
+"""Restricts a request for a journal page to the entries for one name. Older bricks return the whole page."""
+
+PRE_IMAGE_KEY = "volgraph.stood"
+"""Requests the objects that a fop removes, replaces or moves. The value may name those that the caller expects."""
+
+BASELINE_KEY = "volgraph.last-equal"
+"""The stat signature of a file at the time when all replicas were last known to be equal."""
+
+
+# --- other requests to bricks and servers -----------------------------------------------------------------------------
+
+WITHDRAW_KEY = "volgraph.withdraw"
+"""In the xdata of an unlock: withdraw a request rather than release a lock."""
 
 SUSPECT_KEY = "volgraph.suspect"
 """In the reply to a root lookup: 1 if the brick's machine crashed while it was in use, so changes may be lost.

@@ -25,9 +25,10 @@ from tests.support.scenarios.real_trees import LocalFiles, Plan, make_tree, plan
 from tests.support.scenarios.serving import Served
 from tests.support.waiting import HANG_SECONDS, wait_until
 from volgraph.graph import ROOT_LOC, Call, State, XattropKind
+from volgraph.graph.xdata import MISSED_KEY
 from volgraph.translators import Afr, Client
 from volgraph.translators.cluster.afr.changelog import Field, Kind, packed
-from volgraph.translators.common.missed_changes import MISSED_KEY, UNKNOWN, MissedChange, pack, replica_tag
+from volgraph.translators.common.missed_changes import UNKNOWN, MissedChange, pack, replica_tag
 
 pytestmark = pytest.mark.anyio
 

@@ -11,7 +11,8 @@ import pytest
 import volgraph
 from volgraph.command import main
 from volgraph.graph import ROOT_GFID, Call, Gfid, Loc, Translator
-from volgraph.graph.features import ATTRIBUTES_KEY, CONTENTS_KEY, INLINE_BYTES_MAX, InlineFile, features_of
+from volgraph.graph.features import INLINE_BYTES_MAX, InlineFile, features_of
+from volgraph.graph.xdata import ATTRIBUTES_KEY, CONTENTS_KEY
 from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.cluster.unify import Unify
 from volgraph.translators.performance.pass_through import PassThrough

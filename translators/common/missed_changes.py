@@ -31,10 +31,8 @@ from volgraph.graph._attrs import field, frozen
 from volgraph.graph.errors import fail
 from volgraph.graph.types import NULL_GFID, Call, Gfid, Iatt
 from volgraph.graph.xdata import MISSED_KEY as MISSED_KEY
+from volgraph.graph.xdata import PRE_IMAGE_KEY
 
-ONE_NAME_KEY = "volgraph.missed-name"
-"""Restricts a page request to the entries for one name. Older bricks return the whole page."""
-PRE_IMAGE_KEY = "volgraph.stood"
 MOVED = b"moved"
 """Used as the name of the object that a rename moved."""
 

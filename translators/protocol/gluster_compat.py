@@ -28,11 +28,10 @@ from volgraph.graph import (
     children_first,
 )
 from volgraph.graph._attrs import define, field, frozen
+from volgraph.graph.xdata import MISSED_KEY, PRE_IMAGE_KEY
 
 from ..common.missed_changes import (
-    MISSED_KEY,
     PART,
-    PRE_IMAGE_KEY,
     UNKNOWN,
     MissedChange,
     pack,

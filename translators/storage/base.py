@@ -34,8 +34,8 @@ from volgraph.graph import (
     Translator,
     fail,
 )
-from volgraph.graph.features import ATTRIBUTES_KEY, InlineFile
-from volgraph.graph.xdata import SUSPECT_KEY
+from volgraph.graph.features import InlineFile
+from volgraph.graph.xdata import ATTRIBUTES_KEY, SUSPECT_KEY
 
 from .changelog import AFR_PREFIX
 from .drift import MirrorClients

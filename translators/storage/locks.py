@@ -42,6 +42,7 @@ from volgraph.graph import (
     fail,
 )
 from volgraph.graph._attrs import define
+from volgraph.graph.xdata import WITHDRAW_KEY
 
 # --- lock queues ------------------------------------------------------------------------------------------------------
 # The held and waiting locks of one object, and their conflict rules. `LockTable` deals with calls and errors.
@@ -291,9 +292,6 @@ LOCKS_MAX = 65536
 WAITING_MAX = 16384
 CLIENT_MAX = 16384
 """The maximum number of locks and requests per client, so that one client cannot exhaust the table."""
-
-WITHDRAW_KEY = "volgraph.withdraw"
-"""In the xdata of an unlock: withdraw a request rather than release a lock."""
 
 OnContention = Callable[[Gfid, str, bytes | None, str], None]
 """Called with (gfid, domain, name, holding client) when another client wants a lock.

@@ -19,17 +19,15 @@ from typing import TypeAlias
 import attrs
 
 from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Gfid, Iatt, Xdata, fail
+from volgraph.graph.xdata import MISSED_KEY, ONE_NAME_KEY, PRE_IMAGE_KEY
 
 from ..common.missed_changes import (
     ALL_REPLICAS,
     LACKED,
-    MISSED_KEY,
     MOVED,
     NOTHING,
-    ONE_NAME_KEY,
     PAGE_BYTES,
     PART,
-    PRE_IMAGE_KEY,
     MissedChange,
     PreImage,
     Standing,

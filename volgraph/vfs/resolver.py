@@ -18,7 +18,6 @@ from volgraph.graph import NULL_GFID, ROOT_GFID, ROOT_LOC, Gfid, Iatt, Loc, Repl
 from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import errno_of
 from volgraph.graph.features import (
-    CHECKED_CREATE_KEY,
     NO_OBJECT,
     PATHS_MAX,
     PathQuery,
@@ -29,6 +28,7 @@ from volgraph.graph.features import (
     resolve_cached,
     within_path_limits,
 )
+from volgraph.graph.xdata import CHECKED_CREATE_KEY
 
 from ..errors import StrPath
 from .client import Caller

@@ -14,10 +14,10 @@ import pytest
 import volgraph
 from tests.support.cluster.bench import Bench, Gate, afr_of, healed, locks_left, mirror
 from volgraph.graph import ROOT_GFID, Call, Loc, fail
+from volgraph.graph.xdata import PRE_IMAGE_KEY
 from volgraph.translators import Afr, Memory, Posix
 from volgraph.translators.cluster.afr.txn import dir_write
 from volgraph.translators.cluster.afr.txn.eager_lock import OpenTransaction
-from volgraph.translators.common.missed_changes import PRE_IMAGE_KEY
 
 pytestmark = pytest.mark.anyio
 

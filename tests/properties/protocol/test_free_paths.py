@@ -15,7 +15,8 @@ from tests.support.protocol.path_hints import A, record_messages, served, with_f
 from tests.support.protocol.simulated import CALL, both_backends, fails, in_a_world
 from volgraph import testing
 from volgraph.graph import ROOT_GFID, Graph, Loc, Translator
-from volgraph.graph.features import CHECKED_CREATE_KEY, features_of
+from volgraph.graph.features import features_of
+from volgraph.graph.xdata import CHECKED_CREATE_KEY
 from volgraph.translators import Afr, Client, Memory, Posix, Server
 from volgraph.vfs.resolver import Paths
 

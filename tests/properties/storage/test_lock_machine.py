@@ -9,7 +9,8 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from volgraph.graph import Call, EntryLockCommand, Flock, Gfid, LockCommand, LockType, ReadyReply, ReplyFuture
-from volgraph.translators.storage.locks import WITHDRAW_KEY, LockTable
+from volgraph.graph.xdata import WITHDRAW_KEY
+from volgraph.translators.storage.locks import LockTable
 
 GFIDS = [Gfid(bytes([n]) * 16) for n in (1, 2)]
 BYTES = 4

@@ -12,9 +12,10 @@ from tests.support.protocol.simulated import CALL
 from volgraph import testing
 from volgraph.graph import ROOT_GFID, Call, Gfid, Graph, Loc
 from volgraph.graph.features import PathHint
+from volgraph.graph.xdata import WAY_KEY
 from volgraph.translators import Afr, Client, Memory, Server
 from volgraph.translators.protocol.client.connection import Calls
-from volgraph.translators.protocol.wire.extensions import GLANCES, WAY_KEY, read_paths
+from volgraph.translators.protocol.wire.extensions import GLANCES, read_paths
 from volgraph.translators.protocol.wire.procedures import PROCEDURES
 from volgraph.translators.protocol.wire.xdr import Reader
 

@@ -23,17 +23,9 @@ from volgraph.graph import (
     NewAttributes,
     XattropKind,
 )
+from volgraph.graph.xdata import MISSED_KEY, PRE_IMAGE_KEY
 from volgraph.translators import Posix
-from volgraph.translators.common.missed_changes import (
-    MISSED_KEY,
-    PRE_IMAGE_KEY,
-    UNKNOWN,
-    MissedChange,
-    pack,
-    page_of,
-    part_of,
-    replica_tag,
-)
+from volgraph.translators.common.missed_changes import UNKNOWN, MissedChange, pack, page_of, part_of, replica_tag
 from volgraph.translators.storage.changelog import XATTROP_INDEX_GFID
 from volgraph.translators.storage.posix.disk.sidecar import SidecarMetadata
 

@@ -7,8 +7,9 @@ import pytest
 from volgraph import Graph, Translator
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Fd, Loc, NewAttributes, ObjectsChanged, XattropKind
 from volgraph.graph.helpers import subscribe_changes, unsubscribe_changes
+from volgraph.graph.xdata import MISSED_KEY
 from volgraph.translators import Afr, Memory, ReadOnly, Unify
-from volgraph.translators.common.missed_changes import MISSED_KEY, NOTHING, MissedChange, pack, replica_tag
+from volgraph.translators.common.missed_changes import NOTHING, MissedChange, pack, replica_tag
 
 
 def bricks(names: str) -> list[Translator]:

@@ -46,9 +46,9 @@ from volgraph.graph import (
 )
 from volgraph.graph.errors import ReplicasDiffer
 from volgraph.graph.fanout import answers_of, wind_fast
-from volgraph.graph.features import CHECKED_CREATE_KEY, Features, HintedLoc
-from volgraph.graph.xdata import DRIFT_KEY, SETTLE_KEY, SUSPECT_KEY
-from volgraph.translators.common.missed_changes import MISSED_KEY, expected_by, expecting
+from volgraph.graph.features import Features, HintedLoc
+from volgraph.graph.xdata import CHECKED_CREATE_KEY, DRIFT_KEY, MISSED_KEY, SETTLE_KEY, SUSPECT_KEY
+from volgraph.translators.common.missed_changes import expected_by, expecting
 from volgraph.translators.storage.changelog import INDEX_GFID_OF_KEY
 
 from .admin import AfrAdmin

@@ -33,13 +33,11 @@ from volgraph.graph import (
 )
 from volgraph.graph.errors import DAMAGED
 from volgraph.graph.types import NAME_BYTES_MAX
-from volgraph.graph.xdata import DRIFT_KEY, UNCHANGED
+from volgraph.graph.xdata import DRIFT_KEY, MISSED_KEY, ONE_NAME_KEY, UNCHANGED
 from volgraph.translators.common.missed_changes import (
     ALL_REPLICAS,
     LACKED,
-    MISSED_KEY,
     NOTHING,
-    ONE_NAME_KEY,
     UNKNOWN,
     MissedChange,
     PreImage,

@@ -54,8 +54,8 @@ from volgraph.graph import (
 from volgraph.graph import options as kinds
 from volgraph.graph.features import Features, HintedLoc
 from volgraph.graph.translator import FopTable
+from volgraph.graph.xdata import MISSED_KEY
 from volgraph.translators.common.cluster import reply_of_all, total_space
-from volgraph.translators.common.missed_changes import MISSED_KEY
 from volgraph.translators.storage.changelog import ENTRY_CHANGES_KEY
 
 from . import dir_ops, entry_ops

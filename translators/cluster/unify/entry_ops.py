@@ -39,7 +39,8 @@ from volgraph.graph import (
     fan_out,
 )
 from volgraph.graph._attrs import define
-from volgraph.graph.features import CONTENTS_KEY, InlineFile
+from volgraph.graph.features import InlineFile
+from volgraph.graph.xdata import CONTENTS_KEY
 from volgraph.translators.common.cluster import first_error
 from volgraph.translators.common.missed_changes import expected_by, refuse_others
 

@@ -29,9 +29,9 @@ from volgraph.graph import (
     Xdata,
     fan_out,
 )
-from volgraph.graph.xdata import SUSPECT_KEY
+from volgraph.graph.xdata import MISSED_KEY, PRE_IMAGE_KEY, SUSPECT_KEY
 from volgraph.translators.common.cluster import Remembered, UnreachableFile, first_error
-from volgraph.translators.common.missed_changes import MISSED_KEY, PRE_IMAGE_KEY, object_of, pack, unpack
+from volgraph.translators.common.missed_changes import object_of, pack, unpack
 from volgraph.translators.storage.changelog import XATTROP, counts, index_of
 
 from .locate import Found, place_of

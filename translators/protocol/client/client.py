@@ -65,12 +65,12 @@ from volgraph.graph.features import (
 )
 from volgraph.graph.runtime.seams import monotonic_here
 from volgraph.graph.translator import FIRST_RELEASE, IN_SPEC
-from volgraph.translators.common.missed_changes import MISSED_KEY
+from volgraph.graph.xdata import MISSED_KEY, WAY_KEY
 
 from ..auth import CA_LIST, OWN_CERT, PRIVATE_KEY, SHOWN_PASSWORD, UNUSED, is_local, missing_files, tls_context
 from ..gluster_compat import split_xattrop
 from ..wire import handshake
-from ..wire.extensions import PLACES_MAX, WAY_KEY, encode_path_hint
+from ..wire.extensions import PLACES_MAX, encode_path_hint
 from ..wire.fields import DOTS
 from ..wire.procedures import ANONYMOUS, BY_FOP, Procedure
 from ..wire.xdr import Reader

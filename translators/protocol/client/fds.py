@@ -9,8 +9,8 @@ from functools import partial
 
 from volgraph.graph import Buffer, Call, Fd, Flock, Gfid, Loc, LockType, Translator, Written, fail
 from volgraph.graph._attrs import define
+from volgraph.graph.xdata import WITHDRAW_KEY
 from volgraph.translators.storage.fd_locks import FdLocks
-from volgraph.translators.storage.locks import WITHDRAW_KEY
 
 from ..wire.procedures import ANONYMOUS, BY_FOP
 from ..wire.rpc import lock_owner

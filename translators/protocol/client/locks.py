@@ -17,7 +17,7 @@ from typing import Any
 
 from volgraph.graph import Call, EntryLockCommand, Flock, Gfid, Loc, LockCommand, LockType, Translator
 from volgraph.graph._attrs import define, field
-from volgraph.translators.storage.locks import WITHDRAW_KEY
+from volgraph.graph.xdata import WITHDRAW_KEY
 
 from ..wire.procedures import ANONYMOUS, BY_FOP, Procedure
 from ..wire.rpc import lock_owner

@@ -26,11 +26,11 @@ from volgraph.graph import (
 )
 from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import errno_of
-from volgraph.graph.features import CHECKED_CREATE_KEY
 from volgraph.graph.net.base import Peer
 from volgraph.graph.reply_checks import describe_fault
 from volgraph.graph.runtime.tasks import Tasks
 from volgraph.graph.types import as_buffer
+from volgraph.graph.xdata import CHECKED_CREATE_KEY
 
 from ..client.fds import REOPENING
 from ..gluster_compat import HEALER_FOPS, AnnouncedNames, NestedKeyMap, nested_names

@@ -35,27 +35,28 @@ from volgraph.graph import (
     fail,
 )
 from volgraph.graph._attrs import define, field
-from volgraph.graph.features import (
-    CHECKED_CREATE_KEY,
-    CONTENTS_KEY,
-    NO_OBJECT,
-    PathQuery,
-    Resolved,
-    features_of,
-    lookup_path,
-    resolve,
-)
+from volgraph.graph.features import NO_OBJECT, PathQuery, Resolved, features_of, lookup_path, resolve
 from volgraph.graph.graph import exported_volume
 from volgraph.graph.helpers import subscribe_changes, times_below, unsubscribe_changes
 from volgraph.graph.net.base import Connection
 from volgraph.graph.reply_checks import describe_fault
 from volgraph.graph.runtime.seams import Seams
 from volgraph.graph.runtime.tasks import Tasks
-from volgraph.graph.xdata import CLIENTS_KEY, CLOCKS_KEY, HEAL_KEY, KNOWING_KEY, NOT_KNOWING_KEY, STATUS_KEY
+from volgraph.graph.xdata import (
+    CHECKED_CREATE_KEY,
+    CLIENTS_KEY,
+    CLOCKS_KEY,
+    CONTENTS_KEY,
+    HEAL_KEY,
+    KNOWING_KEY,
+    NOT_KNOWING_KEY,
+    STATUS_KEY,
+    WAY_KEY,
+)
 
 from ..gluster_compat import HEALER_FOPS, NestedKeyMap
 from ..wire import rpc
-from ..wire.extensions import WAY_KEY, decode_path_hint, encode_results, encode_seen, is_path, read_calls, read_paths
+from ..wire.extensions import decode_path_hint, encode_results, encode_seen, is_path, read_calls, read_paths
 from ..wire.procedures import Procedure
 from ..wire.rpc import Accept, CallHeader
 from ..wire.xdr import Reader

@@ -26,6 +26,7 @@ from volgraph.graph.features import (
     Resolved,
     within_path_limits,
 )
+from volgraph.graph.xdata import WAY_KEY as WAY_KEY
 
 from . import codecs
 from . import codecs as iatts
@@ -144,7 +145,6 @@ def read_seen(count: int, reader: Reader) -> Resolved:
 #
 #     value      for each directory below the root: its gfid, its name and a slash
 
-WAY_KEY = "volgraph.way"
 PLACES_MAX = 64
 
 

@@ -22,8 +22,7 @@ from volgraph.graph import (
     Xattrs,
     fail,
 )
-from volgraph.graph.xdata import PATH_KEY, SUSPECT_KEY
-from volgraph.translators.common.baseline import BASELINE_KEY
+from volgraph.graph.xdata import BASELINE_KEY, PATH_KEY, SUSPECT_KEY
 
 from .. import permissions
 from .. import permissions as acls

@@ -32,7 +32,8 @@ from volgraph.graph import (
     fail,
 )
 from volgraph.graph.features import InlineFile
-from volgraph.translators.common.missed_changes import PRE_IMAGE_KEY, refuse_others
+from volgraph.graph.xdata import PRE_IMAGE_KEY
+from volgraph.translators.common.missed_changes import refuse_others
 
 from .. import permissions
 from .. import permissions as acls

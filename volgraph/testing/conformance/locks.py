@@ -8,7 +8,7 @@ import os
 import anyio.lowlevel
 
 from volgraph.graph import ROOT_GFID, Capability, EntryLockCommand, Flock, Loc, LockCommand, LockType
-from volgraph.translators.storage.locks import WITHDRAW_KEY
+from volgraph.graph.xdata import WITHDRAW_KEY
 
 from .harness import OTHER, Chapter, FopBench, at, holds, same
 

@@ -9,9 +9,9 @@ import pytest
 
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Fd, Graph, Loc, Translator, XattropKind
 from volgraph.graph.types import Gfid
-from volgraph.graph.xdata import PATH_KEY
+from volgraph.graph.xdata import MISSED_KEY, PATH_KEY
 from volgraph.translators import Memory, Posix
-from volgraph.translators.common.missed_changes import MISSED_KEY, UNKNOWN, MissedChange, page_of, replica_tag, unpack
+from volgraph.translators.common.missed_changes import UNKNOWN, MissedChange, page_of, replica_tag, unpack
 from volgraph.translators.protocol.gluster_compat import HEALER_FOPS, AnnouncedNames
 
 pytestmark = pytest.mark.anyio

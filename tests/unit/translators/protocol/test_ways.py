@@ -15,9 +15,10 @@ from tests.support.protocol.simulated import CALL, RawPeer, World, both_backends
 from volgraph import testing
 from volgraph.graph import NULL_GFID, ROOT_GFID, ROOT_LOC, Call, ChildDown, ChildUp, Gfid, Graph, Loc, fail
 from volgraph.graph.features import lookup_path
+from volgraph.graph.xdata import WAY_KEY
 from volgraph.translators import Afr, Memory, Posix
 from volgraph.translators.protocol.wire import handshake, rpc
-from volgraph.translators.protocol.wire.extensions import PLACES_MAX, WAY_KEY, decode_path_hint, encode_path_hint
+from volgraph.translators.protocol.wire.extensions import PLACES_MAX, decode_path_hint, encode_path_hint
 from volgraph.translators.protocol.wire.procedures import BY_FOP
 from volgraph.translators.protocol.wire.rpc import Accept
 

@@ -13,9 +13,9 @@ from tests.support.storage.bricks import MODES, fails
 from tests.support.storage.memory_stores import copied
 from tests.support.storage.stamps import AFR_KEYS, ASK, GFID, LONG, MIRROR, NAME, OTHER, create, drift, old_file
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Fd, Gfid, Graph, Loc, NewAttributes, Translator, XattropKind
-from volgraph.graph.xdata import CHANGED, OUT_OF_BAND, UNCHANGED
+from volgraph.graph.xdata import BASELINE_KEY, CHANGED, OUT_OF_BAND, UNCHANGED
 from volgraph.translators import Memory, Posix
-from volgraph.translators.common.baseline import BASELINE_KEY, Baseline, BaselineState
+from volgraph.translators.common.baseline import Baseline, BaselineState
 from volgraph.translators.storage.drift import DISCONNECTED_MAX, MirrorClients
 from volgraph.translators.storage.memory import MemoryStore
 from volgraph.translators.storage.memory.store import Keep

@@ -13,8 +13,9 @@ import pytest
 
 from tests.support.storage.bricks import MODES, Hand, fails, running
 from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Graph, Loc, NewAttributes, Stat, Translator
+from volgraph.graph.xdata import BASELINE_KEY
 from volgraph.translators import Memory
-from volgraph.translators.common.baseline import BASELINE_KEY, Baseline, BaselineState, Look
+from volgraph.translators.common.baseline import Baseline, BaselineState, Look
 from volgraph.translators.storage.posix.disk import records
 
 pytestmark = pytest.mark.anyio

@@ -25,7 +25,8 @@ from tests.support.storage.lock_calls import (
     waits,
 )
 from volgraph.graph import Acknowledged, Call, EntryLockCommand, Flock, ReadyReply, ReplyFuture
-from volgraph.translators.storage.locks import WITHDRAW_KEY, LockTable
+from volgraph.graph.xdata import WITHDRAW_KEY
+from volgraph.translators.storage.locks import LockTable
 
 
 def test_a_lock_that_another_owner_holds_is_refused_with_eagain_until_it_is_given_back() -> None:

@@ -14,14 +14,13 @@ import pytest
 from tests.support.protocol.wired import wired
 from tests.support.storage.bricks import MODES, fails
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Fd, Gfid, Graph, Loc, Removed, Renamed, Translator, XattropKind
+from volgraph.graph.xdata import MISSED_KEY, PRE_IMAGE_KEY
 from volgraph.testing.conformance.harness import FopBench, at
 from volgraph.translators import Memory, Posix, Unify
 from volgraph.translators.common.missed_changes import (
-    MISSED_KEY,
     MOVED,
     NOTHING,
     PAGE_BYTES,
-    PRE_IMAGE_KEY,
     MissedChange,
     PreImage,
     ours,

@@ -14,9 +14,9 @@ from tests.support.storage.crashes import killed
 from tests.support.storage.sick import seams_with
 from tests.support.waiting import until
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Loc, XattropKind
+from volgraph.graph.xdata import MISSED_KEY
 from volgraph.translators.common.missed_changes import (
     ALL_REPLICAS,
-    MISSED_KEY,
     NOTHING,
     UNKNOWN,
     MissedChange,

@@ -12,7 +12,8 @@ import pytest
 from tests.support.storage.bricks import MODES, Hand, running
 from volgraph.graph import NOW_NS, ROOT_GFID, Attributes, Call, Fd, Gfid, Loc, NewAttributes
 from volgraph.graph.fops import PARENT_SHIFT, Stamp
-from volgraph.translators.common.missed_changes import PRE_IMAGE_KEY, PreImage, unpack
+from volgraph.graph.xdata import PRE_IMAGE_KEY
+from volgraph.translators.common.missed_changes import PreImage, unpack
 from volgraph.translators.storage.posix.fops.times import KEY, Times
 
 pytestmark = [

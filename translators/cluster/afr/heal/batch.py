@@ -46,14 +46,9 @@ from volgraph.graph import (
 from volgraph.graph._attrs import define, field, frozen
 from volgraph.graph.features import InlineFile, features_of
 from volgraph.graph.fops import Stamp, stamped
-from volgraph.graph.xdata import BATCH_FSYNC_KEY, CONTENT_KEY, XATTR_BARRIER_KEY
+from volgraph.graph.xdata import BATCH_FSYNC_KEY, CONTENT_KEY, MISSED_KEY, XATTR_BARRIER_KEY
 from volgraph.translators.common.cluster import NEVER_SYNCED
-from volgraph.translators.common.missed_changes import (
-    ALL_REPLICAS,
-    MISSED_KEY,
-    page_of,
-    unpack,
-)
+from volgraph.translators.common.missed_changes import ALL_REPLICAS, page_of, unpack
 from volgraph.translators.storage.locks import Lock
 from volgraph.translators.storage.posix import Posix
 from volgraph.translators.storage.posix.disk import create

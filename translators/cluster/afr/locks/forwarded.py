@@ -20,7 +20,7 @@ from volgraph.graph import (
     fail,
 )
 from volgraph.graph._attrs import define, field
-from volgraph.translators.storage.locks import WITHDRAW_KEY
+from volgraph.graph.xdata import WITHDRAW_KEY
 
 from ..quorum import combined_error
 from ..replica_set import ReplicaSet

@@ -9,7 +9,7 @@ import attrs
 
 from volgraph.graph import Answers, Call, EntryLockCommand, Fd, Flock, Loc, LockCommand, LockType, Translator
 from volgraph.graph._attrs import define
-from volgraph.translators.storage.locks import WITHDRAW_KEY
+from volgraph.graph.xdata import WITHDRAW_KEY
 
 METADATA_RANGE_START = 2**63 - 2
 """GlusterFS locks from this offset onwards for metadata changes. No file has data there."""

@@ -19,8 +19,8 @@ from contextlib import suppress
 from itertools import product
 
 from volgraph.graph import Acknowledged, Answers, Gfid, Iatt, NewAttributes, Translator, fail
-from volgraph.graph.xdata import BYPASS_KEY
-from volgraph.translators.common.baseline import BASELINE_KEY, QUIESCENT_NS, Baseline, BaselineState
+from volgraph.graph.xdata import BASELINE_KEY, BYPASS_KEY
+from volgraph.translators.common.baseline import QUIESCENT_NS, Baseline, BaselineState
 from volgraph.translators.common.missed_changes import (
     CLOCKS_DIFFER_NS,
     NOTHING,

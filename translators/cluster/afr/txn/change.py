@@ -27,13 +27,8 @@ from volgraph.graph import (
     wind,
 )
 from volgraph.graph._attrs import define, field
-from volgraph.translators.common.missed_changes import (
-    NOTHING,
-    PRE_IMAGE_KEY,
-    PreImage,
-    Standing,
-    ours,
-)
+from volgraph.graph.xdata import PRE_IMAGE_KEY
+from volgraph.translators.common.missed_changes import NOTHING, PreImage, Standing, ours
 
 from ..changelog import CONTENTS, Kind, Update
 from ..quorum import contents_of, fail_gfid_mismatches, fail_short_writes, judge, unanimous

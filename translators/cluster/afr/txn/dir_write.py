@@ -39,11 +39,10 @@ from volgraph.graph import (
 )
 from volgraph.graph._attrs import define, field
 from volgraph.graph.fanout import answers_of, wind_fast
-from volgraph.graph.features import CHECKED_CREATE_KEY, CONTENTS_KEY
+from volgraph.graph.xdata import CHECKED_CREATE_KEY, CONTENTS_KEY, PRE_IMAGE_KEY
 from volgraph.translators.common.missed_changes import (
     MOVED,
     NOTHING,
-    PRE_IMAGE_KEY,
     UNKNOWN,
     PreImage,
     empty,

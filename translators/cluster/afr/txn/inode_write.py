@@ -36,8 +36,8 @@ from volgraph.graph import (
 )
 from volgraph.graph._attrs import define
 from volgraph.graph.errors import ReplicasDiffer
-from volgraph.graph.xdata import APPEND_KEY
-from volgraph.translators.common.missed_changes import MISSED_KEY, UNKNOWN, PreImage, empty
+from volgraph.graph.xdata import APPEND_KEY, MISSED_KEY
+from volgraph.translators.common.missed_changes import UNKNOWN, PreImage, empty
 
 from ..changelog import CONTENTS, ZEROS, Kind, is_dirty_key, unpacked
 from ..locks.internal import InodeLock

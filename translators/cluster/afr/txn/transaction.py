@@ -51,13 +51,8 @@ from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import ReplicasDiffer
 from volgraph.graph.fanout import Chain, answers_of, wind_fast
 from volgraph.graph.features import features_of, send_compound
-from volgraph.graph.xdata import BYPASS_KEY
-from volgraph.translators.common.missed_changes import (
-    MISSED_KEY,
-    PreImage,
-    page_of,
-    unpack,
-)
+from volgraph.graph.xdata import BYPASS_KEY, MISSED_KEY
+from volgraph.translators.common.missed_changes import PreImage, page_of, unpack
 
 from ..changelog import NOBODY, Changelog, Kind, Update, flag
 from ..locks.internal import InodeLock, Lock

@@ -29,7 +29,7 @@ from volgraph.graph import (
 )
 from volgraph.graph._attrs import define
 from volgraph.graph.runtime.syscalls import KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE, Disk
-from volgraph.translators.common.baseline import BASELINE_KEY
+from volgraph.graph.xdata import BASELINE_KEY
 from volgraph.translators.storage import permissions
 from volgraph.translators.storage.base import OFFSET_MAX, check_attributes, check_offset
 from volgraph.translators.storage.permissions import WRITE

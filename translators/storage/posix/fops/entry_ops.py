@@ -30,7 +30,6 @@ from volgraph.graph import (
 )
 from volgraph.graph._attrs import define, field
 from volgraph.graph.features import (
-    CONTENTS_KEY,
     NO_OBJECT,
     InlineFile,
     PathQuery,
@@ -40,8 +39,8 @@ from volgraph.graph.features import (
     resolve_by_lookups,
     unresolved,
 )
-from volgraph.graph.xdata import NAMELESS_KEY
-from volgraph.translators.common.missed_changes import PRE_IMAGE_KEY, refuse_others
+from volgraph.graph.xdata import CONTENTS_KEY, NAMELESS_KEY, PRE_IMAGE_KEY
+from volgraph.translators.common.missed_changes import refuse_others
 from volgraph.translators.storage.base import (
     RESERVED_IN_ROOT,
     check_device,

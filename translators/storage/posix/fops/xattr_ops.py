@@ -9,9 +9,7 @@ from socket import gethostname
 
 from volgraph.graph import ROOT_GFID, Acknowledged, Call, Fd, Gfid, Iatt, Loc, ReadyReply, XattropKind, Xattrs, fail
 from volgraph.graph._attrs import define
-from volgraph.graph.xdata import HANDLE_TIME_KEY, PATH_KEY, SUSPECT_KEY
-from volgraph.translators.common.baseline import BASELINE_KEY
-from volgraph.translators.common.missed_changes import MISSED_KEY
+from volgraph.graph.xdata import BASELINE_KEY, HANDLE_TIME_KEY, MISSED_KEY, PATH_KEY, SUSPECT_KEY
 from volgraph.translators.storage import permissions
 from volgraph.translators.storage.base import (
     check_trust,

@@ -12,11 +12,10 @@ import pytest
 import volgraph
 from volgraph import HealReport, Volume
 from volgraph.graph import Call, Fd, Loc, NewAttributes, Translator
-from volgraph.graph.xdata import OUT_OF_BAND
+from volgraph.graph.xdata import BASELINE_KEY, OUT_OF_BAND
 from volgraph.testing import run, simulated
 from volgraph.translators import Afr, Memory, Unify
 from volgraph.translators.cluster.afr.reconcile import inode as examining
-from volgraph.translators.common.baseline import BASELINE_KEY
 from volgraph.translators.storage.memory import MemoryStore
 
 ROOT = Call()

@@ -8,8 +8,8 @@ import pytest
 import volgraph
 from volgraph import testing
 from volgraph.graph import ChildDown, ChildUp, Translator, fail
+from volgraph.graph.xdata import MISSED_KEY
 from volgraph.translators import Afr, Memory
-from volgraph.translators.common.missed_changes import MISSED_KEY
 from volgraph.translators.storage.changelog import INDEX_OF_GFID
 
 

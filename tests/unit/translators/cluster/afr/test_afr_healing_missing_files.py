@@ -14,7 +14,7 @@ import pytest
 import volgraph
 from tests.support.cluster.bench import Bench, Gate, Switch, afr_of, healed, kill_heal_at, mirror
 from volgraph.graph import ROOT_GFID, Loc, NewAttributes, fail
-from volgraph.graph.features import CONTENTS_KEY
+from volgraph.graph.xdata import CONTENTS_KEY
 from volgraph.translators.cluster.afr import Afr, journal
 from volgraph.translators.cluster.afr.heal import data as unbroken
 from volgraph.translators.storage.posix import Posix

@@ -8,8 +8,9 @@ import pytest
 import volgraph
 from tests.support.cluster.bench import Switch
 from volgraph.graph import ReadyReply, Xattrs
+from volgraph.graph.xdata import MISSED_KEY
 from volgraph.translators import Afr, Memory
-from volgraph.translators.common.missed_changes import ALL_REPLICAS, MISSED_KEY, UNKNOWN, MissedChange, pack, unpack
+from volgraph.translators.common.missed_changes import ALL_REPLICAS, UNKNOWN, MissedChange, pack, unpack
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 

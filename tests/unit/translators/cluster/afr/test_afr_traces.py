@@ -22,9 +22,10 @@ import pytest
 import volgraph
 from tests.support.protocol.distance import FarHosts
 from volgraph.graph import ROOT_GFID, Call, ChildDown, ChildUp, Fd, Flock, Gfid, Graph, Loc, Seams
+from volgraph.graph.xdata import MISSED_KEY
 from volgraph.testing import run, simulated
 from volgraph.translators import Afr, Client, Memory, Server
-from volgraph.translators.common.missed_changes import LACKED, MISSED_KEY, NOTHING, UNKNOWN, replica_tag, unpack
+from volgraph.translators.common.missed_changes import LACKED, NOTHING, UNKNOWN, replica_tag, unpack
 
 GOLDEN = Path(__file__).with_name("afr_traces.txt")
 RECORDED = (

@@ -10,9 +10,10 @@ from tests.support.cluster.served_tree import empty_tree, put, record_fops, serv
 from tests.support.simulation import tiered_scenarios as scenarios
 from tests.support.simulation.tiered_scenarios import add_to_flag, at, inner_mirror
 from volgraph.graph import NULL_GFID, Call, Gfid
+from volgraph.graph.xdata import PRE_IMAGE_KEY
 from volgraph.testing import afr, brick, draw_faults, draw_workload, run, simulate, violations
 from volgraph.translators import Afr, Memory, Unify
-from volgraph.translators.common.missed_changes import PRE_IMAGE_KEY, expecting
+from volgraph.translators.common.missed_changes import expecting
 
 
 def test_closing_a_file_leaves_no_lock_on_an_inner_server():
