@@ -38,9 +38,9 @@ OPERATIONS = {
 """In the order in which they are done to each file."""
 SYSTEM = "system calls"
 LAYERS = {
-    "volgraph/translators/cluster/afr/": "cluster/afr",
-    "volgraph/translators/storage/": "storage/posix",
-    "volgraph/graph/": "graph",
+    "translators/cluster/afr/": "cluster/afr",
+    "translators/storage/": "storage/posix",
+    "graph/": "graph",
     "volgraph/": "Volume API",
 }
 """By the beginning of a file's path in the package; the first that fits counts."""
@@ -72,7 +72,8 @@ def layer_of(file: str) -> str:
         inside = file.split()[-1].replace(".", "/")
     else:
         inside = file.removeprefix(str(Path(volgraph.__file__).parent.parent)).lstrip("/")
-    return next((layer for beginning, layer in LAYERS.items() if inside.startswith(beginning)), OTHER)
+    paths = inside, inside.removeprefix("volgraph/")  # a checkout has graph/ and translators/ beside the package
+    return next((layer for start, layer in LAYERS.items() if any(path.startswith(start) for path in paths)), OTHER)
 
 
 def shares_of(profile: cProfile.Profile, count: int) -> Shares:

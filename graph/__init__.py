@@ -18,8 +18,13 @@ In reading order:
     _attrs                      attrs classes that are cheap to import
 """
 
+# ruff: noqa: E402
 import errno
+import os
 import sys
+
+# In a checkout this package is reached through a link. A debugger must see the real paths, or no breakpoint stops.
+__path__[:] = map(os.path.realpath, __path__)
 
 # Everything that opens a volume imports this package first. Its modules need Linux's errnos and system calls.
 if sys.platform not in ("linux", "android") or not hasattr(errno, "EUCLEAN"):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
@@ -24,6 +25,9 @@ if TYPE_CHECKING:
     from .protocol.spec_watch import SpecWatch
     from .storage.memory import Memory
     from .storage.posix import Posix
+
+# In a checkout this package is reached through a link. A debugger must see the real paths, or no breakpoint stops.
+__path__[:] = map(os.path.realpath, __path__)
 
 _HOMES = {
     "Afr": ".cluster.afr",

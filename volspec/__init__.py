@@ -12,6 +12,12 @@ Suggested reading order:
     assembly, reading           checks across volumes; `parse` and `load`
 """
 
+# ruff: noqa: E402
+import os
+
+# In a checkout this package is reached through a link. A debugger must see the real paths, or no breakpoint stops.
+__path__[:] = map(os.path.realpath, __path__)
+
 from .assembly import build
 from .errors import SpecError, nearest
 from .fill import CommandRunner, Params
