@@ -7,14 +7,14 @@ In reading order:
     options                     option declarations and value types
     fanout                      one fop on several children; compound requests
     helpers                     complete reads, writes and listings; inode contexts; invalidation; clock skew
-    features, xdata             optional fast paths; xdata keys that several translators use
+    features, xdata             optional fast paths; the table of xdata keys
     admin, status, healing      the protocols of the control plane; problems and heal reports as data
     walk                        reading the replicas below a node directly
     registry, link, graph       type names; from a spec to nodes; the lifecycle
     class_checks, reply_checks  diagnostics for plugin authors
     render, redaction           diagrams; hiding secrets
     runtime, net                futures, tasks and the seams for time, randomness, disk and network
-    in_full                     a released import path for two of the helpers
+    compat, in_full             released names and import paths
     _attrs                      attrs classes that are cheap to import
 """
 
@@ -30,11 +30,13 @@ __path__[:] = map(os.path.realpath, __path__)
 if sys.platform not in ("linux", "android") or not hasattr(errno, "EUCLEAN"):
     raise OSError(errno.ENOSYS, "volgraph requires Linux")
 
+from .compat import Coming, Done, in_doubt, is_in_doubt
 from .errors import ProtocolError, fail, is_outcome_unknown, outcome_unknown
 from .fanout import Answers, Fop, Outcome, fan_out, wind
+from .features import Features, features_of
 from .fops import FOPS, FopKind, fop
 from .graph import Graph, children_first, copies_below
-from .helpers import Inodes
+from .helpers import Inodes, read_in_full, write_in_full
 from .link import all_capabilities, all_that_is_wrong, link
 from .options import Option, Share, option, options_of
 from .registry import Types, load_class
@@ -72,6 +74,7 @@ from .translator import (
     Contention,
     Event,
     ObjectsChanged,
+    OpenOptions,
     ParentDown,
     ParentUp,
     State,
@@ -99,12 +102,6 @@ from .types import (
     XattropKind,
     Xdata,
 )
-
-# Older names, kept for compatibility.
-Coming = ReplyFuture
-Done = ReadyReply
-in_doubt = outcome_unknown
-is_in_doubt = is_outcome_unknown
 
 __all__ = [
     "EVERYTHING",
@@ -137,6 +134,7 @@ __all__ = [
     "EntryLockCommand",
     "Event",
     "Fd",
+    "Features",
     "Flock",
     "Fop",
     "FopKind",
@@ -152,6 +150,7 @@ __all__ = [
     "Made",
     "NewAttributes",
     "ObjectsChanged",
+    "OpenOptions",
     "Option",
     "Outcome",
     "ParentDown",
@@ -181,6 +180,7 @@ __all__ = [
     "copies_below",
     "fail",
     "fan_out",
+    "features_of",
     "fop",
     "in_doubt",
     "is_in_doubt",
@@ -190,6 +190,8 @@ __all__ = [
     "option",
     "options_of",
     "outcome_unknown",
+    "read_in_full",
     "started",
     "wind",
+    "write_in_full",
 ]

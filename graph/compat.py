@@ -11,6 +11,7 @@ from functools import lru_cache, partial
 from types import FunctionType, MethodType
 from typing import Any, ClassVar
 
+from .errors import is_outcome_unknown, outcome_unknown
 from .features import (
     MASKED_BY,
     Features,
@@ -25,8 +26,13 @@ from .features import (
 )
 from .fops import FOPS
 from .replies import LookedUp
-from .runtime.futures import ReadyReply
+from .runtime.futures import ReadyReply, ReplyFuture
 from .types import Call, Gfid, Iatt, Loc
+
+Coming = ReplyFuture
+Done = ReadyReply
+in_doubt = outcome_unknown
+is_in_doubt = is_outcome_unknown
 
 # --- added members ----------------------------------------------------------------------------------------------------
 # A released plugin may use one of these names for a field or method of its own. So the framework never reads them as

@@ -1,4 +1,4 @@
-"""Released import path of the helpers for complete reads and writes."""
+"""A released import path. Both functions are in `helpers`, and are exported by `volgraph.graph`."""
 
 from .helpers import read_in_full, write_in_full
 

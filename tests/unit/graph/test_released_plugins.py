@@ -4,12 +4,17 @@ import pytest
 
 import volgraph
 from volgraph import testing
-from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Graph, Loc, ReadyReply, Translator
+from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Graph, Loc, ReadyReply, Translator, in_full
 from volgraph.graph.features import NO_OBJECT, PathQuery, features_of, lookup_path, resolve
 from volgraph.testing.conformance import contracts
 from volgraph.translators import Memory, Posix
 
 pytestmark = pytest.mark.anyio
+
+
+def test_the_released_import_path_of_complete_reads_and_writes():
+    assert (in_full.read_in_full, in_full.write_in_full) == (volgraph.graph.read_in_full, volgraph.graph.write_in_full)
+
 
 # --- retired hooks ----------------------------------------------------------------------------------------------------
 
