@@ -6,7 +6,6 @@ import errno
 import os
 import pwd
 import re
-import shlex
 from contextlib import suppress
 
 from volgraph.graph._attrs import frozen
@@ -14,7 +13,7 @@ from volgraph.graph.helpers import NO_FILES
 from volgraph.graph.net.base import name_of_user
 from volgraph.graph.runtime.mounts import types_by_mount_point, unescaped
 from volgraph.graph.runtime.syscalls import Disk
-from volgraph.graph.translator import ELSEWHERE
+from volgraph.graph.status import SPEC, Code, Remedy, refusal
 
 # --- unmounted disks --------------------------------------------------------------------------------------------------
 # The mount point of an unmounted disk is in /etc/fstab but not in the mount table. A new brick there would write its
@@ -26,13 +25,18 @@ FSTAB_BYTES_MAX = 1 << 20
 
 def check_mounted(disk: Disk, directory: str, root_fd: int) -> None:
     """Raise ENODEV if the open directory is at or below a mount point whose disk is not mounted."""
-    name = ""
+    point = ""
     with suppress(OSError):
         here = disk.readlink(b"/proc/self/fd/%d" % root_fd)  # with symlinks resolved, as in the mount table
-        name = missing_by_fstab(disk, os.fsdecode(here))
-    if name:
-        what = f"{name} is not mounted (to mount it: mount {name})"
-        raise OSError(errno.ENODEV, what, None if name == directory else f"brick {directory}")
+        point = missing_by_fstab(disk, os.fsdecode(here))
+    if point:
+        brick = "" if point == directory else f"brick {directory}: "
+        raise refusal(errno.ENODEV, f"{brick}{point} is not mounted", _mount(point), cause=Code.UNMOUNTED)
+
+
+def _mount(point: str) -> Remedy:
+    """Return the remedy for an unmounted entry of /etc/fstab."""
+    return Remedy("to bring the disk back", ("mount", point))
 
 
 def may_create(disk: Disk, directory: str) -> bool:
@@ -94,8 +98,7 @@ def _fstab(disk: Disk) -> bytes:
 # that path instead of `/mnt/b`, the subdirectory appears nested inside it, and a mirror would treat its files as new.
 # The advice must therefore name the right mount point.
 
-EMPTY_DISK = "is empty: mount the right one, or accept this one if it is new"
-"""The hint that a new disk may be mounted where the brick was. Accepting the replica creates the brick directory."""
+IF_MOVED = Remedy(f"if it has moved, correct its directory in {SPEC}")
 
 _DESKTOP_MOUNT = re.compile(r"((?:/run)?/media/([^/]+)/[^/]+)(?:/|$)")
 """Matches the mount points that a desktop environment creates and removes automatically."""
@@ -128,11 +131,11 @@ class MissingPath:
                 return None
         try:
             is_empty = NO_FILES.issuperset(map(os.fsencode, disk.listdir(fd)))
+            is_disk = above != "/" and os.fsencode(above) in types_by_mount_point(disk.mounts())
         except OSError:
             return None
         finally:
             disk.close(fd)
-        is_disk = above != "/" and os.fsencode(above) in types_by_mount_point(disk.mounts())
         return None if above == path else cls(path, above, is_disk, is_empty)
 
     @property
@@ -144,30 +147,32 @@ class MissingPath:
         return os.path.dirname(self.path) == self.above
 
 
-def remedy_for_missing(disk: Disk, directory: str, may_create: bool = False) -> str:
-    """Return the remedy for a missing directory.
+def diagnose_missing(disk: Disk, directory: str) -> tuple[Code, tuple[Remedy, ...]]:
+    """Return the likely cause of a missing directory, and the remedies.
 
-    `may_create` means that the brick may be new, and the operator may simply not have created its directory yet.
+    The cause is `BLANK` if an empty disk is mounted above it. Accepting the brick then creates the directory.
     """
-    gap = MissingPath.at(disk, directory)
-    if gap is None or may_create:
-        return f"mount the disk at {directory}{', or mkdir it' if may_create else ''}"
+    gap, mount_here = MissingPath.at(disk, directory), Remedy(f"mount the disk at {directory}")
+    if gap is None:
+        return Code.UNMOUNTED, (mount_here,)
     if gap.has_empty_disk:
-        return f"the disk at {gap.above} {EMPTY_DISK}"
+        return Code.BLANK, (Remedy(f"the disk at {gap.above} is empty: if it is the wrong one, mount the right one"),)
     if point := missing_by_fstab(disk, gap.path):
-        return _mount_at(point, gap.path)
+        return Code.UNMOUNTED, (_mount(point),)
     if point := _desktop_mount(gap.path):
-        return f"{_mount_at(point, gap.path)}; {ELSEWHERE}"
+        return Code.UNMOUNTED, (_mount_at(point, gap.path), IF_MOVED)
     if gap.is_empty:
-        return _mount_at(gap.above, gap.path)
+        return Code.UNMOUNTED, (_mount_at(gap.above, gap.path),)
     if not gap.is_one_name:
-        return f"mount the disk so that this path is there; {ELSEWHERE}"
-    return f"mount the disk at {directory}{f', or mkdir it if {gap.above} is its new disk' if gap.is_disk else ''}"
+        return Code.UNMOUNTED, (Remedy(f"mount the disk so that {directory} exists"), IF_MOVED)
+    if gap.is_disk:
+        return Code.UNMOUNTED, (mount_here, Remedy(f"if {gap.above} is its new disk", ("mkdir", directory)))
+    return Code.UNMOUNTED, (mount_here,)
 
 
-def _mount_at(point: str, path: str) -> str:
-    folder = os.path.relpath(path, point)
-    return f"mount the disk {'' if folder == '.' else f'that holds the folder {folder} '}at {point}"
+def _mount_at(point: str, path: str) -> Remedy:
+    inside = os.path.relpath(path, point)
+    return Remedy(f"mount the disk {'' if inside == '.' else f'that holds the directory {inside} '}at {point}")
 
 
 def _desktop_mount(path: str) -> str:
@@ -194,5 +199,5 @@ def create_on_empty_disk(disk: Disk, directory: str) -> None:
             here = os.path.join(here, name)
             disk.mkdir(here)
     except PermissionError:
-        make = f"install -d -o {shlex.quote(name_of_user(os.geteuid()))} {shlex.quote(directory)}"
-        raise OSError(errno.EACCES, f"only root can make this folder (as root: {make})", directory) from None
+        create = Remedy("as root", ("install", "-d", "-o", name_of_user(os.geteuid()), directory))
+        raise refusal(errno.EACCES, f"only root can create {directory}", create) from None

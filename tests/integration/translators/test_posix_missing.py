@@ -12,8 +12,9 @@ import pytest
 from tests.support.paths import ROOT
 from tests.support.storage.bricks import in_both_modes, running
 from volgraph.graph.runtime.syscalls import Disk
+from volgraph.graph.status import Code, Remedy, cause_of, remedies_of
 from volgraph.translators.common import mountpoints
-from volgraph.translators.common.mountpoints import create_on_empty_disk, remedy_for_missing
+from volgraph.translators.common.mountpoints import IF_MOVED, create_on_empty_disk, diagnose_missing
 from volgraph.translators.storage.posix.disk.diagnose import check_no_nested_brick
 
 
@@ -37,20 +38,20 @@ def usb(tmp_path: Path) -> Path:
 
 def test_the_mount_point_is_named_and_not_the_folder_on_the_disk(usb: Path) -> None:
     for folder in ("photos", "backup/photos"):
-        wanted = f"mount the disk that holds the folder {folder} at {usb}"
-        assert remedy_for_missing(WithMounts(), f"{usb}/{folder}") == wanted
+        wanted = f"mount the disk that holds the directory {folder} at {usb}"
+        assert diagnose_missing(WithMounts(), f"{usb}/{folder}") == (Code.UNMOUNTED, (Remedy(wanted),))
 
 
 def test_a_mount_point_that_is_missing_itself(usb: Path) -> None:
     usb.rmdir()
 
-    assert remedy_for_missing(WithMounts(), str(usb)) == f"mount the disk at {usb}"
+    assert diagnose_missing(WithMounts(), str(usb)) == (Code.UNMOUNTED, (Remedy(f"mount the disk at {usb}"),))
 
 
 def test_a_symlink_that_leads_to_a_disk(usb: Path) -> None:
     (link := usb.parent / "link").symlink_to(usb / "photos")
 
-    assert remedy_for_missing(WithMounts(), str(link)) == f"mount the disk that holds the folder photos at {usb}"
+    assert diagnose_missing(WithMounts(), str(link)) == diagnose_missing(WithMounts(), f"{usb}/photos")
 
 
 @pytest.mark.parametrize(
@@ -63,19 +64,16 @@ def test_a_symlink_that_leads_to_a_disk(usb: Path) -> None:
 )
 def test_a_desktop_makes_the_mount_point(directory: str, point: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mountpoints.pwd, "getpwnam", {"anna": 1}.__getitem__)
-    told = remedy_for_missing(WithMounts(), directory)
+    _, (mount, *others) = diagnose_missing(WithMounts(), directory)
 
-    assert not point or told.startswith(f"mount the disk that holds the folder {os.path.relpath(directory, point)} at")
-    assert told.endswith("; if it is elsewhere now, correct its directory in the spec") or not point
+    assert not point or mount.purpose.endswith(f" {os.path.relpath(directory, point)} at {point}")
+    assert others == [IF_MOVED] or not point
 
 
 def test_who_has_moved_everything_corrects_the_spec(usb: Path) -> None:
     usb.rmdir()
 
-    told = remedy_for_missing(WithMounts(), f"{usb}/photos")
-    assert (
-        told == "mount the disk so that this path is there; if it is elsewhere now, correct its directory in the spec"
-    )
+    assert IF_MOVED in diagnose_missing(WithMounts(), f"{usb}/photos")[1]
 
 
 def test_the_folder_is_made_on_an_empty_disk_and_nowhere_else(usb: Path) -> None:
@@ -85,7 +83,7 @@ def test_the_folder_is_made_on_an_empty_disk_and_nowhere_else(usb: Path) -> None
     assert os.listdir(usb) == []
 
     (usb / "lost+found").mkdir()
-    assert remedy_for_missing(WithMounts(usb), wanted).startswith(f"the disk at {usb} is empty")
+    assert diagnose_missing(WithMounts(usb), wanted)[0] == Code.BLANK
     create_on_empty_disk(WithMounts(usb), wanted)
     assert os.path.isdir(wanted)
 
@@ -95,8 +93,8 @@ def test_the_folder_is_not_made_beside_other_files(usb: Path) -> None:
     create_on_empty_disk(WithMounts(usb), f"{usb}/photos")
 
     assert os.listdir(usb) == ["letters"]
-    told = remedy_for_missing(WithMounts(usb), f"{usb}/photos")
-    assert told == f"mount the disk at {usb}/photos, or mkdir it if {usb} is its new disk"
+    code, remedies = diagnose_missing(WithMounts(usb), f"{usb}/photos")
+    assert (code, [remedy.argv for remedy in remedies]) == (Code.UNMOUNTED, [(), ("mkdir", f"{usb}/photos")])
 
 
 @in_both_modes
@@ -105,11 +103,12 @@ async def test_a_directory_with_a_copy_in_a_folder_becomes_no_brick(mode: str, u
     (usb / "photos").mkdir()
     async with running(usb / "photos", mode=mode):
         pass
-    with pytest.raises(OSError, match=f"a copy is in its folder photos .name {usb}/photos in the spec") as caught:
+    with pytest.raises(OSError) as caught:
         async with running(usb, mode=mode):
             pass
 
-    assert caught.value.errno == errno.ENODEV
+    assert (caught.value.errno, cause_of(caught.value)) == (errno.ENODEV, Code.MISCONFIGURED)
+    assert f"{usb}/photos" in remedies_of(caught.value)[0].purpose
     assert os.listdir(usb) == ["photos"]
 
 
@@ -126,7 +125,9 @@ def test_a_disk_that_is_mounted_at_the_place_of_its_folder(folder: str, usb: Pat
     finally:
         os.close(fd)
 
-    assert caught.value.strerror.endswith(f"(to mount it right: umount {place}; then mount that disk at {usb})")
+    unmount, mount = remedies_of(caught.value)
+    assert unmount.argv == ("umount", str(place))
+    assert mount.purpose.endswith(f" {usb}")
 
 
 @pytest.mark.skipif(os.geteuid() != 0 or shutil.which("unshare") is None, reason="NOT RUN: needs root, and unshare")
@@ -160,10 +161,10 @@ def test_a_mirror_of_two_real_disks_of_which_one_is_mounted_wrong_and_then_repla
         pytest.skip("NOT RUN: no mounts of one's own here")
 
     right = f"umount {tmp_path}/b/photos"
-    assert f"b cannot be filled: {tmp_path}/b/photos: a copy is in its folder photos" in done.stderr
-    assert f"  {right}  " in done.stdout, done.stdout
+    assert f"{tmp_path}/b/photos is not a brick" in done.stderr
+    assert f"run: {right}\n" in done.stdout, done.stdout
     assert "accepted" not in done.stdout
     assert "all is well\n" in done.stdout
     assert f"the disk at {tmp_path}/b is empty" in done.stdout
-    assert "heal --accept b m.vol  # if it is a new disk" in done.stdout
+    assert "run: volgraph heal --accept b m.vol\n" in done.stdout
     assert done.stdout.endswith("precious")

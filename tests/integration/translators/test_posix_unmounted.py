@@ -13,6 +13,7 @@ from tests.support import paths
 from tests.support.storage.bricks import running
 from tests.support.waiting import HANG_SECONDS
 from volgraph.graph import Graph, State
+from volgraph.graph.status import Code, cause_of, remedies_of
 from volgraph.translators import Afr, Posix
 from volgraph.translators.common import mountpoints
 from volgraph.translators.common.mountpoints import missing_mount
@@ -71,7 +72,8 @@ async def test_nothing_is_made_there_and_the_error_names_the_next_step(disk: Pat
             pass
 
     assert caught.value.errno == errno.ENODEV
-    assert caught.value.strerror == f"{disk} is not mounted (to mount it: mount {disk})"
+    assert cause_of(caught.value) == Code.UNMOUNTED
+    assert [remedy.argv for remedy in remedies_of(caught.value)] == [("mount", str(disk))]
     assert os.listdir(disk) == []
 
 
@@ -84,7 +86,9 @@ async def test_a_mirror_without_its_disks_is_down_and_begins_nothing_new(disk: P
         await graph.heard_from_all(HANG_SECONDS)
         assert mirror.state is State.DOWN
         for brick in bricks:
-            assert brick.down_reason.endswith(f": {disk} is not mounted (to mount it: mount {disk})")
+            (problem,) = brick.diagnose()
+            assert (problem.code, problem.message) == (Code.UNMOUNTED, brick.down_reason)
+            assert [remedy.argv for remedy in problem.remedies] == [("mount", str(disk))]
     assert [os.listdir(disk / name) for name in ("a", "b")] == [[], []]
 
 
@@ -93,15 +97,15 @@ async def test_to_make_a_missing_directory_is_advised_only_where_no_disk_can_bel
     """Below an empty mount point, the files would go to the disk of the system."""
     (tmp_path / "usb").mkdir()
     places = {
-        "forgotten": f"at {tmp_path}/forgotten, or mkdir it",
-        "disk/a": f"that holds the folder a at {disk}",
-        "usb/a": f"that holds the folder a at {tmp_path}/usb",
-        "usb/none/a": f"that holds the folder none/a at {tmp_path}/usb",
+        "forgotten": [(), ("mkdir", "-p", f"{tmp_path}/forgotten")],
+        "disk/a": [("mount", str(disk))],
+        "usb/a": [()],
+        "usb/none/a": [()],
     }
     bricks = [Posix(name.replace("/", "-"), directory=f"{tmp_path}/{name}") for name in places]
     async with Graph(Afr("mirror", bricks)) as graph:
         await graph.heard_from_all(HANG_SECONDS)
-        assert [brick.way_back for brick in bricks] == [f"mount the disk {where}" for where in places.values()]
+        assert [[remedy.argv for remedy in brick.diagnose()[0].remedies] for brick in bricks] == list(places.values())
 
 
 @pytest.mark.anyio
@@ -140,4 +144,4 @@ def test_a_mirror_of_two_real_disks_that_come_later(tmp_path: Path) -> None:
 
     assert done.stdout == "a:\n\nb:\nprecious"
     for name in ("a", "b"):
-        assert f"{tmp_path}/{name} is not mounted (to mount it: mount {tmp_path}/{name})" in done.stderr
+        assert f"run: mount {tmp_path}/{name}\n" in done.stderr

@@ -9,7 +9,6 @@ from __future__ import annotations
 import errno
 import logging
 import os
-import shlex
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import ExitStack, asynccontextmanager, suppress
 from typing import Any, ClassVar, TypeAlias, TypeVar, cast
@@ -32,30 +31,29 @@ from volgraph.graph import (
     fail,
     option,
 )
-from volgraph.graph.admin import LocalDisk
+from volgraph.graph.admin import Diagnosable, LocalDisk
 from volgraph.graph.options import Share, boolean, duration, one_of, path, uuid
-from volgraph.graph.runtime.mounts import is_unplugged, may_hang, mount_point_of
+from volgraph.graph.runtime.mounts import is_unplugged, may_hang
 from volgraph.graph.runtime.syscalls import Disk
-from volgraph.graph.translator import MAKE_WRITABLE
-from volgraph.translators.common.mountpoints import create_on_empty_disk, may_create, remedy_for_missing
+from volgraph.graph.status import SPEC, Code, Impact, Problem, Remedy, cause_of, refusal, with_remedies
+from volgraph.graph.status.text import advice, one_line
+from volgraph.translators.common.mountpoints import create_on_empty_disk, may_create
 
 from ..base import Forgotten, Leaf
 from .disk.brick import Brick
-from .disk.diagnose import NO_COPY, brick_at
+from .disk.diagnose import FAILED, HUNG, LOWER_LAYER, brick_at, problem_of
 from .disk.health import (
-    REPLACED,
     RESTORED,
     LastCheck,
     Watch,
     Worker,
     examine,
-    look_at,
+    examine_read_only,
     probe_writable,
     require_in_place,
-    text_of,
 )
-from .disk.lockfile import EJECTED, EjectWatch, Owner, lock_new, unlock_new
-from .disk.open import IN_LOWER_LAYER, LEAVE_LOWER_LAYER, open_brick
+from .disk.lockfile import EjectWatch, Owner, lock_new, unlock_new
+from .disk.open import open_brick
 from .disk.records import StampTable
 from .disk.recovery import sweep
 from .disk.space import Reserve, percent_or_size
@@ -195,11 +193,11 @@ class BrickDown:
         self._node = node
 
     def __getattr__(self, name: str) -> Any:
-        raise fail(errno.ENOTCONN, f"{self._node.name}: {self._node.absent}")
+        raise self._node.down_error()
 
 
 @attrs.define(eq=False, repr=False)
-class PosixLifecycle(PosixSettings, LocalDisk):
+class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable):
     """A node that opens, monitors and closes a brick. `Posix` adds the fops.
 
     The components of `Posix` use `brick`, `disk` and `locks`, and run blocking calls through `on_thread`.
@@ -220,15 +218,17 @@ class PosixLifecycle(PosixSettings, LocalDisk):
     """The brick's lock, held here until the brick is opened."""
     _new_fd: int = attrs.field(init=False, default=-1, repr=False)
     """The descriptor that locks a directory until it has become a brick."""
-    _absent: str = attrs.field(init=False, default="not started", repr=False)
-    """The reason why the brick is down, or "" while it is up."""
-    _may_begin: bool = attrs.field(init=False, default=False, repr=False)
+    fault: Problem | None = attrs.field(init=False, default=None, repr=False)
+    """Why the brick is down, or None while it is up."""
+    _unwritable: Problem | None = attrs.field(init=False, default=None, repr=False)
+    """Why the open brick is read-only, if it is."""
+    _is_accepted: bool = attrs.field(init=False, default=False, repr=False)
     """Whether the operator has accepted the directory as a new disk."""
     _may_create: bool = attrs.field(init=False, default=False, repr=False)
-    """Whether the directory was missing at the start and is safe for the operator to create."""
+    """Whether the directory has been missing since the start, and is safe for the operator to create."""
     _ejected: EjectWatch | None = attrs.field(init=False, default=None, repr=False)
     """The ejection in progress, if any."""
-    _is_lent: bool = attrs.field(init=False, default=False, repr=False)
+    _is_rescuing: bool = attrs.field(init=False, default=False, repr=False)
     """Whether another node has the directory open for reading (`open_read_only`)."""
     _unplugged: bool = attrs.field(init=False, default=False, repr=False)
     """Whether the disk was unplugged while the brick was in use, so that unsynced data may be lost."""
@@ -249,52 +249,55 @@ class PosixLifecycle(PosixSettings, LocalDisk):
     def __attrs_post_init__(self) -> None:
         super().__attrs_post_init__()
         self.brick = cast(Brick, BrickDown(self))
+        self.fault = self._offline("stopped", "not started")
 
     # --- state -------------------------------------------------------------------------------------------------------
 
+    def diagnose(self) -> Sequence[Problem]:
+        if self.fault is not None:
+            # A cluster that is up without this brick has seen its disk. Otherwise the brick may be new.
+            if self._may_create and all(node.state is not State.UP for node in self.parents):
+                remedies = (Remedy(f"mount the disk at {self.directory}"), self._mkdir)
+                return [self._offline(Code.UNMOUNTED, self.fault.message, *remedies)]
+            return [self.fault]
+        problems = []
+        if self.suspect:
+            problems.append(Problem(Code.SUSPECT, self.name, f"{self.name} was in use when its machine went down"))
+        if self.brick.reserve.full:
+            problems.append(Problem(Code.FULL, self.name, f"{self.name} is full"))
+        return [*problems, self.read_only] if self.read_only else problems
+
     @property
-    def absent(self) -> str:
-        """The reason why the brick is down, or "" while it is up."""
-        return self._absent
+    def _mkdir(self) -> Remedy:
+        return Remedy("for a new brick", ("mkdir", "-p", self.directory))
+
+    @property
+    def read_only(self) -> Problem | None:
+        """Why the brick is up but read-only, if it is."""
+        return None if self.fault else self._unwritable
 
     @property
     def health(self) -> str:
-        """The state for display. Does not access the disk.
-
-        It is either `up`, followed by any of `suspect`, `full` and `read-only` separated by commas, or `down: ` and the
-        reason.
-        """
-        if self._absent:
-            return f"down: {self._absent}"
-        full = self._opened is not None and self._opened.reserve.full
-        read_only = bool(self.read_only)
-        return ", ".join(["up"] + ["suspect"] * self.suspect + ["full"] * full + ["read-only"] * read_only)
-
-    @property
-    def read_only(self) -> str:
-        """The reason why the brick is up but read-only, or ""."""
-        return self._opened.read_only if self._opened is not None and not self._absent else ""
+        """The state as text: `up` and any of `suspect`, `full` and `read-only`, or `down: ` and the reason."""
+        if self.fault is not None:
+            return f"down: {self.fault.message}"
+        return ", ".join(["up", *(problem.code for problem in self.diagnose())])
 
     @property
     def way_back(self) -> str:
-        if IN_LOWER_LAYER in (self.read_only or self._absent):
-            return LEAVE_LOWER_LAYER
-        if (self.read_only or self._absent).endswith(os.strerror(errno.EROFS)):
-            # Do not resolve the mount point on a disk that may hang.
-            place = self.directory if self._on_worker else mount_point_of(self._real_disk, self.directory)
-            return f"{MAKE_WRITABLE}{place}"
-        if self.read_only:
-            return f"let this user write {self.directory}"
-        if self._absent.endswith((os.strerror(errno.ENOSPC), os.strerror(errno.EDQUOT))):
-            return f"make some room in {self.directory}: a full disk cannot store the ids that it needs here"
-        if not self._absent.endswith(os.strerror(errno.ENOENT)):
-            return ""
-        if self._on_worker:
-            return f"mount the disk at {self.directory}"
+        return "; ".join(advice(remedy) for problem in self.diagnose() for remedy in problem.remedies)
 
-        # A mirror that is up without this replica, or has quarantined one, has seen this disk. Otherwise it may be new.
-        is_new = all(node.state is not State.UP and not node.kept_out for node in self.parents)
-        return remedy_for_missing(self._real_disk, self.directory, may_create=self._may_create and is_new)
+    absent = property(lambda self: self.fault)
+
+    def _offline(self, code: str, message: str, *remedies: Remedy) -> Problem:
+        return Problem(code, self.name, message, remedies, Impact.OFFLINE)
+
+    def _problem_of(self, error: OSError) -> Problem:
+        return problem_of(error, self.name, self.directory, None if self._on_worker else self._real_disk)
+
+    def down_error(self) -> OSError:
+        """Return the error for a fop while the brick is down."""
+        return fail(errno.ENOTCONN, f"{self.name}: {self.fault.message if self.fault else 'down'}")
 
     @property
     def holds_disk(self) -> bool:
@@ -306,7 +309,7 @@ class PosixLifecycle(PosixSettings, LocalDisk):
 
     @property
     def was_interrupted(self) -> bool:
-        return self._opened is not None and not self._absent and not self._opened.owner.ended_cleanly
+        return self._opened is not None and not self.fault and not self._opened.owner.ended_cleanly
 
     # --- where fops run ----------------------------------------------------------------------------------------------
 
@@ -328,8 +331,8 @@ class PosixLifecycle(PosixSettings, LocalDisk):
 
     def check_up(self) -> None:
         """Raise ENOTCONN if the brick is down."""
-        if self._absent:
-            raise fail(errno.ENOTCONN, f"{self.name}: {self._absent}")
+        if self.fault:
+            raise self.down_error()
 
     def on_thread(self, slot: Slot, work: Callable[..., R], *args: object, others: Sequence[Slot] = ()) -> Awaitable[R]:
         """Run `work(descriptor, *args)` on the brick's threads, with a duplicate descriptor that is closed afterwards.
@@ -341,7 +344,7 @@ class PosixLifecycle(PosixSettings, LocalDisk):
         if self._on_worker:
             return ReadyReply(work(*descriptors, *args))
         disk, worker = self.disk, self._worker
-        worker.check_room()
+        worker.check_capacity()
         own, epoch = [], worker.epoch
         with ExitStack() as stack:
             for descriptor in descriptors:
@@ -396,7 +399,7 @@ class PosixLifecycle(PosixSettings, LocalDisk):
         blocking, clock = self.seams.blocking, self.seams.clock
         self._real_disk = self.disk = blocking.disk
         if self._on_worker:
-            self._worker = Worker(blocking.alone(1), clock, self.io_timeout, self._hangs)
+            self._worker = Worker(blocking.alone(1), clock, self.io_timeout, self._call_timed_out)
             self.tasks.start_daemon(self._worker.watch())
         else:
             self._worker = Worker(blocking.alone(), clock)
@@ -405,14 +408,13 @@ class PosixLifecycle(PosixSettings, LocalDisk):
         try:
             await self._run(self._open)
         except OSError as error:
+            self.fault = self._problem_of(error)
             if error.errno not in _GONE or not self._in_cluster():
                 if error.errno == errno.ENOENT and error.filename == self.directory:
-                    self._absent = text_of(error)
-                    make = f"mkdir -p {shlex.quote(self.directory)}"
-                    error.add_note(f"{self.way_back}, or for a new brick: {make}")
+                    with_remedies(error, (*self.fault.remedies, self._mkdir))
                 raise
-            self._absent = text_of(error)
-            self._may_create = not self._on_worker and may_create(blocking.disk, self.directory)
+            is_missing = error.errno == errno.ENOENT and not self._on_worker
+            self._may_create = is_missing and may_create(blocking.disk, self.directory)
         else:
             self._come_up()
         self.tasks.start_daemon(self._watch.run())
@@ -430,18 +432,21 @@ class PosixLifecycle(PosixSettings, LocalDisk):
         On the worker thread this may finish after the timeout. The health check then brings the brick up, or `stop`
         releases it.
         """
-        disk, door = self._real_disk, self.graph.has_door
+        disk, shares = self._real_disk, self.graph.has_door
         claimed, self._claimed = self._claimed, None
         try:
             alone, new_gfid = not self._in_cluster(), self.seams.new_gfid
-            brick = open_brick(disk, self.directory, self.metadata, self.volume_id, new_gfid, alone, claimed, door)
+            brick = open_brick(disk, self.directory, self.metadata, self.volume_id, new_gfid, alone, claimed, shares)
         except OSError as error:
             _add_brick_path(error, self.directory)
             raise
         finally:
             self._unlock_new()
+        self._unwritable = None
         if brick.read_only:
-            log.warning("%s: brick %s is read-only: %s", self.name, self.directory, brick.read_only)
+            remedies, reason = self._problem_of(brick.read_only).remedies, brick.read_only.strerror
+            self._unwritable = Problem(Code.READ_ONLY, self.name, f"{self.name} is read-only ({reason})", remedies)
+            log.warning("%s", one_line(self._unwritable.message, remedies))
         elif self._unplugged or brick.device == self._replaced_on:
             brick.owner.distrust()
         self._unplugged, self._replaced_on = False, None
@@ -454,7 +459,7 @@ class PosixLifecycle(PosixSettings, LocalDisk):
 
     def notify(self, event: Event) -> None:
         if isinstance(event, ParentUp) and self.state is State.UNKNOWN:
-            self.rise(ChildDown(self, self._absent) if self._absent else ChildUp(self))
+            self.rise(ChildDown(self, self.fault.message) if self.fault else ChildUp(self))
 
     def _in_cluster(self) -> bool:
         """Return whether an ancestor has other children too, and can continue without this node."""
@@ -469,7 +474,7 @@ class PosixLifecycle(PosixSettings, LocalDisk):
         return False
 
     def disconnect(self, client: str) -> None:
-        if not self._absent:
+        if not self.fault:
             super().disconnect(client)
             return
         self.mirrors.disconnect(client)
@@ -477,31 +482,36 @@ class PosixLifecycle(PosixSettings, LocalDisk):
             whose -= {each for each in whose if each[0] == client}
 
     def _unlock_fd(self, fd: Fd) -> None:
-        if self._absent:
+        if self.fault:
             self._lockers.pop(fd, None)
         else:
             super()._unlock_fd(fd)
 
     # --- going down and recovering -----------------------------------------------------------------------------------
 
-    def go_down(self, reason: str) -> None:
+    def check_failed(self, error: OSError) -> None:
+        problem = self._problem_of(error)
+        self._may_create &= error.errno == errno.ENOENT
+        self.go_down(problem.message, problem.code, *problem.remedies)
+
+    def go_down(self, reason: str, code: str = FAILED, *remedies: Remedy) -> None:
         """Take the brick down: fail all pending and future fops with ENOTCONN.
 
         All locks are dropped, and fds through which applications held locks become unusable.
         """
-        was_up, self._absent = not self._absent, reason
-        if self._opened is not None and reason.endswith((REPLACED, RESTORED)):
+        was_up, self.fault = not self.fault, self._offline(code, reason, *remedies)
+        if self._opened is not None and code in (Code.REPLACED, RESTORED):
             self._replaced_on = self._opened.device
         if not was_up:
             self.down_reason = reason
             self._worker.give_up(f"{self.name}: {reason}")
             self._watch.check_soon()
             return
-        away: Any = BrickDown(self)
+        placeholder: Any = BrickDown(self)
         self._lockers = self._holders()
-        locks, self.locks = self.locks, away
+        locks, self.locks = self.locks, placeholder
         if not self._on_worker:  # in worker mode a running fop still needs its brick
-            self.brick = self.disk = away
+            self.brick = self.disk = placeholder
         if self.state is not State.UNKNOWN:
             # Notify before failing any call, so that a client that gets its reply does not consider the brick up.
             self.rise(ChildDown(self, reason))
@@ -510,13 +520,13 @@ class PosixLifecycle(PosixSettings, LocalDisk):
         locks.close()
         self._watch.check_soon()
 
-    def _hangs(self) -> None:
-        self.go_down(f"{self.directory}: a system call takes longer than {self.io_timeout:g} s (io-timeout)")
+    def _call_timed_out(self) -> None:
+        self.go_down(f"{self.directory}: a system call took longer than {self.io_timeout:g} s (io-timeout)", HUNG)
 
     def _come_up(self) -> None:
         brick = self._opened
         assert brick is not None
-        self.brick, self.disk, self._absent, self._may_create = brick, brick.disk, "", False
+        self.brick, self.disk, self.fault, self._may_create = brick, brick.disk, None, False
         self.suspect, self._has_failed = brick.owner.suspect, False
         if isinstance(self.locks, BrickDown):
             self._reset_locks()
@@ -532,7 +542,7 @@ class PosixLifecycle(PosixSettings, LocalDisk):
         """
         slices = sweep(brick)
         with suppress(OSError):
-            while self._opened is brick and not self._absent and not brick.owner.swept:
+            while self._opened is brick and not self.fault and not brick.owner.swept:
                 if self._on_worker:
                     await self._worker.run(next, slices, None)
                 else:
@@ -541,11 +551,11 @@ class PosixLifecycle(PosixSettings, LocalDisk):
 
     async def check_health(self) -> None:
         """Write to the brick and read the data back, opening the brick first if necessary. Raises `OSError`."""
-        if self._is_lent:
+        if self._is_rescuing:
             raise OSError(errno.EROFS, os.strerror(errno.EROFS), self.directory)
         if self._ejected is not None:
             if not self._ejected.is_over:
-                raise OSError(errno.ENODEV, EJECTED)
+                raise self._ejected_error()
             self._forget_ejection()
         if self._opened is None:
             await self._run(self._open_again)
@@ -555,11 +565,11 @@ class PosixLifecycle(PosixSettings, LocalDisk):
         try:
             checks = self._watch.checks
             if self._opened.read_only:
-                self.space = await checks.run_anyway(look_at, self._real_disk, descriptor, self.directory)
-                if self._opened.read_only != IN_LOWER_LAYER:  # an overlay would pass the write probe
+                self.space = await checks.run_anyway(examine_read_only, self._real_disk, descriptor, self.directory)
+                if cause_of(self._opened.read_only) != LOWER_LAYER:  # an overlay would pass the write probe
                     descriptor = self._real_disk.dup(self._opened.fd)
                     if await checks.run_anyway(probe_writable, self._real_disk, descriptor, self.directory, text):
-                        await self._reopen_brick("its disk can be written again")
+                        await self._reopen_brick("the disk is writable again", "reopening")
             else:
                 place = self._real_disk, descriptor, self.directory
                 self.space = await checks.run_anyway(examine, *place, text, self._last_check)
@@ -569,20 +579,20 @@ class PosixLifecycle(PosixSettings, LocalDisk):
         except OSError as error:
             _add_brick_path(error, self.directory)
             self._has_failed = self._has_failed or error.errno == errno.EIO
-            if error.strerror == RESTORED:
-                await self._reopen_brick(text_of(error))
+            if cause_of(error) == RESTORED:
+                await self._reopen_brick(str(error.strerror), RESTORED)
                 return
-            if self._absent and not self._worker.busy:
+            if self.fault and not self._worker.busy:
                 with suppress(OSError):
                     await self._run(self._release_if_gone)
                 self.graph.node_changed()
             raise
 
-    async def _reopen_brick(self, reason: str) -> None:
+    async def _reopen_brick(self, reason: str, code: str) -> None:
         """Close and reopen the brick as on any start, because its disk has become writable or has other contents."""
-        self.go_down(reason)
+        self.go_down(reason, code)
         await self._worker.idle()
-        await self._run_anyway(self._give_back, False)
+        await self._run_anyway(self._close_brick, False)
         await self._run(self._open_again)
 
     def check_location(self) -> None:
@@ -590,13 +600,13 @@ class PosixLifecycle(PosixSettings, LocalDisk):
 
         Does nothing in worker mode.
         """
-        if self._absent or self._opened is None or self._on_worker:
+        if self.fault or self._opened is None or self._on_worker:
             return
         try:
             require_in_place(self._real_disk, self._opened.fd, self.directory)
         except OSError as error:
             _add_brick_path(error, self.directory)
-            self.go_down(text_of(error))
+            self.check_failed(error)
 
     def calls_for_check(self, error: OSError) -> bool:
         """Return whether `error` may mean that the disk has failed or that Linux has remounted it read-only.
@@ -609,7 +619,7 @@ class PosixLifecycle(PosixSettings, LocalDisk):
 
     async def check_now(self) -> None:
         """Run a health check, at most once a second, and wait until it finishes or takes too long."""
-        await self._watch.look_again()
+        await self._watch.check_now()
 
     def _release_if_gone(self) -> None:
         """Release a failing brick if its disk is no longer the one at the directory.
@@ -621,22 +631,22 @@ class PosixLifecycle(PosixSettings, LocalDisk):
         brick, disk = self._opened, self._real_disk
         if brick is None:
             return
-        is_pulled = is_unplugged(disk, brick.device)
+        unplugged = is_unplugged(disk, brick.device)
         try:
             is_there = os.path.samestat(disk.fstat(brick.root_fd), disk.stat(self.directory))
         except OSError:
             is_there = False  # the mount is dead, or the directory is missing
-        if is_pulled or not is_there:
-            self._unplugged = is_pulled or self._has_failed
+        if unplugged or not is_there:
+            self._unplugged = unplugged or self._has_failed
             with suppress(OSError):
-                self._give_back(not self._unplugged and not self._on_worker)  # in worker mode a sync may hang
+                self._close_brick(not self._unplugged and not self._on_worker)  # in worker mode a sync may hang
 
     # --- rescuing files from a read-only disk ------------------------------------------------------------------------
 
     @property
     def is_read_only(self) -> bool:
         """Whether the brick is down because its disk is read-only."""
-        return self._absent.endswith(os.strerror(errno.EROFS))
+        return self.fault is not None and self.fault.code == Code.READ_ONLY
 
     @asynccontextmanager
     async def open_read_only(self) -> AsyncIterator[Translator]:
@@ -645,20 +655,18 @@ class PosixLifecycle(PosixSettings, LocalDisk):
         This node stays down meanwhile, even if the disk becomes writable. Otherwise clients could modify what the
         caller is copying.
         """
-        self._is_lent = True
+        self._is_rescuing = True
         try:
             await self._watch.checks.idle()
             await self._worker.idle()
-            if not self._absent:
-                raise fail(errno.EAGAIN, f"{self.name} can be written again: type the command again")
+            if not self.fault:
+                raise refusal(errno.EAGAIN, f"{self.name} is writable again", Remedy("run the command again"))
             with suppress(OSError):
-                await self._run_anyway(self._give_back, False)
+                await self._run_anyway(self._close_brick, False)
             async with Graph(attrs.evolve(self), self.seams) as graph:
                 yield graph.top
         finally:
-            self._is_lent = False
-
-    can_only_be_read, opened_to_read = is_read_only, open_read_only
+            self._is_rescuing = False
 
     # --- ejecting the disk -------------------------------------------------------------------------------------------
 
@@ -670,15 +678,15 @@ class PosixLifecycle(PosixSettings, LocalDisk):
         """
         if self._ejected is not None:
             return
-        if not self._absent:  # write most of the data while the brick is still in use
+        if not self.fault:  # write most of the data while the brick is still in use
             await self._synced()
         with anyio.CancelScope(shield=True):  # never leave the brick down with its files still open
-            await self._let_go()
+            await self._release_ejected()
 
-    async def _let_go(self) -> None:
+    async def _release_ejected(self) -> None:
         ejected = self._ejected = EjectWatch()
-        was_up = not self._absent
-        self.go_down(EJECTED)
+        was_up = not self.fault
+        self.check_failed(self._ejected_error())
         try:
             with suppress(OSError):  # the directory is already missing
                 await self._run_anyway(ejected.begin, self.directory)
@@ -687,14 +695,18 @@ class PosixLifecycle(PosixSettings, LocalDisk):
         finally:
             await self._worker.idle()  # these calls hold their own descriptors
             await self._watch.checks.idle()
-            await self._run_anyway(self._give_back, was_up)
+            await self._run_anyway(self._close_brick, was_up)
             await self._run_anyway(ejected.watch_owner, self.directory)
             self.graph.node_changed()
+
+    def _ejected_error(self) -> OSError:
+        undo = Remedy("to use the disk again", ("volgraph", "eject", "--undo", SPEC, self.name))
+        return refusal(errno.ENODEV, "ejected, and safe to unplug", undo, cause=Code.EJECTED)
 
     async def undo_eject(self) -> None:
         """Cancel an ejection and resume using the disk. Return when the brick is up or the wait times out."""
         self._forget_ejection()
-        await self._come_back()
+        await self._wait_until_up()
 
     def _forget_ejection(self) -> None:
         ejected, self._ejected = self._ejected, None
@@ -719,24 +731,24 @@ class PosixLifecycle(PosixSettings, LocalDisk):
 
         Return when the brick is up or the wait times out.
         """
-        if not self._absent:
+        if not self.fault:
             return
         try:
             await self._run(self._find_new_disk)
         except OSError as error:
-            self.go_down(text_of(error))
+            self.check_failed(error)
             return
         self._forget_ejection()
-        self._may_begin, self._last_check = True, LastCheck()
+        self._is_accepted, self._last_check = True, LastCheck()
         try:
-            await self._come_back()
+            await self._wait_until_up()
         finally:
-            self._may_begin = False
+            self._is_accepted = False
 
-    async def _come_back(self) -> None:
+    async def _wait_until_up(self) -> None:
         self._watch.check_soon()
         with anyio.move_on_after(NEW_DISK_SECONDS):
-            while self._absent:
+            while self.fault:
                 await self.graph.next_change()
 
     def _find_new_disk(self) -> None:
@@ -746,12 +758,13 @@ class PosixLifecycle(PosixSettings, LocalDisk):
         try:
             brick_at(self._real_disk, self.directory)
         except OSError as error:
-            if error.strerror != NO_COPY:
+            if cause_of(error) != Code.BLANK:
                 raise
 
     def _find_directory(self) -> None:
         if is_unplugged(self._real_disk, self._real_disk.stat(self.directory).st_dev):
-            raise OSError(errno.ENODEV, "the disk was pulled out, and is still mounted: unmount it", self.directory)
+            message = f"the disk of {self.directory} was unplugged and is still mounted"
+            raise refusal(errno.ENODEV, message, Remedy("unmount it"), cause="unplugged")
 
     def _open_again(self) -> None:
         """Open the directory if it is already a brick.
@@ -760,7 +773,7 @@ class PosixLifecycle(PosixSettings, LocalDisk):
         new disk.
         """
         self._find_directory()
-        if not self._may_begin:
+        if not self._is_accepted:
             brick_at(self._real_disk, self.directory)
         self._open()
 
@@ -769,14 +782,14 @@ class PosixLifecycle(PosixSettings, LocalDisk):
 
         If the disk was ejected and taken back during the check, the brick is closed, and the next check opens it.
         """
-        if self._absent and self._opened is not None and self._ejected is None and not self._is_lent:
+        if self.fault and self._opened is not None and self._ejected is None and not self._is_rescuing:
             self._come_up()
 
     # --- stop --------------------------------------------------------------------------------------------------------
 
     async def stop(self) -> None:
         """Release the brick. If its disk hangs, the worker thread releases it when the disk responds."""
-        was_up, self._absent = not self._absent, "stopped"
+        was_up, self.fault = not self.fault, self._offline("stopped", "stopped")
         self._forget_ejection()
         if was_up:
             self.locks.close()
@@ -786,11 +799,11 @@ class PosixLifecycle(PosixSettings, LocalDisk):
                 try:
                     written = was_up and await self._write_back()
                 finally:
-                    self._give_back(written)
+                    self._close_brick(written)
             else:
-                given = self._worker.run_anyway(self._give_back, was_up)
+                closed = self._worker.run_anyway(self._close_brick, was_up)
                 with anyio.move_on_after(self.io_timeout if was_up else 0):
-                    await given
+                    await closed
         finally:
             self._worker.close()
             self._watch.checks.close()
@@ -803,16 +816,16 @@ class PosixLifecycle(PosixSettings, LocalDisk):
         brick = self._opened
         assert brick is not None
         with suppress(OSError):
-            answer = self._worker.run_anyway(brick.disk.syncfs, brick.fd)
-            if isinstance(answer, ReadyReply):  # a seam without threads has already run it
+            synced = self._worker.run_anyway(brick.disk.syncfs, brick.fd)
+            if isinstance(synced, ReadyReply):  # a seam without threads has already run it
                 return True
             with anyio.move_on_after(self.io_timeout):
-                await answer
+                await synced
                 await self._worker.idle()
                 return True
         return False
 
-    def _give_back(self, clean: bool) -> None:
+    def _close_brick(self, clean: bool) -> None:
         brick, self._opened, self.brick = self._opened, None, cast(Brick, BrickDown(self))
         if brick is None:
             return
@@ -882,7 +895,8 @@ class PosixLifecycle(PosixSettings, LocalDisk):
 
 def _add_brick_path(error: OSError, directory: str) -> None:
     """Add the brick's directory to an error, because a descriptor or a relative name does not identify the brick."""
-    subject = error.filename
-    if directory not in str(error):
-        about = os.fsdecode(subject) if isinstance(subject, bytes | str) else error.strerror
-        error.filename = f"brick {directory}: {about}"
+    if hasattr(error, "remedies"):  # a refusal, which has a complete message
+        return
+    subject = os.fsdecode(error.filename) if isinstance(error.filename, bytes | str) else ""
+    if directory not in subject:
+        error.filename = f"brick {directory}: {subject}" if subject else f"brick {directory}"

@@ -21,10 +21,9 @@ from tests.support.waiting import until
 from volgraph.graph import ROOT_GFID, Call, Flock, Graph, Loc, LockCommand, LockType, State, XattropKind
 from volgraph.graph.runtime.mounts import DISKS
 from volgraph.graph.runtime.syscalls import Disk
+from volgraph.graph.status import SPEC, Code
 from volgraph.translators import Afr, Posix
-from volgraph.translators.storage.posix.disk.diagnose import NO_COPY
 from volgraph.translators.storage.posix.disk.health import LOOK_SECONDS
-from volgraph.translators.storage.posix.disk.lockfile import EJECTED
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time(autojump=False)]
 
@@ -204,7 +203,7 @@ async def test_what_is_read_back_must_be_what_was_written(tmp_path: Path) -> Non
 
     async with running(tmp_path, "auto", seams_with(Lying()), **OFTEN) as hand:
         await told(hand.brick, State.DOWN)
-        assert "other bytes than it wrote" in hand.brick.health
+        assert "different data" in hand.brick.health
 
 
 @pytest.mark.parametrize("replaced", [False, True])
@@ -213,8 +212,8 @@ async def test_a_brick_whose_directory_is_removed_or_replaced_goes_down_until_it
     tmp_path: Path, io_mode: str, replaced: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """All the time for one and the same reason: who watches it is told one change."""
-    reasons, go_down = list[str](), Posix.go_down
-    monkeypatch.setattr(Posix, "go_down", lambda brick, why: (reasons.append(why), go_down(brick, why)))
+    reasons, go_down = list[tuple](), Posix.go_down
+    monkeypatch.setattr(Posix, "go_down", lambda brick, *why: (reasons.append(why), go_down(brick, *why)))
     home, away = tmp_path / "home", tmp_path / "away"
     home.mkdir()
     async with running(home, "auto", io_mode=io_mode, **OFTEN) as hand:
@@ -224,7 +223,7 @@ async def test_a_brick_whose_directory_is_removed_or_replaced_goes_down_until_it
             home.mkdir()
         await told(hand.brick, State.DOWN)
         await until(lambda: len(reasons) > 2)  # the brick has let go of the disk, and looks for it anew
-        assert set(reasons) == {f"{home}: {NO_COPY if replaced else os.strerror(errno.ENOENT)}"}
+        assert [code for _, code, *_ in set(reasons)] == [Code.BLANK if replaced else Code.UNMOUNTED]
         if replaced:
             home.rmdir()
         away.rename(home)
@@ -349,10 +348,12 @@ async def test_an_ejected_disk_is_let_go_until_it_was_out(tmp_path: Path, io_mod
         assert not _held(tmp_path)
         assert b"clean 1" in (home / ".glusterfs" / "volgraph.owner").read_bytes().replace(b"\n", b" ")
         await anyio.sleep(0.1)
-        assert hand.brick.down_reason == EJECTED
+        (problem,) = hand.brick.diagnose()
+        assert problem.code == Code.EJECTED
+        assert [remedy.argv for remedy in problem.remedies] == [("volgraph", "eject", "--undo", SPEC, hand.brick.name)]
 
         home.rename(away)
-        await until(lambda: hand.brick.down_reason != EJECTED)
+        await until(lambda: hand.brick.fault.code != Code.EJECTED)
         away.rename(home)
         await told(hand.brick, State.UP)
         assert bytes((await hand.brick.readv(Call(), fd, 4, 0)).data) == b"data"

@@ -199,7 +199,7 @@ def test_the_brick_of_another_user_is_refused_with_what_helps(directory: Path) -
             pass
 
     async def scenario(directory: Path) -> None:
-        with pytest.raises(PermissionError, match="it belongs to root, who lets other users in by `volgraph mount"):
+        with pytest.raises(PermissionError, match="belongs to root"):
             await make(directory)
 
     os.chown(directory, 0, 0)

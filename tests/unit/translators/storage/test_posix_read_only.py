@@ -20,6 +20,7 @@ from tests.support.storage.posix_cases import CASES, World, at
 from tests.support.storage.sick import seams_with
 from tests.support.waiting import until
 from volgraph.graph import ROOT_GFID, Call, Fd, Graph, Loc, Seams, State
+from volgraph.graph.status import Code
 from volgraph.translators import Afr, Locks, Memory, Posix
 from volgraph.translators.storage.posix.disk.diagnose import CHANGING_CALLS, CHANGING_FLAGS
 
@@ -102,7 +103,8 @@ async def test_a_read_only_brick_takes_changes_once_its_disk_can_be_written(tmp_
         async with running(tmp_path, "auto", seams_with(disk), io_mode=io_mode, health_check_interval=0.02) as hand:
             with fails(errno.EROFS):
                 await hand.file(b"refused")
-            assert hand.brick.way_back.startswith("make its disk writable: mount -o remount,rw /")
+            (problem,) = hand.brick.diagnose()
+            assert (problem.code, problem.remedies[0].argv[:3]) == (Code.READ_ONLY, ("mount", "-o", "remount,rw"))
             disk.writable = True
             await until(lambda: hand.brick.health == "up")
             await hand.file(io_mode.encode())

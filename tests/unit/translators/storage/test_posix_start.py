@@ -14,6 +14,7 @@ from tests.support.storage.bricks import MODES, in_both_modes, running
 from volgraph.graph import ROOT_GFID, Call, Graph, Loc, Seams, State, Translator
 from volgraph.graph.runtime.seams import Pool
 from volgraph.graph.runtime.syscalls import Disk
+from volgraph.graph.status import Code
 from volgraph.translators.storage.posix import Posix
 
 pytestmark = pytest.mark.anyio
@@ -243,7 +244,7 @@ async def test_below_a_cluster_a_disk_that_is_not_mounted_is_a_child_that_is_dow
     async with Graph(Cluster("c", [there, empty])):
         assert there.state is State.UP
         assert empty.state is State.DOWN
-        assert "Is its disk mounted?" in empty.down_reason
+        assert [problem.code for problem in empty.diagnose()] == [Code.UNMOUNTED]
 
 
 @pytest.mark.parametrize(

@@ -159,7 +159,7 @@ class Brick:
     - `links`: hard links work here, so a file's handle is created before its name.
     - `privileged`: the brick runs as root, and new objects belong to the caller. In an unprivileged brick they belong
       to the brick's user.
-    - `read_only`: the reason why the brick is read-only, or "".
+    - `read_only`: the error that prevented opening the brick for writing, if any.
     """
 
     disk: Disk
@@ -171,7 +171,7 @@ class Brick:
     index: DiskIndex
     links: bool
     privileged: bool
-    read_only: str = ""
+    read_only: OSError | None = None
     ballast: Ballast = field(init=False)
     marks: Marks = field(init=False)
     missed: DiskChangeJournal = field(init=False)

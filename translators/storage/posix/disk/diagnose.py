@@ -1,7 +1,8 @@
-"""Diagnosis of a brick directory whose disk is unmounted, mounted at the wrong place, or read-only.
+"""Diagnosis of a brick's disk: from an error to a `Problem`; misplaced, blank and read-only directories.
 
 A new brick in the wrong directory would write to the wrong disk or adopt another brick's files. The checks here refuse
-such a directory, and give the operator a remedy.
+such a directory. Their errors carry a problem code and remedies, and `problem_of` supplies both for the errors of
+system calls.
 """
 
 from __future__ import annotations
@@ -16,19 +17,58 @@ from itertools import islice
 from typing import Any, NoReturn
 
 from volgraph.graph import ROOT_GFID
-from volgraph.graph.runtime.mounts import types_by_mount_point
+from volgraph.graph.runtime.mounts import mount_point_of, types_by_mount_point
 from volgraph.graph.runtime.syscalls import Disk
-from volgraph.graph.translator import IN_SPEC
-from volgraph.translators.common.mountpoints import EMPTY_DISK as EMPTY_DISK
-from volgraph.translators.common.mountpoints import check_mounted
+from volgraph.graph.status import SPEC, Code, Impact, Problem, Remedy, cause_of, refusal, remedies_of
+from volgraph.translators.common.mountpoints import check_mounted, diagnose_missing
 from volgraph.translators.storage.base import RESERVED_IN_ROOT
 
 from .handles import handle_name
 
 LOOKED_AT_MAX = 1000
 """The maximum number of subdirectories examined. A brick that is down is checked every second."""
-NESTED_BRICK = "a copy is in its folder "
-"""The prefix of the error message for such a directory."""
+FAILED = "disk-failed"
+"""The problem code for an error that has no better one."""
+HUNG = "disk-hung"
+"""The problem code for a system call or a health check that has timed out."""
+LOWER_LAYER = "lower-layer"
+"""The problem code for a brick in a lower layer of an overlay. Remounting does not make it writable."""
+
+
+def problem_of(error: OSError, node: str, directory: str, disk: Disk | None) -> Problem:
+    """Return the problem of a brick that is down because of `error`.
+
+    `disk` is used to refine the remedies. It is None if the disk may hang.
+    """
+    code, remedies = cause_of(error), remedies_of(error)
+    message = f"{error.filename}: {error.strerror}" if error.filename else str(error.strerror)
+    if code or remedies:
+        return Problem(code or FAILED, node, message, remedies, Impact.OFFLINE)
+    if error.errno == errno.ENOENT:
+        message = f"{directory} not found" if error.filename == directory else message
+        code, remedies = Code.UNMOUNTED, (Remedy(f"mount the disk at {directory}"),)
+        if disk is not None:
+            with suppress(OSError):
+                code, remedies = diagnose_missing(disk, directory)
+    elif error.errno == errno.EROFS:
+        code, remedies = Code.READ_ONLY, _remount(disk, directory)
+    elif error.errno in (errno.ENOSPC, errno.EDQUOT):
+        code, remedies = Code.FULL, (Remedy(f"free some space in {directory}: the brick cannot store its metadata"),)
+    elif error.errno == errno.EACCES:
+        remedies = (Remedy(f"give this user write access to {directory}"),)
+    return Problem(code or FAILED, node, message, remedies, Impact.OFFLINE)
+
+
+def _remount(disk: Disk | None, directory: str) -> tuple[Remedy, ...]:
+    """Return the remedies for a read-only disk. The kernel remounts one with errors, and may refuse to undo that."""
+    point = directory
+    if disk is not None:
+        with suppress(OSError):
+            point = mount_point_of(disk, directory)
+    return (
+        Remedy("to make the disk writable", ("mount", "-o", "remount,rw", point)),
+        Remedy("if the disk has errors, unmount it and run fsck, or copy it to a new disk with cp -a"),
+    )
 
 
 # --- a directory that is not a brick but contains one -----------------------------------------------------------------
@@ -39,9 +79,9 @@ NESTED_BRICK = "a copy is in its folder "
 def check_no_nested_brick(disk: Disk, directory: str, root_fd: int) -> None:
     """Raise ENODEV, with a remedy, if a subdirectory is a brick."""
     path = os.path.realpath(directory)
-    for folder in islice(_subdirectories(disk, path, root_fd), LOOKED_AT_MAX):
-        if _is_brick(disk, root_fd, folder):
-            raise OSError(errno.ENODEV, f"{NESTED_BRICK}{folder} ({_remedy(disk, path, folder)})", directory)
+    for subdirectory in islice(_subdirectories(disk, path, root_fd), LOOKED_AT_MAX):
+        if _is_brick(disk, root_fd, subdirectory):
+            raise _nested_brick(disk, directory, path, subdirectory)
 
 
 def _subdirectories(disk: Disk, path: str, root_fd: int) -> Iterator[str]:
@@ -56,8 +96,8 @@ def _subdirectories(disk: Disk, path: str, root_fd: int) -> Iterator[str]:
         yield from disk.listdir(root_fd)
 
 
-def _is_brick(disk: Disk, root_fd: int, folder: str) -> bool:
-    root = os.path.join(os.fsencode(folder), RESERVED_IN_ROOT, handle_name(ROOT_GFID))
+def _is_brick(disk: Disk, root_fd: int, subdirectory: str) -> bool:
+    root = os.path.join(os.fsencode(subdirectory), RESERVED_IN_ROOT, handle_name(ROOT_GFID))
     try:
         disk.stat(root, dir_fd=root_fd, follow_symlinks=False)
         return True
@@ -65,15 +105,14 @@ def _is_brick(disk: Disk, root_fd: int, folder: str) -> bool:
         return False
 
 
-def _remedy(disk: Disk, path: str, folder: str) -> str:
-    point = path.removesuffix(f"/{folder}")
+def _nested_brick(disk: Disk, directory: str, path: str, subdirectory: str) -> OSError:
+    message = f"{directory} is not a brick, but its subdirectory {subdirectory} is"
+    point = path.removesuffix(f"/{subdirectory}")
     if point != path and os.fsencode(path) in types_by_mount_point(disk.mounts()):
-        return f"to mount it right: umount {path}; then mount that disk at {point}"
-    return f"name {os.path.join(path, folder)} {IN_SPEC}"
-
-
-NO_COPY = "no copy is here: a new disk or an empty mount point?"
-"""The down reason when a lost brick's directory exists but is not a brick."""
+        unmount = Remedy("the disk is mounted at the wrong place; to unmount it", ("umount", path))
+        return refusal(errno.ENODEV, message, unmount, Remedy(f"then mount it at {point}"), cause=Code.UNMOUNTED)
+    correct = Remedy(f"set the directory to {os.path.join(path, subdirectory)} in {SPEC}")
+    return refusal(errno.ENODEV, message, correct, cause=Code.MISCONFIGURED)
 
 
 def brick_at(disk: Disk, directory: str) -> os.stat_result:
@@ -91,7 +130,7 @@ def brick_at(disk: Disk, directory: str) -> os.stat_result:
         check_no_nested_brick(disk, directory, root_fd)
     finally:
         disk.close(root_fd)
-    raise OSError(errno.ENODEV, NO_COPY, directory)
+    raise refusal(errno.ENODEV, f"{directory} is not a brick: a new disk, or an empty mount point", cause=Code.BLANK)
 
 
 # --- read-only bricks -------------------------------------------------------------------------------------------------
@@ -128,8 +167,8 @@ class ReadOnlyDisk(Disk):
     def _database(self, path: str) -> sqlite3.Connection:
         import tempfile  # slow to import, and rarely needed
 
-        with tempfile.TemporaryDirectory() as folder:
-            copy = f"{folder}/copy"
+        with tempfile.TemporaryDirectory() as scratch:
+            copy = f"{scratch}/copy"
             shutil.copyfile(path, copy)
             with suppress(FileNotFoundError):
                 shutil.copyfile(f"{path}-wal", f"{copy}-wal")

@@ -19,8 +19,9 @@ from volgraph.graph import ReadyReply, ReplyFuture, fail
 from volgraph.graph._attrs import define, field
 from volgraph.graph.runtime.seams import Blocking, Clock
 from volgraph.graph.runtime.syscalls import Disk
+from volgraph.graph.status import Code, Problem, refusal
 
-from .diagnose import brick_at
+from .diagnose import HUNG, brick_at
 
 # --- worker threads ---------------------------------------------------------------------------------------------------
 
@@ -36,17 +37,17 @@ SECOND_LOOK = 0.02
 class Worker:
     """Runs calls on dedicated threads.
 
-    `hangs` is called when a call takes longer than `patience` seconds. That detection requires a single thread.
+    `on_timeout` is called when a call takes longer than `timeout` seconds. That detection requires a single thread.
     """
 
     blocking: Blocking
     clock: Clock
-    patience: float = math.inf
-    hangs: Callable[[], None] = lambda: None
+    timeout: float = math.inf
+    on_timeout: Callable[[], None] = lambda: None
     epoch: int = field(init=False, default=0)
     """A generation number that `give_up` increments. Calls queued in an earlier generation do not start."""
     closed: bool = field(init=False, default=False)
-    _on_the_way: dict[ReplyFuture[Any], None] = field(init=False, factory=dict)
+    _outstanding: dict[ReplyFuture[Any], None] = field(init=False, factory=dict)
     """The calls that have not returned yet, including abandoned ones."""
     _first_since: float = field(init=False, default=0.0)
     """The start time of the oldest outstanding call. A single thread runs the calls in order."""
@@ -55,7 +56,7 @@ class Worker:
 
     def run(self, call: Callable[..., R], *args: object) -> ReplyFuture[R] | ReadyReply[R]:
         """Run a call, unless `give_up` is called before it starts. Raises EAGAIN if the queue is full."""
-        self.check_room()
+        self.check_capacity()
         return self.run_anyway(self._run_in_epoch, self.epoch, call, args)
 
     def run_anyway(self, call: Callable[..., R], *args: object) -> ReplyFuture[R] | ReadyReply[R]:
@@ -64,52 +65,52 @@ class Worker:
         if not isinstance(result, ReplyFuture):  # a seam without threads has already run the call
             assert isinstance(result, ReadyReply)
             return result
-        answer: ReplyFuture[R] = ReplyFuture()
-        if not self._on_the_way:
+        reply: ReplyFuture[R] = ReplyFuture()
+        if not self._outstanding:
             self._first_since = self.clock.monotonic()
             self._idle = ReplyFuture()
-        self._on_the_way[answer] = None
+        self._outstanding[reply] = None
         self._begun.resolve(None)
-        result.when_settled(partial(self._returned, answer, result))
-        return answer
+        result.when_settled(partial(self._returned, reply, result))
+        return reply
 
-    def check_room(self) -> None:
+    def check_capacity(self) -> None:
         """Raise EAGAIN if the queue is full."""
-        if len(self._on_the_way) >= WAITING_MAX:
-            raise fail(errno.EAGAIN, f"{WAITING_MAX} calls wait for the disk")
+        if len(self._outstanding) >= WAITING_MAX:
+            raise fail(errno.EAGAIN, f"{WAITING_MAX} calls are queued for the disk")
 
     def check(self, epoch: int) -> None:
         """Raise ENOTCONN if the calls of generation `epoch` have been abandoned. Called on a worker thread."""
         if epoch != self.epoch:
-            raise fail(errno.ENOTCONN, "the brick went down before this call began")
+            raise fail(errno.ENOTCONN, "the brick went down before this call started")
 
     def give_up(self, reason: str) -> None:
         """Fail all outstanding calls with ENOTCONN. A running call continues, and its result is discarded."""
         self.epoch += 1
-        for answer in list(self._on_the_way):
-            answer.reject(fail(errno.ENOTCONN, reason))
+        for reply in list(self._outstanding):
+            reply.reject(fail(errno.ENOTCONN, reason))
 
     @property
     def busy(self) -> bool:
-        return bool(self._on_the_way)
+        return bool(self._outstanding)
 
     async def idle(self) -> None:
         """Wait until every call has returned, including abandoned ones."""
-        while self._on_the_way:
+        while self._outstanding:
             await self._idle
 
     async def watch(self) -> None:
         """Watch for hung calls until cancelled."""
         while True:
-            if not self._on_the_way:
+            if not self._outstanding:
                 self._begun = ReplyFuture()
                 await self._begun
-            first = next(iter(self._on_the_way), None)
-            await self.clock.sleep(max(0.0, self._first_since + self.patience - self.clock.monotonic()))
-            if first in self._on_the_way:
+            first = next(iter(self._outstanding), None)
+            await self.clock.sleep(max(0.0, self._first_since + self.timeout - self.clock.monotonic()))
+            if first in self._outstanding:
                 await self.clock.sleep(SECOND_LOOK)
-                if first in self._on_the_way:
-                    self.hangs()
+                if first in self._outstanding:
+                    self.on_timeout()
                     await self.idle()
 
     def close(self) -> None:
@@ -121,14 +122,14 @@ class Worker:
         self.check(epoch)
         return call(*args)
 
-    def _returned(self, answer: ReplyFuture[Any], result: ReplyFuture[Any]) -> None:
-        self._on_the_way.pop(answer, None)
+    def _returned(self, reply: ReplyFuture[Any], result: ReplyFuture[Any]) -> None:
+        self._outstanding.pop(reply, None)
         self._first_since = self.clock.monotonic()
         try:
-            answer.resolve(result.result())
+            reply.resolve(result.result())
         except BaseException as error:
-            answer.reject(error)
-        if not self._on_the_way:
+            reply.reject(error)
+        if not self._outstanding:
             self._idle.resolve(None)
 
 
@@ -141,15 +142,8 @@ LOOK_SECONDS = 1.0
 """How long a call waits for an on-demand check, and the minimum interval between such checks."""
 
 _FULL = frozenset((errno.ENOSPC, errno.EDQUOT))
-REPLACED = "another brick stands here now"
-"""The down reason when the brick directory was replaced."""
-RESTORED = "an older state was restored here while the brick was in use"
-"""The down reason when the health check file is older than the last one written."""
-
-
-def text_of(error: OSError) -> str:
-    """Format an error for use as a node's down reason."""
-    return f"{error.filename}: {error.strerror}" if error.filename else str(error.strerror)
+RESTORED = "restored"
+"""The problem code for a health check file that is older than the last one written."""
 
 
 def require_in_place(disk: Disk, glusterfs_fd: int, directory: str) -> None:
@@ -159,7 +153,7 @@ def require_in_place(disk: Disk, glusterfs_fd: int, directory: str) -> None:
     """
     here, there = disk.fstat(glusterfs_fd), brick_at(disk, directory)
     if (there.st_dev, there.st_ino) != (here.st_dev, here.st_ino):
-        raise OSError(errno.ESTALE, REPLACED, directory)
+        raise refusal(errno.ESTALE, f"{directory} was replaced by another brick", cause=Code.REPLACED)
 
 
 @define(eq=False)
@@ -185,11 +179,12 @@ def examine(
             if last is not None:
                 before, last.text = last.text, b""
                 if disk.pread(file, len(before), 0) < before:  # or the file was missing, as in an older backup
-                    raise OSError(errno.ESTALE, RESTORED, directory)
+                    message = f"{directory} was restored to an older state while the brick was in use"
+                    raise refusal(errno.ESTALE, message, cause=RESTORED)
             disk.pwrite(file, text, 0)
             disk.fdatasync(file)
             if disk.pread(file, len(text), 0) != text:
-                raise fail(errno.EIO, "the health check read other bytes than it wrote")
+                raise refusal(errno.EIO, f"{directory}: the health check read back different data than it wrote")
             if last is not None:
                 last.text = text
         except OSError as error:
@@ -202,7 +197,7 @@ def examine(
         disk.close(glusterfs_fd)
 
 
-def look_at(disk: Disk, glusterfs_fd: int, directory: str) -> os.statvfs_result:
+def examine_read_only(disk: Disk, glusterfs_fd: int, directory: str) -> os.statvfs_result:
     """Like `examine`, for a read-only brick: nothing is written."""
     try:
         require_in_place(disk, glusterfs_fd, directory)
@@ -226,13 +221,13 @@ class WatchedBrick(Protocol):
     """The interface that `Watch` needs from a brick."""
 
     @property
-    def absent(self) -> str:
-        """The reason why the brick is down, or "" while it is up."""
+    def fault(self) -> Problem | None:
+        """Why the brick is down, or None while it is up."""
         ...
 
     @property
-    def read_only(self) -> str:
-        """The reason why the brick is up but read-only, or ""."""
+    def read_only(self) -> Problem | None:
+        """Why the brick is up but read-only, if it is."""
         ...
 
     async def check_health(self) -> None:
@@ -243,7 +238,9 @@ class WatchedBrick(Protocol):
         """Handle a passed check: bring the brick up if it is down."""
         ...
 
-    def go_down(self, reason: str) -> None: ...
+    def check_failed(self, error: OSError) -> None:
+        """Handle a failed check: take the brick down."""
+        ...
 
 
 @define(eq=False)
@@ -262,29 +259,29 @@ class Watch:
     interval: float
     timeout: float
     _soon: ReplyFuture[None] = field(init=False, factory=ReplyFuture)
-    _look: ReplyFuture[None] | None = field(init=False, default=None)
+    _requested: ReplyFuture[None] | None = field(init=False, default=None)
     """Resolved when the on-demand check that calls are waiting for has finished."""
-    _next_look: float = field(init=False, default=-math.inf)
+    _next_request: float = field(init=False, default=-math.inf)
 
     def check_soon(self) -> None:
         """Request an immediate check, because the brick has gone down or a fop has seen something unexpected."""
         self._soon.resolve(None)
 
-    async def look_again(self) -> None:
+    async def check_now(self) -> None:
         """Run a check now unless one was just requested, and wait until it finishes or takes too long.
 
         For `RETRY_SECONDS` after a timeout, further calls return immediately.
         """
-        if self._look is None:
+        if self._requested is None:
             now = self.clock.monotonic()
-            if now < self._next_look:
+            if now < self._next_request:
                 return
-            self._look, self._next_look = ReplyFuture(), now + LOOK_SECONDS
+            self._requested, self._next_request = ReplyFuture(), now + LOOK_SECONDS
             self.check_soon()
         with anyio.move_on_after(LOOK_SECONDS) as limit:
-            await self._look
+            await self._requested
         if limit.cancelled_caught:
-            self._look, self._next_look = None, self.clock.monotonic() + RETRY_SECONDS
+            self._requested, self._next_request = None, self.clock.monotonic() + RETRY_SECONDS
 
     async def run(self) -> None:
         """Run checks until cancelled."""
@@ -293,32 +290,33 @@ class Watch:
                 await self._soon
             self._soon = ReplyFuture()
             failure = await self._failure()
-            if failure:
-                self.brick.go_down(failure)
+            if failure is not None:
+                self.brick.check_failed(failure)
                 self._soon = ReplyFuture()
-            look, self._look = self._look, None
-            if look is not None:
-                look.resolve(None)
+            requested, self._requested = self._requested, None
+            if requested is not None:
+                requested.resolve(None)
 
     @property
     def _pause(self) -> float:
         """Seconds until the next check."""
-        if not self.brick.absent and not self.brick.read_only:
+        if not self.brick.fault and not self.brick.read_only:
             return self.interval or math.inf
         return min(self.interval or RETRY_SECONDS, RETRY_SECONDS)
 
-    async def _failure(self) -> str:
-        """Check the brick and bring it up if it passes. Return the reason for a failure, or ""."""
+    async def _failure(self) -> OSError | None:
+        """Check the brick and bring it up if it passes. Return the error of a failed check."""
         await self.checks.idle()
-        if self.brick.absent:
+        if self.brick.fault:
             await self.work.idle()
         try:
             with anyio.move_on_after(self.timeout or math.inf) as limit:
                 await self.brick.check_health()
         except OSError as error:
-            return text_of(error)
+            return error
         if limit.cancelled_caught:
-            return f"the health check takes longer than {self.timeout:g} s (health-check-timeout)"
-        if not self.brick.absent or not self.work.busy:
+            message = f"the health check took longer than {self.timeout:g} s (health-check-timeout)"
+            return refusal(errno.ETIMEDOUT, message, cause=HUNG)
+        if not self.brick.fault or not self.work.busy:
             self.brick.check_passed()
-        return ""
+        return None

@@ -33,7 +33,7 @@ def _busy(record: Mapping[str, str], directory: str, ours: bool) -> DiskBusy:
     elsewhere = f" on {host}" if host and host != os.uname().nodename else ""
     command = record.get("command", "?")
     if STARTED_FOR_CLIENTS in command:  # the user never typed this command
-        command = "volgraph keep, started for the programs that use the mirror"
+        command = "volgraph keep, started automatically for the clients of the volume"
     who = f"pid {pid}{elsewhere} ({command})"
     busy = DiskBusy(errno.EBUSY, os.strerror(errno.EBUSY), f"brick {directory} is in use by {who}")
     busy.pid, busy.host, busy.ours = int(pid) if pid.isascii() and pid.isdecimal() else 0, host, ours
@@ -221,9 +221,6 @@ os.register_at_fork(after_in_child=_in_forked_child)
 # An ejected disk may remain mounted for a while, so inspecting its directory cannot show whether it was removed in
 # between. An inotify watch can, because the kernel reports when the directory is unmounted, moved or deleted. The watch
 # does not prevent unmounting.
-
-EJECTED = "it was ejected, and may be unplugged"
-"""The down reason of an ejected brick."""
 
 _WRITTEN, _REMOVED, _MOVED = 0x2, 0x400, 0x800
 """Event masks of inotify(7). The unmount event is always delivered."""

@@ -15,10 +15,11 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from typing import TYPE_CHECKING, Any
 
-from volgraph.graph import ROOT_GFID, Gfid, fail
+from volgraph.graph import ROOT_GFID, Gfid
 from volgraph.graph.net.base import name_of_user
 from volgraph.graph.runtime.mounts import kind_of, splits_hard_links
 from volgraph.graph.runtime.syscalls import Disk
+from volgraph.graph.status import SPEC, Code, Remedy, cause_of, refusal
 from volgraph.translators.common.mountpoints import check_mounted
 from volgraph.translators.storage.base import RESERVED_IN_ROOT, VOLUME_ID_KEY
 
@@ -26,7 +27,7 @@ from . import health, records
 from .access_checks import take_back
 from .brick import LANDFILL, LINK_REFUSED, UNLINKED, Brick
 from .create import empty_trash
-from .diagnose import check_no_nested_brick
+from .diagnose import LOWER_LAYER, ReadOnlyDisk, check_no_nested_brick
 from .handles import NEW, STAGED, Handles, handle_name, is_directory_handle
 from .index import FOLDER, DiskIndex
 from .lockfile import Owner
@@ -120,12 +121,9 @@ MODE_FILE = b"volgraph.metadata"
 NO_SYMLINKS = frozenset((errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS))
 """The errors of file systems without symlinks."""
 
-IN_LOWER_LAYER = "its files are in a lower layer of an overlay, where writes would be lost"
-LEAVE_LOWER_LAYER = "copy it with cp -a to a directory outside the image, or mount the overlay with index=on"
-
 CONVERT = (
-    "to convert it, make a new brick with the metadata you want in an empty directory, and copy the files into it"
-    " through the volume (in a mirror: put the new brick in the place of this one, and heal)"
+    Remedy("to convert it, create a new brick in an empty directory, and copy the files into it through the volume"),
+    Remedy("in a mirror, replace this brick with the new one instead, and heal"),
 )
 
 
@@ -159,13 +157,11 @@ def open_brick(
             raise
         refused = error
     try:
-        from .diagnose import ReadOnlyDisk  # imported lazily: rarely needed
-
-        refusing = ReadOnlyDisk(disk, IN_LOWER_LAYER) if refused.strerror == IN_LOWER_LAYER else ReadOnlyDisk(disk)
+        refusing = ReadOnlyDisk(disk, str(refused.strerror)) if cause_of(refused) == LOWER_LAYER else ReadOnlyDisk(disk)
         brick = _open_read_only(refusing, directory, metadata, volume_id, new_gfid)
     except PermissionError:
         raise refused from None
-    brick.read_only = str(refused.strerror)
+    brick.read_only = refused.with_traceback(None)
     return brick
 
 
@@ -187,10 +183,10 @@ def _open(
                 check_mounted(disk, directory, root_fd)
             check_no_nested_brick(disk, directory, root_fd)
         if reset_if_emptied(disk, root_fd):
-            log.info("brick %s was emptied: a mirror takes it for a new disk, and says so", directory)
+            log.info("brick %s was emptied, so a mirror treats it as a new disk", directory)
         with suppress(FileExistsError):
             disk.mkdir(RESERVED_IN_ROOT, 0o700, dir_fd=root_fd)
-        fd = _inside(disk, root_fd, undo)
+        fd = _inside(disk, directory, root_fd, undo)
         _check_symlinks(disk, directory, root_fd, fd)
         if metadata != "xattr" and not _recorded_mode(disk, root_fd, fd):
             _chown_new_brick(disk, root_fd, fd)
@@ -201,7 +197,12 @@ def _open(
         mode = _metadata_mode(disk, directory, root_fd, fd, metadata)
         _make_layout(disk, fd)
         if splits_hard_links(disk, directory) and _has_lower_handles(disk, fd):
-            raise OSError(errno.EROFS, IN_LOWER_LAYER)
+            raise refusal(
+                errno.EROFS,
+                f"brick {directory} is in a lower layer of an overlay, where writes would be lost",
+                Remedy("copy it with cp -a to a directory outside the image, or mount the overlay with index=on"),
+                cause=LOWER_LAYER,
+            )
         store = _store(disk, directory, mode)
         undo.callback(store.close)
         index = DiskIndex(disk, fd, new_gfid)
@@ -226,7 +227,7 @@ def _open_read_only(
     with ExitStack() as undo:
         root_fd = _root(disk, directory, volume_id, undo)
         try:
-            fd = _inside(disk, root_fd, undo)
+            fd = _inside(disk, directory, root_fd, undo)
         except FileNotFoundError:
             raise _never_a_brick(directory) from None
         owner = Owner.lock_shared(disk, fd, directory)
@@ -236,7 +237,7 @@ def _open_read_only(
             raise _never_a_brick(directory)
         _check_mode(directory, mode, metadata)
         if mode == "xattr" and InodeMetadata(disk).get(ROOT_GFID, itself(root_fd), GFID_KEY) is None:
-            raise _not_for_us(directory) if os.geteuid() else _never_a_brick(directory)
+            raise _xattrs_refused(directory) if os.geteuid() else _never_a_brick(directory)
         try:
             store = _store(disk, directory, mode, read_only=True)
         except FileNotFoundError:
@@ -273,7 +274,7 @@ def _is_new(disk: Disk, root_fd: int) -> bool:
     return InodeMetadata(disk).get(ROOT_GFID, itself(root_fd), GFID_KEY) is None
 
 
-def _inside(disk: Disk, root_fd: int, undo: ExitStack) -> int:
+def _inside(disk: Disk, directory: str, root_fd: int, undo: ExitStack) -> int:
     """Open the brick's `.glusterfs` directory. Raises EACCES if it belongs to another user.
 
     The directory is private because its handles give access to all files of the brick, regardless of their permissions.
@@ -282,8 +283,8 @@ def _inside(disk: Disk, root_fd: int, undo: ExitStack) -> int:
         fd = disk.open(RESERVED_IN_ROOT, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=root_fd)
     except PermissionError:
         owner = name_of_user(disk.stat(RESERVED_IN_ROOT, dir_fd=root_fd).st_uid)
-        hint = "who lets other users in by `volgraph mount --allow-other`"
-        raise fail(errno.EACCES, f"it belongs to {owner}, {hint}") from None
+        share = Remedy(f"to share it with other users, as {owner}", ("volgraph", "mount", "--allow-other", SPEC, "DIR"))
+        raise refusal(errno.EACCES, f"brick {directory} belongs to {owner}", share) from None
     undo.callback(disk.close, fd)
     return fd
 
@@ -306,10 +307,10 @@ def _check_symlinks(disk: Disk, directory: str, root_fd: int, fd: int) -> None:
         with suppress(OSError):  # fails if an earlier version of volgraph left files in it
             disk.rmdir(RESERVED_IN_ROOT, dir_fd=root_fd)
         kind = kind_of(disk, directory) or "unknown"
-        raise fail(
+        raise refusal(
             errno.EINVAL,
-            f"brick {directory}: a brick needs symbolic links, and the file system there ({kind}) has none, like FAT"
-            " and exFAT: use a disk with ext4, XFS, Btrfs or NTFS",
+            f"brick {directory} needs symbolic links, which its file system ({kind}) does not support",
+            Remedy("use a disk with ext4, XFS, Btrfs or NTFS instead of FAT or exFAT"),
         ) from None
     disk.unlink(probe, dir_fd=fd)
 
@@ -369,25 +370,27 @@ def _chown_new_brick(disk: Disk, root_fd: int, fd: int) -> None:
 
 
 def _never_a_brick(directory: str) -> OSError:
-    return fail(
-        errno.EROFS,
-        f"brick {directory}: it cannot be written, and is not a brick yet: make it writable, and open it once",
-    )
+    message = f"{directory} is read-only and is not a brick yet"
+    return refusal(errno.EROFS, message, Remedy("make it writable, and open it once"))
 
 
 def _check_volume(disk: Disk, directory: str, root_fd: int, wanted: str) -> None:
     """Check the volume id before anything is created: the directory may be the mount point of a missing disk."""
     found = InodeMetadata(disk).get(ROOT_GFID, itself(root_fd), VOLUME_ID_KEY)
     if found is None:
-        raise fail(
+        raise refusal(
             errno.ENODATA,
-            f"option volume-id is given, but the directory has no {VOLUME_ID_KEY} that this process can read. Is its"
-            f" disk mounted? To make it a brick of that volume, as root: setfattr -n {VOLUME_ID_KEY}"
-            f" -v 0x{wanted.replace('-', '')} {directory}",
+            f"option volume-id is set, but {directory} has no readable {VOLUME_ID_KEY}",
+            Remedy("check that its disk is mounted"),
+            Remedy(
+                "to make it a brick of that volume, as root",
+                ("setfattr", "-n", VOLUME_ID_KEY, "-v", f"0x{wanted.replace('-', '')}", directory),
+            ),
+            cause=Code.UNMOUNTED,
         )
     if found.hex() != wanted.replace("-", ""):
         text = Gfid(found).text if len(found) == 16 else found.hex()
-        raise fail(errno.EINVAL, f"brick {directory} belongs to volume {text}, not to {wanted} (option volume-id)")
+        raise refusal(errno.EINVAL, f"brick {directory} belongs to volume {text}, not to {wanted} (option volume-id)")
 
 
 def _store(disk: Disk, directory: str, mode: str, read_only: bool = False) -> InodeMetadata:
@@ -410,12 +413,12 @@ def _metadata_mode(disk: Disk, directory: str, root_fd: int, fd: int, wanted: st
     _check_mode(directory, recorded, wanted)
     allowed = trusted_allowed(disk, itself(fd), new=not recorded)
     if recorded == "xattr" and not allowed:
-        raise _not_for_us(directory)
+        raise _xattrs_refused(directory)
     if wanted == "xattr" and not allowed:
-        raise fail(
+        raise refusal(
             errno.EINVAL,
-            f"brick {directory}: trusted.* attributes are refused here: run as root on a file system that has them, or"
-            " leave 'metadata' at auto",
+            f"brick {directory}: trusted.* xattrs cannot be set here",
+            Remedy("run as root on a file system that supports them, or leave option metadata at auto"),
         )
     for_others = disk.fstat(fd).st_uid != os.geteuid()
     mode = recorded or (wanted if wanted != "auto" else "xattr" if allowed and not for_others else "sidecar")
@@ -425,21 +428,18 @@ def _metadata_mode(disk: Disk, directory: str, root_fd: int, fd: int, wanted: st
 
 def _check_mode(directory: str, recorded: str, wanted: str) -> None:
     if recorded and wanted not in ("auto", recorded):
-        raise fail(errno.EINVAL, f"brick {directory} keeps its metadata as '{recorded}', not as '{wanted}': {CONVERT}")
+        raise refusal(errno.EINVAL, f"brick {directory} stores its metadata as '{recorded}', not '{wanted}'", *CONVERT)
 
 
-def _not_for_us(directory: str) -> OSError:
-    if not os.geteuid():
-        return fail(
-            errno.EINVAL,
-            f"brick {directory} keeps its metadata in trusted.* attributes, and these are refused here. If it is a copy"
-            " on a file system without them: keep it, and copy its files into a new brick through the volume. In a"
-            " container: allow CAP_SYS_ADMIN",
-        )
-    return fail(
+def _xattrs_refused(directory: str) -> OSError:
+    message = f"brick {directory} stores its metadata in trusted.* xattrs, which this process cannot access"
+    if os.geteuid():
+        return refusal(errno.EINVAL, message, Remedy("run as root"), *CONVERT)
+    return refusal(
         errno.EINVAL,
-        f"brick {directory} keeps its metadata in trusted.* attributes, which this process may not use: run as root, or"
-        f" {CONVERT}",
+        message,
+        Remedy("if it is a copy on a file system without xattrs, copy its files into a new brick through the volume"),
+        Remedy("in a container, allow CAP_SYS_ADMIN"),
     )
 
 
@@ -462,7 +462,7 @@ def _recorded_mode(disk: Disk, root_fd: int, fd: int) -> str:
     finally:
         disk.close(file)
     if mode not in ("xattr", "sidecar"):
-        raise fail(errno.EINVAL, f".glusterfs/{MODE_FILE.decode()} says '{mode}', not xattr or sidecar")
+        raise refusal(errno.EINVAL, f".glusterfs/{MODE_FILE.decode()} contains '{mode}' instead of xattr or sidecar")
     return mode
 
 
@@ -529,15 +529,16 @@ def _set_root_gfid(brick: Brick, directory: str) -> None:
         brick.metadata.set(ROOT_GFID, at, GFID_KEY, ROOT_GFID)
         if brick.owner.ended_cleanly:  # the brick has been used before
             log.warning(
-                "brick %s was copied without its extended attributes, so it takes its files for new ones: if the"
+                "brick %s was copied without its extended attributes, so its files are treated as new; hint: if the"
                 " original still exists, copy it again with cp -a or rsync -aHAX",
                 directory,
             )
             brick.owner.swept = False  # each handle has become a separate copy of its file
     elif known != ROOT_GFID:
-        raise fail(errno.EINVAL, f"{directory} is a directory inside another brick: its gfid is not the root's")
+        raise refusal(errno.EINVAL, f"{directory} is inside another brick: it has the gfid of a subdirectory")
     if not brick.links:
-        raise fail(errno.EINVAL, f"brick {directory}: this file system refuses hard links; set metadata to sidecar")
+        message = f"brick {directory}: its file system does not support hard links"
+        raise refusal(errno.EINVAL, message, Remedy("set option metadata to sidecar"))
 
 
 def _repair(brick: Brick) -> None:
@@ -552,11 +553,11 @@ def _repair(brick: Brick) -> None:
     empty_trash(brick)
 
 
-def _empty(brick: Brick, folder: bytes, end: Callable[[Brick, bytes, os.stat_result], None]) -> None:
-    fd = brick.disk.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=brick.fd)
+def _empty(brick: Brick, directory: bytes, end: Callable[[Brick, bytes, os.stat_result], None]) -> None:
+    fd = brick.disk.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=brick.fd)
     try:
         for name in map(os.fsencode, brick.disk.listdir(fd)):
-            end(brick, folder + b"/" + name, brick.disk.stat(name, dir_fd=fd, follow_symlinks=False))
+            end(brick, directory + b"/" + name, brick.disk.stat(name, dir_fd=fd, follow_symlinks=False))
     finally:
         brick.disk.close(fd)
 
