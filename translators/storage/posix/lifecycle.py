@@ -11,7 +11,7 @@ import logging
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import ExitStack, asynccontextmanager, suppress
-from typing import Any, ClassVar, TypeAlias, TypeVar, cast
+from typing import Any, ClassVar, ParamSpec, Protocol, TypeAlias, TypeVar, cast
 
 import anyio
 import attrs
@@ -150,8 +150,16 @@ class PosixSettings(Leaf):
 # --- lifecycle --------------------------------------------------------------------------------------------------------
 
 R = TypeVar("R")
+P = ParamSpec("P")
 FopTable: TypeAlias = Mapping[str, Callable[..., Awaitable[Any]]]
 """Fops by name."""
+
+
+class Dispatch(Protocol):
+    """Calls a fop with its arguments."""
+
+    def __call__(self, fop: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> Awaitable[R]: ...
+
 
 log = logging.getLogger("volgraph.posix")
 

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import operator
 from collections.abc import Awaitable, Mapping
+from functools import partial
+from inspect import iscoroutinefunction
 
 import attrs
 
@@ -31,7 +34,6 @@ from volgraph.graph import (
     Sought,
     Space,
     Target,
-    Translator,
     Written,
     XattropKind,
     Xattrs,
@@ -44,11 +46,11 @@ from .fops.attr_ops import AttributeFops, SpaceFops
 from .fops.context import ObjectResolver, XdataReplies
 from .fops.entry_ops import EntryFops, PathResolver
 from .fops.file_ops import ContentFops
-from .fops.lock_ops import LockFops, WorkerFops
+from .fops.lock_ops import LockFops, WorkerDispatch, WorkerLockFops
 from .fops.readdir import ListingFops
 from .fops.times import ClientTimes
 from .fops.xattr_ops import XattrFops
-from .lifecycle import FopTable, PosixLifecycle
+from .lifecycle import Dispatch, FopTable, PosixLifecycle
 
 
 @attrs.define(eq=False)
@@ -119,6 +121,8 @@ class Posix(PosixLifecycle):
     listing: ListingFops = attrs.field(init=False, repr=False)
     locking: LockFops = attrs.field(init=False, repr=False)
     resolver: PathResolver = attrs.field(init=False, repr=False)
+    _dispatch: Dispatch = attrs.field(init=False, default=operator.call, repr=False)
+    """Calls a component's fop: directly, with client timestamps, or on the worker thread."""
 
     def __attrs_post_init__(self) -> None:
         super().__attrs_post_init__()
@@ -138,12 +142,20 @@ class Posix(PosixLifecycle):
         return self.objects.open_again(slot)
 
     def wrap_fops(self, fops: FopTable) -> FopTable:
-        """On some bricks, wrap the fops to maintain client timestamps or to run on the worker thread."""
-        fops = {name: fop for name, fop in fops.items() if getattr(type(self), name) is not getattr(Translator, name)}
+        """Choose how the fops run on this disk. Only the overrides of a subclass need wrapping."""
         on_worker = self.choose_thread()
         if self.ctime and (on_worker or self.times.may_exist()):  # do not probe a disk that may hang
-            fops = self.times.keeping(fops)
-        return WorkerFops(self, self.objects, self.locking).sending(fops) if on_worker else fops
+            self._dispatch = self.times.enable()
+        if not on_worker:
+            return {}
+        worker = WorkerDispatch(self, self._dispatch)
+        self._dispatch, self.locking = worker.dispatch, WorkerLockFops(self, self.objects)
+        return {
+            name: partial(worker.run_override, fop)
+            for name, fop in fops.items()
+            if getattr(type(self), name) is not getattr(Posix, name)
+            and not (hasattr(LockFops, name) or iscoroutinefunction(getattr(type(self), name)))
+        }
 
     def features(self, inherited: Features) -> Features:
         on_loop = not self._on_worker
@@ -170,136 +182,136 @@ class Posix(PosixLifecycle):
     # --- directory entries -------------------------------------------------------------------------------------------
 
     def lookup(self, call: Call, loc: Loc) -> Awaitable[LookedUp]:
-        return self.names.lookup(call, loc)
+        return self._dispatch(self.names.lookup, call, loc)
 
     def create(self, call: Call, loc: Loc, flags: int, mode: int, umask: int, fd: Fd) -> Awaitable[Made]:
-        return self.names.create(call, loc, flags, mode, umask, fd)
+        return self._dispatch(self.names.create, call, loc, flags, mode, umask, fd)
 
     def mknod(self, call: Call, loc: Loc, mode: int, rdev: int, umask: int) -> Awaitable[Made]:
-        return self.names.mknod(call, loc, mode, rdev, umask)
+        return self._dispatch(self.names.mknod, call, loc, mode, rdev, umask)
 
     def mkdir(self, call: Call, loc: Loc, mode: int, umask: int) -> Awaitable[Made]:
-        return self.names.mkdir(call, loc, mode, umask)
+        return self._dispatch(self.names.mkdir, call, loc, mode, umask)
 
     def symlink(self, call: Call, target: bytes, loc: Loc, umask: int) -> Awaitable[Made]:
-        return self.names.symlink(call, target, loc, umask)
+        return self._dispatch(self.names.symlink, call, target, loc, umask)
 
     def link(self, call: Call, old: Loc, new: Loc) -> Awaitable[Made]:
-        return self.names.link(call, old, new)
+        return self._dispatch(self.names.link, call, old, new)
 
     def unlink(self, call: Call, loc: Loc, xflags: int = 0) -> Awaitable[Removed]:
-        return self.names.unlink(call, loc, xflags)
+        return self._dispatch(self.names.unlink, call, loc, xflags)
 
     def rmdir(self, call: Call, loc: Loc, xflags: int = 0) -> Awaitable[Removed]:
-        return self.names.rmdir(call, loc, xflags)
+        return self._dispatch(self.names.rmdir, call, loc, xflags)
 
     def rename(self, call: Call, old: Loc, new: Loc) -> Awaitable[Renamed]:
-        return self.names.rename(call, old, new)
+        return self._dispatch(self.names.rename, call, old, new)
 
     # --- contents ----------------------------------------------------------------------------------------------------
 
     def open(self, call: Call, loc: Loc, flags: int, fd: Fd) -> Awaitable[Acknowledged]:
-        return self.contents.open(call, loc, flags, fd)
+        return self._dispatch(self.contents.open, call, loc, flags, fd)
 
     def readv(self, call: Call, fd: Fd, size: int, offset: int, flags: int = 0) -> Awaitable[Data]:
-        return self.contents.readv(call, fd, size, offset, flags)
+        return self._dispatch(self.contents.readv, call, fd, size, offset, flags)
 
     def writev(self, call: Call, fd: Fd, data: Buffer, offset: int, flags: int = 0) -> Awaitable[Written]:
-        return self.contents.writev(call, fd, data, offset, flags)
+        return self._dispatch(self.contents.writev, call, fd, data, offset, flags)
 
     def fsync(self, call: Call, fd: Fd, datasync: int = 0) -> Awaitable[Changed]:
-        return self.contents.fsync(call, fd, datasync)
+        return self._dispatch(self.contents.fsync, call, fd, datasync)
 
     def fsyncdir(self, call: Call, fd: Fd, datasync: int = 0) -> Awaitable[Acknowledged]:
-        return self.contents.fsyncdir(call, fd, datasync)
+        return self._dispatch(self.contents.fsyncdir, call, fd, datasync)
 
     def seek(self, call: Call, fd: Fd, offset: int, what: int) -> Awaitable[Sought]:
-        return self.contents.seek(call, fd, offset, what)
+        return self._dispatch(self.contents.seek, call, fd, offset, what)
 
     def rchecksum(self, call: Call, fd: Fd, offset: int, length: int) -> Awaitable[Checksums]:
-        return self.contents.rchecksum(call, fd, offset, length)
+        return self._dispatch(self.contents.rchecksum, call, fd, offset, length)
 
     # --- sizes and space ---------------------------------------------------------------------------------------------
 
     def truncate(self, call: Call, loc: Loc, size: int) -> Awaitable[Changed]:
-        return self.sizes.truncate(call, loc, size)
+        return self._dispatch(self.sizes.truncate, call, loc, size)
 
     def ftruncate(self, call: Call, fd: Fd, size: int) -> Awaitable[Changed]:
-        return self.sizes.ftruncate(call, fd, size)
+        return self._dispatch(self.sizes.ftruncate, call, fd, size)
 
     def fallocate(self, call: Call, fd: Fd, flags: int, offset: int, length: int) -> Awaitable[Changed]:
-        return self.sizes.fallocate(call, fd, flags, offset, length)
+        return self._dispatch(self.sizes.fallocate, call, fd, flags, offset, length)
 
     def discard(self, call: Call, fd: Fd, offset: int, length: int) -> Awaitable[Changed]:
-        return self.sizes.discard(call, fd, offset, length)
+        return self._dispatch(self.sizes.discard, call, fd, offset, length)
 
     def zerofill(self, call: Call, fd: Fd, offset: int, length: int) -> Awaitable[Changed]:
-        return self.sizes.zerofill(call, fd, offset, length)
+        return self._dispatch(self.sizes.zerofill, call, fd, offset, length)
 
     def copy_file_range(
         self, call: Call, fd_in: Fd, offset_in: int, fd_out: Fd, offset_out: int, length: int, flags: int = 0
     ) -> Awaitable[Copied]:
-        return self.sizes.copy_file_range(call, fd_in, offset_in, fd_out, offset_out, length, flags)
+        return self._dispatch(self.sizes.copy_file_range, call, fd_in, offset_in, fd_out, offset_out, length, flags)
 
     # --- attributes --------------------------------------------------------------------------------------------------
 
     def stat(self, call: Call, loc: Loc) -> Awaitable[Attributes]:
-        return self.attributes.stat(call, loc)
+        return self._dispatch(self.attributes.stat, call, loc)
 
     def fstat(self, call: Call, fd: Fd) -> Awaitable[Attributes]:
-        return self.attributes.fstat(call, fd)
+        return self._dispatch(self.attributes.fstat, call, fd)
 
     def access(self, call: Call, loc: Loc, mask: int) -> Awaitable[Acknowledged]:
-        return self.attributes.access(call, loc, mask)
+        return self._dispatch(self.attributes.access, call, loc, mask)
 
     def readlink(self, call: Call, loc: Loc, size: int) -> Awaitable[Target]:
-        return self.attributes.readlink(call, loc, size)
+        return self._dispatch(self.attributes.readlink, call, loc, size)
 
     def statfs(self, call: Call, loc: Loc) -> Awaitable[Space]:
-        return self.attributes.statfs(call, loc)
+        return self._dispatch(self.attributes.statfs, call, loc)
 
     def setattr(self, call: Call, loc: Loc, new: NewAttributes) -> Awaitable[Changed]:
-        return self.attributes.setattr(call, loc, new)
+        return self._dispatch(self.attributes.setattr, call, loc, new)
 
     def fsetattr(self, call: Call, fd: Fd, new: NewAttributes) -> Awaitable[Changed]:
-        return self.attributes.fsetattr(call, fd, new)
+        return self._dispatch(self.attributes.fsetattr, call, fd, new)
 
     # --- extended attributes -----------------------------------------------------------------------------------------
 
     def getxattr(self, call: Call, loc: Loc, name: str | None) -> Awaitable[Xattrs]:
-        return self.xattrs.getxattr(call, loc, name)
+        return self._dispatch(self.xattrs.getxattr, call, loc, name)
 
     def fgetxattr(self, call: Call, fd: Fd, name: str | None) -> Awaitable[Xattrs]:
-        return self.xattrs.fgetxattr(call, fd, name)
+        return self._dispatch(self.xattrs.fgetxattr, call, fd, name)
 
     def setxattr(self, call: Call, loc: Loc, values: Mapping[str, bytes], flags: int = 0) -> Awaitable[Acknowledged]:
-        return self.xattrs.setxattr(call, loc, values, flags)
+        return self._dispatch(self.xattrs.setxattr, call, loc, values, flags)
 
     def fsetxattr(self, call: Call, fd: Fd, values: Mapping[str, bytes], flags: int = 0) -> Awaitable[Acknowledged]:
-        return self.xattrs.fsetxattr(call, fd, values, flags)
+        return self._dispatch(self.xattrs.fsetxattr, call, fd, values, flags)
 
     def removexattr(self, call: Call, loc: Loc, name: str) -> Awaitable[Acknowledged]:
-        return self.xattrs.removexattr(call, loc, name)
+        return self._dispatch(self.xattrs.removexattr, call, loc, name)
 
     def fremovexattr(self, call: Call, fd: Fd, name: str) -> Awaitable[Acknowledged]:
-        return self.xattrs.fremovexattr(call, fd, name)
+        return self._dispatch(self.xattrs.fremovexattr, call, fd, name)
 
     def xattrop(self, call: Call, loc: Loc, kind: XattropKind, values: Mapping[str, bytes]) -> Awaitable[Xattrs]:
-        return self.xattrs.xattrop(call, loc, kind, values)
+        return self._dispatch(self.xattrs.xattrop, call, loc, kind, values)
 
     def fxattrop(self, call: Call, fd: Fd, kind: XattropKind, values: Mapping[str, bytes]) -> Awaitable[Xattrs]:
-        return self.xattrs.fxattrop(call, fd, kind, values)
+        return self._dispatch(self.xattrs.fxattrop, call, fd, kind, values)
 
     # --- directories -------------------------------------------------------------------------------------------------
 
     def opendir(self, call: Call, loc: Loc, fd: Fd) -> Awaitable[Acknowledged]:
-        return self.listing.opendir(call, loc, fd)
+        return self._dispatch(self.listing.opendir, call, loc, fd)
 
     def readdir(self, call: Call, fd: Fd, size: int, offset: int) -> Awaitable[Entries]:
-        return self.listing.readdir(call, fd, size, offset)
+        return self._dispatch(self.listing.readdir, call, fd, size, offset)
 
     def readdirp(self, call: Call, fd: Fd, size: int, offset: int) -> Awaitable[Entries]:
-        return self.listing.readdirp(call, fd, size, offset)
+        return self._dispatch(self.listing.readdirp, call, fd, size, offset)
 
     # --- locks -------------------------------------------------------------------------------------------------------
 

@@ -1,10 +1,12 @@
 """storage/posix: where system calls are made, which must not change the answers."""
 
 import os
+import sys
 import threading
 from pathlib import Path
 from typing import Any
 
+import anyio
 import pytest
 
 import volgraph
@@ -74,6 +76,61 @@ async def test_a_subclass_may_override_a_fop_and_call_others(tmp_path: Path, io_
         hand = Hand(brick, tmp_path)
         await hand.symlink(b"s", b"ab")
         assert (await brick.readlink(Call(), Loc(await hand.find(b"s")), 100)).target == b"abab"
+
+
+@pytest.mark.parametrize("io_mode", ["inline", "worker"])
+async def test_async_and_lock_overrides_run_on_the_event_loop(tmp_path: Path, io_mode: str) -> None:
+    loop, threads = threading.get_ident(), {}
+
+    class Recording(SickDisk):
+        def __init__(self) -> None:
+            pass
+
+        def called(self, name: str, call: Any, args: Any, more: Any) -> Any:
+            threads[name] = threading.get_ident()
+            return call(*args, **more)
+
+    class Watching(Posix):
+        async def writev(self, call: Call, fd: Any, data: Any, offset: int, flags: int = 0) -> Any:
+            threads["async override"] = threading.get_ident()
+            await anyio.lowlevel.checkpoint()
+            return await super().writev(call, fd, data.upper(), offset, flags)
+
+        def readv(self, *args: Any) -> Any:
+            return self._read_later(*args)
+
+        async def _read_later(self, *args: Any) -> Any:
+            threads["returned coroutine"] = threading.get_ident()
+            return await super().readv(*args)
+
+        def inodelk(self, *args: Any) -> Any:
+            threads["lock override"] = threading.get_ident()
+            return super().inodelk(*args)
+
+    brick = Watching("brick", directory=str(tmp_path), io_mode=io_mode, health_check_interval=0)
+    async with Graph(brick, seams_with(Recording())):
+        hand = Hand(brick, tmp_path)
+        fd = await hand.opened(await hand.file(b"f"))
+        await brick.writev(Call(), fd, b"ab", 0)
+        assert (threads["pwrite"] == loop) == (io_mode == "inline")
+        assert (await brick.readv(Call(), fd, 9, 0)).data == b"AB"
+        await brick.inodelk(Call(lk_owner=b"o"), "d", Loc(ROOT_GFID), LockCommand.SET, Flock())
+        assert brick.locks.has_inodelk(ROOT_GFID)
+    assert {threads[name] for name in ("async override", "returned coroutine", "lock override")} == {loop}
+
+
+@pytest.mark.parametrize("io_mode", ["inline", "worker"])
+async def test_a_debugger_stops_in_the_fops_of_posix(tmp_path: Path, io_mode: str) -> None:
+    entered = set()
+    async with Graph(brick := Posix("brick", directory=str(tmp_path), io_mode=io_mode)):
+        tracer = sys.gettrace()
+        sys.settrace(lambda frame, event, arg: entered.add(frame.f_code))
+        try:
+            reply = brick.lookup(Call(), Loc(ROOT_GFID))
+        finally:
+            sys.settrace(tracer)
+        await reply
+    assert Posix.lookup.__code__ in entered
 
 
 # --- which mode -------------------------------------------------------------------------------------------------------

@@ -7,7 +7,6 @@ where callers wait for them.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from functools import partial
 from threading import get_ident
 from typing import Any, TypeVar
 
@@ -28,7 +27,7 @@ from volgraph.graph import (
 from volgraph.graph._attrs import define, field
 
 from ..fds import Slot
-from ..lifecycle import FopTable, PosixLifecycle
+from ..lifecycle import Dispatch, PosixLifecycle
 from .context import ObjectResolver
 
 
@@ -39,7 +38,7 @@ class LockFops:
     node: PosixLifecycle
     objects: ObjectResolver
 
-    def flush(self, call: Call, fd: Fd) -> ReadyReply[Acknowledged]:
+    def flush(self, call: Call, fd: Fd) -> Awaitable[Acknowledged]:
         """Release the caller's fcntl locks. Only fsync writes data to the disk."""
         node = self.node
         slot = fd.slots.get(node)
@@ -91,50 +90,54 @@ R = TypeVar("R")
 
 
 @define(eq=False)
-class WorkerFops:
-    """Dispatches fops to the worker thread."""
+class WorkerDispatch:
+    """Sends fops to the worker thread, where `inner` calls them."""
 
     node: PosixLifecycle
-    objects: ObjectResolver
-    locking: LockFops
+    inner: Dispatch
     _thread: int = field(init=False, default=0, repr=False)
-    """The ident of the worker thread, once it has run a fop."""
+    """The ident of the worker thread, once it has run a fop. An override that runs there may call further fops."""
 
-    def sending(self, fops: FopTable) -> FopTable:
-        """Wrap `fops` to run on the worker thread. Lock fops stay on the event loop."""
-        return {name: partial(self._send, fop) for name, fop in fops.items()} | {
-            "flush": self._flush,
-            "lk": self._lk,
-            "inodelk": self._inodelk,
-            "finodelk": self._inodelk,
-            "entrylk": self._entrylk,
-            "fentrylk": self._entrylk,
-        }
+    def dispatch(self, fop: Callable[..., Awaitable[R]], /, *args: Any, **kwargs: Any) -> Awaitable[R]:
+        if get_ident() == self._thread:
+            return self.inner(fop, *args, **kwargs)
+        return self.node.run_on_worker(self._complete, fop, args, kwargs)
 
-    def _send(self, fop: Callable[..., Any], *args: Any, **kwargs: Any) -> Awaitable[Any]:
-        if get_ident() == self._thread:  # a subclass of `Posix` may call one fop from another
-            done: ReadyReply[Any] = fop(*args, **kwargs)
-            return done
-        return self.node.run_on_worker(self._done, fop, args, kwargs)
-
-    def _done(self, fop: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    def _complete(self, fop: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Run a fop on the worker thread, where its reply is always ready immediately."""
+        reply: Any = self._call(self.inner, (fop, *args), kwargs)
+        return reply.value
+
+    def run_override(self, fop: Callable[..., Awaitable[R]], /, *args: Any, **kwargs: Any) -> Awaitable[R]:
+        """Call a subclass's method on the worker thread, and await what it returns on the event loop."""
+        if get_ident() == self._thread:
+            return fop(*args, **kwargs)
+        return _await_result(self.node.run_on_worker(self._call, fop, args, kwargs))
+
+    def _call(self, function: Callable[..., R], args: tuple[Any, ...], kwargs: dict[str, Any]) -> R:
         self._thread = get_ident()
-        return fop(*args, **kwargs).value
+        return function(*args, **kwargs)
 
-    # --- locks -------------------------------------------------------------------------------------------------------
 
-    def _flush(self, call: Call, fd: Fd) -> Awaitable[Acknowledged]:
+async def _await_result(call: Awaitable[Awaitable[R]]) -> R:
+    return await (await call)
+
+
+@define(eq=False)
+class WorkerLockFops(LockFops):
+    """The lock fops under `io-mode worker`."""
+
+    def flush(self, call: Call, fd: Fd) -> Awaitable[Acknowledged]:
         def released(gfid: Gfid) -> ReadyReply[Acknowledged]:
             self.node.locks.release_owner(call, gfid)
             return ReadyReply(Acknowledged())
 
         return self._with_object(fd, False, released)
 
-    def _lk(self, call: Call, fd: Fd, command: LockCommand, flock: Flock) -> Awaitable[Locked]:
-        return self._with_object(fd, False, lambda gfid: self.locking.lk_on(gfid, call, fd, command, flock))
+    def lk(self, call: Call, fd: Fd, command: LockCommand, flock: Flock) -> Awaitable[Locked]:
+        return self._with_object(fd, False, lambda gfid: self.lk_on(gfid, call, fd, command, flock))
 
-    def _inodelk(
+    def inodelk(
         self, call: Call, domain: str, target: Loc | Fd, command: LockCommand, flock: Flock
     ) -> Awaitable[Acknowledged]:
         unlocking = flock.type == LockType.UNLOCK
@@ -142,7 +145,7 @@ class WorkerFops:
             target, unlocking, lambda gfid: self.node.locks.inodelk(call, domain, gfid, command, flock)
         )
 
-    def _entrylk(
+    def entrylk(
         self,
         call: Call,
         domain: str,
@@ -155,6 +158,14 @@ class WorkerFops:
         return self._with_object(
             target, unlocking, lambda gfid: self.node.locks.entrylk(call, domain, gfid, name, command, type)
         )
+
+    def finodelk(self, call: Call, domain: str, fd: Fd, command: LockCommand, flock: Flock) -> Awaitable[Acknowledged]:
+        return self.inodelk(call, domain, fd, command, flock)
+
+    def fentrylk(
+        self, call: Call, domain: str, fd: Fd, name: bytes | None, command: EntryLockCommand, type: LockType
+    ) -> Awaitable[Acknowledged]:
+        return self.entrylk(call, domain, fd, name, command, type)
 
     def _with_object(
         self, target: Loc | Fd, unlocking: bool, act: Callable[[Gfid], ReadyReply[R] | ReplyFuture[R]]
@@ -176,7 +187,7 @@ class WorkerFops:
         return answer
 
     def _gfid_at(self, target: Loc | Fd) -> Gfid:
-        return self.locking.open_gfid(target) if isinstance(target, Fd) else self.objects.found(target).gfid
+        return self.open_gfid(target) if isinstance(target, Fd) else self.objects.found(target).gfid
 
 
 def _act_on_found(

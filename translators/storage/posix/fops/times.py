@@ -38,7 +38,7 @@ from volgraph.graph.types import STAT_FIELDS, Stat, StatLike
 
 from ..disk.brick import INODES_MAX, Brick, unlinked_name
 from ..disk.paths import Where, where
-from ..lifecycle import FopTable, PosixLifecycle
+from ..lifecycle import Dispatch, PosixLifecycle
 from .context import ObjectResolver
 
 # --- storing timestamps -----------------------------------------------------------------------------------------------
@@ -218,7 +218,7 @@ class ClientTimes:
     _times: TimestampStore | None = field(init=False, default=None, repr=False)
     _times_brick: Brick | None = field(init=False, default=None, repr=False)
     """The brick for which `_times` was determined, whether or not it stores client timestamps."""
-    _keeps: bool = field(init=False, default=False, repr=False)
+    _enabled: bool = field(init=False, default=False, repr=False)
 
     def may_exist(self) -> bool:
         """Return whether the brick may store client timestamps. Accesses the disk."""
@@ -228,26 +228,26 @@ class ClientTimes:
             return error.errno not in _NO_TIMES_ERRNOS  # the directory may appear later, so each fop must check
         return True
 
-    def keeping(self, fops: FopTable) -> FopTable:
-        """Wrap `fops` so that they also update and return client timestamps."""
-        self._keeps = True
-        return {name: partial(self._run, name, fop) for name, fop in fops.items()}
+    def enable(self) -> Dispatch:
+        """Return a dispatcher whose fops also update and return client timestamps."""
+        self._enabled = True
+        return self._run
 
     def is_known(self, brick: Brick) -> bool:
         """Return whether it is known yet if `brick` stores client timestamps."""
-        return not self._keeps or brick is self._times_brick
+        return not self._enabled or brick is self._times_brick
 
     @property
     def never_existed(self) -> bool:
         """Whether the brick is known to store no client timestamps."""
-        return not self._keeps or (self._times is None and self._times_brick is not None)
+        return not self._enabled or (self._times is None and self._times_brick is not None)
 
     def shown(self, iatt: Iatt) -> Iatt:
         """Return the attributes as callers see them, with any client timestamps applied."""
         return iatt if self._times is None else self._times.shown(iatt)
 
-    def _run(self, name: str, fop: Callable[..., Awaitable[R]], call: Call, *args: Any, **kwargs: Any) -> Any:
-        brick = self.node.brick
+    def _run(self, fop: Callable[..., Awaitable[R]], /, *all_args: Any, **kwargs: Any) -> Any:
+        brick, name, call, args = self.node.brick, fop.__name__, all_args[0], all_args[1:]
         if brick is not self._times_brick:
             self._times, self._times_brick = TimestampStore.of_brick(brick), brick
         times = self._times
@@ -257,8 +257,7 @@ class ClientTimes:
         answer = fop(call, *args, **kwargs)
         if isinstance(answer, ReadyReply):
             return ReadyReply(self._finish(times, name, call, args, objects, answer.value))
-        if not isinstance(answer, ReplyFuture):
-            return answer
+        assert isinstance(answer, ReplyFuture)
         coming: ReplyFuture[Any] = ReplyFuture()
         answer.when_settled(partial(self._finish_late, coming, answer, times, name, call, args, objects))
         return coming
