@@ -249,7 +249,7 @@ def test_many_tasks_of_which_some_are_cancelled(seed: int, tmp_path: Path, monke
                     await call(*((one, other) if call == vol.rename else (one,)))  # type: ignore[operator]
             if rng.random() < 0.02:
                 b.go_down("away")
-            elif b.absent and rng.random() < 0.3:
+            elif b.fault and rng.random() < 0.3:
                 b.check_passed()
                 await anyio.sleep(rng.random() * 3)
 
@@ -258,7 +258,7 @@ def test_many_tasks_of_which_some_are_cancelled(seed: int, tmp_path: Path, monke
             async with anyio.create_task_group() as group:
                 for number in range(5):
                     group.start_soon(work, vol, random.Random(f"{seed}/{number}"))
-            if b.absent:
+            if b.fault:
                 b.check_passed()
             await anyio.sleep(60)
             for path in paths:  # no name stays unknown because a caller was cancelled

@@ -41,8 +41,8 @@ from volgraph.graph import (
 from volgraph.graph.errors import ReplicasDiffer
 from volgraph.graph.graph import exported_volume
 from volgraph.graph.runtime.syscalls import Disk
-from volgraph.graph.status.text import lines
-from volgraph.translators.common.mountpoints import remedy_for_missing
+from volgraph.graph.status.text import advice, lines
+from volgraph.translators.common.mountpoints import diagnose_missing
 from volgraph.translators.protocol.client.client import Client
 from volgraph.translators.protocol.client.connection import Calls
 from volgraph.translators.protocol.wire.xdr import Reader
@@ -132,7 +132,10 @@ class OwnerClient(Client):
             assert isinstance(self.graph, Graph)
             status = spec_words(self.graph).command("status")
             back = f"pid {pid} opens its disks again: try again in a few seconds, or see what this says: {status}"
-            return "; ".join(dict.fromkeys(remedy_for_missing(Disk(), each) for each in away)) or back
+            return (
+                "; ".join(dict.fromkeys(advice(one) for each in away for one in diagnose_missing(Disk(), each)[1]))
+                or back
+            )
         return f"pid {pid} has the disks: {why_unresponsive(int(pid) if pid.isdecimal() else 0)}"
 
     def notify(self, event: Event) -> None:

@@ -295,8 +295,6 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable):
     def way_back(self) -> str:
         return "; ".join(advice(remedy) for problem in self.diagnose() for remedy in problem.remedies)
 
-    absent = property(lambda self: self.fault)
-
     def _offline(self, code: str, message: str, *remedies: Remedy) -> Problem:
         return Problem(code, self.name, message, remedies, Impact.OFFLINE)
 
@@ -452,9 +450,10 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable):
             self._unlock_new()
         self._unwritable = None
         if brick.read_only:
-            remedies, reason = self._problem_of(brick.read_only).remedies, brick.read_only.strerror
-            self._unwritable = Problem(Code.READ_ONLY, self.name, f"{self.name} is read-only ({reason})", remedies)
-            log.warning("%s", one_line(self._unwritable.message, remedies))
+            cause = self._problem_of(brick.read_only)
+            reason = cause.message if cause.code == LOWER_LAYER else f"{self.directory} is read-only"
+            self._unwritable = Problem(Code.READ_ONLY, self.name, f"{self.name}: {reason}", cause.remedies)
+            log.warning("%s", one_line(self._unwritable.message, cause.remedies))
         elif self._unplugged or brick.device == self._replaced_on:
             brick.owner.distrust()
         self._unplugged, self._replaced_on = False, None

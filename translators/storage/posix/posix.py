@@ -171,7 +171,7 @@ class Posix(PosixLifecycle):
     @property
     def plain_brick(self) -> Brick | None:
         """The brick, if other nodes may access it directly: it is up, runs inline and stores no client timestamps."""
-        is_plain = type(self) is Posix and not (self.absent or self.works_apart) and self.times.never_existed
+        is_plain = type(self) is Posix and not (self.fault or self.works_apart) and self.times.never_existed
         return self.brick if is_plain else None
 
     @property

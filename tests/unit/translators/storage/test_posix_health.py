@@ -400,7 +400,7 @@ async def test_a_disk_that_was_pulled_out_is_let_go_and_may_have_lost_writes(tmp
     async with running(tmp_path, "auto", seams_with(disk), **OFTEN) as hand:
         await hand.file(b"f", b"data")
         disk.fail(errno.EIO)
-        await until(lambda: "pulled out" in hand.brick.down_reason)
+        await until(lambda: hand.brick.fault and hand.brick.fault.code == "unplugged")
         assert not _held(tmp_path)
         disk.fail(0)
         await told(hand.brick, State.UP)

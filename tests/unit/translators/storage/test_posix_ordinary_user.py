@@ -156,7 +156,7 @@ def test_a_brick_made_by_root_is_refused_with_the_way_to_convert_it(directory: P
             await hand.file(b"f")
 
     async def scenario(directory: Path) -> None:
-        with pytest.raises(OSError, match="run as root, or to convert it"):
+        with pytest.raises(OSError, match="hint: run as root\nhint: to convert it"):
             async with running(directory):
                 pass
 

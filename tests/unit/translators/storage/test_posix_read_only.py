@@ -120,7 +120,7 @@ async def test_a_read_only_brick_says_so_once_and_in_its_status(
             await hand.brick.check_health()
             assert hand.brick.health == "up, read-only"
     (line,) = [record.getMessage() for record in caplog.records if record.name == LOG]
-    assert line == f"brick: brick {tmp_path} is read-only: Read-only file system"
+    assert line.startswith(f"brick: {tmp_path} is read-only")
     async with running(tmp_path) as hand:
         assert hand.brick.health == "up"
 

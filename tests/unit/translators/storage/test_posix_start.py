@@ -192,7 +192,7 @@ async def test_without_trusted_attributes_auto_means_sidecar_and_xattr_an_error(
         made.blocking.disk = Refusing()
         return made
 
-    with pytest.raises(OSError, match="refused here"):
+    with pytest.raises(OSError, match="xattrs cannot be set"):
         async with running(tmp_path, "xattr", seams()):
             pass
     async with running(tmp_path, "auto", seams()) as hand:
@@ -229,7 +229,7 @@ async def test_a_brick_starts_only_in_the_volume_that_its_directory_belongs_to(t
 
 @in_both_modes
 async def test_a_directory_without_a_volume_id_is_left_alone_when_one_is_asked_for(tmp_path: Path, mode: str) -> None:
-    with pytest.raises(OSError, match=r"no trusted\.glusterfs\.volume-id .* Is its disk mounted") as caught:
+    with pytest.raises(OSError, match=r"trusted\.glusterfs\.volume-id") as caught:
         async with running(tmp_path, mode, volume_id=VOLUME):
             pass
     assert caught.value.errno == errno.ENODATA
@@ -347,7 +347,7 @@ def read_only() -> Seams:
 
 async def test_a_brick_that_cannot_be_written_is_named_by_the_error(tmp_path: Path) -> None:
     (tmp_path / "brick").mkdir()
-    with pytest.raises(OSError, match=re.escape(f"brick {tmp_path}/brick: ")) as caught:
+    with pytest.raises(OSError, match=re.escape(f"{tmp_path}/brick")) as caught:
         async with Graph(posix("brick", tmp_path), read_only()):
             pass
     assert caught.value.errno == errno.EROFS

@@ -69,7 +69,7 @@ async def test_programs_go_on_at_once_and_the_disk_follows_when_it_is_back(tmp_p
         await change(vol)
 
         assert sorted(await vol.listdir("/")) == names
-        assert top.children[1].absent
+        assert top.children[1].fault
         disk.dead = None
     async with volgraph.open(pool(tmp_path)) as vol:
         await look_over(vol.graph)
