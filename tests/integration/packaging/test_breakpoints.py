@@ -22,26 +22,25 @@ anyio.run(main)
 """
 PLACES = {
     "volspec/reading.py": "parse",
-    "graph/link.py": "link",
+    "graph/graph.py": "_connect",
     "translators/storage/posix/posix.py": "mkdir",
 }
 
 
 def first_statement(file: str, function: str) -> int:
     nodes = ast.walk(ast.parse((ROOT / file).read_text()))
-    *_, found = [node for node in nodes if isinstance(node, ast.FunctionDef) and node.name == function]
+    (found,) = [node for node in nodes if isinstance(node, ast.FunctionDef) and node.name == function]
     return found.body[ast.get_docstring(found) is not None].lineno
 
 
 def test_pdb_stops_in_each_linked_package_and_in_a_fop_of_posix(tmp_path: Path) -> None:
     (tmp_path / "brick").mkdir()
     (tmp_path / "program.py").write_text(PROGRAM)
-    commands = [f"tbreak {file}:{first_statement(file, function)}" for file, function in PLACES.items()]
+    commands = [f"tbreak {ROOT / file}:{first_statement(file, function)}" for file, function in PLACES.items()]
     commands += ["continue"] * (len(PLACES) + 1)
     debugged = subprocess.run(
         [sys.executable, "-m", "pdb", tmp_path / "program.py", tmp_path / "brick"],
         input="\n".join([*commands, "quit", ""]),
-        cwd=ROOT,
         capture_output=True,
         text=True,
         check=True,
