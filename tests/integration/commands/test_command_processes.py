@@ -342,7 +342,7 @@ def test_an_interrupted_tree_demo_cleans_up(tmp_path: Path, number: int, after: 
 BROKEN_INNER_NODES = """
 import sys
 from volgraph import command
-from volgraph.demo import tree as demo_tree
+from volgraph.cli.demo import tree as demo_tree
 demo_tree.MIRROR = demo_tree.MIRROR.replace("cluster/afr", "cluster/unknown")
 sys.exit(command.main(sys.argv[1:]))
 """

@@ -16,7 +16,7 @@ print(status, *sorted(sys.modules))
 """
 NOT_NEEDED = [
     *("yaml", "importlib.metadata", "email", "trio", "rich", "hypothesis", "pytest"),
-    *("volgraph.testing", "volgraph.demo.mirror", "volgraph.copy.copy", "volgraph.volspec.yaml_form"),
+    *("volgraph.testing", "volgraph.cli.demo.mirror", "volgraph.copy.copy", "volgraph.volspec.yaml_form"),
     *("volgraph.translators.protocol", "volgraph.translators.debug", "volgraph.translators.features"),
     *("volgraph.translators.storage.memory", "volgraph.translators.cluster.unify", "volgraph.cli.heal"),
     *(

@@ -16,9 +16,9 @@ from pathlib import Path
 
 import anyio
 
+from volgraph.opening import open
 from volgraph.volspec import parse
 
-from ..opening import open
 from .mirror import NAMES_SHOWN, Verdicts, say, step
 
 FILES = 60

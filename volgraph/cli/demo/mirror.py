@@ -28,13 +28,13 @@ import attrs
 
 from volgraph.graph import State, Translator
 from volgraph.graph.render import label, tree
+from volgraph.opening import open
+from volgraph.text import SpecWords
 from volgraph.volspec import Params, parse
+from volgraph.volume import Volume
 
-from ..cli.common import strokes
-from ..cli.heal_output import lines_of
-from ..opening import open
-from ..text import SpecWords
-from ..volume import Volume
+from ..common import strokes
+from ..heal_output import lines_of
 
 if TYPE_CHECKING:
     from volgraph.translators.cluster.afr import HealReport

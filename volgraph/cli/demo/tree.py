@@ -18,10 +18,10 @@ import attrs
 from volgraph.graph import Buffer, Seams
 from volgraph.graph.net.asyncio import Sockets
 from volgraph.graph.net.base import Connection, Receiver
+from volgraph.opening import open
 from volgraph.volspec import parse
+from volgraph.volume import Volume
 
-from ..opening import open
-from ..volume import Volume
 from .mirror import (
     START_SECONDS,
     Server,

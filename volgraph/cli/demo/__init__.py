@@ -1,16 +1,22 @@
-"""demo: demonstrate a mirror on this machine."""
+"""demo: scripted demonstrations on this machine.
+
+mirror   the default demo, and the helpers that all demos share
+tree     `--tree`: replicas in a tree of servers
+unify    `--unify`: three disks as one directory tree
+gluster  `--gluster`: a real GlusterFS volume
+"""
 
 from __future__ import annotations
 
 from argparse import ArgumentTypeError, Namespace
 from typing import Any
 
-from ..demo.gluster import demo_gluster
-from ..demo.mirror import FILES_MAX, FILES_MIN, demo
-from ..demo.tree import FILES_MAX as TREE_FILES_MAX
-from ..demo.tree import demo_tree
-from ..demo.unify import demo_unify
-from .common import add_command, run
+from ..common import add_command, run
+from .gluster import demo_gluster
+from .mirror import FILES_MAX, FILES_MIN, demo
+from .tree import FILES_MAX as TREE_FILES_MAX
+from .tree import demo_tree
+from .unify import demo_unify
 
 
 def register(commands: Any) -> None:
