@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from functools import cache
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, BinaryIO
+from typing import Any, BinaryIO, Protocol
 
 from ..copy.trees import require_free_space
 from ..sync.file import BUFFER_BYTES, Writer, buffered, layers_above
@@ -23,8 +23,13 @@ from ..vfs.resolver import SYMLINKS_MAX
 from ..volume import Volume
 from .volumes import SharedVolume
 
-if TYPE_CHECKING:
-    from .filesystem import VolumeFileSystem
+
+class FileSystem(Protocol):
+    """What an open file needs of its `VolumeFileSystem`."""
+
+    @property
+    def volume(self) -> VolumeSync: ...
+
 
 WRITTEN_UNSEEN = (
     "Already written in this transaction, although listings show it only after the commit: write it"
@@ -35,7 +40,7 @@ WRITTEN_UNSEEN = (
 class Reader(io.BufferedReader):
     """A file open for reading. Unpickling reopens it at the same position."""
 
-    def __init__(self, fs: VolumeFileSystem, path: str, buffering: int = -1, position: int = 0) -> None:
+    def __init__(self, fs: FileSystem, path: str, buffering: int = -1, position: int = 0) -> None:
         self._file = fs.volume.open(path)
         buffered(super().__init__, self._file, buffering if buffering > 1 else BUFFER_BYTES)
         self.fs, self.path, self._buffering = fs, path, buffering
@@ -224,7 +229,7 @@ async def remove_if_same(volume: Volume, file: File, path: str) -> None:
 class StreamedFile:
     """An open file for coroutines on any loop: `async with await fs.open_async(path) as file`."""
 
-    def __init__(self, fs: VolumeFileSystem, file: File, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, fs: FileSystem, file: File, loop: asyncio.AbstractEventLoop) -> None:
         self.fs, self._file, self._loop = fs, file, loop
 
     async def read(self, length: int = -1) -> bytes:

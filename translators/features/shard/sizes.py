@@ -7,7 +7,7 @@ import struct
 from collections.abc import Iterator
 from typing import Any
 
-from volgraph.graph import Gfid, ReplyFuture, Xdata, fail
+from volgraph.graph import Call, Gfid, Loc, ReplyFuture, Translator, Xdata, fail
 from volgraph.graph._attrs import define, field, frozen
 
 BLOCK_SIZE_KEY = "trusted.glusterfs.shard.block-size"
@@ -39,6 +39,13 @@ class Size:
         if length < 0:
             raise fail(errno.EIO, f"{SIZE_KEY} of {gfid.text} is damaged")
         return cls(length, max(space, 0))
+
+
+async def has_more_blocks(node: Translator, call: Call, gfid: Gfid) -> bool:
+    """Return whether a file is sharded, and longer than the first block that a node below the shard stores."""
+    found = await node.lookup(call.with_xdata(ASKED), Loc(gfid))
+    size = (found.xdata or {}).get(SIZE_KEY)
+    return isinstance(size, bytes) and Size.unpacked(size, gfid).length > found.iatt.size
 
 
 def xattrs_of(block_size: int, size: Size) -> dict[str, bytes]:
