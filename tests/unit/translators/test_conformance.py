@@ -4,13 +4,17 @@ import tempfile
 from collections.abc import Callable
 from itertools import product
 
+import attrs
 import pytest
 
 from tests.support.cases import soak, soak_except
 from tests.support.mirrors import memory_mirror
-from volgraph.graph import Translator
+from tests.support.protocol.wired import Wired, wired
+from volgraph.graph import Loc, Translator, children_first, features_of
 from volgraph.testing import check
 from volgraph.testing.conformance.catalog import contracts
+from volgraph.testing.conformance.features import fast_paths
+from volgraph.testing.conformance.harness import Contract
 from volgraph.translators import (
     Afr,
     DelayGen,
@@ -88,3 +92,74 @@ def test_layers_keep_every_contract(stack, backend, tmp_path):
 )
 def test_a_cluster_keeps_every_contract_of_clusters(stack, backend):
     check(lambda child: child, brick=CLUSTERS[stack], backend=backend, only=contracts(brick=False))
+
+
+# --- with all features on, and with all off ---------------------------------------------------------------------------
+
+
+class Served(Wired):
+    def features(self, inherited):
+        return features_of(self.client)
+
+
+def served(brick):
+    return Served(f"served-{brick.name}", wired(brick, brick.name).children)
+
+
+def posix(name, folder):
+    return Posix(name, directory=tempfile.mkdtemp(dir=folder))
+
+
+WITH_FEATURES: dict[str, Callable[[str], Translator]] = {
+    "memory": lambda _: Memory("brick"),
+    "posix": lambda folder: posix("brick", folder),
+    "afr": lambda folder: Afr("mirror", [posix("a", folder), posix("b", folder)]),
+    "unify": lambda folder: Unify("all", [posix("a", folder), Memory("b")], namespace=posix("names", folder)),
+    "served": lambda _: served(Memory("brick")),
+    "served-afr": lambda _: Afr("mirror", [served(Memory("a")), served(Memory("b"))]),
+}
+ONE_ORDER = [attrs.evolve(each, orders=1) for each in contracts(brick=False) if not each.faults]
+"""The tests above try many interleavings and faults, with all features on."""
+
+
+@pytest.mark.parametrize("disable", ["", "all"], ids=["on", "off"])
+@pytest.mark.parametrize("stack", [soak(stack) if stack == "served-afr" else stack for stack in WITH_FEATURES])
+def test_every_contract_holds_with_and_without_features(stack, disable, tmp_path):
+    check(lambda child: child, brick=lambda: WITH_FEATURES[stack](tmp_path), only=ONE_ORDER, disable=disable)
+
+
+def test_disable_reaches_every_node():
+    async def nothing_is_offered(bench):
+        for node in children_first(bench.top):
+            assert features_of(node) == features_of(node).only()
+
+    check(lambda child: Afr("mirror", [served(child)]), only=[Contract(nothing_is_offered)], disable="all")
+    with pytest.raises(AssertionError, match="nothing_is_offered"):
+        check(lambda child: Afr("mirror", [served(child)]), only=[Contract(nothing_is_offered)])
+
+
+class Swaps(Translator):
+    """Opts in wrongly: its files and sizes differ from those of its child."""
+
+    features = Translator.features
+
+    def writev(self, call, fd, data, *rest):
+        return self.child.writev(call, fd, bytes(data).swapcase(), *rest)
+
+    async def readv(self, *args):
+        reply = await self.child.readv(*args)
+        return reply.with_data(bytes(reply.data).swapcase())
+
+    async def lookup(self, call, loc):
+        reply = await self.child.lookup(call, Loc(loc.gfid, loc.parent, loc.name))  # drops a path hint
+        return attrs.evolve(reply, iatt=reply.iatt.replaced(mode=reply.iatt.mode | 0o111))
+
+
+@pytest.mark.parametrize("contract", fast_paths.contracts, ids=str)
+def test_a_wrong_opt_in_is_found(contract):
+    def stack(child):
+        return Swaps("swaps", [Afr("mirror", [child])])
+
+    check(stack, only=[contract], disable="all")
+    with pytest.raises(AssertionError, match=contract.name):
+        check(stack, only=[contract])

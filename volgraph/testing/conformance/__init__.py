@@ -3,7 +3,7 @@
 - `check`: runs the contracts.
 - `catalog`: the list of all contracts.
 - `harness`: the `Contract` type, fop helpers, fault injection and the timeout.
-- `attributes`, `concurrency`, `contents`, `entries`, `locks`, `permissions`, `xattrs`: the contracts, by topic.
+- `attributes`, `concurrency`, `contents`, `entries`, `features`, `locks`, `permissions`, `xattrs`: the contracts.
 """
 
 from .catalog import contracts

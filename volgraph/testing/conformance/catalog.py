@@ -21,12 +21,26 @@ from .attributes import attributes
 from .concurrency import together
 from .contents import contents, drift, failures, sizes
 from .entries import directories, names
+from .features import fast_paths
 from .harness import Contract
 from .locks import locks
 from .permissions import permissions
 from .xattrs import xattrs
 
-CHAPTERS = (names, directories, contents, sizes, attributes, drift, xattrs, permissions, locks, together, failures)
+CHAPTERS = (
+    names,
+    directories,
+    contents,
+    sizes,
+    attributes,
+    drift,
+    xattrs,
+    permissions,
+    locks,
+    together,
+    failures,
+    fast_paths,
+)
 
 
 def contracts(*, brick: bool = True) -> list[Contract]:

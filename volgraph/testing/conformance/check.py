@@ -14,6 +14,7 @@ import attrs
 
 from volgraph.graph import Translator, children_first
 from volgraph.graph.class_checks import misspelt_fops
+from volgraph.graph.features import fast_paths
 from volgraph.translators.storage.memory import Memory
 
 from .._common import made_by
@@ -76,6 +77,7 @@ def check(
     backend: str = "asyncio",
     only: Iterable[Contract] | None = None,
     without: Mapping[str, str] = NO_CONTRACTS,
+    disable: Iterable[str] | str = (),
 ) -> Checked:
     """Test every contract, each on a new `factory(brick())`.
 
@@ -83,7 +85,8 @@ def check(
 
     Raise an `AssertionError` that names every violated contract and the mismatch. `backend` is `asyncio` or `trio`.
     `without` names the contracts to skip, each with a reason:
-    `without={"a_hard_link_is_one_more_name_of_the_same_object": "names are kept in a table"}`.
+    `without={"a_hard_link_is_one_more_name_of_the_same_object": "names are kept in a table"}`. `disable` names the
+    features to turn off on every node, or is `all`.
     """
     __tracebackhide__ = True
     top = made_by(factory, brick())  # report an error in the factory once, not for every contract
@@ -91,6 +94,7 @@ def check(
     asked = contracts() if only is None else list(only)
     _refuse_unknown(without, [contract.name for contract in asked])
     chosen = [contract for contract in asked if contract.name not in without]
+    disabled = fast_paths(disable)
     broken: dict[str, Exception] = {}
 
     async def prove_all() -> None:
@@ -98,7 +102,7 @@ def check(
             try:
                 for order in range(contract.orders):
                     child = brick() if contract.orders == 1 else AnyOrder("any-order", [brick()], order)
-                    await contract.prove(factory(child))
+                    await contract.prove(factory(child), disable=disabled)
             except Exception as error:
                 broken[contract.name] = error
 

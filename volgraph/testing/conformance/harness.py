@@ -39,6 +39,7 @@ from volgraph.graph import (
     fail,
     started,
 )
+from volgraph.graph.features import fast_paths
 from volgraph.graph.fops import FOPS
 from volgraph.graph.graph import intercept
 from volgraph.graph.helpers import read_in_full, write_in_full
@@ -396,16 +397,19 @@ class Contract:
     def __str__(self) -> str:
         return self.name
 
-    async def prove(self, top: Translator) -> None:
+    async def prove(self, top: Translator, *, disable: Iterable[str] | str = ()) -> None:
         """Open a new graph and test the contract on it. Raise `Broken`, or the translator's own error, on failure.
 
-        The bricks below `top` must be empty. Like any `Translator`, `top` can be opened only once.
+        The bricks below `top` must be empty. Like any `Translator`, `top` can be opened only once. `disable` names the
+        features to turn off, or is `all`.
         """
         error: Exception | None = None
         bench = FopBench(top)
         if self.faults:
             bench.disks.plant_below(top)
-        async with Graph(top) as graph:
+        graph = Graph(top)
+        graph.options.disabled_features |= fast_paths(disable)
+        async with graph:
             try:
                 holds(await graph.up(SECONDS_MAX), f"{top.name} does not come up: {top.down_reason}")
                 await within(SECONDS_MAX, self._run_on(bench), graph.tasks)
