@@ -305,7 +305,7 @@ async def lost_files(args: argparse.Namespace, where: VolumePath) -> int:
             found = await look_over(volume.graph, where.path, change=args.discard, discard=args.discard)
         except OSError as error:
             if args.discard and error.errno == errno.ENOTCONN:
-                error.strerror = "nothing is removed, as a disk that is away may have the files"
+                error.strerror = f"nothing is removed: {error.strerror}"
             raise
         missing = missing_children(await current_state(volume.graph))
     kind = "discarded" if args.discard else "lost"

@@ -9,6 +9,7 @@ import pytest
 
 import volgraph
 from tests.support.commands import Runner, command_process, runner
+from tests.support.status import printed_commands
 from tests.support.waiting import wait_until
 from volgraph.command import main
 
@@ -39,18 +40,15 @@ def run(folder: Path, capsys: pytest.CaptureFixture[str]) -> Runner:
 def test_a_disk_is_emptied_left_out_and_taken_in_again(run: Runner, folder: Path) -> None:
     status, out, error = run("drain", "pool.vol", "b")
     assert (status, error) == (0, "")
-    assert out.splitlines() == [
-        "moved 1 file, 1 B",
-        "b is empty: now leave it out of pool.vol",
-        "To use it again instead: volgraph drain --undo pool.vol b",
-    ]
+    assert out.splitlines()[:2] == ["moved 1 file, 1 B", "b is empty"]
+    assert printed_commands(out) == ["volgraph drain --undo pool.vol b"]
     assert (folder / "a/d/x").read_text() == "X"
     assert not (folder / "b/d/x").exists()
     (folder / "pool.vol").write_text(BRICKS + POOL.format("a"))
     assert run("cat", "pool.vol:/d/x")[:2] == (0, "X")
     (folder / "pool.vol").write_text(BRICKS + POOL.format("a b"))
     assert run("drain", "--undo", "pool.vol", "b") == (0, "b gets new files again\n", "")
-    why = "No disk is fuller than the others by more than 5 %, or the spec lets its files go to no emptier one."
+    why = "no disk is more than 5 % above the overall usage, or the spec allows no emptier disk for its files"
     assert run("balance", "pool.vol") == (0, f"moved 0 files, 0 B\n{why}\n", "")
 
 
@@ -74,20 +72,20 @@ def test_what_stays_is_named_with_the_reason(run: Runner, folder: Path) -> None:
     (folder / "b/by-hand").write_text("")
     status, out, _ = run("drain", "pool.vol", "b")
     assert status == 1
-    assert "stays        /by-hand  (only this disk has it: heal --adopt enters it)\n" in out
-    assert out.endswith("b is not empty. To go on: volgraph drain pool.vol b\n")
+    assert "stays        /by-hand  (it is not in the namespace; run heal --adopt to add it)\n" in out
+    assert printed_commands(out) == ["volgraph drain pool.vol b"]
 
 
 def test_wrong_names_are_told_with_the_right_ones(run: Runner, folder: Path) -> None:
     status, _, error = run("drain", "pool.vol", "c")
-    assert (status, error) == (1, "volgraph: no cluster/unify has a child 'c': write one of a, b\n")
+    assert (status, error) == (1, "volgraph: no cluster/unify has a child 'c'\nhint: use one of a, b\n")
     (folder / "disk.vol").write_text(BRICKS)
     for words in (("drain", "disk.vol", "b"), ("balance", "disk.vol")):
         assert "has no cluster/unify" in run(*words)[2]
 
 
 def test_a_dead_disk_is_forgotten_and_its_files_can_be_removed(run: Runner, folder: Path) -> None:
-    assert "b is up: to take it out, empty it with drain" in run("heal", "--forget", "b", "pool.vol")[2]
+    assert printed_commands(run("heal", "--forget", "b", "pool.vol")[2]) == ["volgraph drain pool.vol b"]
     (folder / "b").rename(folder / "dead")
     status, out, _ = run("heal", "--forget", "b", "pool.vol")
     assert (status, out.splitlines()[0]) == (0, "b is forgotten: now leave it out of pool.vol")

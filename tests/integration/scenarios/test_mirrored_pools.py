@@ -95,7 +95,7 @@ def test_each_file_is_named_that_goes_back_in_time_with_a_lost_disk(caplog: pyte
     lost = on("c")
     replace("c")
     assert main(["heal", "--accept", "c", "p.vol"]) == 0
-    assert [name for name in NAMES if f"{name} goes back in time" in caplog.text] == lost
+    assert [name for name in NAMES if f"{name} is rolled back" in caplog.text] == lost
     assert read_all() == {name: b"first" if name in lost else b"the second" for name in NAMES}
 
 
@@ -105,7 +105,7 @@ def test_a_missed_chmod_takes_no_file_back_in_time(caplog: pytest.LogCaptureFixt
             vol.chmod(name, 0o600)
     replace("c")
     assert main(["heal", "--accept", "c", "p.vol"]) == 0
-    assert "goes back in time" not in caplog.text
+    assert "is rolled back" not in caplog.text
     assert set(read_all().values()) == {b"first"}
 
 
@@ -115,7 +115,7 @@ def test_nothing_goes_back_in_time_if_the_other_pool_has_missed_nothing(caplog: 
     assert main(["heal", "p.vol"]) == 0
     replace("c")
     assert main(["heal", "--accept", "c", "p.vol"]) == 0
-    assert "back in time" not in caplog.text
+    assert "is rolled back" not in caplog.text
 
 
 def test_an_old_disk_that_is_put_back_overwrites_no_later_version() -> None:

@@ -14,11 +14,11 @@ import pytest
 import volgraph
 from tests.proofs.power_loss.failing_disk import HangingDisk
 from tests.support.scenarios.file_clock import advance_file_clock
-from tests.support.status import health_of
+from tests.support.status import findings, health_of
 from tests.support.storage.sick import seams_with, told
 from volgraph.admin import drain, look_over
-from volgraph.graph import ROOT_GFID, Call, Loc, State
-from volgraph.translators import Afr, Posix, Unify
+from volgraph.graph import ROOT_GFID, Call, Loc, State, Translator
+from volgraph.translators import Afr, Locks, Posix, Unify
 from volgraph.translators.cluster.unify.intents import Intent, write_intent
 from volgraph.translators.storage.posix.disk.diagnose import CHANGING_CALLS, CHANGING_FLAGS
 
@@ -106,6 +106,28 @@ def test_all_files_are_saved_with_their_names_and_attributes() -> None:
         assert vol._portal.call(health_of, vol.graph).verdict == "healthy"
 
 
+class Transforming(Translator):
+    """Overrides a fop, as a cipher would."""
+
+    def readv(self, call: Call, fd: Any, size: int, offset: int, flags: int = 0) -> Any:
+        return self.child.readv(call, fd, size, offset, flags)
+
+
+@pytest.mark.parametrize(("between", "is_rescued"), [(Locks, True), (Transforming, False)])
+def test_a_rescue_bypasses_only_nodes_that_forward(between: type[Translator], is_rescued: bool) -> None:
+    disk, other, names = (Posix(f"disk-{name}", directory=os.path.abspath(name)) for name in "abn")
+    spec = Unify("pool", [between("a", [disk]), Locks("b", [other])], namespace=names)
+    with volgraph.open_sync(spec, seams=seams_with(ReadOnlyBelow("a"))) as vol:
+        assert (("rescuable", "pool") in findings(vol.health())) == is_rescued
+        if is_rescued:
+            assert drained(vol) == {}
+        else:
+            with pytest.raises(OSError) as caught:
+                drained(vol)
+            assert caught.value.errno == errno.ENOTCONN
+    assert len(os.listdir("b/d")) == (len(FILES) if is_rescued else 0)
+
+
 def test_what_programs_do_before_and_after_it_stays_when_the_disk_is_back() -> None:
     expected = dict(FILES)
     with failing() as vol:
@@ -127,7 +149,7 @@ def test_what_would_be_lost_with_the_disk_is_named() -> None:
         left = drained(vol)
         assert left.keys() == {"/d/3", "/d/by-hand"}
         assert "cannot read it" in left["/d/3"]
-        assert "is empty" not in vol._portal.call(health_of, vol.graph).sentence
+        assert ("drained", "pool") not in findings(vol._portal.call(health_of, vol.graph))
     assert sorted(os.listdir("b/d")) == [*"01245"]
     with volgraph.open_sync(pool()) as vol:
         assert contents(vol) == FILES
@@ -150,7 +172,7 @@ def test_an_old_state_of_the_disk_is_not_read() -> None:
         vol.write_bytes("/d/0", b"later")
     os.rename("a", "right")
     os.rename("old", "a")
-    with failing() as vol, pytest.raises(OSError, match="it has old files"):
+    with failing() as vol, pytest.raises(OSError, match="rolled back"):
         drained(vol)
     assert os.listdir("b/d") == []
 
@@ -242,19 +264,19 @@ def test_an_old_copy_is_not_read_until_a_heal_has_named_it() -> None:
         vol._portal.call(top.accept, "b")
         assert vol.read_bytes("/d/2") == FILES["/d/2"]
         for name in ("/d/0", "/d/renamed"):
-            with pytest.raises(OSError, match="old copy"):
+            with pytest.raises(OSError, match="old version"):
                 vol.read_bytes(name)
         found = vol._portal.call(look_over, vol.graph)
         assert sorted((each.kind, each.path) for each in found) == [("older", b"/d/0"), ("older", b"/d/renamed")]
         assert vol.read_bytes("/d/renamed") == FILES["/d/1"]
-        assert "is empty" not in vol._portal.call(health_of, vol.graph).sentence
+        assert ("drained", "pool") not in findings(vol._portal.call(health_of, vol.graph))
 
 
 def test_a_second_drain_saves_what_has_not_changed() -> None:
     rescued_changed_and_lost()
     os.mkdir("c")
     with failing("abc") as vol:
-        assert ["b, which is away" in why for why in drained(vol).values()] == [True] * len(FILES)
+        assert ["b, which is offline" in why for why in drained(vol).values()] == [True] * len(FILES)
         vol._portal.call(vol.graph.top.accept, "b")
         left = drained(vol)
         assert left.keys() == {"/d/0", "/d/renamed"}
@@ -278,5 +300,5 @@ def test_a_file_that_was_saved_anew_on_the_disk_is_not_taken_for_its_backup() ->
     os.rename("a/d/0", "a/d/0~")
     Path("a/d/0").write_text("new")
     with failing() as vol:
-        assert "copy it from the disk to a safe place first" in drained(vol)["/d/0"]
+        assert "copy it from the disk to a safe place" in drained(vol)["/d/0"]
     assert "0" not in os.listdir("b/d")

@@ -244,8 +244,8 @@ WITHOUT_B = SPEC.replace("subvolumes a b", "subvolumes a")
 
 
 def test_a_disk_that_was_emptied_is_missed_by_nobody(folder: Path) -> None:
-    assert "b is empty: now leave it out" in volgraph_on(folder, SPEC, "drain", "some.vol", "b").stdout
-    assert "b is empty: leave it out of the spec" in volgraph_on(folder, SPEC, "status", "some.vol").stdout
+    assert "b is empty" in volgraph_on(folder, SPEC, "drain", "some.vol", "b").stdout
+    assert "volgraph drain --undo some.vol b" in volgraph_on(folder, SPEC, "status", "some.vol").stdout
     assert volgraph_on(folder, WITHOUT_B, "status", "some.vol").stdout.startswith("healthy\n")
     assert volgraph_on(folder, WITHOUT_B, "heal", "--forget", "b", "some.vol").returncode == 0
     assert volgraph_on(folder, WITHOUT_B, "status", "some.vol").stdout.startswith("healthy\n")
@@ -262,7 +262,7 @@ def test_a_disk_with_files_that_the_spec_does_not_name_is_missed(folder: Path) -
     assert told.startswith("degraded: all: b is missing in the spec: its files cannot be read")
     assert "volgraph heal --forget b some.vol" in told
     lost = volgraph_on(folder, WITHOUT_B, "cat", f"some.vol:/{on_b(folder)[0]}")
-    assert (lost.returncode, "on b, which the spec does not name" in lost.stderr) == (1, True)
+    assert (lost.returncode, "on b, which is missing" in lost.stderr) == (1, True)
     assert volgraph_on(folder, SPEC, "status", "some.vol").stdout.startswith("healthy\n")
 
 
@@ -322,7 +322,7 @@ def test_no_name_is_removed_while_the_spec_leaves_out_a_disk_that_has_files(
     (folder / "some.vol").write_text(WITHOUT_B)
 
     assert main(["heal", "--lost", "--discard", str(folder / "some.vol")]) == 1
-    assert "b is missing in the spec (put it back, or type heal --forget b if it is lost" in capsys.readouterr().err
+    assert "heal --forget b " in capsys.readouterr().err
     with volgraph.open_sync(joined(folder)) as volume:
         assert len(volume.listdir("/")) == 10
 
@@ -338,7 +338,7 @@ def test_a_refused_drain_says_why_and_leaves_the_disk_in_use(folder: Path, capsy
     spec.write_text(SPEC)
     assert main(["drain", str(spec), "a"]) == 0
     assert main(["drain", str(spec), "b"]) == 1
-    assert "cannot leave b, as no other child takes files: add one to the spec first" in capsys.readouterr().err
+    assert "off b: no other child accepts files" in capsys.readouterr().err
     with volgraph.open_sync(spec) as volume:
         volume.write_bytes("/new", b"new")
     assert "new" in on_b(folder)

@@ -101,7 +101,7 @@ def test_nothing_is_decided_by_a_mirror_whose_newer_disk_may_be_away(run: Run, c
 
     status, told = run(*command.split(), *(["home.vol"] if command.startswith("heal") else []))
     assert status == 1
-    assert "twice works without blue, which may have newer files" in told
+    assert "twice is running without blue, which may have newer files" in told
 
     os.rename("blue.away", "blue")
     assert run("heal", "home.vol")[0] == 0
@@ -133,7 +133,7 @@ def test_a_heal_does_not_go_by_names_whose_newer_copy_may_be_away(run: Run) -> N
 
     status, told = run("heal", "home.vol")
     assert status == 1
-    assert "not compared with the disks, as names works without blue" in told
+    assert "not checked: names is running without blue" in told
     assert "heal --forget blue" in told
     assert "--adopt" not in told
     assert "--discard" not in told
@@ -168,7 +168,7 @@ def test_a_file_whose_copies_differ_unseen_stays_on_its_mirror(run: Run, command
 
     status, told = run(*command.split())
     assert status == 1
-    assert "/letter.txt  (its copies on twice differ" in told
+    assert "/letter.txt  (its replicas in twice conflict" in told
     assert Path("blue/letter.txt").read_bytes() == end + b"GOOD" + end
     assert "source=blue" in run("heal", "home.vol")[1]
 
@@ -203,11 +203,11 @@ def test_a_photo_that_was_written_under_any_other_name_is_told_of(
     with volgraph.open_sync("home.vol") as vol:
         vol.write_bytes("/tmp1", b"a")
         vol.rename("/tmp1", "/a.txt")
-        assert "fewer copies" not in caplog.text
+        assert "fewer replicas" not in caplog.text
         getattr(vol, how)("/a.txt", "/a.jpg")
         if how == "link":
             vol.unlink("/a.txt")
-    assert "'a.jpg' gets fewer copies" in caplog.text
+    assert "'a.jpg' stays on black, with fewer replicas" in caplog.text
     assert run("status", "--check", "home.vol")[0] == 1
     assert "1 file has fewer copies" in run("heal", "home.vol")[1]
 
@@ -282,7 +282,7 @@ def test_one_disk_does_not_stand_for_its_mirror_until_a_person_says_so(run: Run)
     Path("home.vol").write_text(spec.replace("subvolumes twice", "subvolumes red").replace(":twice", ":red"))
 
     assert run("cat", "home.vol:/edited.jpg")[0] == 1
-    assert "only one disk of the mirror twice" in run("status", "home.vol")[1]
+    assert "only one replica of the mirror twice" in run("status", "home.vol")[1]
     assert run("heal", "--lost", "--discard", "home.vol")[0] == 1
     told = run("heal", "--accept", "red", "home.vol")[1]
     assert "older        /edited.jpg" in told

@@ -183,7 +183,7 @@ class MisplacedDirectories:
 # object back. Until then the files in such a directory remain readable, and a drain that overlooked them would report
 # the disk as empty.
 
-UNREADABLE = {**UNUSABLE, **dict.fromkeys(DAMAGED, CORRUPT_ENTRY)}
+UNREADABLE = dict(UNUSABLE) | dict.fromkeys(DAMAGED, CORRUPT_ENTRY)
 """The lookup errors that concern a single entry, each with its explanation."""
 
 

@@ -61,7 +61,7 @@ class Quarantine:
     def problem(self, name: str) -> Problem:
         """Describe the quarantine of the child `name`."""
         other, right_disk = self.detail, mount(name)
-        message, *remedies = {
+        table: dict[Cause, tuple[str, *tuple[Remedy, ...]]] = {
             Cause.BLANK: ("its disk is not mounted or was replaced", right_disk, accept(name)),
             Cause.REPLACED: ("it has a different disk than before", right_disk, accept(name)),
             Cause.ROLLED_BACK: ("its disk was rolled back and has stale files", right_disk, accept(name)),
@@ -93,7 +93,8 @@ class Quarantine:
                 f"its root cannot be read: {other}",
                 Remedy("check the disk; it is retried periodically"),
             ),
-        }[self.cause]
+        }
+        message, *remedies = table[self.cause]
         return Problem(self.cause.value, name, message, tuple(remedies), Impact.QUARANTINED)
 
 

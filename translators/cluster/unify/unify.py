@@ -47,7 +47,7 @@ from volgraph.graph import (
 from volgraph.graph import options as kinds
 from volgraph.graph.admin import MigrationProgress, MigrationReport
 from volgraph.graph.features import Features, PathQuery, Resolved, features_of, unresolved
-from volgraph.graph.status import one_line
+from volgraph.graph.status import Impact, one_line
 from volgraph.graph.xdata import HOLDER_KEY, SUSPECT_KEY
 from volgraph.translators.common.cluster import pattern_warning, reply_of_all, total_space
 from volgraph.translators.storage.missed_changes import is_meant
@@ -62,12 +62,11 @@ from .generation import advance_generation, advance_periodically
 from .intents import IntentPending
 from .locate import Found, Opened, closed, find, iatt_for, is_from_translator, opened, place_of, resolve_path
 from .maintenance.adopt import adopt_replacement
-from .maintenance.drain import rescuable_disk
 from .members import Members
 from .membership import note_too_few_copies, verify_members
 from .mirrors import has_too_few
 from .ondisk import listed, refuse_reserved
-from .problems import Cause, too_few_replicas
+from .problems import too_few_replicas
 from .scheduler import (
     POLICIES,
     Policy,
@@ -241,6 +240,25 @@ class Unify(FileOps):
         await self.members.journal.close()
         await advance_generation(self.members)
 
+    def _has_too_few(self, data_child: Translator, name: bytes) -> bool:
+        """Return whether a new file with this name would get more replicas, regardless of which children are up."""
+        members = self.members
+        taking = [each for each in members.by_name if each not in {*members.draining, *self.read_only_subvolumes}]
+        group = [members.by_name[each] for each in group_for(cases_of(self.cases), taking, name) if each in taking]
+        return bool(group) and has_too_few(data_child, group, name)
+
+    async def _note_if_too_few(self, data_child: Translator, name: bytes) -> None:
+        """Warn and set a flag if a file is given a name whose pattern requires more replicas than its data child keeps.
+
+        Many applications save under a temporary name first. Unless the operator is warned, the file keeps its single
+        replica.
+        """
+        if not self.members.has_too_few_copies and self._has_too_few(data_child, name):
+            fact = f"{os.fsdecode(name)!r} stays on {data_child.name}, with fewer replicas than its pattern requires"
+            log.warning("%s: %s", self.name, one_line(fact, too_few_replicas(self.name).remedies))
+            with suppress(OSError):  # the next heal sets the flag
+                await note_too_few_copies(self.members, True)
+
     # --- member events ------------------------------------------------------------------------------------------------
 
     def notify(self, event: Event) -> None:
@@ -262,7 +280,7 @@ class Unify(FileOps):
 
     async def _refresh_members(self) -> None:
         """Verify the members now, so that `status` reports an unmounted disk. If this fails, the next fop retries."""
-        with suppress(OSError):  # `health` reports the error
+        with suppress(OSError):  # `diagnose` reports the error
             await verify_members(self.members)
             self.graph.node_changed()
             await replay_backlog(self.members)
@@ -274,82 +292,6 @@ class Unify(FileOps):
             self._is_reverifying = True
             self.tasks.start_daemon(self._reverify_periodically())
 
-    @property
-    def health(self) -> str:
-        """A status line: `up` or `down`, then namespace errors, draining children, and lost or duplicated files."""
-        troubles = [self._trouble().removeprefix(f"{self.name}: ").replace(",", "")]  # commas separate the items
-        troubles += [
-            f"{child.name} can only be read (drain {child.name} saves its files)"
-            for child in self.children
-            if rescuable_disk(self.members, child) and child.name not in self.members.emptied
-        ]
-        troubles += filter(None, map(self._told_of_drained, sorted(self.members.draining - self.members.left_out)))
-        troubles += [
-            f"{name} is missing in the spec: its files cannot be read (write it there again; heal --forget {name})"
-            for name in sorted(self.members.left_out)
-        ]
-        if self.members.may_have_lost:
-            troubles.append("files may be lost (heal lists them)")
-        if self.members.may_have_duplicates:
-            troubles.append("two disks may have different versions of a file (heal shows both)")
-        if self.members.has_too_few_copies:
-            troubles.append("files have fewer copies than their pattern asks for (balance gives them more)")
-        return ", ".join(filter(None, [self.state.value, *troubles]))
-
-    def _told_of_drained(self, name: str) -> str:
-        if name in self.members.emptied:
-            in_spec = any(child.name == name for child in self.members.children)
-            return f"{name} is empty: leave it out of the spec (drain --undo {name} uses it again)" if in_spec else ""
-        return f"{name} gets no new files (drain {name} empties it; drain --undo {name} uses it again)"
-
-    def _trouble(self) -> str:
-        """Return why the members failed verification, or "" if they did not or one is merely offline."""
-        return "; ".join(one_line(each.message, each.remedies) for each in self._admin._verification_errors())
-
-    async def accept(self, name: str) -> None:
-        """Use the disk that is now at this child, although it is not the expected one."""
-        await self._admin.accept_member(name, join=False)
-
-    async def drain(self, name: str, report: MigrationProgress = lambda moved: None) -> MigrationReport:
-        """Migrate all files of a child to the other children."""
-        return await self._admin.drain(name, report)
-
-    async def undo_drain(self, name: str) -> None:
-        await self._admin.undo_drain(name)
-
-    async def balance(
-        self,
-        report: MigrationProgress = lambda moved: None,
-        moved: MigrationReport | None = None,
-        fewer_copies: bool = False,
-    ) -> MigrationReport:
-        """Migrate files from full children to emptier ones.
-
-        `moved` is earlier progress to add to. With `fewer_copies`, children that keep fewer replicas are also targets.
-        """
-        moved = moved or MigrationReport()
-        await self._admin.balance(report, moved, fewer_copies)
-        return moved
-
-    def _has_too_few(self, data_child: Translator, name: bytes) -> bool:
-        """Return whether a new file with this name would get more replicas, regardless of which children are up."""
-        members = self.members
-        taking = [each for each in members.by_name if each not in {*members.draining, *self.read_only_subvolumes}]
-        group = [members.by_name[each] for each in group_for(cases_of(self.cases), taking, name) if each in taking]
-        return bool(group) and has_too_few(data_child, group, name)
-
-    async def _note_if_too_few(self, data_child: Translator, name: bytes) -> None:
-        """Warn and set a flag if a file is given a name whose pattern requires more replicas than its data child keeps.
-
-        Many applications save under a temporary name first. Unless the operator is warned, the file keeps its single
-        replica.
-        """
-        if not self.members.has_too_few_copies and self._has_too_few(data_child, name):
-            fact = f"{os.fsdecode(name)!r} stays on {data_child.name}, with fewer replicas than its pattern requires"
-            log.warning("%s: %s", self.name, one_line(fact, too_few_replicas(self.name).remedies))
-            with suppress(OSError):  # the next heal sets the flag
-                await note_too_few_copies(self.members, True)
-
     async def _reverify_periodically(self) -> None:
         """Verify the members periodically while a child is quarantined, as another client may accept its disk."""
         while self.members.quarantined:
@@ -357,22 +299,6 @@ class Unify(FileOps):
             self.members.epoch += 1
             await self._refresh_members()
         self._is_reverifying = False
-
-    @property
-    def kept_out(self) -> Mapping[str, str]:
-        reasons = self.members.quarantined if hasattr(self, "members") else {}
-        texts = {name: why.problem(name) for name, why in reasons.items()}
-        steps = {
-            Cause.CLONED: "mount the right disk; or keep its files",
-            Cause.SINGLE_REPLICA: "to use this disk alone",
-        }
-        steps |= dict.fromkeys((Cause.BLANK, Cause.REPLACED, Cause.ROLLED_BACK), "to use this disk in its place")
-        return {
-            name: f"{problem.message} ({step}: heal --accept {name})"
-            if (step := steps.get(reasons[name].cause))
-            else one_line(problem.message, problem.remedies)
-            for name, problem in texts.items()
-        }
 
     @property
     def settled(self) -> bool:
@@ -399,6 +325,44 @@ class Unify(FileOps):
         elif self.state is not State.DOWN:
             offline = self.members.children_offline if self.namespace.state is State.UP else [self.namespace]
             self.rise(ChildDown(self, ", ".join(map(self.members.why_offline, offline))))
+
+    # --- the released methods; commands use `UnifyAdmin` --------------------------------------------------------------
+
+    @property
+    def health(self) -> str:
+        """`up` or `down`, followed by each warning, as one line of text. Code should use `Diagnosable`."""
+        warnings = [each for each in self._admin.diagnose() if each.impact is Impact.DEGRADED]
+        return ", ".join([self.state.value, *(one_line(each.message, each.remedies) for each in warnings)])
+
+    @property
+    def kept_out(self) -> Mapping[str, str]:
+        found = [quarantine.problem(name) for name, quarantine in self.members.quarantined.items()]
+        return {each.node: one_line(each.message, each.remedies) for each in found}
+
+    async def accept(self, name: str) -> None:
+        """Use the disk that is now at this child, although it is not the expected one."""
+        await self._admin.accept_member(name, join=False)
+
+    async def drain(self, name: str, report: MigrationProgress = lambda moved: None) -> MigrationReport:
+        """Migrate all files of a child to the other children."""
+        return await self._admin.drain(name, report)
+
+    async def undo_drain(self, name: str) -> None:
+        await self._admin.undo_drain(name)
+
+    async def balance(
+        self,
+        report: MigrationProgress = lambda moved: None,
+        moved: MigrationReport | None = None,
+        fewer_copies: bool = False,
+    ) -> MigrationReport:
+        """Migrate files from full children to emptier ones.
+
+        `moved` is earlier progress to add to. With `fewer_copies`, children that keep fewer replicas are also targets.
+        """
+        moved = moved or MigrationReport()
+        await self._admin.balance(report, moved, fewer_copies)
+        return moved
 
     # --- fops: entries; changes run in the graph's tasks, so they complete even if the caller is cancelled ------------
 

@@ -54,7 +54,7 @@ async def test_the_hidden_file_is_kept_beside_when_the_name_changes(change: str,
 
         left = {"remove": {}, "move": {"d/other": b"seen"}, "replace": {path: b"new"}}[change]
         assert await files(bench) == {"kept": b"hidden", **left}
-        assert "c1 had another file called" in caplog.text
+        assert "c1 had a different file named" in caplog.text
 
 
 @pytest.mark.parametrize("where", ["/", "/d"])

@@ -272,7 +272,7 @@ async def test_a_child_that_says_nothing_does_not_hold_it_back_for_ever() -> Non
     down = Impatient("u", [Memory("a"), Memory("b")], namespace=Silent("n"))
     async with Graph(down) as graph:
         await graph.heard_from_top(5)
-        assert (down.state, down.down_reason) == (State.DOWN, "n down")
+        assert (down.state, down.down_reason) == (State.DOWN, "n is offline")
 
 
 async def test_a_file_that_is_made_while_the_answer_is_awaited_is_seen_by_a_lookup_by_gfid() -> None:

@@ -115,7 +115,7 @@ async def test_a_file_that_is_away_has_its_last_size_and_time() -> None:
         found = await bench.find("on1")
         assert (found.size, found.mtime_ns, found.mode) == (5, before.mtime_ns, before.mode)
         assert (await bench.top.stat(bench.call, Loc(found.gfid))).iatt.size == 5
-        with pytest.raises(OSError, match="c1 down") as caught:
+        with pytest.raises(OSError, match="c1 is offline") as caught:
             await bench.read("on1")
         assert caught.value.errno == errno.ENOTCONN
         mirror_above = bench.call.with_xdata({"trusted.afr.dirty": 12})

@@ -43,7 +43,7 @@ def test_read_only_children_must_be_children_and_not_all_of_them() -> None:
         node = Unify("u", [Memory("m")], namespace=Memory("n"), read_only_subvolumes=tuple(names.split(",")))
         return [message for _, message, _ in node.problems()]
 
-    assert problems("q") == ["'q' is no child"]
+    assert problems("q") == ["'q' is not a child"]
     assert problems("m") == ["leaves no child for new files"]
 
 

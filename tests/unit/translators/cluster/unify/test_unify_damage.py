@@ -240,7 +240,7 @@ async def test_an_empty_namespace_over_children_that_hold_something_is_refused_a
     )
     for step in steps:
         async with unified(disks=disks, self_heal="off", off=[1]) as bench:
-            with pytest.raises(OSError, match="the namespace is empty, but c0 is not") as caught:
+            with pytest.raises(OSError, match="but c0 has files") as caught:
                 await step(bench)
             assert caught.value.errno == errno.EIO
     assert sorted(disks.namespace.image()) == ["/"]

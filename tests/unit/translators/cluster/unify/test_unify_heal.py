@@ -146,7 +146,7 @@ async def test_of_two_copies_with_the_same_bytes_one_goes_and_others_wait_for_a_
             await bench.gates[1].setattr(CALL, Loc(file.gfid), NewAttributes(mode=file.mode & 0o777))
         (double,) = await healed(bench)
         assert double == Finding("double", b"/d/on0", ("c0", "c1"), double.note)
-        assert re.fullmatch(r"c0 has the one that is read; c0: 5 bytes of [\d: -]+; c1: 7 bytes of .+", double.note)
+        assert re.fullmatch(r"reads use the version on c0; c0: 5 bytes of [\d: -]+; c1: 7 bytes of .+", double.note)
         assert bench.holders("on0") == [0]
     async with unified(disks=disks) as bench:
         assert await bench.read("d/on0") == b"d/on0"
@@ -201,7 +201,7 @@ async def test_a_lost_namespace_is_built_anew_from_all_disks_and_not_from_some()
     async with unified(disks=disks, off=[1]) as bench:
         with pytest.raises(OSError, match="heal --adopt"):
             await bench.entries()
-        with pytest.raises(OSError, match="c1 down"):
+        with pytest.raises(OSError, match="c1 is offline"):
             await healed(bench, adopt=True)
         assert list(disks.namespace.image()) == ["/"]
     async with unified(disks=disks) as bench:
@@ -264,7 +264,7 @@ async def test_a_lost_namespace_is_not_built_while_a_disk_is_unmounted() -> None
     right, disks.children[1] = disks.children[1], MemoryStore()
     for _ in range(2):
         async with unified(disks=disks) as bench:
-            with pytest.raises(OSError, match="c1 is kept out: its disk is not mounted"):
+            with pytest.raises(OSError, match="c1 is quarantined"):
                 await healed(bench, adopt=True)
             assert list(disks.children[1].image()) == ["/"]
 
@@ -300,7 +300,7 @@ async def test_a_further_name_that_a_person_has_made_on_a_disk_is_a_stray() -> N
         await bench.gates[0].link(bench.call, await bench.loc("on0"), await bench.loc("d/again"))
         for change in (False, True):
             assert await healed(bench, change=change) == [
-                Finding("stray", b"/d/again", ("c0",), "another name of a file of the volume")
+                Finding("stray", b"/d/again", ("c0",), "a hard link to a file in the volume")
             ]
         assert await healed(bench, adopt=True) == [Finding("adopted", b"/d/again", ("c0",))]
         assert await bench.read("d/again") == b"on0"

@@ -209,7 +209,7 @@ def test_a_list_of_disks_reads_back_and_a_damaged_one_is_eio() -> None:
     assert decoded(encoded(disks)) == disks
     assert decoded(b"") is None
     for damaged in (b"x", b"3", b"[1]", b'[{"id": "1"}]', b"\xff"):
-        with pytest.raises(OSError, match="damaged") as caught:
+        with pytest.raises(OSError, match="corrupt") as caught:
             decoded(damaged)
         assert caught.value.errno == errno.EIO
 

@@ -13,7 +13,7 @@ import pytest
 from tests.support.cluster.unify_bench import Bench, Disks, Plan, breaches, clients, error_of, unified
 from volgraph.graph import Fd, Flock, Loc, LockCommand, LockType, NewAttributes
 from volgraph.graph.admin import Unmoved
-from volgraph.translators.cluster.unify.maintenance.migrate import Copy
+from volgraph.translators.cluster.unify.maintenance.migrate import ON_TWO_DISKS, Copy
 from volgraph.translators.features.shard.sizes import SIZE_KEY
 from volgraph.translators.storage.memory import Memory, MemoryStore
 from volgraph.translators.storage.memory.inode import PAGE
@@ -239,7 +239,7 @@ async def test_an_old_copy_that_a_person_has_put_on_the_drained_disk_never_count
         await bench.gates[1].create(call, await bench.loc("f"), os.O_RDWR, 0o644, 0, fd)
         await bench.gates[1].writev(call, Fd(gfid), b"wrong", 0)
         moved = await bench.top.drain("c1")
-        assert moved.left == [Unmoved(b"/f", "another disk has it, too: heal tells")]
+        assert moved.left == [Unmoved(b"/f", ON_TWO_DISKS)]
         assert await bench.read("f") == b"right"
 
 
@@ -249,7 +249,7 @@ async def test_a_file_that_only_the_drained_disk_has_is_told() -> None:
         call = bench.call.with_xdata({"gfid-req": bench.graph.seams.new_gfid()})
         await bench.gates[0].mknod(call, await bench.loc("stray"), stat.S_IFREG | 0o644, 0, 0)
         assert (await bench.top.drain("c0")).left == [
-            Unmoved(b"/stray", "only this disk has it: heal --adopt enters it")
+            Unmoved(b"/stray", "it is not in the namespace; run heal --adopt to add it")
         ]
 
 

@@ -16,6 +16,7 @@ import pytest
 
 import volgraph
 from tests.support.cluster.unify_bench import Disks, Plan, error_of, unified
+from tests.support.status import findings
 from volgraph import Translator, Volume
 from volgraph.admin.membership import accept, forget
 from volgraph.admin.pools import look_over
@@ -67,7 +68,7 @@ async def assert_namespace_is_refused(spec: Unify) -> None:
         for attempt in (vol.listdir("/"), vol.write_bytes("new.a", b""), look_over(vol.graph, adopt=True)):
             assert await error_of(attempt) == errno.EIO
         health = await vol.health()
-        assert "the namespace is older than the disks" in health.sentence
+        assert ("namespace-rolled-back", "pool") in findings(health)
         assert [each.line for each in health.commands if "--adopt" in each.line]
 
 
@@ -89,7 +90,7 @@ async def test_a_disk_from_a_backup_is_not_read_until_a_person_accepts_it(tmp_pa
     swap(tmp_path, "b")
     async with volgraph.open(pool(tmp_path)) as vol:
         await accept(vol.graph, "b")
-        assert "files may be lost" in (await vol.health()).sentence
+        assert findings(await vol.health()) == [("lost-files", "pool")]
     async with volgraph.open(pool(tmp_path)) as vol:
         assert await vol.read_bytes("x.b") == b"old"
 
@@ -171,7 +172,7 @@ async def test_a_disk_of_a_volume_that_has_come_further_can_be_added(tmp_path: P
 async def test_two_copies_of_a_mirror_are_not_adopted_as_two_disks(tmp_path: Path) -> None:
     await write(mirror_of_members(tmp_path, "ab"), photo=b"twice")
     async with volgraph.open(pool(tmp_path, *"abc")) as vol:
-        with pytest.raises(OSError, match=r"b is kept out: it is a copy of the same mirror as a \(make that mirror"):
+        with pytest.raises(OSError, match=r"b is quarantined: .* same mirror as a"):
             await look_over(vol.graph, adopt=True)
         assert await error_of(accept(vol.graph, "b")) == errno.EINVAL
         assert await error_of(vol.listdir("/")) == errno.EIO
@@ -188,7 +189,7 @@ async def test_the_second_copy_is_kept_out_if_it_is_added_later(tmp_path: Path) 
     await adopt(pool(tmp_path, "b", "c"))
     async with volgraph.open(pool(tmp_path, *"abc")) as vol:
         await look_over(vol.graph)
-        assert "part a is kept out: it is a copy of the same mirror as b" in (await vol.health()).sentence
+        assert ("same-mirror", "a") in findings(await vol.health())
     assert [(tmp_path / name / "photo").read_bytes() for name in "ab"] == [b"twice"] * 2
 
 
@@ -199,11 +200,9 @@ async def test_a_disk_that_another_was_copied_onto_keeps_its_own_files(tmp_path:
     async with volgraph.open(pool(tmp_path)) as vol:
         assert await error_of(vol.read_bytes("y.b")) == errno.ENOTCONN
         health = await vol.health()
-        assert "b is kept out: its disk has the id of a" in health.sentence
+        assert findings(health) == [("cloned", "b")]
         assert "empty" not in health.sentence
-        assert [each.purpose for each in health.commands if "--accept b" in each.line] == [
-            "gives b an id of its own; its files stay"
-        ]
+        assert [each.line for each in health.commands] == ["volgraph heal --accept b SPEC"]
         await accept(vol.graph, "b")
         await look_over(vol.graph)
     async with volgraph.open(pool(tmp_path)) as vol:
@@ -273,7 +272,7 @@ async def test_an_old_disk_is_named_when_a_lost_namespace_is_built_anew(
         swap(tmp_path, "b")
     shutil.rmtree(tmp_path / "names")
     await adopt(pool(tmp_path))
-    assert [line[:26] for line in caplog.messages if "older state" in line] == ["pool: b has an older state"] * restored
+    assert [line[:16] for line in caplog.messages if "is older" in line] == ["pool: b is older"] * restored
 
 
 # --- a restored disk has old names -----------------------------------------------------------------------------------
@@ -299,7 +298,7 @@ async def test_an_old_copy_under_an_old_name_becomes_a_file_of_its_own(tmp_path:
     async with volgraph.open(pool(tmp_path)) as vol:
         await accept(vol.graph, "b")
         (stray,) = await look_over(vol.graph)
-        assert stray.note == "a copy, perhaps an old one, of a file that a has under another name"
+        assert stray.note == "a possibly stale copy of a file that a has under another name"
         assert [each.kind for each in await look_over(vol.graph, adopt=True)] == ["adopted"]
         assert await vol.read_bytes("scan.b") == b"first"
         after = await vol.stat("scan.b")
@@ -466,7 +465,7 @@ async def test_a_double_with_other_attributes_is_left_to_a_person(tmp_path: Path
     await on_both_disks_without_names(tmp_path, write_long_ago, change)
     mode = (tmp_path / "b/x.b").stat().st_mode
     async with volgraph.open(pool(tmp_path)) as vol:
-        assert f"the same bytes, but other {what}" in (await look_over(vol.graph, adopt=True))[-1].note
+        assert f"same contents, different {what}" in (await look_over(vol.graph, adopt=True))[-1].note
         assert not await look_over(vol.graph, "x.b", keep="b")
         assert (await vol.stat("x.b")).st_mode == mode
         assert await vol.listxattr("x.b") == ([] if "mode" in what else ["user.tag"])

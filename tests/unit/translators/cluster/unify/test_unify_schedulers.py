@@ -106,7 +106,7 @@ async def test_a_policy_of_another_package(monkeypatch: pytest.MonkeyPatch) -> N
         async with unified(scheduler=name) as bench:
             assert await error_of(bench.write("f", b"")) == errno.EIO
             assert await bench.tree() == {}
-    with pytest.raises(ValueError, match="package:function is no function"):
+    with pytest.raises(ValueError, match="package:function is not callable"):
         async with unified(scheduler="none"):
             pass
 

@@ -68,9 +68,9 @@ def test_the_namespace_must_be_given_and_be_no_subvolume() -> None:
 def test_what_a_scheduler_needs_is_told_where_it_is_missing_or_wrong() -> None:
     switch = "option scheduler switch\noption switch.case "
     assert problems(spec("option scheduler switch")) == [(14, "scheduler 'switch' needs option 'switch.case'")]
-    assert problems(spec(f"{switch}*.jpg")) == [(15, "'*.jpg' is no pattern with its children")]
-    assert problems(spec(f"{switch}*.jpg:left;*.mp3:nowhere")) == [(15, "'nowhere' is no child")]
-    assert problems(spec("option scheduler nufa\noption nufa.local-volume-name x")) == [(15, "'x' is no child")]
+    assert problems(spec(f"{switch}*.jpg")) == [(15, "'*.jpg' is not of the form PATTERN:CHILD,...")]
+    assert problems(spec(f"{switch}*.jpg:left;*.mp3:nowhere")) == [(15, "'nowhere' is not a child")]
+    assert problems(spec("option scheduler nufa\noption nufa.local-volume-name x")) == [(15, "'x' is not a child")]
     assert link(parse(spec(f"{switch}*.jpg:left;*.mp3:left,right"))).warnings == []
 
 
@@ -84,7 +84,7 @@ def test_read_only_children_are_read_as_a_list() -> None:
     (top,) = link(parse(spec("option rr.read-only-subvolumes left"))).find(Unify)
     assert top.read_only_subvolumes == ("left",)
     found = problems(spec("option rr.read-only-subvolumes left,nowhere"))
-    assert found == [(14, "'nowhere' is no child")]
+    assert found == [(14, "'nowhere' is not a child")]
 
 
 @pytest.mark.parametrize("pattern", ["photos/*", "*.jpg,*.png", "*.jpg, *.png", "*.jpg", "a,b*"])

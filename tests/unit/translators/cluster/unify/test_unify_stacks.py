@@ -166,7 +166,7 @@ async def test_a_mirror_hears_that_a_child_of_its_unify_is_back_and_heals_by_its
         await change(bench)
         gates["right-0"].turn(True)
         await top.crawler.rest()
-        await unifies[1]._look_at_disks()  # it pays its debts beside the heal
+        await unifies[1]._refresh_members()  # it replays its backlog beside the heal
         assert without_placement(disks_of("left", gates)) == without_placement(disks_of("right", gates))
 
 
