@@ -10,5 +10,6 @@ because they share these modules:
     missed_changes  the journal of changes that other replicas missed, by name
     drift           stamps that reveal out-of-band edits
 
-`fd_locks` tracks fcntl locks on the client side, for protocol/client and cluster/afr.
+`fd_locks` tracks fcntl locks on the client side, for protocol/client and cluster/afr. `direct_copy` is
+an optional interface of bricks that speeds up heals.
 """

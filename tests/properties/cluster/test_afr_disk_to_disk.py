@@ -12,6 +12,7 @@ import pytest
 
 import volgraph
 from tests.proofs.power_loss.failing_disk import SHORT, FailingDisk, SickDisk
+from tests.support.cluster.bench import Switch
 from tests.support.storage.bricks import MODES
 from tests.support.storage.ordinary_user import in_a_process_of_its_own, users_folder
 from volgraph.graph import ROOT_GFID, Call, Flock, Loc, LockCommand, LockType, Seams
@@ -20,7 +21,7 @@ from volgraph.graph.xdata import BATCH_FSYNC_KEY, XATTR_BARRIER_KEY
 from volgraph.translators import Afr, Posix
 from volgraph.translators.cluster.afr.heal import batch
 from volgraph.translators.cluster.afr.heal.batch import DirectCopy
-from volgraph.translators.storage.posix.disk import create
+from volgraph.translators.storage.posix.direct_copy import PosixCopySession
 
 pytestmark = pytest.mark.anyio
 each_mode = pytest.mark.parametrize("mode", MODES)
@@ -37,9 +38,15 @@ def anyio_backend():
 @pytest.fixture(autouse=True)
 def named(monkeypatch):
     """The names that were made from brick to brick. However few they are, that way is taken."""
-    names, give_name = [], create.give_name
+    names, publish = [], PosixCopySession.publish
+
+    def publishing(session, gfid):
+        place, _ = session._staged[gfid]
+        publish(session, gfid)
+        names.append(place.name)
+
     monkeypatch.setattr(batch, "SYNCED_MIN", 1)
-    monkeypatch.setattr(create, "give_name", lambda *args: (give_name(*args), names.append(args[1].name)))
+    monkeypatch.setattr(PosixCopySession, "publish", publishing)
     return names
 
 
@@ -135,8 +142,17 @@ async def test_disks_and_report_are_those_of_a_heal_by_fops(tmp_path, monkeypatc
 
     quick = await healed(tmp_path / "quick")
     assert set(named) == {b"plain", b"open to all", b"read-only", b"tagged", b"given away", b"empty"}
-    monkeypatch.setattr(DirectCopy, "_bricks", lambda _: [])
+    monkeypatch.setattr(Posix, "copy_session", lambda *_: None)
     assert quick == await healed(tmp_path / "by fops")
+
+
+async def test_a_translator_above_a_brick_sees_the_files_that_are_copied(tmp_path, named):
+    await missed(tmp_path, "sidecar")
+    a, b = (Posix(name, directory=str(tmp_path / name), metadata="sidecar", reserve=0) for name in ("a", "b"))
+    afr = Afr("mirror", [a, switch := Switch("b", [b])], self_heal_daemon=False, quorum_type="none")
+    async with volgraph.open(afr, seams=Seams(blocking=Pool(disk=Unsynced()))) as vol:
+        await heals_to(vol, tmp_path, FILES)
+    assert (named, switch.seen.count("mknod")) == ([], len(FILES))
 
 
 def test_an_ordinary_user_heals_files_that_are_closed_to_their_owner(named, tmp_path):

@@ -6,6 +6,7 @@ and operates on a `Brick`: an open brick directory that resolves objects by name
     posix       the `Posix` translator
     lifecycle   options; start, disk failure, recovery and stop
     fds         the state of open files and directories
+    direct_copy copies of small files that bypass the fops, for a healer in this process
     fops/       the components that implement the fops
     disk/       `Brick`, the on-disk format and the operations that maintain it
 """

@@ -39,7 +39,10 @@ from volgraph.graph import (
     Xattrs,
 )
 from volgraph.graph.features import Features
+from volgraph.translators.storage.direct_copy import CopySession, DirectCopying
+from volgraph.translators.storage.locks import Lock
 
+from .direct_copy import PosixCopySession
 from .disk.brick import Brick
 from .fds import Slot
 from .fops.attr_ops import AttributeFops, SpaceFops
@@ -54,7 +57,7 @@ from .lifecycle import Dispatch, FopTable, PosixLifecycle
 
 
 @attrs.define(eq=False)
-class Posix(PosixLifecycle):
+class Posix(PosixLifecycle, DirectCopying):
     """A brick: a directory on a local file system, in the format of GlusterFS.
 
         volume near
@@ -168,16 +171,19 @@ class Posix(PosixLifecycle):
             local_locks=on_loop,
         )
 
-    @property
-    def plain_brick(self) -> Brick | None:
-        """The brick, if other nodes may access it directly: it is up, runs inline and stores no client timestamps."""
+    def copy_session(self, call: Call, domain: str) -> CopySession | None:
+        if (brick := self._plain_brick()) is None or not self.contents.gathered.possible:
+            return None
+        lock = Lock(domain, call.client, call.lk_owner, exclusive=True)
+        return PosixCopySession(brick, self._plain_brick, self, lock)
+
+    def _plain_brick(self) -> Brick | None:
+        """Return the brick if the fops may be bypassed: it is up, runs inline and stores no client timestamps.
+
+        A subclass must see every fop.
+        """
         is_plain = type(self) is Posix and not (self.fault or self.works_apart) and self.times.never_existed
         return self.brick if is_plain else None
-
-    @property
-    def gathers_syncs(self) -> bool:
-        """True if an fsync with `BATCH_FSYNC_KEY` syncs all files of the brick."""
-        return self.contents.gathered.possible and not self.works_apart
 
     # --- directory entries -------------------------------------------------------------------------------------------
 

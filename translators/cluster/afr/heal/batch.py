@@ -44,16 +44,13 @@ from volgraph.graph import (
     wind,
 )
 from volgraph.graph._attrs import define, field, frozen
+from volgraph.graph.admin import find_all
 from volgraph.graph.features import InlineFile, features_of
 from volgraph.graph.fops import Stamp, stamped
 from volgraph.graph.xdata import BATCH_FSYNC_KEY, CONTENT_KEY, MISSED_KEY, XATTR_BARRIER_KEY
 from volgraph.translators.common.cluster import NEVER_SYNCED
 from volgraph.translators.common.missed_changes import ALL_REPLICAS, page_of, unpack
-from volgraph.translators.storage.locks import Lock
-from volgraph.translators.storage.posix import Posix
-from volgraph.translators.storage.posix.disk import create
-from volgraph.translators.storage.posix.disk.brick import Brick
-from volgraph.translators.storage.posix.disk.create import StoredFile
+from volgraph.translators.storage.direct_copy import CopySession, DirectCopying, StoredFile
 
 from ..changelog import (
     ARBITER_OFFSET,
@@ -693,7 +690,7 @@ class MissingFiles(Batch):
 
 
 # --- direct brick-to-brick copy ---------------------------------------------------------------------------------------
-# Missing small files are copied directly when all replicas are local disks of this process:
+# Missing small files are copied directly when all replicas are `DirectCopying` bricks of this process:
 #
 # 1. Read a file and build its new copies within one step of the event loop, so that no lock against clients is needed.
 #    The new copies have no name yet and are flagged as partial. Lock the file against other healers.
@@ -719,9 +716,6 @@ class CopiedFile(HealedFile):
     place: Loc
     marks: dict[int, Mapping[str, bytes]]
     """By child, the counters that the heal will clear."""
-    nameless: dict[int, os.stat_result]
-    """The new copies that have no name yet."""
-    is_built: bool = False
 
 
 @define(eq=False)
@@ -736,112 +730,89 @@ class DirectCopy:
     """The files that are now in sync on all replicas."""
     begun: set[Gfid] = field(init=False, factory=set)
     """The files that were created on any child, whether healed or not."""
-    _nodes: list[Posix] = field(init=False)
-    _locked: list[tuple[Posix, Gfid]] = field(init=False, factory=list)
+    _sessions: list[CopySession] = field(init=False)
     _call: Call = field(init=False)
-    _lock: Lock = field(init=False)
-    """The lock against other healers, shared by all files."""
     _began: int = field(init=False)
     """The membership epoch (`Copies.generation`) at the start."""
 
     def __attrs_post_init__(self) -> None:
-        self._nodes = [node for node in self.afr.children if isinstance(node, Posix) and node.gathers_syncs]
         self._call = attrs.evolve(self.afr.copies.own_call(), attributes=False)
-        self._lock = Lock(self.afr.healing_domain, self._call.client, self._call.lk_owner, exclusive=True)
+        bricks = find_all(self.afr.children, DirectCopying).values()
+        self._sessions = [*filter(None, (brick.copy_session(self._call, self.afr.healing_domain) for brick in bricks))]
         self._began = self.afr.copies.generation
 
-    def _bricks(self) -> list[Brick]:
-        """Return the bricks of all children, valid until the next await.
+    def _is_usable(self) -> bool:
+        """Return whether every child has a valid session. The answer holds until the next await.
 
-        The list is empty if a child is of another kind, or if membership has changed: a child may have lost power, and
-        with it what was written.
+        It is False once membership has changed: a child may have lost power, and with it what was written.
         """
         afr = self.afr
-        bricks = [brick for node in self._nodes if (brick := node.plain_brick) is not None]
         is_usual = afr.copies.generation == self._began and not afr.laggards.fenced and not afr.copies.keys.arbiters
-        return bricks if is_usual and len(bricks) == len(afr.children) else []
+        return is_usual and sum(session.is_valid for session in self._sessions) == len(afr.children)
 
     # --- copying -----------------------------------------------------------------------------------------------------
 
     async def make(self, files: Iterable[MissingFile]) -> set[tuple[bytes, int]]:
         """Create the missing files. Return the (name, child) pairs that were created."""
         made, left = set[tuple[bytes, int]](), iter(files)
-        while (bricks := self._bricks()) and (some := list(islice(left, AT_ONCE))):
-            lacking = {child for each in some for child in each.lacked_by}
-            apart = {child for child in lacking if bricks[child].metadata.apart}
-            if not _take_copies(bricks, some[0].place.parent) or (apart and len(some) < SYNCED_MIN):
+        while self._is_usable() and (some := list(islice(left, AT_ONCE))):
+            barriers = {child for each in some for child in each.lacked_by if self._sessions[child].needs_barrier}
+            if not self._accept(some[0].place.parent) or (barriers and len(some) < SYNCED_MIN):
                 break
-            made |= await self._make(bricks, some, apart)
+            made |= await self._make(some, barriers)
             if len(self.files) >= BATCH_MAX:
                 await self.end()
             await self.run.pace.yield_to_callers(self.afr)
         return made
 
-    async def _make(self, bricks: list[Brick], some: list[MissingFile], apart: set[int]) -> set[tuple[bytes, int]]:
-        """Run steps 1 to 3. The children in `apart` need step 2."""
-        files, made = list[CopiedFile](), set[tuple[bytes, int]]()
+    def _accept(self, directory: Gfid) -> bool:
+        with suppress(OSError):
+            return all(session.accepts(directory) for session in self._sessions)
+        return False
+
+    async def _make(self, some: list[MissingFile], barriers: set[int]) -> set[tuple[bytes, int]]:
+        """Run steps 1 to 3. The children in `barriers` need step 2."""
+        staged, made = list[CopiedFile](), set[tuple[bytes, int]]()
         try:
             for missing in some:
-                try:
-                    self._build(bricks, missing, files)
-                except OSError:
-                    continue
-            if files and await self._synced(apart, XATTR_BARRIER_KEY) and bricks == self._bricks():
-                for file in files:
-                    try:
-                        self._name(bricks, file, made, has_waited=bool(apart))
-                    except OSError:
-                        continue
+                with suppress(OSError):
+                    if (file := self._stage(missing)) is not None:
+                        staged.append(file)
+            if staged and await self._synced(barriers, XATTR_BARRIER_KEY) and self._is_usable():
+                for file in staged:
+                    with suppress(OSError):
+                        for child in sorted(file.sinks):
+                            self._sessions[child].publish(file.gfid)
+                            made.add((file.place.name, child))
+                            self.begun.add(file.gfid)
+                        self.files.append(file)
         finally:
-            for file in files:
-                for child in file.nameless:
-                    if self._nodes[child].plain_brick is bricks[child]:
-                        create.discard(bricks[child], file.gfid)
+            for session in self._sessions:
+                session.discard_staged()
         return made
 
-    def _build(self, bricks: list[Brick], missing: MissingFile, files: list[CopiedFile]) -> None:
-        """Run step 1 and append the file to `files`, if it is a simple case."""
-        gfid, sinks, keys = missing.gfid, missing.lacked_by, self.afr.copies.keys
-        marks: dict[int, Mapping[str, bytes]] = {}
-        first = None
-        for child, brick in enumerate(bricks):
-            if self._nodes[child].locks.has_inodelk(gfid) or gfid in self.run.suspicious:
-                return
-            if child not in sinks:
-                stored = create.read(brick, gfid, BYTES_MAX)
-                if stored is None or (blame := self._blame_of(stored, sinks)) is None:
-                    return
-                marks[child], first = blame, first or stored
-        assert first is not None
-        iatt = Iatt(gfid, first.st)
-        if iatt.mode & PROGRAM_BITS or may_have_holes(iatt, first.contents):
-            return
-        mark = {keys.incomplete: COUNTERS.pack(*made_whole(iatt))}
-        xattrs = {key: value for key, value in first.xattrs.items() if key not in keys.asked} | mark
-        files.append(file := CopiedFile(gfid, sinks, frozenset(marks), missing.place, marks, {}))
+    def _stage(self, missing: MissingFile) -> CopiedFile | None:
+        """Run step 1. Return None if the file is not a simple case."""
+        gfid, sinks, keys, sessions = missing.gfid, missing.lacked_by, self.afr.copies.keys, self._sessions
+        if gfid in self.run.suspicious or any(session.is_locked(gfid) for session in sessions):
+            return None
+        sources, marks, first = frozenset(range(len(sessions))) - sinks, dict[int, Mapping[str, bytes]](), None
+        for child in sorted(sources):
+            stored = sessions[child].read(gfid, BYTES_MAX)
+            if stored is None or (blame := self._blame_of(stored, sinks)) is None:
+                return None
+            marks[child], first = blame, first or stored
+        if first is None or first.iatt.mode & PROGRAM_BITS or may_have_holes(first.iatt, first.contents):
+            return None
+        created = {keys.incomplete: COUNTERS.pack(*made_whole(first.iatt))}
+        xattrs = {key: value for key, value in first.xattrs.items() if key not in keys.asked} | created
         for child in sinks:
-            file.nameless[child] = create.build(bricks[child], missing.place, first, xattrs)
-            marks[child] = mark
-        for child in file.sources:
-            self._nodes[child].locks.lock_if_free(gfid, self._lock)
-            self._locked.append((self._nodes[child], gfid))
-        for brick in bricks:
-            brick.marks.unchanged[gfid] = None
-        file.is_built = True
+            sessions[child].stage(missing.place, StoredFile(first.iatt, xattrs, first.contents))
+            marks[child] = created
+        for child in sources:
+            sessions[child].lock(gfid)
         self.run.pace.account_bytes(len(first.contents))
-
-    def _name(self, bricks: list[Brick], file: CopiedFile, made: set[tuple[bytes, int]], has_waited: bool) -> None:
-        """Run step 3."""
-        if not file.is_built:
-            return
-        for child, st in list(file.nameless.items()):
-            if has_waited and not create.still_exists(bricks[child], file.gfid, st):
-                return
-            create.give_name(bricks[child], file.place, file.gfid, st)
-            del file.nameless[child]
-            made.add((file.place.name, child))
-            self.begun.add(file.gfid)
-        self.files.append(file)
+        return CopiedFile(gfid, sinks, sources, missing.place, marks)
 
     def _blame_of(self, file: StoredFile, sinks: Collection[int]) -> Mapping[str, bytes] | None:
         """Return the counters with which a copy blames the `sinks`.
@@ -865,14 +836,14 @@ class DirectCopy:
     async def end(self) -> None:
         """Run step 4. A file that is not healed by then keeps its counters and is healed individually."""
         healed, sinks = list[CopiedFile](), {child for file in self.files for child in file.sinks}
-        if await self._synced(sinks, BATCH_FSYNC_KEY) and (bricks := self._bricks()):
-            healed = await self._take_back(bricks)
+        if await self._synced(sinks, BATCH_FSYNC_KEY) and self._is_usable():
+            healed = await self._take_back()
         blaming = {child for file in healed for child in file.sources if file.marks[child]}
         if await self._synced(blaming, BATCH_FSYNC_KEY):
             self.healed += [HealedFile(file.gfid, file.sinks, file.sources) for file in healed]
         await self.unlock_all()
 
-    async def _take_back(self, bricks: list[Brick]) -> list[CopiedFile]:
+    async def _take_back(self) -> list[CopiedFile]:
         """Clear the counters, and return the files for which that succeeded everywhere.
 
         Blame is cleared first. A new copy that is still blamed must keep its created-by-heal flag, or its data would
@@ -881,25 +852,26 @@ class DirectCopy:
         failed = set[Gfid]()
         for file in self.files:
             self.afr.copies.ask_again(file.gfid)
-        for child, brick in enumerate(bricks):
+        for child in range(len(self._sessions)):
             blaming = [file for file in self.files if child in file.sources and file.marks[child]]
-            failed |= await self._clear_counters_on(child, brick, blaming)
-        for child, brick in enumerate(bricks):
+            failed |= await self._clear_counters_on(child, blaming)
+        for child in range(len(self._sessions)):
             new = [file for file in self.files if child in file.sinks and file.gfid not in failed]
-            failed |= await self._clear_counters_on(child, brick, new)
+            failed |= await self._clear_counters_on(child, new)
         return [file for file in self.files if file.gfid not in failed]
 
-    async def _clear_counters_on(self, child: int, brick: Brick, files: list[CopiedFile]) -> set[Gfid]:
+    async def _clear_counters_on(self, child: int, files: list[CopiedFile]) -> set[Gfid]:
         """Clear the counters on one child, and return the files that hit an error.
 
         If a client has changed a file meanwhile, only the values that were read are subtracted. These bricks reply
         without suspending.
         """
-        as_read = {file.gfid: file.marks[child] for file in files if create.can_clear_counters(brick, file.gfid)}
+        session = self._sessions[child]
+        as_read = {file.gfid: file.marks[child] for file in files if session.can_clear(file.gfid)}
         failed = set[Gfid]()
         try:
             if as_read:
-                create.clear_counters(brick, as_read)
+                session.clear_counters(as_read)
         except OSError:
             failed.update(as_read)
         for file in [file for file in files if file.gfid not in as_read]:
@@ -911,10 +883,10 @@ class DirectCopy:
 
     async def _subtract(self, child: int, file: CopiedFile) -> None:
         update = clear({key: unpacked(value) for key, value in file.marks[child].items()})
-        left = await update.store(self._nodes[child], self._call, Loc(file.gfid))
+        left = await update.store(self.afr.children[child], self._call, Loc(file.gfid))
         if child in file.sources and any(unpacked(value)[Kind.DATA] for value in left.values()):
             answers = Answers[Any]()  # or the next heal would take the new copies for out-of-band edits
-            sources = [self._nodes[source] for source in sorted(file.sources)]
+            sources = [self.afr.children[source] for source in sorted(file.sources)]
             self.afr.copies.keys.heal_targets(file.gfid, file.sinks).send(answers, sources, self._call, Loc(file.gfid))
             await answers.all()
 
@@ -922,21 +894,12 @@ class DirectCopy:
         """Sync these children and return whether all succeeded. With either `key`, one fsync covers a whole brick."""
         if not children or not self.afr.ensure_durability:
             return True
-        nodes = [self._nodes[child] for child in sorted(children)]
+        nodes = [self.afr.children[child] for child in sorted(children)]
         answers = wind(nodes, Translator.fsync, self._call.with_xdata({key: 1}), Fd(ROOT_GFID), 0)
         return all(each.ok for each in await self.afr.laggards.gather(answers, self.afr.copies.up))
 
     async def unlock_all(self) -> None:
         """Release all locks. This never suspends, so cancellation cannot leak one."""
-        bricks = [brick for node in self._nodes if (brick := node.plain_brick) is not None]
-        for node, gfid in self._locked:
-            for brick in bricks:
-                brick.marks.unchanged.pop(gfid, None)
-            node.locks.let_go(gfid, self._lock)
-        self._locked, self.files = [], []
-
-
-def _take_copies(bricks: Iterable[Brick], directory: Gfid) -> bool:
-    with suppress(OSError):
-        return all(create.accepts_copies(brick, directory) for brick in bricks)
-    return False
+        for session in self._sessions:
+            session.release()
+        self.files = []

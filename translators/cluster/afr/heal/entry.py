@@ -13,7 +13,7 @@ import os
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import anyio.lowlevel
 import attrs
@@ -55,7 +55,7 @@ from ..reconcile.queries import Prober, directory_state
 from ..replica_set import ReplicaSet
 from ..report import MOVED_ELSEWHERE, Conflict, on_replicas, replica_errors
 from ..scan import path_of_directory
-from .batch import BYTES_MAX, MissingFile, MissingFiles, can_create_with_data
+from .batch import BYTES_MAX, DirectCopy, MissingFile, MissingFiles, can_create_with_data
 from .compare import compare_bytes
 from .conflict_copies import give_own_gfid, has_more_blocks, record_conflict_copies, save_entry_as_conflict
 from .context import HealBlocked, HealContext, HealDeferred, MembershipChanged, Run, SplitBrain, lacking
@@ -69,9 +69,6 @@ from .renames import (
     was_renamed_out_of_band,
 )
 from .replica_count import only_arbiters_have
-
-if TYPE_CHECKING:
-    from .batch import DirectCopy
 
 # --- damaged objects --------------------------------------------------------------------------------------------------
 # A file system refuses every call on an object that it reports as damaged, even removal or replacement, until the
@@ -449,13 +446,7 @@ async def heal_entries(healing: HealContext, found: Callable[[Gfid], None]) -> b
 def _batches(healing: HealContext) -> Sequence[DirectCopy | MissingFiles]:
     """Return the usable ways of creating small files with their contents, fastest first."""
     afr, run = healing.afr, healing.run
-    if not can_create_with_data(afr, run):
-        return ()
-    if afr.servers:
-        return [MissingFiles(afr, run)]
-    from .batch import DirectCopy  # lazy: imports storage/posix, which remote clients do not need
-
-    return DirectCopy(afr, run), MissingFiles(afr, run)
+    return (DirectCopy(afr, run), MissingFiles(afr, run)) if can_create_with_data(afr, run) else ()
 
 
 async def heal_one_entry(healing: HealContext, name: bytes, found: Callable[[Gfid], None], frees: bool = False) -> bool:
