@@ -148,10 +148,11 @@ async def test_disks_and_report_are_those_of_a_heal_by_fops(tmp_path, monkeypatc
 
 async def test_a_translator_above_a_brick_sees_the_files_that_are_copied(tmp_path, named):
     await missed(tmp_path, "sidecar")
-    a, b = (Posix(name, directory=str(tmp_path / name), metadata="sidecar", reserve=0) for name in ("a", "b"))
+    a, b = (Posix(name, directory=str(tmp_path / name[0]), metadata="sidecar", reserve=0) for name in ("a", "b-disk"))
     afr = Afr("mirror", [a, switch := Switch("b", [b])], self_heal_daemon=False, quorum_type="none")
     async with volgraph.open(afr, seams=Seams(blocking=Pool(disk=Unsynced()))) as vol:
-        await heals_to(vol, tmp_path, FILES)
+        assert (await vol.heal()).clean
+    assert on_disk(tmp_path / "a") == on_disk(tmp_path / "b")
     assert (named, switch.seen.count("mknod")) == ([], len(FILES))
 
 
@@ -285,6 +286,7 @@ async def test_the_mark_is_safe_before_the_name_and_the_bytes_before_the_blame_g
     mark = "mark" if mode == "xattr" else "fsync b/.glusterfs/volgraph.sidecar-wal"
     steps = [step for step in steps if step not in ("fsync a", "fsync b")]  # a milestone syncs the roots at any time
     assert [*dict.fromkeys(steps)][:5] == [mark, "name", "syncfs b/.glusterfs", "absolve", "syncfs a/.glusterfs"]
+    assert "absolve" in steps[steps.index("syncfs a/.glusterfs") :]  # the new copies lose their flags last
 
 
 def during_the_sync(monkeypatch, key, work):

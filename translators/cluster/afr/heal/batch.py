@@ -11,6 +11,9 @@ numbered steps:
 All three flag a copy as partial until its data is synced. Clients may change a file again before that sync, so only the
 counters that were read earlier are cleared. A change that a copy misses meanwhile adds to its blame, and stays pending.
 
+A copy that was created with its contents keeps its flag until the sources have durably cleared their blame. If the
+blame outlived the flag, the next heal would take those contents for an out-of-band edit.
+
 Only simple cases are batched. A file that is skipped or hits an error is healed individually afterwards.
 """
 
@@ -492,14 +495,14 @@ class Batch:
         files = await self._synced(self.files, lambda file: file.need.sinks)
         if self.afr.copies.generation != self._began:
             return []  # membership changed: a child may have lost power, and with it the writes before the sync
-        # A new copy that is still blamed must keep its created-by-heal flag, or its data would count as an out-of-band
-        # edit. So that flag is cleared last.
         files = await self._each(files, partial(self._take_back, on_new=False))
-        await self._each(list(filter(self._is_still_blamed, files)), self._journal_heal_targets)
-        files = await self._each(files, partial(self._take_back, on_new=True))
         for file in files:
             self.afr.copies.ask_again(file.healing.gfid)
-        healed = [file.healing for file in await self._synced(files, _blaming_sources)]
+        await self._each(list(filter(self._is_still_blamed, files)), self._journal_heal_targets)
+        files = await self._synced(files, _blaming_sources)
+        healed = [file.healing for file in await self._each(files, partial(self._take_back, on_new=True))]
+        for each in healed:
+            self.afr.copies.ask_again(each.gfid)
         return [HealedFile(each.gfid, *each.roles()) for each in healed]
 
     def _is_still_blamed(self, file: SmallFile) -> bool:
@@ -579,7 +582,8 @@ class Batch:
 # 3. Create it with a single `mknod` on the replicas that lack it. The new copy is flagged as partial, because a power
 #    loss may keep its name and lose its data.
 # 4. Let clients change the files again. Other healers stay locked out.
-# 5. Sync the new files, once per batch. Then clear the counters read in step 2 and the flag of step 3.
+# 5. Sync the new files, once per batch. Then clear the counters read in step 2, sync that, and clear the flag of
+#    step 3.
 #
 # This heal never blames such a copy, and need not: if the healer is killed, the copy's own flag brings it to the next
 # heal.
@@ -697,7 +701,7 @@ class MissingFiles(Batch):
 # 2. A brick that stores counters separately from its files syncs them. Otherwise a power loss could keep a name and
 #    lose the flag.
 # 3. Give the copies their names.
-# 4. Sync them, once per batch. Then clear the counters that were read and the flag of step 1, and sync again.
+# 4. Sync them, once per batch. Then clear the counters that were read, sync that, and clear the flag of step 1.
 #
 # Clients may change the file at any time after step 1. A change that a copy misses then adds to its blame, and so stays
 # pending.
@@ -835,51 +839,40 @@ class DirectCopy:
 
     async def end(self) -> None:
         """Run step 4. A file that is not healed by then keeps its counters and is healed individually."""
-        healed, sinks = list[CopiedFile](), {child for file in self.files for child in file.sinks}
+        sinks = {child for file in self.files for child in file.sinks}
         if await self._synced(sinks, BATCH_FSYNC_KEY) and self._is_usable():
-            healed = await self._take_back()
-        blaming = {child for file in healed for child in file.sources if file.marks[child]}
-        if await self._synced(blaming, BATCH_FSYNC_KEY):
-            self.healed += [HealedFile(file.gfid, file.sinks, file.sources) for file in healed]
+            files = await self._clear_counters(self.files, lambda file: file.sources)
+            blaming = {child for file in files for child in file.sources if file.marks[child]}
+            if await self._synced(blaming, BATCH_FSYNC_KEY) and self._is_usable():
+                files = await self._clear_counters(files, lambda file: file.sinks)
+                self.healed += [HealedFile(file.gfid, file.sinks, file.sources) for file in files]
         await self.unlock_all()
 
-    async def _take_back(self) -> list[CopiedFile]:
-        """Clear the counters, and return the files for which that succeeded everywhere.
-
-        Blame is cleared first. A new copy that is still blamed must keep its created-by-heal flag, or its data would
-        count as an out-of-band edit.
-        """
-        failed = set[Gfid]()
-        for file in self.files:
-            self.afr.copies.ask_again(file.gfid)
-        for child in range(len(self._sessions)):
-            blaming = [file for file in self.files if child in file.sources and file.marks[child]]
-            failed |= await self._clear_counters_on(child, blaming)
-        for child in range(len(self._sessions)):
-            new = [file for file in self.files if child in file.sinks and file.gfid not in failed]
-            failed |= await self._clear_counters_on(child, new)
-        return [file for file in self.files if file.gfid not in failed]
-
-    async def _clear_counters_on(self, child: int, files: list[CopiedFile]) -> set[Gfid]:
-        """Clear the counters on one child, and return the files that hit an error.
+    async def _clear_counters(
+        self, files: list[CopiedFile], which: Callable[[CopiedFile], Collection[int]]
+    ) -> list[CopiedFile]:
+        """Clear the counters on the children that `which` selects. Return the files for which that succeeded.
 
         If a client has changed a file meanwhile, only the values that were read are subtracted. These bricks reply
         without suspending.
         """
-        session = self._sessions[child]
-        as_read = {file.gfid: file.marks[child] for file in files if session.can_clear(file.gfid)}
         failed = set[Gfid]()
-        try:
-            if as_read:
-                session.clear_counters(as_read)
-        except OSError:
-            failed.update(as_read)
-        for file in [file for file in files if file.gfid not in as_read]:
+        for file in files:
+            self.afr.copies.ask_again(file.gfid)
+        for child, session in enumerate(self._sessions):
+            marked = [file for file in files if child in which(file) and file.marks[child]]
+            unchanged = {file.gfid: file.marks[child] for file in marked if session.can_clear(file.gfid)}
             try:
-                await self._subtract(child, file)
+                if unchanged:
+                    session.clear_counters(unchanged)
             except OSError:
-                failed.add(file.gfid)
-        return failed
+                failed.update(unchanged)
+            for file in [file for file in marked if file.gfid not in unchanged]:
+                try:
+                    await self._subtract(child, file)
+                except OSError:
+                    failed.add(file.gfid)
+        return [file for file in files if file.gfid not in failed]
 
     async def _subtract(self, child: int, file: CopiedFile) -> None:
         update = clear({key: unpacked(value) for key, value in file.marks[child].items()})

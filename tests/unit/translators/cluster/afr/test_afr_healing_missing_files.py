@@ -13,9 +13,11 @@ import pytest
 
 import volgraph
 from tests.support.cluster.bench import Bench, Gate, Switch, afr_of, healed, kill_heal_at, mirror
-from volgraph.graph import ROOT_GFID, Loc, NewAttributes, fail
+from tests.support.cluster.power_loss import lose_power, pin
+from volgraph.graph import ROOT_GFID, Call, Loc, NewAttributes, fail
 from volgraph.graph.xdata import CONTENTS_KEY
 from volgraph.translators.cluster.afr import Afr, journal
+from volgraph.translators.cluster.afr.changelog import ZEROS, Update
 from volgraph.translators.cluster.afr.heal import data as unbroken
 from volgraph.translators.storage.posix import Posix
 
@@ -177,4 +179,28 @@ async def test_a_new_copy_whose_blame_was_not_cleared_is_not_saved_as_a_conflict
         with bench.without(1):
             await bench.write("f0", b"other bytes")
         await healed(bench)
+        assert await bench.names() == NAMES
+
+
+async def test_blame_that_a_power_loss_brings_back_makes_no_conflict_copy(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The source loses power before it has synced the clearing of its blame. The new copy loses nothing."""
+    monkeypatch.setattr(journal, "stamp_rules_out_edit", lambda *facts: False)  # as on bricks without stamps
+    async with mirror() as bench:
+        await without_last(bench)
+        source, gfid = bench.switches[0], (await bench.find("f0")).gfid
+        await pin(bench, 0, gfid)
+        await pin(bench, 0, ROOT_GFID, is_dir=True)
+        entries = await journal.read_journal(bench.bricks[0], Call(), gfid)
+        source.seen.clear()
+        source.refuse = lambda fop, args: fail(errno.EIO) if "fsync" in source.seen else None
+        assert not (await afr_of(bench).heal()).clean
+        source.refuse = lambda fop, args: None
+        lose_power(bench, 0)
+        # A memory brick does not roll its journal back.
+        await Update({"trusted.afr.b1": ZEROS}, entries).store(bench.bricks[0], Call(), Loc(gfid))
+        await anyio.wait_all_tasks_blocked()
+        with bench.without(1):
+            await bench.write("f0", b"other bytes")
+        await anyio.wait_all_tasks_blocked()
+        assert (await afr_of(bench).heal(full=True)).clean
         assert await bench.names() == NAMES
