@@ -404,17 +404,60 @@ class EagerLocking(ABC):
 # --- servers ----------------------------------------------------------------------------------------------------------
 
 
+# --- clients and servers ----------------------------------------------------------------------------------------------
+
+
 class Remote(ABC):
-    """A leaf that stands for a volume on a server."""
+    """A client: a node that sends its fops to a server."""
 
     @property
     @abstractmethod
     def server(self) -> str:
-        """The server in use, as HOST:PORT."""
+        """The server that is in use or being tried, as HOST or HOST:PORT."""
 
     @property
-    def standbys(self) -> Sequence[object]:
-        """The addresses to try if that server fails."""
+    def standbys(self) -> Sequence[str]:
+        """The other servers that the node may fail over to."""
+        return ()
+
+    @property
+    def server_heals(self) -> bool | None:
+        """Whether the server has anything to heal on a request by `HEAL_KEY`. None if it is too old to be asked."""
+        return False
+
+    @property
+    def replace_command(self) -> Sequence[str]:
+        """The command that replaces the served brick, if its cluster manages it. It cannot be forgotten here then."""
+        return ()
+
+    def send_now(self) -> None:
+        """Send the messages that are held back for batching, because the event loop is about to block."""
+        return
+
+
+class Listening(ABC):
+    """A server: a node that exports the volumes below it to other processes."""
+
+    spec_words: tuple[str, ...] = ()
+    """The spec's path and the options for reading it. `serve` sets this, for the commands that clients suggest."""
+
+    @property
+    @abstractmethod
+    def address(self) -> str:
+        """Where the node listens once it has started, as HOST:PORT."""
+
+    @property
+    @abstractmethod
+    def clients(self) -> int:
+        """The number of attached clients."""
+
+    @property
+    @abstractmethod
+    def accepted(self) -> int:
+        """The total number of connections accepted so far."""
+
+    async def resolve_hosts(self) -> Sequence[str]:
+        """Resolve the host names in the node's options, even before it starts. Return a warning for each bad one."""
         return ()
 
 

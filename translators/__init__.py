@@ -20,9 +20,7 @@ if TYPE_CHECKING:
     from .features.snapview_client import SnapviewClient
     from .features.utime import Utime
     from .performance.pass_through import PassThrough
-    from .protocol.client.client import Client
-    from .protocol.server.server import Server
-    from .protocol.spec_watch import SpecWatch
+    from .protocol import Client, Server, SpecWatch
     from .storage.memory import Memory
     from .storage.posix import Posix
 

@@ -17,8 +17,7 @@ from volgraph.graph import Graph, Seams, State, Translator, all_that_is_wrong, f
 from volgraph.graph.link import check
 from volgraph.graph.status.diagnosis import absences, not_up
 from volgraph.graph.status.text import lines
-from volgraph.volspec import Dialect, Option, Params, Spec, SpecError, Word, load, parse
-from volgraph.volspec import Volume as VolumeSpec
+from volgraph.volspec import Dialect, Params, Spec, SpecError, load, parse
 from volgraph.volspec.reading import SCHEME as SCHEME
 
 from .errors import CLOSED, StrPath, at_path
@@ -60,8 +59,7 @@ async def fetched(
     Raise EINVAL for a malformed URL, ENOENT for an unknown id, and ETIMEDOUT or another network error if the server is
     unreachable. Raise `SpecError` if the spec is invalid or uses a type that fetched specs may not use.
     """
-    from volgraph.translators.protocol.client.handshake import fetch_spec
-    from volgraph.translators.protocol.spec_watch import complete, refuse_local_types
+    from volgraph.translators.protocol import add_watch, fetch_spec, refuse_local_types
 
     host, port, key = address_of(url)
     try:
@@ -78,8 +76,7 @@ async def fetched(
         raise all_that_is_wrong(error, types) from None
     refuse_local_types(spec, url)
     if reply.by_glusterd:
-        complete(spec, host)
-        _watch(spec, host, port, key)
+        add_watch(spec, host, port, key)
     return spec
 
 
@@ -101,17 +98,6 @@ async def fetch_with_retry(
             if clock.monotonic() + RETRY_SECONDS >= until:
                 raise
         await clock.sleep(RETRY_SECONDS)
-
-
-def _watch(spec: Spec, host: str, port: int, key: str) -> None:
-    """Add a top node that watches for new bricks."""
-    from volgraph.translators.protocol.spec_watch import bricks_of
-
-    name = f"{spec.top}-watched"
-    values = {"remote-host": host, "remote-port": str(port), "volfile-id": key, "bricks": ",".join(bricks_of(spec))}
-    options = tuple(Option(Word(option), Word(value)) for option, value in values.items())
-    spec.volumes[name] = VolumeSpec(Word(name), Word("protocol/spec-watch"), options, (Word(spec.top),))
-    spec.top = name
 
 
 # --- opening a volume -------------------------------------------------------------------------------------------------

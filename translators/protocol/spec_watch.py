@@ -244,6 +244,16 @@ def refuse_local_types(spec: Spec, source: str) -> None:
         )
 
 
+def add_watch(spec: Spec, host: str, port: int, key: str) -> None:
+    """Complete a spec that glusterd has generated, and add a top node that follows its changes."""
+    complete(spec, host)
+    name = f"{spec.top}-watched"
+    values = {"remote-host": host, "remote-port": str(port), "volfile-id": key, "bricks": ",".join(bricks_of(spec))}
+    options = tuple(Option(Word(option), Word(value)) for option, value in values.items())
+    spec.volumes[name] = Volume(Word(name), Word("protocol/spec-watch"), options, (Word(spec.top),))
+    spec.top = name
+
+
 def complete(spec: Spec, host: str) -> None:
     """Add the options that a spec from glusterd omits.
 

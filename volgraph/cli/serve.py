@@ -12,6 +12,7 @@ from typing import Any
 import anyio
 
 from volgraph.graph import Graph
+from volgraph.graph.admin import Listening, Remote, find_all
 from volgraph.graph.redaction import redacted
 
 from .common import UsageError, add_command, add_spec_options, linked, run, spec_options_of
@@ -36,12 +37,10 @@ def register(commands: Any) -> None:
 
 async def serve(args: argparse.Namespace) -> int:
     """Serve the spec's volumes, and keep its mirrors healthy as `volgraph keep` does."""
-    from volgraph.translators.protocol.server.server import Server
-
     from ..daemon.events import logging_to_stderr
 
     graph = await linked(args, args.spec, serve=True)
-    servers = graph.find(Server)
+    servers = find_all(graph.nodes, Listening)
     if not servers:
         raise UsageError(
             f"{args.spec}: nothing to serve",
@@ -49,16 +48,16 @@ async def serve(args: argparse.Namespace) -> int:
         )
     if os.path.isfile(args.spec):
         args.spec = os.path.abspath(args.spec)  # commands in the log must work from any directory
-        for server in servers:
+        for server in servers.values():
             server.spec_words = (args.spec, *redacted(spec_options_of(args)))
     with logging_to_stderr(), anyio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
         async with keeping(args, graph):
             for warning in unlogged_warnings(graph):  # only now, so that they cannot obscure a startup error
                 log.warning("%s", _abridged(warning))
-            for server in servers:
-                exports = ", ".join(child.name for child in server.children)
+            for node, server in servers.items():
+                exports = ", ".join(child.name for child in node.children)
                 # Write the line and its newline together, or servers that share an output would interleave.
-                print(f"serving {exports} on {server.bind_address}:{server.port}\n", end="", flush=True)
+                print(f"serving {exports} on {server.address}\n", end="", flush=True)
             async for _ in signals:
                 break
     return 0
@@ -72,9 +71,6 @@ def _abridged(warning: str) -> str:
 
 
 def unlogged_warnings(graph: Graph) -> list[str]:
-    """Return the spec's warnings, except those about passwords, which clients logged when they started."""
-    from volgraph.translators.protocol.auth import SHOWN_PASSWORD
-    from volgraph.translators.protocol.client.client import Client
-
-    said = {f"volume {client.name}: {SHOWN_PASSWORD}" for client in graph.find(Client)}
-    return [warning for warning in graph.warnings if warning not in said]
+    """Return the spec's warnings, except those that clients logged when they started."""
+    logged = {f"volume {node.name}: {each}" for node in find_all(graph.nodes, Remote) for each in node.warnings()}
+    return [warning for warning in graph.warnings if warning not in logged]

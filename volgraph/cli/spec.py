@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from volgraph.graph import Graph, Option, Translator, Types, options_of, render
+from volgraph.graph.admin import Listening, find_all
 from volgraph.graph.options import nearest
 from volgraph.graph.redaction import secret_options
 from volgraph.graph.registry import also_declared
@@ -89,9 +90,8 @@ async def check(args: argparse.Namespace) -> int:
 
 
 async def _unknown_hosts(graph: Graph) -> list[str]:
-    from volgraph.translators.protocol.server.server import Server
-
-    return [f"volume {each.name}: {warning}" for each in graph.find(Server) for warning in await each.resolve_hosts()]
+    servers = find_all(graph.nodes, Listening).items()
+    return [f"volume {node.name}: {warning}" for node, server in servers for warning in await server.resolve_hosts()]
 
 
 def _refused(spec: Spec, shared: list[Overlap]) -> SpecError:

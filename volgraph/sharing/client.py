@@ -43,9 +43,7 @@ from volgraph.graph.graph import exported_volume
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.graph.status.text import advice, lines
 from volgraph.translators.common.mountpoints import diagnose_missing
-from volgraph.translators.protocol.client.client import Client
-from volgraph.translators.protocol.client.connection import Calls
-from volgraph.translators.protocol.wire.xdr import Reader
+from volgraph.translators.protocol import Calls, Client, Reader
 
 from ..text import spec_words
 from ..vfs.bricks import bricks_of, why_unresponsive

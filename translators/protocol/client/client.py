@@ -286,9 +286,8 @@ class Client(Translator, Remote):
         return self._with_port(self._candidates[0].endpoint)
 
     @property
-    def standbys(self) -> list[Endpoint]:
-        """The other entries of `remote-host`."""
-        return [self._with_port(each.endpoint) for each in self._candidates[1:]]
+    def standbys(self) -> list[str]:
+        return [str(self._with_port(each.endpoint)) for each in self._candidates[1:]]
 
     def _with_port(self, endpoint: Endpoint) -> Endpoint:
         return Endpoint(endpoint.host, endpoint.port or self.remote_port)
@@ -534,7 +533,6 @@ class Client(Translator, Remote):
 
     @property
     def server(self) -> str:
-        """The server's host and port, for messages. One host may run several servers."""
         return str(self.endpoint)
 
     @property
@@ -550,10 +548,17 @@ class Client(Translator, Remote):
         return found[1] if found else ""
 
     @property
-    def replaced_by_glusterd(self) -> str:
-        """The command that replaces this brick in its GlusterFS cluster, or "" for any other server."""
+    def replace_command(self) -> Sequence[str]:
         volume = self._cluster_volume
-        return volume and f"gluster volume replace-brick {volume} {shlex.quote(self._place)} HOST:/NEW commit force"
+        return (
+            ("gluster", "volume", "replace-brick", volume, self._place, "HOST:/NEW", "commit", "force")
+            if volume
+            else ()
+        )
+
+    @property
+    def replaced_by_glusterd(self) -> str:
+        return shlex.join(self.replace_command)
 
     @property
     def served_volume(self) -> tuple[str, str]:
@@ -652,7 +657,6 @@ class Client(Translator, Remote):
         return pending
 
     def send_now(self) -> None:
-        """Flush the messages that the connection is holding back, if it holds any back."""
         send = getattr(self._ready and self._ready.connection, "send_now", None)
         if send is not None:
             send()
@@ -675,7 +679,6 @@ class Client(Translator, Remote):
 
     @property
     def server_heals(self) -> bool | None:
-        """Whether the server has anything to heal on request. None for an older volgraph server, which cannot."""
         return self._ready is not None and self._ready.limits.known and self._ready.limits.heals
 
     def _resolve(self, call: Call, queries: Sequence[PathQuery], cached: bool) -> Awaitable[Resolved]:

@@ -29,6 +29,7 @@ from volgraph.graph import (
     option,
 )
 from volgraph.graph import options as kinds
+from volgraph.graph.admin import Listening
 from volgraph.graph.net.base import Connection, Listener, Receiver, Resolver
 from volgraph.graph.redaction import secret_options
 from volgraph.volspec import SpecError, parse
@@ -69,7 +70,7 @@ _PARAMETER = r"\$\{([^}\s]+)\}"
 
 
 @attrs.define(eq=False, repr=False)
-class Server(Translator):
+class Server(Translator, Listening):
     """Export the volumes below to other processes and machines, over the GlusterFS 4.x protocol.
 
         volume server
@@ -187,10 +188,6 @@ class Server(Translator):
 
     process_uuid: str = attrs.field(init=False, default="")
     spec_words: tuple[str, ...] = attrs.field(init=False, default=())
-    """The spec's path and the options for reading it, if `volgraph serve` runs this server.
-
-    Clients include them in the commands that they suggest running on this machine.
-    """
     _rules: Rules = attrs.field(init=False)
     _listener: Listener | None = attrs.field(init=False, default=None)
     _sessions: dict[Session, None] = attrs.field(init=False, factory=dict)
@@ -272,13 +269,15 @@ class Server(Translator):
         return self.listen_port if self._listener is None else self._listener.port
 
     @property
+    def address(self) -> str:
+        return f"{self.bind_address}:{self.port}"
+
+    @property
     def clients(self) -> int:
-        """The number of attached clients."""
         return sum(session.serving is not None for session in self._sessions)
 
     @property
     def accepted(self) -> int:
-        """The total number of connections accepted so far."""
         return self._accepted
 
     @property

@@ -44,7 +44,7 @@ def test_the_attribute_is_always_a_string() -> None:
     assert client("v", "nas").remote_host == "nas"
     listed = client("v", ["a", "b:7"])
     assert listed.remote_host == "a,b:7"
-    assert (listed.server, listed.standbys) == ("a:24007", [Endpoint("b", 7)])
+    assert (listed.server, listed.standbys) == ("a:24007", ["b:7"])
     with pytest.raises(ValueError, match="not a host name"):
         client("v", iter(()))
 
