@@ -96,7 +96,7 @@ class TlsConnection:
         except ssl.SSLZeroReturnError:
             self.finish()
         except ssl.SSLError as error:
-            self._error = self._error or OSError(errno.EPROTO, f"TLS: {_reason(error)}")
+            self._error = self._error or TlsError(error)
             self._closed = True
             self.ready.reject(self._error)
             self._flush()
@@ -151,6 +151,14 @@ class TlsConnection:
     def _flush(self) -> None:
         if self._below is not None and self._leaving.pending:
             self._below.send((self._leaving.read(),))
+
+
+class TlsError(OSError):
+    """EPROTO for a failed TLS session. `alert` names the peer's alert, such as `UNKNOWN_CA`, or is empty."""
+
+    def __init__(self, error: ssl.SSLError) -> None:
+        super().__init__(errno.EPROTO, f"TLS: {_reason(error)}")
+        self.alert = (error.reason or "").partition("_ALERT_")[2]
 
 
 def _reason(error: ssl.SSLError) -> str:

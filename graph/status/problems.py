@@ -45,6 +45,8 @@ class Code(StrEnum):
     """The brick's machine went down while the brick was in use."""
     UNREACHABLE = "unreachable"
     """A server does not accept connections or does not reply."""
+    OLD_SERVER = "old-server"
+    """A server runs the first release, which does not track the replicas that its clients know."""
     MISCONFIGURED = "misconfigured"
     """Waiting does not help: the spec has to be corrected, and the process restarted."""
     FORGOTTEN = "forgotten"

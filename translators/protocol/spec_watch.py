@@ -6,13 +6,16 @@ import errno
 import logging
 import math
 import os
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, ClassVar, Concatenate, ParamSpec, TypeVar
 
 import anyio
 import attrs
 
+from volgraph import volspec
 from volgraph.graph import (
+    FOPS,
+    ROOT_LOC,
     Call,
     ChangesWanted,
     ChildDown,
@@ -39,13 +42,15 @@ from volgraph.graph import (
     option,
 )
 from volgraph.graph import options as kinds
+from volgraph.graph.admin import Diagnosable
 from volgraph.graph.features import Features, HintedLoc, features_of, lookup_with_hint
+from volgraph.graph.graph import inherited_fops
 from volgraph.graph.render import options_set
-from volgraph.volspec import Option, Problem, Spec, SpecError, Volume, Word, parse
+from volgraph.graph.status import Impact, Problem, Remedy, remedies_of
+from volgraph.volspec import Option, Spec, SpecError, Volume, Word, parse
 from volgraph.volspec.reading import SCHEME
 
 from ..features.read_only import CHANGING_FOPS
-from ..performance.pass_through import PassThrough
 from ..storage.changelog import DIRTY_KEY, XATTROP_KEY
 from ..storage.fd_locks import FdLocks
 from .client.client import Client
@@ -64,7 +69,7 @@ P = ParamSpec("P")
 log = logging.getLogger("volgraph")
 
 OPENING = frozenset(("open", "create", "opendir"))
-ONCE = os.O_CREAT | os.O_EXCL | os.O_TRUNC
+ONE_TIME_FLAGS = os.O_CREAT | os.O_EXCL | os.O_TRUNC
 """Open flags that must not take effect again when a file is reopened."""
 DRAIN_SECONDS = 10.0
 """How long in-flight calls may take before the child is replaced. After that they fail with ENOTCONN."""
@@ -78,7 +83,7 @@ class Exchange(Translator):
 
     exchanges_child: ClassVar[bool] = True
 
-    _under_way: int = attrs.field(init=False, default=0)
+    _in_flight: int = attrs.field(init=False, default=0)
     _idle: ReplyFuture[None] = attrs.field(init=False, factory=ReplyFuture)
     """Settled when no call is in flight."""
     _no_calls: ReplyFuture[None] | None = attrs.field(init=False, default=None)
@@ -97,22 +102,22 @@ class Exchange(Translator):
     def relay(
         self, fop: Callable[Concatenate[Any, P], Awaitable[R]], *args: P.args, **kwargs: P.kwargs
     ) -> Awaitable[R]:
-        return self._through(fop.__name__, args, kwargs)
+        return self._forward(fop.__name__, args, kwargs)
 
-    async def _through(self, name: str, args: Any, kwargs: Any) -> Any:
-        await self._turn(name, args)
-        self._under_way += 1
+    async def _forward(self, name: str, args: Any, kwargs: Any) -> Any:
+        await self._wait_for_child(name, args)
+        self._in_flight += 1
         try:
             reply = await getattr(self.child, name)(*args, **kwargs)
         finally:
-            self._under_way -= 1
-            if not self._under_way:
+            self._in_flight -= 1
+            if not self._in_flight:
                 self._idle.resolve(None)
         if name in OPENING:
             self._fds[args[-1]] = 0 if name == "opendir" else args[2]
         return reply
 
-    async def _turn(self, name: str, args: Any) -> None:
+    async def _wait_for_child(self, name: str, args: Any) -> None:
         """Wait until the call may be sent to the child. Raise EBADFD, ENOTCONN or ESTALE if its fd is lost."""
         while self._no_calls is not None or (self._no_changes is not None and name in CHANGING_FOPS):
             await (self._no_calls or self._no_changes)  # type: ignore[misc]
@@ -125,10 +130,10 @@ class Exchange(Translator):
         return inherited.only("resolve", "checked_lookup") if self._no_calls is None else inherited.only()
 
     async def lookup(self, call: Call, loc: Loc) -> LookedUp:
-        await self._turn("lookup", ())
+        await self._wait_for_child("lookup", ())
         if isinstance(loc, HintedLoc) and not features_of(self.child).checked_lookup:  # the child has been replaced
             return await lookup_with_hint(self, call, loc.hint)
-        reply: LookedUp = await self._through("lookup", (call, loc), {})
+        reply: LookedUp = await self._forward("lookup", (call, loc), {})
         return reply
 
     async def lk(self, call: Call, fd: Fd, command: LockCommand, flock: Flock) -> Locked:
@@ -137,7 +142,7 @@ class Exchange(Translator):
         The call is not counted as in flight, because an application may wait hours for a lock.
         """
         while True:
-            await self._turn("lk", (fd,))
+            await self._wait_for_child("lk", (fd,))
             child = self.child
             try:
                 reply = await child.lk(call, fd, command, flock)
@@ -154,7 +159,7 @@ class Exchange(Translator):
 
     async def flush(self, call: Call, fd: Fd) -> Any:
         self._locks.given_back(call.client, call.lk_owner, fd.gfid)
-        return await self._through("flush", (call, fd), {})
+        return await self._forward("flush", (call, fd), {})
 
     def release(self, fd: Fd) -> None:
         self._fds.pop(fd, None)
@@ -181,7 +186,7 @@ class Exchange(Translator):
         self._no_calls = ReplyFuture()
         try:
             with anyio.move_on_after(DRAIN_SECONDS):
-                while self._under_way:
+                while self._in_flight:
                     self._idle = ReplyFuture()
                     await self._idle
             for fd, flags in list(self._fds.items()):
@@ -206,7 +211,7 @@ class Exchange(Translator):
             self._lost[fd] = errno.ENOTCONN
         elif fd not in self._lost:
             try:
-                await new.open(Call(pid=-1, attributes=False), Loc(fd.gfid), flags & ~ONCE, fd)
+                await new.open(Call(pid=-1, attributes=False), Loc(fd.gfid), flags & ~ONE_TIME_FLAGS, fd)
             except OSError as error:
                 self._lost[fd] = error.errno or errno.EIO
             if fd not in self._fds:  # closed in the meantime
@@ -239,7 +244,9 @@ def refuse_local_types(spec: Spec, source: str) -> None:
     if refused:
         hint = "save the spec, read it, and open the file"
         raise SpecError(
-            Problem(f"a fetched spec may not use {each.type.text}", source, each.type.position, each.name.text, hint)
+            volspec.Problem(
+                f"a fetched spec may not use {each.type.text}", source, each.type.position, each.name.text, hint
+            )
             for each in refused
         )
 
@@ -283,7 +290,7 @@ FIRST_SECONDS = 1.0
 """Delay before watching a freshly fetched spec. A command that finishes sooner needs no watch."""
 PAUSE_SECONDS = 3.0
 NEXT_HOST_SECONDS = 2.0
-"""Connect timeout in the first pass over the servers, after which the next one is tried."""
+"""Connect connect_seconds in the first pass over the servers, after which the next one is tried."""
 ANSWER_SECONDS = 20.0
 START_SECONDS = 20.0
 """How long the changed volume may take to come up."""
@@ -291,10 +298,11 @@ AGAIN_SECONDS = 10.0
 """Delay before retrying a volume that did not come up."""
 QUIET_SECONDS = 3.0
 """How long to wait for the remaining bricks to report their state once the volume is up."""
+NO_SUCH_KEY = "user.volgraph-nothing"
 
 
 @attrs.define(eq=False, repr=False, on_setattr=attrs.setters.NO_OP)
-class SpecWatch(Exchange):
+class SpecWatch(Exchange, Diagnosable):
     """Go over to the new spec of a volume when glusterd has changed it.
 
         volume watched
@@ -326,9 +334,11 @@ class SpecWatch(Exchange):
     _watching: bool = attrs.field(init=False, default=False)
     _read_only: str = attrs.field(init=False, default="")
     """Why the volume is currently read-only, or ""."""
+    _unconfirmed: Problem | None = attrs.field(init=False, default=None)
+    """Why the spec could not be confirmed."""
     _outdated: bool = attrs.field(init=False, default=False)
     """True if the volume has changed and its new spec is not in use yet."""
-    _told: ReplyFuture[None] = attrs.field(init=False, factory=ReplyFuture)
+    _notified: ReplyFuture[None] = attrs.field(init=False, factory=ReplyFuture)
     """Settled by the next notification from glusterd or by the end of the connection."""
     _confirmed: bool = attrs.field(init=False, default=False)
     """True once glusterd has confirmed that the child has the volume's bricks. Until then the node is not up."""
@@ -341,20 +351,20 @@ class SpecWatch(Exchange):
         if self._confirmed or not event.rises:
             super().notify(event)
 
-    async def _turn(self, name: str, args: Any) -> None:
-        await super()._turn(name, args)
+    async def _wait_for_child(self, name: str, args: Any) -> None:
+        await super()._wait_for_child(name, args)
         if not self._confirmed:
             raise fail(errno.ENOTCONN, self.name)
         if self._read_only and name in CHANGING_FOPS:
             raise OSError(errno.EROFS, self._read_only)
 
-    async def _through(self, name: str, args: Any, kwargs: Any) -> Any:
+    async def _forward(self, name: str, args: Any, kwargs: Any) -> Any:
         if name in WITH_KEYS or kwargs:
             args = [for_bricks(name, each) for each in args]
             kwargs = {key: for_bricks(name, each) for key, each in kwargs.items()}
         elif args[0].xdata:
             args = for_bricks(name, args[0]), *args[1:]
-        reply = await super()._through(name, args, kwargs)
+        reply = await super()._forward(name, args, kwargs)
         for_mirror(reply)
         return reply
 
@@ -366,26 +376,30 @@ class SpecWatch(Exchange):
         """
         if name in (XATTROP_KEY, DIRTY_KEY):
             raise fail(errno.ENODATA, name)
-        reply: Xattrs = await self._through("getxattr", (call, loc, name), {})
+        reply: Xattrs = await self._forward("getxattr", (call, loc, name), {})
         return reply
 
     async def _watch(self) -> None:
         if self._confirmed:
             await self.seams.clock.sleep(FIRST_SECONDS)
-        patience = NEXT_HOST_SECONDS
+        connect_seconds = NEXT_HOST_SECONDS
         while True:
-            errors = list[str]()
+            errors, remedies = list[str](), list[Remedy]()
             for host in self._hosts():
                 try:
-                    await self._listen(host, patience)
+                    await self._listen(host, connect_seconds)
                     break
                 except (OSError, ProtocolError) as error:
                     if isinstance(error, FileNotFoundError):
-                        error.strerror = f"it has no volume {self.volfile_id}; `gluster volume list` shows those it has"
-                    errors.append(f"{host}: {getattr(error, 'strerror', None) or str(error) or 'no answer'}")
+                        error.strerror = f"no volume {self.volfile_id}"
+                        remedies.append(Remedy("to list the volumes", ("gluster", "volume", "list"), host))
+                    remedies += remedies_of(error)
+                    errors.append(f"{host}: {getattr(error, 'strerror', None) or str(error) or 'no reply'}")
             else:
-                self._stay_down(f"no glusterd tells which bricks {self.volfile_id} has now ({'; '.join(errors)})")
-            patience = ANSWER_SECONDS
+                self._stay_down(
+                    f"no glusterd reports the current bricks of {self.volfile_id} ({'; '.join(errors)})", *remedies
+                )
+            connect_seconds = ANSWER_SECONDS
             await self.seams.clock.sleep(PAUSE_SECONDS)
 
     def _hosts(self) -> list[str]:
@@ -393,19 +407,19 @@ class SpecWatch(Exchange):
         of_bricks = [node.endpoint.host for node in children_first(self.child) if isinstance(node, Client)]
         return list(dict.fromkeys([self.remote_host, *of_bricks]))
 
-    async def _listen(self, host: str, patience: float) -> None:
+    async def _listen(self, host: str, connect_seconds: float) -> None:
         """Check the spec for changes now and after each notification from glusterd, until the connection ends."""
         calls = Calls(self, self.seams.clock.monotonic, 0, 0)
         try:
-            with anyio.fail_after(patience):
+            with anyio.fail_after(connect_seconds):
                 await connect(self.seams.network, host, self.remote_port, calls)
             while not calls.ended.settled:
-                self._told = ReplyFuture()
+                self._notified = ReplyFuture()
                 with anyio.fail_after(ANSWER_SECONDS):
                     text = await ask_for_spec(calls, self.volfile_id)
                 await self._follow(text)
                 with anyio.move_on_after(AGAIN_SECONDS if self._outdated else math.inf):
-                    await self._told
+                    await self._notified
         finally:
             calls.end("the spec is no longer watched")
 
@@ -416,21 +430,51 @@ class SpecWatch(Exchange):
             if self.child.state is not State.UNKNOWN:
                 self.rise(ChildUp(self) if self.child.state is State.UP else ChildDown(self, self.child.down_reason))
 
-    def _stay_down(self, why: str) -> None:
+    def _stay_down(self, why: str, *remedies: Remedy) -> None:
         """Report the node as down if the spec is unconfirmed.
 
         A saved spec may lack bricks. Files on them would appear to be missing and could be created a second time.
         """
         if not self._confirmed and why != self.down_reason:
+            self._unconfirmed = Problem("spec-unconfirmed", self.name, why, remedies, Impact.OFFLINE)
             self.rise(ChildDown(self, why))
 
     def connection_ended(self, calls: Calls, reason: str) -> None:
-        self._told.resolve(None)
+        self._notified.resolve(None)
 
     def called_back(self, procedure: int, reader: Reader) -> None:
         if procedure == handshake.SPEC_CHANGED:
-            self._told.resolve(None)
+            self._notified.resolve(None)
             self.graph.node_changed()  # an attempt that is waiting for its bricks may also be outdated
+
+    # --- diagnosis ---------------------------------------------------------------------------------------------------
+
+    def diagnose(self) -> Sequence[Problem]:
+        if not self._confirmed:
+            return [self._unconfirmed] if self._unconfirmed else ()
+        if self._read_only:
+            return [Problem("spec-outdated", self.name, f"{self.volfile_id} is read-only: {self._read_only}")]
+        return ()
+
+    async def investigate(self) -> Sequence[Problem]:
+        """Report if an administrator has made the volume read-only.
+
+        GlusterFS bricks reveal this only by refusing a change, so this removes an xattr that does not exist.
+        """
+        bricks = [node for node in children_first(self) if node.name in self.bricks and node.state is State.UP]
+        for brick in bricks:
+            try:
+                await brick.removexattr(Call(), ROOT_LOC, NO_SUCH_KEY)
+            except OSError as error:
+                if error.errno == errno.EROFS:
+                    continue
+            return ()
+        command = ("gluster", "volume", "set", self.volfile_id, "features.read-only", "off")
+        remedies = (
+            Remedy("to allow changes, on a server of the cluster", command),
+            Remedy("if features.worm is on, turn that off"),
+        )
+        return [Problem("volume-read-only", self.name, f"{self.volfile_id} is read-only", remedies)] if bricks else ()
 
     # --- switching to a new spec --------------------------------------------------------------------------------------
 
@@ -445,7 +489,7 @@ class SpecWatch(Exchange):
             new = link(spec, seams=self.seams)
         except SpecError as error:
             self._refuse_changes(
-                f"The volume has changed, and cannot be used here as it is now: {error.problems[0].message}"
+                f"the volume has changed, and its new spec cannot be used: {error.problems[0].message}"
             )
             return
         if essence(new.top) == essence(self.child):
@@ -460,10 +504,10 @@ class SpecWatch(Exchange):
                 self._confirmed = True
                 await self._exchange(new.top)
                 self.bricks, self._outdated, self._read_only = tuple(bricks), False, ""
-                log.info("%s: the volume has changed, and is used as it is now", self.volfile_id)
+                log.info("%s: the volume has changed; switched to its new spec", self.volfile_id)
             elif added:
                 names = ", ".join(added)
-                self._refuse_changes(f"The volume has new bricks ({names}) that cannot be used yet: {why_not}")
+                self._refuse_changes(f"the volume has new bricks ({names}) that cannot be used yet: {why_not}")
             else:
                 self._confirm()
         finally:
@@ -489,7 +533,7 @@ class SpecWatch(Exchange):
             return f"{error.strerror}: {error.filename}" if error.filename else str(error)
         try:
             with anyio.move_on_after(START_SECONDS):
-                while new.top.state is not State.UP and not self._told.settled:
+                while new.top.state is not State.UP and not self._notified.settled:
                     if new.top.state is State.DOWN and not self._confirmed:
                         break  # the application is waiting to learn whether the volume is up
                     await graph.next_change()
@@ -502,7 +546,7 @@ class SpecWatch(Exchange):
         if new.top.state is State.UP:
             return ""
         await graph.stop_below(new.top)
-        return new.top.down_reason or "they do not answer"
+        return new.top.down_reason or "they do not reply"
 
 
 NOT_COMPARED = frozenset(("self-heal-daemon",))
@@ -515,12 +559,15 @@ def essence(top: Translator) -> list[Any]:
     def options(node: Translator) -> dict[str, Any]:
         return {key: value for key, value in options_set(node).items() if key not in NOT_COMPARED}
 
+    def is_pass_through(node: Translator) -> bool:
+        return "*" in node.ignored_options and set(inherited_fops(type(node))) == set(FOPS)
+
     def used(node: Translator) -> Translator:
-        while isinstance(node, PassThrough):
+        while is_pass_through(node):
             node = node.child
         return node
 
-    nodes = [node for node in children_first(top) if not isinstance(node, PassThrough)]
+    nodes = [node for node in children_first(top) if not is_pass_through(node)]
     return [(node.name, type(node), options(node), [used(child).name for child in node.below]) for node in nodes]
 
 

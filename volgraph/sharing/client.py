@@ -13,7 +13,7 @@ import errno
 import json
 import logging
 import os
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, ClassVar, Concatenate, ParamSpec, TypeVar
 
@@ -41,7 +41,8 @@ from volgraph.graph import (
 from volgraph.graph.errors import ReplicasDiffer
 from volgraph.graph.graph import exported_volume
 from volgraph.graph.runtime.syscalls import Disk
-from volgraph.graph.status.text import advice, lines
+from volgraph.graph.status import SPEC, Problem, Remedy
+from volgraph.graph.status.text import lines
 from volgraph.translators.common.mountpoints import diagnose_missing
 from volgraph.translators.protocol import Calls, Client, Reader
 
@@ -120,21 +121,24 @@ class OwnerClient(Client):
         process = None if self._ready is None or self._ready.connection is None else self._ready.connection.process
         return 0 if process is None else process.pid
 
-    @property
-    def way_back(self) -> str:
+    def diagnose(self) -> Sequence[Problem]:
+        """Replace the remedies for a server with those for an owner."""
+        problems = super().diagnose()
+        if self.state is State.UP:
+            return problems
+        return [attrs.evolve(each, code="owner-unavailable", remedies=self._owner_remedies()) for each in problems]
+
+    def _owner_remedies(self) -> tuple[Remedy, ...]:
         pid = self.remote_host.removeprefix("pid-")
-        if self.has_owner:  # the owner responds, but its volume is down
-            away = [
-                each for each in self.bricks.values() if not on_network_filesystem(each) and not os.path.isdir(each)
-            ]
-            assert isinstance(self.graph, Graph)
-            status = spec_words(self.graph).command("status")
-            back = f"pid {pid} opens its disks again: try again in a few seconds, or see what this says: {status}"
-            return (
-                "; ".join(dict.fromkeys(advice(one) for each in away for one in diagnose_missing(Disk(), each)[1]))
-                or back
-            )
-        return f"pid {pid} has the disks: {why_unresponsive(int(pid) if pid.isdecimal() else 0)}"
+        if not self.has_owner:
+            return (Remedy(f"pid {pid} has the disks: {why_unresponsive(int(pid) if pid.isdecimal() else 0)}"),)
+        # The owner responds, but its volume is down.
+        missing = [each for each in self.bricks.values() if not on_network_filesystem(each) and not os.path.isdir(each)]
+        remedies = dict.fromkeys(remedy for each in missing for remedy in diagnose_missing(Disk(), each)[1])
+        return tuple(remedies) or (
+            Remedy(f"pid {pid} is reopening its disks: try again in a few seconds"),
+            Remedy("to see their state", ("volgraph", "status", SPEC)),
+        )
 
     def notify(self, event: Event) -> None:
         if isinstance(event, ParentUp) and not self._attempts:

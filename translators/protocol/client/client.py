@@ -52,7 +52,7 @@ from volgraph.graph import (
     started,
 )
 from volgraph.graph import options as kinds
-from volgraph.graph.admin import Remote
+from volgraph.graph.admin import Diagnosable, Remote
 from volgraph.graph.features import (
     Features,
     HintedLoc,
@@ -64,7 +64,8 @@ from volgraph.graph.features import (
     unresolved,
 )
 from volgraph.graph.runtime.seams import monotonic_here
-from volgraph.graph.translator import FIRST_RELEASE, IN_SPEC
+from volgraph.graph.status import SPEC, Code, Impact, Problem, Remedy, cause_of
+from volgraph.graph.status.text import advice
 from volgraph.graph.xdata import MISSED_KEY, WAY_KEY
 
 from ..auth import CA_LIST, OWN_CERT, PRIVATE_KEY, SHOWN_PASSWORD, UNUSED, is_local, missing_files, tls_context
@@ -74,20 +75,16 @@ from ..wire.extensions import PLACES_MAX, encode_path_hint
 from ..wire.fields import DOTS
 from ..wire.procedures import ANONYMOUS, BY_FOP, Procedure
 from ..wire.xdr import Reader
-from .connection import Calls, Candidate, Endpoint, Pending, endpoints, parse_endpoints
+from .connection import Calls, Candidate, Endpoint, Failure, Pending, endpoints, parse_endpoints
 from .fds import OpenFds, append, needs_second_fd, release
 from .handshake import (
-    DENIED,
-    NOT_RUNNING,
+    ALLOW_ANY_PORT,
     QUICK_SECONDS,
-    SPEAKS_NO_TLS,
-    WANTS_TLS,
-    Refused,
     ask_for_spec,
     attach,
     connect_to_brick,
     is_silent,
-    note,
+    note_silence,
     reason_of,
 )
 from .locks import ForwardedLocks, LongWaits, anonymous, wire_owner
@@ -114,18 +111,20 @@ ENTRY_BYTES_MAX = 4096
 """A buffer size that fits any single directory entry."""
 AGAIN_SECONDS = 0.2
 """Delay before a quick retry. It is long enough for a killed server to stop accepting connections."""
-REFUSED_CERTIFICATE = re.compile(r"TLS: \S+ alert (unknown ca|[a-z ]*certificate[a-z ]*)")
-"""OpenSSL's message for a server alert that rejects the client's certificate."""
+CERTIFICATE_ALERTS = frozenset(
+    (
+        *("UNKNOWN_CA", "BAD_CERTIFICATE", "UNSUPPORTED_CERTIFICATE", "CERTIFICATE_REVOKED", "CERTIFICATE_EXPIRED"),
+        *("CERTIFICATE_UNKNOWN", "CERTIFICATE_REQUIRED"),
+    )
+)
+"""The TLS alerts by which a server rejects the client's certificate."""
+NEED_SPEC_EDIT = (Failure.NO_SUBVOLUME, Failure.ACCESS_DENIED, Failure.TLS_REQUIRED, Failure.TLS_UNSUPPORTED)
 OF_CLUSTER = re.compile(r"([A-Za-z0-9_-]+)-client-[0-9]+")
 """The names that glusterd gives to a volume's client nodes."""
 
 
-def _found_no_server(error: Exception) -> bool:
-    return isinstance(error, ConnectionError | TimeoutError) or getattr(error, "errno", None) in UNREACHABLE_ERRNOS
-
-
 @attrs.define(eq=False, repr=False)
-class Client(Translator, Remote):
+class Client(Translator, Remote, Diagnosable):
     """A volume that another process serves, over the GlusterFS 4.x protocol.
 
         volume far
@@ -228,18 +227,8 @@ class Client(Translator, Remote):
     _uuid: str = attrs.field(init=False, default="")
     _attempts: int = attrs.field(init=False, default=0)
     _changes_wanted: bool = attrs.field(init=False, default=False)
-    _refused: bool = attrs.field(init=False, default=False)
-    """True if the last failed attempt reached a server that did not admit this client."""
-    _absent: bool = attrs.field(init=False, default=False)
-    """True if the last failed attempt found no running server."""
-    _remote_not_up: bool = attrs.field(init=False, default=False)
-    """True if this client is attached but the served volume is not up. Its own servers may not have started yet."""
-    _correction: str = attrs.field(init=False, default="")
-    """What the operator must fix before the server admits this client."""
     _tried: Calls | None = attrs.field(init=False, default=None)
     """The most recent connection or connection attempt."""
-    _hangs: bool = attrs.field(init=False, default=False)
-    """True if the server accepted the last connection but did not reply in time."""
     _was_admitted: bool = attrs.field(init=False, default=False)
     """True if this client has attached before, which shows that the port is correct."""
     _accepts_contents: bool = attrs.field(init=False, default=False)
@@ -323,31 +312,23 @@ class Client(Translator, Remote):
         refused_pause = 0.0
         while True:
             pause = self.reconnect_interval
-            self._correction, self._remote_not_up = "", False
+            candidate, previous = self._candidates[0], self._candidates[0].failure
             try:
-                reason, refused_pause = await self._connect_once(), 0.0
-            except Refused as error:
-                self._correction = self._login_hint(str(error))
-                refused_pause = max(2 * refused_pause, pause) if self.endpoint.port is None else REFUSED_SECONDS
-                self._refused, reason, pause = True, str(error), max(pause, min(refused_pause, REFUSED_SECONDS))
-                self._absent = False
+                await self._connect_once()
+                refused_pause = 0.0
             except (OSError, ProtocolError) as error:
-                self._refused, reason = not _found_no_server(error), reason_of(error)
-                self._hangs = (
-                    isinstance(error, TimeoutError) and self._tried is not None and self._tried.connection is not None
-                )
-                if isinstance(error, OSError):
-                    self._correction = self._hint_for(error)
-                self._absent = not self._refused or NOT_RUNNING in error.args
+                self._go_down(self._classify(error), reason_of(error))
                 if isinstance(error, TimeoutError) and not self._uses_short_timeout:
-                    note(self, silent=True)
-            self._go_down(reason)
+                    note_silence(self, silent=True)
+            if candidate.failure is Failure.ACCESS_DENIED:  # an immediate retry would be denied too
+                refused_pause = max(2 * refused_pause, pause) if self.endpoint.port is None else REFUSED_SECONDS
+                pause = max(pause, min(refused_pause, REFUSED_SECONDS))
             self._attempts += 1
-            if self.graph.options.wait_for_servers or self._correction:
-                self.graph.node_changed()  # the failure reason may have changed
+            if self.graph.options.wait_for_servers or candidate.failure is not previous:
+                self.graph.node_changed()
             if self.state is State.UNKNOWN:
                 pause = 0.0
-            elif self.graph.options.wait_for_servers and self._candidates[0].may_start:
+            elif self.graph.options.wait_for_servers and candidate.may_start:
                 pause = min(pause, AGAIN_SECONDS)
             await self._next_candidate(pause)
 
@@ -374,42 +355,21 @@ class Client(Translator, Remote):
     def may_start(self) -> bool:
         return self.state is State.DOWN and any(each.may_start for each in self._candidates)
 
-    def _hint_for(self, error: OSError) -> str:
-        """Return a hint for fixing this error, or "" if the error is self-explanatory or no fix is known."""
-        found = OF_CLUSTER.fullmatch(self.name)
-        volume = found[1] if found else "VOLUME"
-        if error.strerror == NOT_RUNNING:
-            return f"to start it: gluster volume start {volume} force"
-        if error.strerror == DENIED and self.endpoint.port is None:
-            return f"to let this client in: gluster volume set {volume} server.allow-insecure on"
-        if error.strerror == DENIED:
-            return "set the option rpc-auth-allow-insecure of the server on"
-        if error.strerror == WANTS_TLS:
-            return f"perhaps it wants TLS: turn on transport.socket.ssl-enabled {IN_SPEC}"
-        if error.strerror == SPEAKS_NO_TLS:
-            return f"perhaps it speaks no TLS: turn off transport.socket.ssl-enabled {IN_SPEC} or on there"
-        if self._tls is not None and (why := REFUSED_CERTIFICATE.search(str(error))):
-            fault = "has expired" if "expired" in why[0] else "is refused by the server"
-            return f"the certificate of this client {fault}: put a new one at {self.ssl_own_cert}"
-        if isinstance(error, FileNotFoundError):
-            return f"correct remote-subvolume of {self.name} {IN_SPEC}"
-        return ""
+    def _classify(self, error: OSError | ProtocolError) -> Failure:
+        """Return the reason why an attempt to connect and attach has failed."""
+        calls = self._tried
+        if cause_of(error) in tuple(Failure):
+            return Failure(cause_of(error))
+        if isinstance(error, TimeoutError):
+            return Failure.HUNG if calls is not None and calls.connection is not None else Failure.UNREACHABLE
+        if isinstance(error, ConnectionError) or getattr(error, "errno", None) in UNREACHABLE_ERRNOS:
+            return Failure.UNREACHABLE
+        # With TLS 1.3 the server's alert arrives after the handshake, and ends the connection during the first call.
+        alerts = (getattr(each, "alert", "") for each in (error, calls and calls.error))
+        return Failure.CERTIFICATE_REFUSED if any(alert in CERTIFICATE_ALERTS for alert in alerts) else Failure.OTHER
 
-    def _login_hint(self, reason: str) -> str:
-        """Return a hint for a denied attach, or "" if `reason` already names the server option to change."""
-        if "auth.addr." in reason:
-            return ""
-        if self.endpoint.port is None and (found := OF_CLUSTER.fullmatch(self.name)):
-            who, option = ("name in its certificate", "ssl-allow") if self.ssl_enabled else ("address", "allow")
-            command = f"gluster volume set {found[1]} auth.{option} LIST"
-            others = "auth.reject must not name it; if server.allow-insecure was off: stop and start the volume"
-            return f"to let this machine in, name it: {command}, with the {who}; {others}"
-        if self.username is not None:
-            return f"correct username and password of {self.name} {IN_SPEC}"
-        return f"give {self.name} a username and password {IN_SPEC} or allow this machine at the server"
-
-    async def _connect_once(self) -> str:
-        """Connect, attach and wait until the connection ends. Return the reason why it ended."""
+    async def _connect_once(self) -> None:
+        """Connect, attach and wait until the connection ends, which takes this node down."""
         limit = min(self.ping_timeout or ATTACH_SECONDS_MAX, ATTACH_SECONDS_MAX)
         if self._uses_short_timeout:
             limit = min(limit, QUICK_SECONDS)
@@ -427,18 +387,17 @@ class Client(Translator, Remote):
             raise
         if calls.ended.settled:  # it ended before this task resumed
             self.connection_ended(calls, calls.ended.result())
-            return calls.ended.result()
-        note(self, silent=False)
+            return
+        note_silence(self, silent=False)
         self._reopened = True
         self._notify_parents()
         if self.standbys and self._ready is None:
             with anyio.move_on_after(limit):
                 await calls.watch()
             if self._ready is None:
-                calls.end(f"{self.remote_subvolume} is coming up there")
+                calls.end(f"{self.remote_subvolume} is still starting on the server")
         await calls.watch()  # cancelled when the graph closes; the connection stays open for in-flight work
-        note(self, silent=calls.ping_timed_out)
-        return calls.ended.result()
+        note_silence(self, silent=calls.ping_timed_out)
 
     @property
     def _uses_short_timeout(self) -> bool:
@@ -456,7 +415,7 @@ class Client(Translator, Remote):
         try:
             return await self._try_server()
         except OSError as error:
-            if error.strerror not in (WANTS_TLS, SPEAKS_NO_TLS):
+            if cause_of(error) not in (Failure.TLS_REQUIRED, Failure.TLS_UNSUPPORTED):
                 raise
         await self.seams.clock.sleep(AGAIN_SECONDS)
         return await self._try_server()
@@ -492,12 +451,17 @@ class Client(Translator, Remote):
 
     def connection_ended(self, calls: Calls, reason: str) -> None:
         if calls is self._attached:
+            if calls.ping_timed_out:
+                failure = Failure.HUNG
+            elif self._reopened and self._remote_state is not State.UP:
+                failure = Failure.VOLUME_DOWN
+            else:
+                failure = Failure.UNREACHABLE
             self._attached = None
             self._reopened = False
             self._fds.disconnected()
             self._forwarded.clear()
-            self._hangs = calls.ping_timed_out
-            self._go_down(reason)
+            self._go_down(failure, reason)
             if self._changes_wanted:
                 self.rise(ObjectsChanged(self))
 
@@ -564,34 +528,6 @@ class Client(Translator, Remote):
     def served_volume(self) -> tuple[str, str]:
         return self.server.lower(), self.remote_subvolume
 
-    @property
-    def way_back(self) -> str:
-        if self._refused or self._attached is not None:  # the server is running, and `down_reason` explains the failure
-            return self._correction
-        hangs = self._hangs or self._is_kept_waiting
-        if hangs and (volume := self._cluster_volume):
-            return f"the brick does not answer; to find its process: gluster volume status {volume} detail"
-        if hangs:
-            return f"the server on {self.endpoint.host} hangs"
-        if volume := self._cluster_volume:
-            brick = f"for its brick; to start it: gluster volume start {volume} force"
-            return f"glusterd has to run on {self.endpoint.host}, and a process {brick}"
-        start = f"start the server on {self.endpoint.host}"
-        return (
-            start
-            if self._was_admitted or self._candidates[0].endpoint.port or self.remote_port is None
-            else f"{start} or correct remote-port"
-        )
-
-    @property
-    def _is_kept_waiting(self) -> bool:
-        """True if the server has accepted the initial connection but this node's state is still unknown.
-
-        Callers ask after they have stopped waiting, which can be before this client times out.
-        """
-        tried = self._tried
-        return self.state is State.UNKNOWN and tried is not None and tried.connection is not None
-
     def _set_remote_state(self, state: State) -> None:
         self._remote_state = state
 
@@ -602,17 +538,16 @@ class Client(Translator, Remote):
         """
         if not self._reopened:
             return
-        self._remote_not_up = self._remote_state is not State.UP
         if self._remote_state is State.UNKNOWN:
-            self.down_reason = f"{self.server}: {self.remote_subvolume} is coming up there"
+            self.down_reason = f"{self.server}: {self.remote_subvolume} is still starting on the server"
         elif self._remote_state is State.DOWN and self._attached is not None and self._leaves_when_down:
-            self._attached.end(f"{self.remote_subvolume} is down there")
+            self._attached.end(f"{self.remote_subvolume} is down on the server")
         elif self._remote_state is State.DOWN:
-            self._go_down(f"{self.remote_subvolume} is down there")
+            self._go_down(Failure.VOLUME_DOWN, f"{self.remote_subvolume} is down on the server")
         elif self._ready is None:
             self._ready = self._attached
             for each in self._candidates:
-                each.failure = ""
+                each.failure, each.reason = None, ""
             self.rise(ChildUp(self))
 
     @property
@@ -624,16 +559,119 @@ class Client(Translator, Remote):
         """
         return bool(self.standbys) or self.server_heals is not False
 
-    def _go_down(self, reason: str) -> None:
+    def _go_down(self, failure: Failure, reason: str) -> None:
         self._ready = None
         current = self._candidates[0]
-        current.failure = f"{self.server if self.remote_subvolume in reason else self._place}: {reason}"
-        current.may_start = self._remote_not_up or (self._absent and not self._hangs)
-        reason = "; ".join(sorted(each.failure for each in self._candidates if each.failure))
+        names_volume = failure in (Failure.VOLUME_DOWN, Failure.NO_SUBVOLUME, Failure.ACCESS_DENIED)
+        current.failure, current.reason = failure, f"{self.server if names_volume else self._place}: {reason}"
+        reason = "; ".join(sorted(each.reason for each in self._candidates if each.failure))
         if self.state is State.DOWN or (self.state is State.UNKNOWN and 0 < self._attempts < self._first_attempts):
             self.down_reason = reason
         else:
             self.rise(ChildDown(self, reason))
+
+    # --- diagnosis ---------------------------------------------------------------------------------------------------
+
+    def diagnose(self) -> Sequence[Problem]:
+        if self.state is State.UP:
+            if self._ready is None or not self._ready.limits.first_release:
+                return ()
+            update = Remedy("update that server before you add or replace a replica")
+            message = f"{self.name} is served by the first release of volgraph"
+            return [Problem(Code.OLD_SERVER, self.name, message, (update,), Impact.NOTICE)]
+        current, *standbys = self._candidates
+        failure = self._current_failure
+        failed = [(current, failure), *((each, each.failure) for each in standbys if each.failure)]
+        remedies = dict.fromkeys(remedy for each in failed for remedy in self._remedies(*each))
+        code: str = failure
+        if failure is Failure.UNREACHABLE and self._cluster_volume:
+            code = Failure.BRICK_STOPPED
+        elif failure in NEED_SPEC_EDIT and not self._cluster_volume:
+            code = Code.MISCONFIGURED
+        return [Problem(code, self.name, self.down_reason or "no reply yet", tuple(remedies), Impact.OFFLINE)]
+
+    @property
+    def _current_failure(self) -> Failure:
+        """Why the current server is not in use.
+
+        Callers ask after they have stopped waiting, which can be before the first attempt has timed out.
+        """
+        if self._attached is not None:
+            return Failure.VOLUME_DOWN
+        if self.state is State.UNKNOWN and self._tried is not None and self._tried.connection is not None:
+            return self._candidates[0].failure or Failure.HUNG
+        return self._candidates[0].failure or Failure.UNREACHABLE
+
+    def _remedies(self, candidate: Candidate, failure: Failure) -> Sequence[Remedy]:
+        """Return the remedies for a failure of one server."""
+        endpoint = self._with_port(candidate.endpoint)
+        if endpoint.port is None and (remedies := self._cluster_remedies(endpoint.host, failure)):
+            return remedies
+        serve = ("volgraph", "serve", "SPEC")
+        match failure:
+            case Failure.UNREACHABLE:
+                start = Remedy("to start the server, with its own spec", serve, endpoint.host)
+                is_port_right = self._was_admitted or candidate.endpoint.port or self.remote_port is None
+                return [start] if is_port_right else [start, Remedy(f"if it is running, check remote-port in {SPEC}")]
+            case Failure.HUNG:
+                return [Remedy("to find the process that hangs, with the server's own spec", serve, endpoint.host)]
+            case Failure.NO_SUBVOLUME:
+                return [Remedy(f"correct remote-subvolume of {self.name} in {SPEC}")]
+            case Failure.ACCESS_DENIED:
+                verb = "set" if self.username is None else "correct"
+                login = Remedy(f"{verb} username and password of {self.name} in {SPEC}")
+                return [login, Remedy("or allow this machine in the server's auth.addr options")]
+            case Failure.PORT_DENIED | Failure.GLUSTERD_PORT_DENIED:
+                return [Remedy("turn on the server's option rpc-auth-allow-insecure")]
+            case Failure.TLS_REQUIRED:
+                return [Remedy(f"the server may require TLS: turn on transport.socket.ssl-enabled in {SPEC}")]
+            case Failure.TLS_UNSUPPORTED:
+                return [
+                    Remedy(f"the server may not use TLS: turn transport.socket.ssl-enabled off in {SPEC}, or on there")
+                ]
+            case Failure.CERTIFICATE_REFUSED:
+                return [Remedy(f"the server rejects this client's certificate: put a new one at {self.ssl_own_cert}")]
+        return ()
+
+    def _cluster_remedies(self, host: str, failure: Failure) -> Sequence[Remedy]:
+        """Return the remedies for a brick that glusterd manages, or nothing if those of any server apply."""
+        volume = self._cluster_volume
+
+        def gluster(purpose: str, command: str, *words: str) -> Remedy:
+            argv = ("gluster", "volume", command, volume or "VOLUME", *words)
+            return Remedy(f"{purpose}, on a server of the cluster", argv)
+
+        start = gluster("to start the brick", "start", "force")
+        match failure:
+            case Failure.BRICK_STOPPED:
+                return [start, Remedy("if its disk is lost, use `gluster volume replace-brick`")]
+            case Failure.GLUSTERD_PORT_DENIED:
+                return [ALLOW_ANY_PORT]
+            case Failure.PORT_DENIED:
+                allow = gluster("to allow clients on any port", "set", "server.allow-insecure", "on")
+                return [allow, Remedy("then stop and start the volume")]
+            case Failure.UNREACHABLE if volume:
+                return [Remedy(f"start glusterd on {host}"), start]
+            case Failure.HUNG if volume:
+                return [gluster("to find the process that hangs", "status", "detail"), Remedy("kill it"), start]
+            case Failure.ACCESS_DENIED if volume:
+                who, key = ("certificate name", "ssl-allow") if self.ssl_enabled else ("address", "allow")
+                return [
+                    gluster(f"to allow this machine, with its {who} in LIST", "set", f"auth.{key}", "LIST"),
+                    Remedy("check that auth.reject does not name it"),
+                    Remedy("if server.allow-insecure was off, stop and start the volume"),
+                ]
+        return ()
+
+    @property
+    def health(self) -> str:
+        """The state as text, followed by any warnings, in the same format as a brick's."""
+        warnings = self.diagnose() if self.state is State.UP else ()
+        return ", ".join([self.state.value, *(problem.message for problem in warnings)])
+
+    @property
+    def way_back(self) -> str:
+        return "; ".join(advice(remedy) for problem in self.diagnose() for remedy in problem.remedies)
 
     # --- fops --------------------------------------------------------------------------------------------------------
 
@@ -702,12 +740,6 @@ class Client(Translator, Remote):
         return self._wind(
             BY_FOP["lookup"], call.with_xdata({**(call.xdata or {}), WAY_KEY: encode_path_hint(way)}), way[-1]
         )
-
-    @property
-    def health(self) -> str:
-        """The state followed by comma-separated warnings, in the same format as a brick's."""
-        is_old = self._ready is not None and self._ready.limits.first_release
-        return ", ".join([self.state.value, *[FIRST_RELEASE] * is_old])
 
     @property
     def chains(self) -> bool:

@@ -10,6 +10,7 @@ import math
 import re
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
+from enum import StrEnum
 from functools import partial
 from typing import Any, Protocol
 
@@ -21,6 +22,7 @@ from volgraph.graph.fanout import Step
 from volgraph.graph.features import PathQuery
 from volgraph.graph.net.base import Connection
 from volgraph.graph.options import OptionType, address, integer
+from volgraph.graph.status import Code
 from volgraph.graph.types import as_buffer
 
 from ..wire import handshake, rpc
@@ -124,6 +126,8 @@ class Calls:
         self._xid = 0
         self._heard_at = now()
         self._pinged_at = -FOREVER
+        self.error: OSError | None = None
+        """The transport's error, if one has ended the connection."""
         self.ping_timed_out = False
         """True if the connection ended because of the ping timeout."""
 
@@ -144,6 +148,7 @@ class Calls:
         """Do nothing: the client limits the calls in flight and ignores the socket's buffer space."""
 
     def lost(self, error: OSError | None) -> None:
+        self.error = error
         self.end(str(error.strerror) if error is not None else "the server closed the connection")
 
     def _take_record(self, record: Buffer) -> None:
@@ -448,6 +453,29 @@ class Endpoint:
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
 
+class Failure(StrEnum):
+    """Why a client cannot use a server. The values are problem codes."""
+
+    UNREACHABLE = Code.UNREACHABLE
+    """No server accepts the connection, or it has ended."""
+    HUNG = "server-hung"
+    """The server has accepted the connection, and does not reply."""
+    BRICK_STOPPED = "brick-stopped"
+    """A brick of a GlusterFS cluster has no process."""
+    VOLUME_DOWN = "remote-down"
+    """The server is running, and the served volume is down or still starting."""
+    NO_SUBVOLUME = "no-subvolume"
+    ACCESS_DENIED = "access-denied"
+    PORT_DENIED = "port-denied"
+    """The server accepts calls only from privileged ports."""
+    GLUSTERD_PORT_DENIED = "glusterd-port-denied"
+    """The same refusal at the port of glusterd, which has an option of its own."""
+    TLS_REQUIRED = "tls-required"
+    TLS_UNSUPPORTED = "tls-unsupported"
+    CERTIFICATE_REFUSED = "certificate-refused"
+    OTHER = "attach-failed"
+
+
 @define(eq=False)
 class Candidate:
     """An endpoint, and the result of the last attempt to use it."""
@@ -455,9 +483,14 @@ class Candidate:
     endpoint: Endpoint
     retry_at: float = -math.inf
     """The monotonic time before which it is not tried again."""
-    failure: str = ""
-    may_start: bool = False
-    """No server listens there yet, or the volume there is not up yet."""
+    failure: Failure | None = None
+    reason: str = ""
+    """The failure as text, starting with the server."""
+
+    @property
+    def may_start(self) -> bool:
+        """Whether waiting may help: no server listens there yet, or the volume there is not up yet."""
+        return self.failure in (Failure.UNREACHABLE, Failure.BRICK_STOPPED, Failure.VOLUME_DOWN)
 
 
 def parse_endpoints(text: str) -> list[Endpoint]:

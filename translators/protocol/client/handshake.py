@@ -16,11 +16,12 @@ from volgraph.graph.net.asyncio import Sockets
 from volgraph.graph.net.base import Network
 from volgraph.graph.runtime.seams import Clock, Seams
 from volgraph.graph.runtime.syscalls import folder_of, runtime_dir
+from volgraph.graph.status import Remedy, cause_of, refusal, with_remedies
 
 from ..wire import codecs, handshake, rpc
 from ..wire.handshake import Limits, Program
 from ..wire.xdr import Reader
-from .connection import Calls, Endpoint
+from .connection import Calls, Endpoint, Failure
 
 if TYPE_CHECKING:
     from ssl import SSLContext
@@ -28,15 +29,7 @@ if TYPE_CHECKING:
 FETCH_SECONDS = 30.0
 VOLUMES_LISTED_MAX = 20
 """Maximum number of a server's volumes that an error message lists."""
-
-DENIED = "the server takes calls from ports below 1024 only"
-DENIED_BY_GLUSTERD = f"{DENIED}: write `option rpc-auth-allow-insecure on` into its glusterd.vol, and start it again"
-NOT_RUNNING = "the process of this brick does not run"
-WANTS_TLS = "the server closes the connection at the first call"
-NO_SPEC_OVER_TLS = (
-    "Perhaps it wants TLS, over which no spec is fetched: copy the file of the spec from that machine, and name that"
-)
-SPEAKS_NO_TLS = "the server closes the connection when TLS begins"
+ALLOW_ANY_PORT = Remedy("add `option rpc-auth-allow-insecure on` to glusterd.vol on the server, and restart glusterd")
 
 
 @frozen
@@ -45,10 +38,6 @@ class FetchedSpec:
 
     text: str
     by_glusterd: bool
-
-
-class Refused(Exception):
-    """The server denied this client access. The client must back off: an immediate retry would also be denied."""
 
 
 async def connect(
@@ -68,7 +57,8 @@ async def connect(
         try:
             await connection.ready
         except ConnectionError:
-            raise OSError(errno.EPROTO, SPEAKS_NO_TLS) from None
+            message = "the server closed the connection during the TLS handshake"
+            raise refusal(errno.EPROTO, message, cause=Failure.TLS_UNSUPPORTED) from None
     if calls.ended.settled:
         calls.connection.close()
         raise fail(errno.ECONNRESET, f"{host}:{port}")
@@ -81,13 +71,15 @@ async def connect(
             handshake.read_dump_reply,
             rpc.AUTH_V2,  # GlusterFS uses the older credential for this call only
         )
-    except PermissionError as error:
-        error.strerror = DENIED_BY_GLUSTERD if port == handshake.PORT else DENIED
-        error.filename = None  # with the client's name in them, identical errors would compare as different
-        raise
+    except PermissionError:
+        message = "the server accepts calls only from ports below 1024"
+        if port == handshake.PORT:
+            raise refusal(errno.EACCES, message, ALLOW_ANY_PORT, cause=Failure.GLUSTERD_PORT_DENIED) from None
+        raise refusal(errno.EACCES, message, cause=Failure.PORT_DENIED) from None
     except OSError as error:
         if context is None and error.errno == errno.ENOTCONN:
-            raise OSError(errno.EPROTO, WANTS_TLS) from None
+            message = "the server closed the connection at the first call"
+            raise refusal(errno.EPROTO, message, cause=Failure.TLS_REQUIRED) from None
         raise
     return programs
 
@@ -115,7 +107,8 @@ async def connect_to_brick(
             calls = new_calls()
             programs = await connect(network, host, port, calls)
         if not _supports(programs):
-            raise fail(errno.EPROTONOSUPPORT, f"{host}:{port or handshake.PORT} speaks no file operations of version 4")
+            message = f"{host}:{port or handshake.PORT} does not support version 4 of the GlusterFS protocol"
+            raise refusal(errno.EPROTONOSUPPORT, message)
     except BaseException:
         calls.end("not attached")
         raise
@@ -158,14 +151,14 @@ async def _brick_port(calls: Calls, volume: str) -> int:
         handshake.read_port_reply,
     )
     if op_ret < 0 or not 0 < port < 65536:
-        raise OSError(errno.ENOENT, NOT_RUNNING)
+        raise refusal(errno.ENOENT, "the brick process is not running", cause=Failure.BRICK_STOPPED)
     return int(port)
 
 
 async def attach(calls: Calls, volume: str, options: Mapping[str, str], set_state: Callable[[State], None]) -> None:
     """Attach to a volume and store the server's limits in `calls`.
 
-    Raise `Refused` if the server denies this client access, and `OSError` for any other failure.
+    Raise `OSError` with the server's errno and reason if it refuses.
 
     `set_state` receives the volume's state while the reply is being decoded, not when this task resumes. The server may
     send a newer state right after the reply. Applied later, the older state would overwrite it, and the client would
@@ -173,11 +166,11 @@ async def attach(calls: Calls, volume: str, options: Mapping[str, str], set_stat
     """
 
     def read(reader: Reader) -> tuple[int, int, dict[str, bytes]]:
-        op_ret, op_errno, answered = handshake.read_setvolume_reply(reader)
+        op_ret, op_errno, reply_options = handshake.read_setvolume_reply(reader)
         if op_ret >= 0:
-            calls.limits = Limits.from_options(answered)
-            set_state(handshake.state_from_options(answered))
-        return op_ret, op_errno, answered
+            calls.limits = Limits.from_options(reply_options)
+            set_state(handshake.state_from_options(reply_options))
+        return op_ret, op_errno, reply_options
 
     request = {"remote-subvolume": volume, "fops-version": str(rpc.FOPS_PROGRAM), **options}
     answer: tuple[int, int, dict[str, bytes]] = await calls.ask(
@@ -187,12 +180,12 @@ async def attach(calls: Calls, volume: str, options: Mapping[str, str], set_stat
         handshake.setvolume_request(request),
         read,
     )
-    op_ret, op_errno, answered = answer
+    op_ret, op_errno, reply_options = answer
     if op_ret < 0:
-        reason = codecs.old_text(answered, "ERROR") or ""
-        if op_errno == errno.EACCES:
-            raise Refused(f"{volume}: refused: {reason[:200]}")
-        raise _refused(op_errno, errno.EPROTO, f"{volume}: {reason[:200]}")
+        code = op_errno if op_errno > 0 else errno.EPROTO
+        reason = (codecs.old_text(reply_options, "ERROR") or os.strerror(code))[:200]
+        causes = {errno.EACCES: Failure.ACCESS_DENIED, errno.ENOENT: Failure.NO_SUBVOLUME}
+        raise refusal(code, f"{volume}: {reason}", cause=causes.get(code, Failure.OTHER))
 
 
 async def ask_for_spec(calls: Calls, key: str) -> str:
@@ -205,14 +198,15 @@ async def ask_for_spec(calls: Calls, key: str) -> str:
         handshake.read_getspec_reply,
     )
     if op_ret < 0:
-        raise _refused(op_errno, errno.ENOENT, key)
+        raise fail(op_errno if op_errno > 0 else errno.ENOENT, key)
     return str(spec)
 
 
-async def _missing_spec_message(calls: Calls, programs: list[Program], key: str) -> str:
-    """Return a message that explains why the server has no spec under `key` and suggests the next step."""
+async def _no_such_spec(calls: Calls, programs: list[Program], key: str) -> OSError:
+    """Return the error for a server that has no spec under `key`."""
     if not _listed(programs, rpc.GLUSTERD_PROGRAM):
-        return f"The server has no spec with the id {key} (its option volume-filename sets one)"
+        publish = Remedy("to publish one, set the server's option volume-filename")
+        return refusal(errno.ENOENT, f"the server has no spec with the id {key}", publish)
     names: list[str] = await calls.ask(
         rpc.GLUSTERD_PROGRAM,
         rpc.GLUSTERD_VERSION,
@@ -223,14 +217,13 @@ async def _missing_spec_message(calls: Calls, programs: list[Program], key: str)
     )
     volume, _, path = key.partition("/")
     if volume in names:
-        return f"No volume {key} there. For a path in the volume {volume} write {volume}:/{path}"
-    told = ", ".join(names[:VOLUMES_LISTED_MAX]) + (", ..." if len(names) > VOLUMES_LISTED_MAX else "")
-    return f"No volume {key} there. " + (f"The server has: {told}" if told else "The server has no volumes yet")
-
-
-def _refused(op_errno: int, default: int, subject: str) -> OSError:
-    """Return an error with the server's errno, or with `default` if the server sent none."""
-    return fail(op_errno if op_errno > 0 else default, subject)
+        hint = f"for a path in the volume {volume}, write {volume}:/{path}"
+    elif names:
+        more = ", ..." if len(names) > VOLUMES_LISTED_MAX else ""
+        hint = f"its volumes are: {', '.join(names[:VOLUMES_LISTED_MAX])}{more}"
+    else:
+        hint = "it has no volumes yet"
+    return refusal(errno.ENOENT, f"the server has no volume {key}", Remedy(hint))
 
 
 class _Fetcher:
@@ -255,16 +248,16 @@ async def fetch_spec(
             programs = await connect(network, host, port, calls)
             try:
                 return FetchedSpec(await ask_for_spec(calls, key), _listed(programs, rpc.GLUSTERD_PROGRAM))
-            except FileNotFoundError as error:
-                error.strerror = await _missing_spec_message(calls, programs, key)
-                raise
+            except FileNotFoundError:
+                raise await _no_such_spec(calls, programs, key) from None
     except TimeoutError as error:
         raise fail(errno.ETIMEDOUT, f"{host}:{port}") from error
     except ProtocolError as error:
         raise fail(errno.EPROTO, f"{host}:{port}") from error
     except OSError as error:
-        if error.strerror == WANTS_TLS:
-            error.strerror += f". {NO_SPEC_OVER_TLS}"
+        if cause_of(error) == Failure.TLS_REQUIRED:
+            copy = "the server may require TLS, over which no spec is fetched: copy the spec file from that machine"
+            with_remedies(error, [Remedy(copy)])
         raise
     finally:
         calls.end("the spec was fetched")
@@ -273,7 +266,7 @@ async def fetch_spec(
 def reason_of(error: OSError | ProtocolError) -> str:
     """Return a one-line, human-readable reason for a connection failure."""
     if isinstance(error, TimeoutError) and error.errno is None:
-        return "no answer in time"
+        return "no reply in time"
     if isinstance(error, OSError) and error.strerror:
         return error.strerror + (f": {error.filename}" if error.filename else "")
     return str(error)
@@ -312,7 +305,7 @@ def is_silent(client: Client) -> bool:
     return found.st_uid == os.geteuid() and 0 <= age < NOTED_SECONDS
 
 
-def note(client: Client, silent: bool) -> None:
+def note_silence(client: Client, silent: bool) -> None:
     """Record that the server has replied, or that it was silent for the full timeout.
 
     Errors are ignored. Without the list's directory, each process waits the full timeout.
