@@ -154,11 +154,15 @@ class TlsConnection:
 
 
 class TlsError(OSError):
-    """EPROTO for a failed TLS session. `alert` names the peer's alert, such as `UNKNOWN_CA`, or is empty."""
+    """EPROTO for a failed TLS session. `alert` names the peer's alert, such as `UNKNOWN_CA`, or is empty.
+
+    `bad_certificate` is true if this side has rejected the peer's certificate.
+    """
 
     def __init__(self, error: ssl.SSLError) -> None:
         super().__init__(errno.EPROTO, f"TLS: {_reason(error)}")
         self.alert = (error.reason or "").partition("_ALERT_")[2]
+        self.bad_certificate = isinstance(error, ssl.SSLCertVerificationError)
 
 
 def _reason(error: ssl.SSLError) -> str:

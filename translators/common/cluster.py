@@ -74,9 +74,11 @@ def fits(name: bytes, pattern: str) -> bool:
 def pattern_warning(pattern: str) -> str:
     """Return a warning for a pattern that matches no file or hardly any, and otherwise ""."""
     if "/" in pattern:
-        return f"the pattern '{pattern}' fits no file: it is compared with the name alone, not with the folder"
+        return (
+            f"the pattern '{pattern}' matches no file: it is compared with the file name only, not with the directory"
+        )
     if ",*" in pattern.replace(" ", ""):
-        return f"the pattern '{pattern}' fits only names with a comma: give each ending a pattern of its own"
+        return f"the pattern '{pattern}' matches only names with a comma: write a separate pattern for each extension"
     return ""
 
 

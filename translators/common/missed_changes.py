@@ -345,7 +345,7 @@ def refuse_others(asked: object, gone: Gfid | None, moved: Gfid | None = None) -
     # a file created out of band has no gfid yet
     is_other = gone is not None and (gone != expected or gone == NULL_GFID)
     if is_other or expected_moved not in (b"", NULL_GFID, moved):
-        raise fail(errno.ESTALE, "another object stands there on this copy")
+        raise fail(errno.ESTALE, "the entry has a different gfid on this replica")
 
 
 # --- the value of `volgraph.missed` for getxattr and removexattr of the root ------------------------------------------

@@ -21,7 +21,7 @@ DURATION_MAX = 3_600_000_000
 
 @attrs.define(eq=False)
 class DelayGen(Translator):
-    """Let some fops wait before they go to the child.
+    """Delay some fops before forwarding them to the child.
 
         volume slow
           type debug/delay-gen
@@ -32,15 +32,15 @@ class DelayGen(Translator):
           subvolumes brick
         end-volume
 
-    `enable` chooses fops; one written as NAME:PERCENT has a rate of its own. Of the chosen fops a random share waits,
-    and the others overtake them. With `trigger-file`, fops begin to wait only while that file exists. A fop that is not
-    chosen goes to the child as if this node were not there.
+    `enable` selects the fops, and NAME:PERCENT gives one its own rate. A random share of the selected fops is delayed,
+    so others may overtake them. With `trigger-file`, new delays start only while that file exists. Other fops are
+    forwarded unchanged.
     """
 
-    delay_percentage: float = option(percent, default=10.0, help="percent of the chosen fops that wait")
-    delay_duration: int = option(integer(low=0, high=DURATION_MAX), default=100_000, help="how long, in microseconds")
+    delay_percentage: float = option(percent, default=10.0, help="the percentage of the selected fops to delay")
+    delay_duration: int = option(integer(low=0, high=DURATION_MAX), default=100_000, help="the delay, in microseconds")
     enable: Sequence[str] | Mapping[str, float] = option(
-        fop_rates, default=(), help="fops that may wait, NAME:PERCENT for a rate; none: every one"
+        fop_rates, default=(), help="the fops to delay, each as NAME or NAME:PERCENT; by default all"
     )
     trigger_file: str | None = option(path, default=None, help="delay only while this file exists")
 

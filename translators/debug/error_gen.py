@@ -34,7 +34,7 @@ def _error_name(value: str) -> str:
 def _checked(value: Any) -> str:
     """Return the name of an errno that a Python caller gave as a number, such as `errno.EIO`."""
     if value not in errno.errorcode:
-        raise ValueError(f"{value!r} is no errno")
+        raise ValueError(f"{value!r} is not an errno")
     return errno.errorcode[value]
 
 
@@ -43,7 +43,7 @@ error_name = OptionType(f"errno name | {SHORT_WRITE}", _error_name, _checked)
 
 @attrs.define(eq=False)
 class ErrorGen(Translator):
-    """Let some fops fail before they reach the child, so that they change nothing.
+    """Fail some fops before they reach the child, so that they have no effect.
 
         volume faulty
           type debug/error-gen
@@ -54,24 +54,23 @@ class ErrorGen(Translator):
           subvolumes brick
         end-volume
 
-    `enable` chooses fops; one written as NAME:PERCENT has a rate of its own. `failure` is the share of the chosen fops
-    that fail, in percent. They are evenly spaced and each kind of fop is counted by itself (10: the tenth, the
-    twentieth, ...), or random with `random-failure`. With `trigger-file`, fops fail, and are counted, only while that
-    file exists.
+    `enable` selects the fops, and NAME:PERCENT gives one its own rate. `failure` is the percentage of the selected fops
+    that fail. Failures are evenly spaced and counted separately for each fop (10: the tenth, the twentieth, ...), or
+    random with `random-failure`. With `trigger-file`, fops are counted and fail only while that file exists.
 
-    `error-no short-write` lets a chosen writev write only the first half of its data, and say so. No other fop is
-    touched. A fop that is not chosen goes to the child as if this node were not there.
+    With `error-no short-write`, a selected writev writes only the first half of its data and returns that count. No
+    other fop is affected. Fops that are not selected are forwarded unchanged.
     """
 
-    failure: float = option(percent, default=10.0, help="percent of the chosen fops that fail")
-    error_no: str | int = option(error_name, default="EIO", help="the errno that they fail with")
+    failure: float = option(percent, default=10.0, help="the percentage of the selected fops to fail")
+    error_no: str | int = option(error_name, default="EIO", help="the errno to fail with")
     enable: Sequence[str] | Mapping[str, float] = option(
         fop_rates,
         default=(),
         aliases=("error-fops",),
-        help="fops that may fail, NAME:PERCENT for a rate; none: every one",
+        help="the fops to fail, each as NAME or NAME:PERCENT; by default all",
     )
-    random_failure: bool = option(boolean, default=False, help="let random fops fail instead of evenly spaced ones")
+    random_failure: bool = option(boolean, default=False, help="fail random fops instead of evenly spaced ones")
     trigger_file: str | None = option(path, default=None, help="fail only while this file exists")
 
     _errno: int | None = attrs.field(init=False, repr=False)
@@ -88,7 +87,7 @@ class ErrorGen(Translator):
     def problems(self) -> Sequence[tuple[str | None, str, str]]:
         others = [word for word in self.enable if word.partition(":")[0] != "writev"]
         if self._errno is None and others:
-            return [("error-no", f"a {SHORT_WRITE} is of writev alone, not of {others[0]}", "enable writev, or no fop")]
+            return [("error-no", f"{SHORT_WRITE} applies only to writev, not to {others[0]}", "enable only writev")]
         return ()
 
     def relay(

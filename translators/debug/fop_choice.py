@@ -15,7 +15,7 @@ GLUSTERFS_SPELLINGS = {"read": "readv", "write": "writev"}
 def unknown(kind: str, word: str, nearest_name: str | None) -> ValueError:
     """Return the error for an unknown name, suggesting `nearest_name` if there is one."""
     hint = f": did you mean '{nearest_name}'?" if nearest_name else ""
-    return ValueError(f"no {kind} is called '{word[:64]}'{hint}")
+    return ValueError(f"unknown {kind} '{word[:64]}'{hint}")
 
 
 def fop_name(word: str) -> str:
@@ -39,7 +39,7 @@ def _list_of(read: Callable[[str], str]) -> Callable[[Iterable[str]], tuple[str,
         names = [word.partition(":")[0] for word in found]
         twice = next((name for name in names if names.count(name) > 1), None)
         if twice is not None:
-            raise ValueError(f"'{twice}' stands there twice")
+            raise ValueError(f"'{twice}' is listed twice")
         return found
 
     return read_all

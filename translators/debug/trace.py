@@ -29,7 +29,7 @@ TEXT_MAX = 200
 
 @attrs.define(eq=False)
 class Trace(Translator):
-    """Write one line per fop to the logger `volgraph.trace`, and keep the last lines.
+    """Log one line per fop to the logger `volgraph.trace`, and keep the most recent lines.
 
         volume traced
           type debug/trace
@@ -39,15 +39,15 @@ class Trace(Translator):
           subvolumes brick
         end-volume
 
-    A line has the node and the fop, its arguments, the result or the errno, and the microseconds from the call to the
-    answer. Data of files stand there as a number of bytes. `lines` holds the last `history` lines, in the order of the
-    answers. `include-ops` chooses the fops that are written, and `exclude-ops` leaves some of them out.
+    A line shows the node, the fop, its arguments, the result or errno, and the latency in microseconds. File data is
+    shown as a byte count. `lines` holds the last `history` lines, in order of completion. `include-ops` selects the
+    fops to log, and `exclude-ops` omits some of them.
     """
 
     log_level: str = option(one_of(*LEVELS), default="debug", help="the level at which lines are logged")
-    history: int = option(integer(low=0, high=1_000_000), default=1000, help="lines kept in memory")
-    include_ops: Sequence[str] = option(fop_list, default=(), help="fops that are written; none: every one")
-    exclude_ops: Sequence[str] = option(fop_list, default=(), help="fops that are not written")
+    history: int = option(integer(low=0, high=1_000_000), default=1000, help="the number of lines to keep in memory")
+    include_ops: Sequence[str] = option(fop_list, default=(), help="the fops to log; by default all")
+    exclude_ops: Sequence[str] = option(fop_list, default=(), help="the fops not to log")
 
     lines: deque[str] = attrs.field(init=False, repr=False)
     _level: int = attrs.field(init=False, repr=False)

@@ -11,15 +11,15 @@ from volgraph.graph import Translator
 
 @attrs.define(eq=False)
 class Index(Translator):
-    """Hand every fop to the only child: storage/posix and storage/memory keep the heal index themselves.
+    """Forward every fop unchanged: storage/posix and storage/memory maintain the heal index themselves.
 
         volume index
           type features/index
           subvolumes brick
         end-volume
 
-    The type is accepted so that a stock volfile loads unchanged. A volfile without it has a heal index all the same.
-    The node costs nothing: its fops are the child's own.
+    The type is accepted so that a stock volfile loads unchanged. The heal index works without it. The node adds no
+    overhead.
     """
 
     ignored_options: ClassVar[frozenset[str]] = frozenset(

@@ -14,7 +14,7 @@ from ..storage.base import Leaf
 
 @attrs.define(eq=False)
 class Locks(Translator):
-    """Hand every fop to the only child: storage/posix and storage/memory answer lk, inodelk and entrylk themselves.
+    """Forward every fop unchanged: storage/posix and storage/memory implement lk, inodelk and entrylk themselves.
 
         volume locks
           type features/locks
@@ -22,15 +22,15 @@ class Locks(Translator):
           subvolumes brick
         end-volume
 
-    The type is accepted so that a stock volfile loads unchanged, and its options go to the bricks below. A volfile
-    without it has locks all the same. The node costs nothing: its fops are the child's own.
+    The type is accepted so that a stock volfile loads unchanged, and its options apply to the bricks below. Locks work
+    without it. The node adds no overhead.
     """
 
     notify_contention: bool = option(
-        kinds.boolean, default=True, help="tell the holder of an inode or entry lock that another client waits for it"
+        kinds.boolean, default=True, help="notify the holder of an inode or entry lock when another client is waiting"
     )
     notify_contention_delay: float = option(
-        kinds.duration(0, 60), default=5.0, help="seconds between two such notices for one lock"
+        kinds.duration(0, 60), default=5.0, help="the minimum interval between notifications for one lock"
     )
 
     ignored_options: ClassVar[frozenset[str]] = frozenset(

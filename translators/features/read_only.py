@@ -29,18 +29,18 @@ CHANGING_FLAGS = os.O_ACCMODE | os.O_TRUNC | os.O_CREAT
 
 @attrs.define(eq=False)
 class ReadOnly(Translator):
-    """Refuse every changing fop with EROFS; reads, listings and locks pass.
+    """Fail every modifying fop with EROFS. Reads, listings and locks are forwarded.
 
         volume readable
           type features/read-only
           subvolumes brick
         end-volume
 
-    As on a file system that is mounted read-only, opening a file for writing is refused too, and so is access(2) for
-    writing. A lookup passes unchanged. So a brick still takes the gfid that a lookup offers for a file that has none.
+    As on a read-only mount, opening a file for writing fails too, and so does access(2) with W_OK. Lookups are
+    forwarded unchanged, so a brick still assigns the gfid that a lookup offers to a file that has none.
     """
 
-    read_only: bool = option(boolean, default=True, help="off: let every fop pass, as in stock volfiles")
+    read_only: bool = option(boolean, default=True, help="off: allow every fop, as stock volfiles do")
 
     def relay(
         self, fop: Callable[Concatenate[Any, P], Awaitable[R]], *args: P.args, **kwargs: P.kwargs

@@ -11,7 +11,7 @@ from volgraph.graph import Translator
 
 @attrs.define(eq=False)
 class SnapviewClient(Translator):
-    """Hand every fop to the volume itself, the first child. Its snapshots, the second one, are not shown.
+    """Forward every fop to the first child, which is the volume. The snapshots in the second child are not shown.
 
         volume photos-snapview-client
           type features/snapview-client
@@ -19,8 +19,8 @@ class SnapviewClient(Translator):
           subvolumes photos-md-cache photos-snapd-client
         end-volume
 
-    The type is accepted so that the volfile of a GlusterFS volume with `features.uss on` loads unchanged. The node
-    costs nothing: its fops are the first child's own.
+    The type is accepted so that the volfile of a GlusterFS volume with `features.uss on` loads unchanged. The node adds
+    no overhead.
     """
 
     children_allowed: ClassVar[tuple[int, int | None]] = (1, 2)

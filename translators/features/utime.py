@@ -18,19 +18,20 @@ from volgraph.graph.translator import FopTable
 
 @attrs.define(eq=False)
 class Utime(Translator):
-    """Send the time of this client's clock with each change, so that all copies of an object have the same times.
+    """Send this client's time with each change, so that all replicas of an object have the same timestamps.
 
         volume times
           type features/utime
           subvolumes mirror
         end-volume
 
-    A brick of GlusterFS keeps the times that clients send, and a change without one moves none. Other clients then go
-    on showing the old contents of a file, and a backup that goes by times misses the change. So a spec for bricks of
-    GlusterFS needs this type above its mirror. Each spec that GlusterFS makes has it. On other bricks it has no effect.
+    A GlusterFS brick stores the times that clients send, and a change without one updates no timestamp. Other clients
+    then keep serving the file's old contents from their caches, and a backup that compares times misses the change. A
+    spec for GlusterFS bricks therefore needs this type above its mirror, and every spec that GlusterFS generates has
+    it. It has no effect on other bricks.
     """
 
-    noatime: bool = option(boolean, default=True, help="off: reading a file changes the time of its last access")
+    noatime: bool = option(boolean, default=True, help="off: reading a file updates its access time")
 
     def features(self, inherited: Features) -> Features:
         return inherited.only("resolve", "batched_resolve", "checked_lookup", "noop_flush")

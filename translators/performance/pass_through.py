@@ -11,7 +11,7 @@ from volgraph.graph import Translator
 
 @attrs.define(eq=False)
 class PassThrough(Translator):
-    """Hand every fop to the only child. The type is accepted so that a stock volfile loads unchanged.
+    """Forward every fop unchanged. The type is accepted so that a stock volfile loads.
 
         volume threads
           type performance/io-threads
@@ -19,9 +19,9 @@ class PassThrough(Translator):
           subvolumes brick
         end-volume
 
-    In GlusterFS most of these types make a volume faster, and change no result. Here they do nothing. The node costs
-    nothing: its fops are the child's own.
+    In GlusterFS most of these types speed a volume up without changing any result. Here they do nothing, and add no
+    overhead.
     """
 
     ignored_options: ClassVar[frozenset[str]] = frozenset(("*",))
-    warning: ClassVar[str] = "hands everything on to its child"
+    warning: ClassVar[str] = "forwards every fop unchanged"

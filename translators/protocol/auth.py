@@ -158,14 +158,14 @@ class Rules:
             return f"auth.login.{volume}.ssl-allow does not name the certificate of '{certified_name}'"
         accepted = matches(address, listed(self.allow.get(volume, ())))
         if accepted and not self.insecure_ports and port.isdigit() and int(port) >= PRIVILEGED_PORTS:
-            return "the port is not a privileged one"
+            return "the client's port is not privileged"
         if username is not None and username in listed(self.logins.get(volume, ())):
             known = self.passwords.get(username)
             if known is None or not hmac.compare_digest(known.encode(), (password or "").encode()):
                 return "wrong password"
             return None
         if accepted and self.strict:
-            return "a login is needed"
+            return "a login is required"
         if accepted:
             return None
         if volume not in self.allow and volume not in self.logins:
@@ -208,7 +208,7 @@ class Rules:
     def mistakes(self, volumes: Sequence[str]) -> list[str]:
         """Return warnings about likely mistakes, such as rules that admit no client or bypass the password."""
         if not self.allow and not self.logins and not (self.tls and self.certified):
-            return [f"no client may attach: set auth.addr.{volumes[0]}.allow to the addresses that may"]
+            return [f"no client may attach: list the allowed addresses in auth.addr.{volumes[0]}.allow"]
         users = {user for allowed in self.logins.values() for user in listed(allowed)}
         found = [
             f"the addresses in auth.addr.{volume}.allow need no password: "
@@ -232,7 +232,7 @@ OWN_CERT, PRIVATE_KEY, CA_LIST = (f"/etc/ssl/glusterfs.{kind}" for kind in ("pem
 """The default paths that GlusterFS uses."""
 UNUSED = tuple(f"transport.socket.ssl-{name}" for name in ("cert-depth", "dh-param", "ec-curve"))
 """GlusterFS options that OpenSSL's defaults make unnecessary."""
-SHOWN_PASSWORD = "the password goes over the network as it is: turn transport.socket.ssl-enabled on"
+CLEARTEXT_PASSWORD = "the password is sent unencrypted: turn on transport.socket.ssl-enabled"
 
 
 def is_local(host: str) -> bool:
@@ -248,7 +248,7 @@ def missing_files(own_cert: str, private_key: str, ca_list: str) -> list[str]:
         try:
             os.stat(path)
         except FileNotFoundError:
-            found.append(f"there is no file {path} on this machine: correct transport.socket.{option}")
+            found.append(f"{path} does not exist on this machine: correct transport.socket.{option}")
         except OSError:
             pass  # the user who checks the spec may not be the one who opens it
     return found

@@ -242,7 +242,7 @@ def refuse_local_types(spec: Spec, source: str) -> None:
     """Raise `SpecError` if a fetched spec uses a type in `LOCAL_ONLY_TYPES`."""
     refused = [volume for volume in spec.volumes.values() if volume.type.text in LOCAL_ONLY_TYPES]
     if refused:
-        hint = "save the spec, read it, and open the file"
+        hint = "save the spec to a file, review it, and open that file"
         raise SpecError(
             volspec.Problem(
                 f"a fetched spec may not use {each.type.text}", source, each.type.position, each.name.text, hint
@@ -303,7 +303,7 @@ NO_SUCH_KEY = "user.volgraph-nothing"
 
 @attrs.define(eq=False, repr=False, on_setattr=attrs.setters.NO_OP)
 class SpecWatch(Exchange, Diagnosable):
-    """Go over to the new spec of a volume when glusterd has changed it.
+    """Switch to a volume's new spec when glusterd changes it.
 
         volume watched
           type protocol/spec-watch
@@ -313,19 +313,19 @@ class SpecWatch(Exchange, Diagnosable):
           subvolumes photos
         end-volume
 
-    glusterd tells its clients when a volume was changed. One that went on with the old spec would write to the old
-    copies alone. They blame no copy that they do not know, so its files would be missing on the new one, and in the
-    listings of other clients. So changes wait until the volume is up as it is now. Open files stay open, and keep their
-    fcntl locks. If the volume has new bricks, but cannot be used yet, changes fail with EROFS.
+    glusterd notifies its clients when a volume changes. A client that kept the old spec would write only to the old
+    replicas. These do not blame a replica that they do not know, so its files would be missing on the new replica and
+    in other clients' listings. Changes therefore wait until the volume is up with its new spec. Open files stay open,
+    and keep their fcntl locks. If the volume has new bricks that cannot be used yet, changes fail with EROFS.
 
-    A spec that was saved may be outdated from the start. So the volume is not used before glusterd has told how it is
-    now. If the server `remote-host` does not answer, those of the bricks are asked.
+    A saved spec may already be outdated when it is opened, so the volume is not used until glusterd has confirmed it.
+    If `remote-host` does not reply, the hosts of the bricks are queried.
 
-    A volume that is opened as `gluster://HOST/ID` has this type on top if glusterd has made its spec.
+    A volume that is opened as `gluster://HOST/ID` gets this type on top if glusterd has generated its spec.
     """
 
-    remote_host: str = option(kinds.address, help="where glusterd runs")
-    remote_port: int = option(kinds.integer(1, 65535), default=handshake.PORT, help="its port")
+    remote_host: str = option(kinds.address, help="the host that runs glusterd")
+    remote_port: int = option(kinds.integer(1, 65535), default=handshake.PORT, help="the port of glusterd")
     volfile_id: str = option(kinds.text, help="the name of the volume")
     bricks: tuple[str, ...] = option(kinds.words(), help="the names of the bricks in the spec")
 

@@ -62,7 +62,7 @@ class Forgotten:
         self.was = was
 
     def __getattr__(self, name: str) -> Any:
-        raise fail(errno.EBADFD, "what was locked through this fd may be locked by somebody else")
+        raise fail(errno.EBADFD, "the locks held through this fd were lost")
 
 
 @attrs.define(eq=False)

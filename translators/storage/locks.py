@@ -624,7 +624,7 @@ class LockTable:
 
     def _wait(self, queue: Queue, lock: Lock, answer: ReplyFuture[R], reply: R) -> None:
         if len(self._waiting) >= self._waiting_max or self._tally.by_client.get(lock.client, 0) >= self._client_max:
-            raise fail(errno.ENOLCK, f"{len(self._waiting)} requests wait for locks")
+            raise fail(errno.ENOLCK, f"{len(self._waiting)} lock requests are waiting")
         lock.answer, lock.reply = answer, reply
         queue.enqueue(lock)
         self._waiting[lock] = queue

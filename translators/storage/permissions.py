@@ -62,12 +62,12 @@ def parse(value: bytes) -> list[AclEntry]:
     """Parse an ACL into its entries. Raises EINVAL if it is invalid, and EOPNOTSUPP for an unknown version."""
     rest = len(value) - _VERSION.size
     if rest < 0 or rest % _ENTRY.size:
-        raise fail(errno.EINVAL, "a list of access rights is cut off")
+        raise fail(errno.EINVAL, "truncated ACL")
     if _VERSION.unpack_from(value)[0] != 2:
-        raise fail(errno.EOPNOTSUPP, "a list of access rights of another version")
+        raise fail(errno.EOPNOTSUPP, "unknown ACL version")
     entries = [AclEntry(*each) for each in _ENTRY.iter_unpack(value[_VERSION.size :])]
     if entries and not _is_valid(entries):
-        raise fail(errno.EINVAL, "a list of access rights is not in order")
+        raise fail(errno.EINVAL, "invalid ACL entries")
     return entries
 
 

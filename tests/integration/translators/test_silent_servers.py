@@ -34,7 +34,7 @@ async def test_the_next_command_waits_one_second_for_a_minute(tmp_path: Path) ->
             command = [sys.executable, "-m", "volgraph", "ls", "--wait", "600", str(tmp_path / "far.vol")]
             told = subprocess.run(command, capture_output=True, text=True, timeout=HANG_SECONDS, check=False)
 
-            assert "the server on 127.0.0.1 hangs" in told.stderr
+            assert "run on 127.0.0.1: volgraph serve SPEC" in told.stderr
             assert is_silent(far)
             (noted,) = Path(f"/tmp/volgraph-{os.geteuid()}").glob(f"127.0.0.1:{port}.silent")
             os.utime(noted, (0, noted.stat().st_mtime - NOTED_SECONDS))

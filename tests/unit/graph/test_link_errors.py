@@ -101,7 +101,7 @@ def test_a_stock_translator_is_passed_through_with_a_warning() -> None:
     text = "volume a\n type storage/memory\nend-volume\n"
     text += "volume b\n type performance/write-behind\n option cache-size 1MB\n subvolumes a\nend-volume"
 
-    assert any("hands everything on" in warning for warning in link(parse(text)).warnings)
+    assert any("forwards every fop" in warning for warning in link(parse(text)).warnings)
 
 
 def test_of_very_many_problems_the_first_are_told() -> None:
@@ -126,7 +126,7 @@ def test_options_without_effect_are_one_line_for_each_volume() -> None:
 @pytest.mark.parametrize(("directory", "whole"), [("/", "this machine"), ("~", "your home directory")])
 def test_a_brick_that_is_a_whole_home_or_machine_is_warned_of(directory, whole):
     text = f"volumes: {{a: {{type: storage/posix, options: {{directory: {directory}}}}}}}"
-    expected = f"volume a: everything in {whole} belongs to the volume: name a directory of its own"
+    expected = f"volume a: everything in {whole} would belong to the volume: use a dedicated directory"
     assert link(parse(text, format="yaml")).warnings == [expected]
 
 

@@ -24,6 +24,7 @@ from volgraph.graph._attrs import define, field
 from volgraph.graph.features import LISTING_BYTES, MESSAGE_BYTES
 from volgraph.graph.fops import stamp_of
 from volgraph.graph.helpers import read_in_full, write_in_full
+from volgraph.graph.status import Remedy, refusal
 from volgraph.graph.xdata import SYNC_DIR_ONLY_KEY
 
 R = TypeVar("R")
@@ -149,9 +150,9 @@ class Blocks:
                 raise
             try:
                 await self._make_directories(call)
-            except PermissionError as refusal:
-                cure = "write one file as root while server.root-squash is off"
-                raise OSError(errno.EACCES, f"the bricks refuse to make /.shard: {cure}") from refusal
+            except PermissionError as error:
+                remedy = Remedy("write one file as root while server.root-squash is off")
+                raise refusal(errno.EACCES, "the bricks do not allow creating /.shard", remedy) from error
         self.has_directory = True
 
     async def _make_directories(self, call: Call) -> None:

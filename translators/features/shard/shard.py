@@ -98,7 +98,7 @@ UNCOUNTED_SECONDS = 3.0
 
 @attrs.define(eq=False)
 class Shard(Translator):
-    """Cut each new file into blocks, which are files of their own. So one file can be larger than a brick.
+    """Split each new file into blocks that are stored as separate files, so that a file can be larger than a brick.
 
         volume blocks
           type features/shard
@@ -106,24 +106,23 @@ class Shard(Translator):
           subvolumes mirror
         end-volume
 
-    The first block is the file itself, and the others stand in `/.shard`, which callers do not see. Each file keeps the
-    size of its blocks, whatever the option says later. A file that was made without this type is not cut. `/.shard` is
-    made before the first change of a file, however short: without it GlusterFS's mounts read zeros.
+    The first block is the file itself. The others are stored in `/.shard`, which is hidden from callers. Each file
+    keeps its block size if the option changes later, and a file created without this type is never split. `/.shard` is
+    created before the first change of any file, however short, because GlusterFS mounts read zeros without it.
 
-    A write that makes a file longer locks the file, as truncate does. So several clients can append to one file.
-    GlusterFS's mounts take no such lock: [beside them](../gluster.md#appending-to-a-sharded-file) that holds only in
-    the first block. A write or a truncate that fails may leave bytes behind the end. In the first block the next append
-    waits 3 seconds for their writer, and then makes them a part of the file.
+    A write that extends a file locks it, as truncate does, so several clients can append to one file. GlusterFS mounts
+    take no such lock: [alongside them](../gluster.md#appending-to-a-sharded-file) this holds only within the first
+    block. A failed write or truncate may leave bytes beyond the end of the file. In the first block, the next append
+    waits 3 seconds for their writer and then makes them part of the file.
 
-    The blocks of a removed file go when the client that removed it has closed it; if that one dies before, another one
-    removes them. A program of another client that still has the file open then gets ESTALE behind the first block.
-    If two clients remove the last two names of a file at the same moment, its blocks stay.
+    The blocks of an unlinked file are removed when the client that unlinked it closes it. If that client dies first,
+    another one removes them. Any other client that still has the file open then gets ESTALE beyond the first block. If
+    two clients unlink the last two links of a file concurrently, its blocks remain.
 
-    To reserve space behind the end of a file (`fallocate` with the size kept) is EOPNOTSUPP where that needs further
-    blocks.
+    `fallocate` with FALLOC_FL_KEEP_SIZE fails with EOPNOTSUPP if it needs blocks beyond the end of the file.
     """
 
-    shard_block_size: int = option(kinds.size(low=UNIT), default=64 << 20, help="the size of the blocks of new files")
+    shard_block_size: int = option(kinds.size(low=UNIT), default=64 << 20, help="the block size of new files")
 
     ignored_options = frozenset(("shard-lru-limit", "shard-deletion-rate"))
     """Large writes are preferred, because each extending write costs several round trips to update the size."""
@@ -853,7 +852,7 @@ class Shard(Translator):
             before = await self._size(call, fd)
             end = offset + length
             if keep_size and end > max(-(-before.length // block_size), 1) * block_size:
-                raise fail(errno.EOPNOTSUPP, "to reserve space behind the end of a file that is cut into blocks")
+                raise fail(errno.EOPNOTSUPP, "fallocate beyond the end of a sharded file")
             if length > block_size:
                 space = await self.child.statfs(by_itself(call), Loc(fd.gfid))
                 if length > space.bavail * space.frsize:
@@ -915,7 +914,7 @@ class Shard(Translator):
         """Raise EOPNOTSUPP if either file is sharded, so that the caller falls back to reading and writing."""
         for fd in (fd_in, fd_out):
             if (await self._file(call, fd)).block_size:
-                raise fail(errno.EOPNOTSUPP, "copy_file_range of a file that is cut into blocks")
+                raise fail(errno.EOPNOTSUPP, "copy_file_range of a sharded file")
         return await self.child.copy_file_range(call, fd_in, offset_in, fd_out, offset_out, length, flags)
 
     # --- extended attributes: callers can neither read nor change the two shard xattrs --------------------------------

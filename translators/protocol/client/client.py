@@ -68,7 +68,7 @@ from volgraph.graph.status import SPEC, Code, Impact, Problem, Remedy, cause_of
 from volgraph.graph.status.text import advice
 from volgraph.graph.xdata import MISSED_KEY, WAY_KEY
 
-from ..auth import CA_LIST, OWN_CERT, PRIVATE_KEY, SHOWN_PASSWORD, UNUSED, is_local, missing_files, tls_context
+from ..auth import CA_LIST, CLEARTEXT_PASSWORD, OWN_CERT, PRIVATE_KEY, UNUSED, is_local, missing_files, tls_context
 from ..gluster_compat import split_xattrop
 from ..wire import handshake
 from ..wire.extensions import PLACES_MAX, encode_path_hint
@@ -125,7 +125,7 @@ OF_CLUSTER = re.compile(r"([A-Za-z0-9_-]+)-client-[0-9]+")
 
 @attrs.define(eq=False, repr=False)
 class Client(Translator, Remote, Diagnosable):
-    """A volume that another process serves, over the GlusterFS 4.x protocol.
+    """A volume that another process serves over the GlusterFS 4.x protocol.
 
         volume far
           type protocol/client
@@ -134,45 +134,47 @@ class Client(Translator, Remote, Diagnosable):
           option remote-subvolume brick
         end-volume
 
-    It is up as soon as the server has admitted it, says that the volume is up there, and has opened all files again
-    that were open before. While the volume is still coming up at the server, opening a graph with this node waits for
-    it.
+    The node is up once the server has admitted it, has reported the volume up, and has reopened all files that were
+    open before. Opening a graph with this node waits while the volume is still starting on the server.
 
-    When the connection ends, every call on its way fails with ENOTCONN, and the node is down until it is connected
-    again. The server has then released all locks. So a file through which an fcntl lock was held fails with EBADFD
-    until it is closed (see `strict-locks`).
+    When the connection ends, all calls in flight fail with ENOTCONN, and the node is down until it has reconnected. The
+    server releases the client's locks, so a file through which an fcntl lock was held fails with EBADFD until it is
+    closed (see `strict-locks`).
 
-    `remote-host` may list several servers that export the same volume, such as `east1,east2:24008`. The client uses
-    one at a time. It moves to the next when the connection ends, or the volume is down there. Each move is a reconnect.
+    `remote-host` may list several servers that export the same volume, such as `east1,east2:24008`. The client uses one
+    at a time, and fails over to the next when the connection ends or the volume is down there. A failover is a
+    reconnect.
 
-    With `transport.socket.ssl-enabled` both sides show a certificate, and each checks that of the other. The server's
-    must be for its entry in `remote-host`.
+    With `transport.socket.ssl-enabled`, each side presents a certificate and verifies the other's. The server's must
+    match its entry in `remote-host`.
     """
 
     remote_host: str = option(
         endpoints,
-        help="the server, as HOST, HOST:PORT or [IPV6]:PORT; a comma-separated list names standby servers as well",
+        help="the server, as HOST, HOST:PORT or [IPV6]:PORT; a comma-separated list adds standby servers",
     )
-    remote_subvolume: str = option(kinds.text, help="the volume to attach to, by the name it has there")
+    remote_subvolume: str = option(kinds.text, help="the name of the volume on the server")
     remote_port: int | None = option(
         kinds.integer(1, 65535),
         default=None,
-        help="the port of each host that names none; by default the port mapper is asked",
+        help="the port for hosts that specify none; by default the port mapper is queried",
     )
     ping_timeout: float = option(
         kinds.duration(0, 1013),
         default=10.0,
         aliases=("transport-timeout",),
-        help="seconds of silence, with calls on their way, after which the server counts as dead; 0: never. A user"
-        " waits so long once: for the next minute, each program that opens the volume gives the server one second",
+        help="how long the server may be silent while calls are in flight before it is considered dead; 0: no limit."
+        " For a minute after such a timeout, the user's other processes wait only one second when they open the volume",
     )
     frame_timeout: float = option(
         kinds.duration(0, 86400),
         default=1800.0,
-        help="seconds that one call may take, except for blocking locks; 0: no limit",
+        help="the timeout of one call, except for blocking locks; 0: no limit",
     )
-    reconnect_interval: float = option(kinds.duration(0.001), default=3.0, help="seconds between attempts to connect")
-    username: str | None = option(kinds.text, default=None, help="for servers that ask for a login")
+    reconnect_interval: float = option(
+        kinds.duration(0.001), default=3.0, help="the interval between connection attempts"
+    )
+    username: str | None = option(kinds.text, default=None, help="the user name, for servers that require a login")
     password: str | None = option(kinds.text, default=None, secret=True, help="the password of `username`")
     send_gids: bool = option(kinds.boolean, default=True, help="send the caller's supplementary groups")
     strict_locks: bool = option(
@@ -181,20 +183,24 @@ class Client(Translator, Remote, Diagnosable):
     transport_type: str = option(
         kinds.one_of("tcp", "socket", "tcp/client"), default="tcp", help="the only transport is TCP"
     )
-    ssl_enabled: bool = option(
-        kinds.boolean, default=False, key="transport.socket.ssl-enabled", help="use TLS, and nothing else"
-    )
+    ssl_enabled: bool = option(kinds.boolean, default=False, key="transport.socket.ssl-enabled", help="require TLS")
     ssl_own_cert: str = option(
         kinds.path,
         default=OWN_CERT,
         key="transport.socket.ssl-own-cert",
-        help="the certificate shown to the other side",
+        help="the certificate to present to the peer",
     )
     ssl_private_key: str = option(
-        kinds.path, default=PRIVATE_KEY, key="transport.socket.ssl-private-key", help="its key"
+        kinds.path,
+        default=PRIVATE_KEY,
+        key="transport.socket.ssl-private-key",
+        help="the private key of that certificate",
     )
     ssl_ca_list: str = option(
-        kinds.path, default=CA_LIST, key="transport.socket.ssl-ca-list", help="who must have signed the other side's"
+        kinds.path,
+        default=CA_LIST,
+        key="transport.socket.ssl-ca-list",
+        help="the certificate authorities that must have signed the peer's certificate",
     )
     ssl_cipher_list: str | None = option(
         kinds.text,
@@ -206,7 +212,7 @@ class Client(Translator, Remote, Diagnosable):
         kinds.boolean,
         default=True,
         key="transport.socket.ssl-check-host",
-        help="off: take any certificate of these signers, also one that is not for `remote-host`",
+        help="off: accept a certificate from those authorities even if it is not for `remote-host`",
     )
 
     _tls: SSLContext | None = attrs.field(init=False, default=None)
@@ -261,10 +267,10 @@ class Client(Translator, Remote, Diagnosable):
     def warnings(self) -> Sequence[str]:
         if self.ssl_enabled:
             return missing_files(self.ssl_own_cert, self.ssl_private_key, self.ssl_ca_list)
-        return [SHOWN_PASSWORD] if self._shows_password else ()
+        return [CLEARTEXT_PASSWORD] if self._sends_cleartext_password else ()
 
     @property
-    def _shows_password(self) -> bool:
+    def _sends_cleartext_password(self) -> bool:
         """True if the password crosses the network unencrypted."""
         all_local = all(is_local(each.endpoint.host) for each in self._candidates)
         return self.password is not None and not self.ssl_enabled and not all_local
@@ -287,8 +293,8 @@ class Client(Translator, Remote, Diagnosable):
         if self.ssl_enabled:
             own = (self.ssl_own_cert, self.ssl_private_key, self.ssl_ca_list, self.ssl_cipher_list)
             self._tls = tls_context(False, *own, check_host=self.ssl_check_host)
-        elif self._shows_password:
-            log.warning("%s: %s", self.name, SHOWN_PASSWORD)
+        elif self._sends_cleartext_password:
+            log.warning("%s: %s", self.name, CLEARTEXT_PASSWORD)
         self._uuid = self.seams.new_gfid().text
 
     def notify(self, event: Event) -> None:
@@ -621,7 +627,9 @@ class Client(Translator, Remote, Diagnosable):
                 verb = "set" if self.username is None else "correct"
                 login = Remedy(f"{verb} username and password of {self.name} in {SPEC}")
                 return [login, Remedy("or allow this machine in the server's auth.addr options")]
-            case Failure.PORT_DENIED | Failure.GLUSTERD_PORT_DENIED:
+            case Failure.GLUSTERD_PORT_DENIED:
+                return [ALLOW_ANY_PORT]
+            case Failure.PORT_DENIED:
                 return [Remedy("turn on the server's option rpc-auth-allow-insecure")]
             case Failure.TLS_REQUIRED:
                 return [Remedy(f"the server may require TLS: turn on transport.socket.ssl-enabled in {SPEC}")]
@@ -645,8 +653,6 @@ class Client(Translator, Remote, Diagnosable):
         match failure:
             case Failure.BRICK_STOPPED:
                 return [start, Remedy("if its disk is lost, use `gluster volume replace-brick`")]
-            case Failure.GLUSTERD_PORT_DENIED:
-                return [ALLOW_ANY_PORT]
             case Failure.PORT_DENIED:
                 allow = gluster("to allow clients on any port", "set", "server.allow-insecure", "on")
                 return [allow, Remedy("then stop and start the volume")]
@@ -788,7 +794,7 @@ class Client(Translator, Remote, Diagnosable):
         """Send an open, opendir or create. The fd is anonymous until the reply supplies its number."""
         if self._ready is not None and len(self._fds) >= self._ready.limits.open_fds:
             most = self._ready.limits.open_fds
-            raise fail(errno.EMFILE, f"{self.name}: the server keeps {most} files open for one client")
+            raise fail(errno.EMFILE, f"{self.name}: the server allows {most} open files per client")
         pending = self._wind(procedure, call, *args)
         slot = self._fds.add(fd, call, gfid, flags, is_dir)
         future: ReplyFuture[Any] = ReplyFuture()

@@ -142,7 +142,7 @@ class Calls:
                     return
                 self._take_record(record)
         except ProtocolError as error:
-            self.end(f"the server does not follow the protocol: {error}")
+            self.end(f"protocol error from the server: {error}")
 
     def drained(self) -> None:
         """Do nothing: the client limits the calls in flight and ignores the socket's buffer space."""
@@ -162,7 +162,7 @@ class Calls:
         pending = self._calls.pop(xid, None)
         if pending is None:
             if xid not in self._late:
-                raise ProtocolError(f"an answer to call {xid}, which was not sent")
+                raise ProtocolError(f"a reply to call {xid}, which was not sent")
             self._late.discard(xid)
             return
         self._uncount(pending)
@@ -203,13 +203,13 @@ class Calls:
             decode = procedure.decode_reply if call.attributes else procedure.decode_brief
         payload: Buffer = b"" if procedure.data_at is None else args[procedure.data_at]
         if len(payload) > PAYLOAD_BYTES_MAX:
-            most = f"one write has {PAYLOAD_BYTES_MAX} bytes at most"
+            most = f"the limit for one write is {PAYLOAD_BYTES_MAX} bytes"
             raise fail(errno.EMSGSIZE, f"{self._owner.name}: {procedure.fop} with {len(payload)} bytes: {most}")
         if len(body) + len(payload) + HEAD_BYTES_MAX > self.limits.record_bytes or self.ended.settled:
             self._check_size(procedure.fop, body, payload)
         if procedure.locks and procedure.blocks(args):
             if len(self._calls) >= LOCKS_MAX:
-                raise fail(errno.ENOLCK, f"{self._owner.name}: {LOCKS_MAX} calls wait for locks")
+                raise fail(errno.ENOLCK, f"{self._owner.name}: {LOCKS_MAX} lock requests are waiting")
             pending = Pending(decode, self._now(), True)
         else:
             pending = Pending(decode, self._now(), False, args[1] if procedure.asks_for_bytes else len(payload))
@@ -240,7 +240,7 @@ class Calls:
             for procedure, (_, (each, *args)) in zip(procedures, steps, strict=True)
         ]
         body = encode_calls(procedures, bodies)
-        self._check_size("a chain", body)
+        self._check_size("a compound request", body)
 
         def decode(reader: Reader) -> list[Outcome[Any]]:
             outcomes = [Outcome(node, *result) for result in read_results(reader, procedures)]
@@ -404,7 +404,7 @@ class Calls:
         since = self._silent_since()
         if now >= since + self._ping_timeout:
             self.ping_timed_out = True
-            self.end(f"no answer for {self._ping_timeout:g} s")
+            self.end(f"no reply for {self._ping_timeout:g} s")
             return
         if now >= since + self._ping_timeout / 2 and self._pinged_at < since:
             self._pinged_at = now
@@ -420,13 +420,13 @@ class Calls:
             if not pending.waits_for_lock and pending.sent_at <= sent_before
         ]
         if len(self._late) + len(overdue) > LATE_MAX:
-            self.end(f"{LATE_MAX} answers are overdue")
+            self.end(f"{LATE_MAX} replies are overdue")
             return
         for xid, pending in overdue:
             del self._calls[xid]
             self._late.add(xid)
             self._uncount(pending)
-            pending.reject(fail(errno.ENOTCONN, f"{self._owner.name}: no answer in {self._frame_timeout:g} s"))
+            pending.reject(fail(errno.ENOTCONN, f"{self._owner.name}: no reply in {self._frame_timeout:g} s"))
         self._send_waiting()
 
 

@@ -68,9 +68,7 @@ class OpenFds:
         if slot is None:
             return ANONYMOUS
         if slot.lost:
-            raise fail(
-                errno.EBADFD, f"{self._owner.name}: the file or its locks were lost with a connection: open it again"
-            )
+            raise fail(errno.EBADFD, f"{self._owner.name}: the file or its locks were lost in a reconnect; reopen it")
         return slot.number
 
     def add(self, fd: Fd, call: Call, gfid: Gfid, flags: int, is_dir: bool) -> OpenFd:

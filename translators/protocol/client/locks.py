@@ -17,6 +17,7 @@ from typing import Any
 
 from volgraph.graph import Call, EntryLockCommand, Flock, Gfid, Loc, LockCommand, LockType, Translator
 from volgraph.graph._attrs import define, field
+from volgraph.graph.status import Remedy, one_line
 from volgraph.graph.xdata import WITHDRAW_KEY
 
 from ..wire.procedures import ANONYMOUS, BY_FOP, Procedure
@@ -186,11 +187,11 @@ log = logging.getLogger("volgraph")
 LONG_SECONDS = 3.0
 AGAIN_SECONDS = 60.0
 """Minimum interval between warnings."""
-ADVICE = (
-    "if a program that uses the volume is stopped (Ctrl-Z, a debugger), here or on another machine, let it go on (fg,"
-    " kill -CONT) or end it; one that blocks its event loop after a change needs the option eager-entry-lock off"
+REMEDIES = (
+    Remedy("if a client on any machine is suspended (Ctrl-Z, a debugger), resume it (fg, kill -CONT) or stop it"),
+    Remedy("a client that blocks its event loop after a change needs the option eager-entry-lock off"),
 )
-IN_A_CLUSTER = "; or GlusterFS is moving the file: gluster volume status VOLUME tasks"
+IN_A_CLUSTER = Remedy("to see whether GlusterFS is migrating it", ("gluster", "volume", "status", "VOLUME", "tasks"))
 
 
 @define(eq=False)
@@ -203,7 +204,7 @@ class LongWaits:
     _waiting: dict[Pending, tuple[float, str]] = field(init=False, factory=dict)
     """Requests that no warning has covered yet, oldest first, each with its start time and what it waits for."""
     _watching: bool = field(init=False, default=False)
-    _told_at: float = field(init=False, default=-math.inf)
+    _warned_at: float = field(init=False, default=-math.inf)
 
     def follow(self, fop: str, args: Sequence[Any], request: Pending) -> None:
         """Watch a request. Call this for every blocking lock request."""
@@ -222,13 +223,12 @@ class LongWaits:
         clock = self.client.seams.clock
         while self._waiting:
             request, (since, subject) = next(iter(self._waiting.items()))
-            await clock.sleep(max(0.0, max(since + LONG_SECONDS, self._told_at + AGAIN_SECONDS) - clock.monotonic()))
+            await clock.sleep(max(0.0, max(since + LONG_SECONDS, self._warned_at + AGAIN_SECONDS) - clock.monotonic()))
             if request in self._waiting:
-                self._told_at = clock.monotonic()
+                self._warned_at = clock.monotonic()
                 self._waiting.clear()
-                where = f"{self.client.name} ({self.server})"
-                advice = ADVICE + (IN_A_CLUSTER if self.in_cluster else "")
-                log.warning("waiting for another program, which has locked %s on %s: %s", subject, where, advice)
+                fact = f"waiting for another client, which has locked {subject} on {self.client.name} ({self.server})"
+                log.warning("%s", one_line(fact, (*REMEDIES, IN_A_CLUSTER) if self.in_cluster else REMEDIES))
         self._watching = False
 
 

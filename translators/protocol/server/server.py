@@ -36,10 +36,10 @@ from volgraph.volspec import SpecError, parse
 
 from ..auth import (
     CA_LIST,
+    CLEARTEXT_PASSWORD,
     OWN_CERT,
     PRIVATE_KEY,
     SECURITY,
-    SHOWN_PASSWORD,
     UNUSED,
     Patterns,
     Rules,
@@ -80,45 +80,45 @@ class Server(Translator, Listening):
           subvolumes brick
         end-volume
 
-    A client attaches to a volume below by its name. `auth` says which clients may: by default, none. To admit those
-    that know a password, name a user for the volume, and the password of that user:
+    A client attaches to a volume below by name. The `auth` options determine which clients may; by default none may. To
+    admit clients by password, allow a user for the volume and set that user's password:
 
           option auth.login.brick.allow anna
           option auth.login.anna.password secret
 
-    The client has `option username anna` and `option password secret`. The password goes over the network as it is,
-    unless both have `transport.socket.ssl-enabled` on. A client whose address is allowed needs no password, unless
+    The client sets `option username anna` and `option password secret`. The password is sent unencrypted unless both
+    sides have `transport.socket.ssl-enabled` on. A client from an allowed address needs no password, unless
     `strict-auth-accept` is on.
 
-    With TLS a client must show a certificate that one of `transport.socket.ssl-ca-list` has signed. Others are cut off,
-    and so is a client that speaks no TLS.
+    With TLS, a client must present a certificate signed by an authority in `transport.socket.ssl-ca-list`. Other
+    clients are disconnected, including those that do not use TLS.
 
-    The server believes what a client says of its user and group. So it listens on the loopback address only, unless
-    `bind-address` names another one (`0.0.0.0`: every address of the machine).
+    The server trusts the user and group that a client claims. It therefore listens only on the loopback address, unless
+    `bind-address` names another one (`0.0.0.0`: all addresses of the machine).
 
-    A served mirror can be one copy of a client's own mirror, whatever their names are: the server keeps their
-    changelogs and locks apart (`trusted.afr.above.*`).
+    A served mirror can be a replica of a client's own mirror, whatever their names are: the server keeps their
+    changelogs and locks separate (`trusted.afr.above.*`).
 
-    A client that is itself part of a server is disconnected if it is silent for its own `ping-timeout` while a lock is
-    waited for. This releases the locks of a frozen inner server, so that its standby can take over.
+    A client that is itself part of a server is disconnected if it is silent for its own `ping-timeout` while a lock
+    request is waiting. This releases the locks of a frozen inner server, so that its standby can take over.
 
-    A server that stops first answers all calls of its clients, except for locks that other clients hold.
+    Before it stops, a server completes all calls in flight, except requests for locks that other clients hold.
 
-    Limits: 2,048 clients; the next one gets EUSERS, and tries again. For each client:
+    Limits: 2,048 clients; further ones get EUSERS and retry. For each client:
 
-    - a message has `record-size-max` bytes at most (EMSGSIZE), the contents of one write 16 MiB;
-    - 65,536 files and directories are open at most (EMFILE), and as many calls wait for locks (ENOLCK);
-    - 4,096 other calls are under way at most. Together with the answers that the client has not taken yet, they hold
-      32 MiB. A client that sends more is not refused: the server stops reading from it until there is room. A client of
-      volgraph sends less, 1,024 calls and 16 MiB, so that the server always reads its pings;
-    - it must attach within 30 s after it has connected, and send each message within 120 s.
+    - a message may have `record-size-max` bytes (EMSGSIZE), and the data of one write 16 MiB;
+    - 65,536 files and directories may be open (EMFILE), and as many lock requests may wait (ENOLCK);
+    - 4,096 other calls may be in flight. Together with the replies that the client has not read yet, they may hold
+      32 MiB. Beyond that, the server stops reading from the client until it has capacity again. A volgraph client sends
+      at most 1,024 calls and 16 MiB, so the server always reads its pings;
+    - it must attach within 30 s of connecting, and send each message within 120 s.
     """
 
     listen_port: int = option(
         kinds.integer(0, 65535),
         default=PORT,
         aliases=("transport.socket.listen-port",),
-        help="the TCP port; 0: any free one, which `Server.port` then tells",
+        help="the TCP port; 0: any free port, which `Server.port` reports",
     )
     bind_address: str = option(
         kinds.address, default="127.0.0.1", aliases=("transport.socket.bind-address",), help="the address to listen on"
@@ -130,7 +130,10 @@ class Server(Translator, Listening):
         help="addresses that may attach to the volume *: shell patterns, networks or host names; `!` excludes one",
     )
     auth_reject: Mapping[str, Patterns] = option(
-        kinds.words(), key="auth.addr.*.reject", aliases=("auth.ip.*.reject",), help="addresses that may not"
+        kinds.words(),
+        key="auth.addr.*.reject",
+        aliases=("auth.ip.*.reject",),
+        help="addresses that may not attach to the volume *",
     )
     auth_login: Mapping[str, Patterns] = option(
         kinds.words(), key="auth.login.*.allow", help="users that may attach to the volume *, with their passwords"
@@ -138,41 +141,43 @@ class Server(Translator, Listening):
     auth_password: Mapping[str, str] = option(
         kinds.text, key="auth.login.*.password", secret=True, help="the password of the user *"
     )
-    strict_auth_accept: bool = option(
-        kinds.boolean, default=False, help="an allowed address is not enough: each client needs a login, too"
-    )
+    strict_auth_accept: bool = option(kinds.boolean, default=False, help="require a login even from allowed addresses")
     rpc_auth_allow_insecure: bool = option(
-        kinds.boolean, default=True, help="admit clients by address that come from a port above 1023"
+        kinds.boolean, default=True, help="admit clients from allowed addresses even on ports above 1023"
     )
     record_size_max: int = option(
-        kinds.size(64 * 1024, 1 << 30), default=RECORD_BYTES_MAX, help="the longest message a client may send"
+        kinds.size(64 * 1024, 1 << 30), default=RECORD_BYTES_MAX, help="the maximum size of a message from a client"
     )
     volume_filename: str | None = option(
         kinds.path,
         default=None,
         aliases=("client-volume-filename",),
-        help="the spec to hand to clients that ask, whatever ID they name",
+        help="the spec to publish to clients, for any ID",
     )
     volume_filenames: Mapping[str, str] = option(
-        kinds.path, key="volume-filename.*", help="the spec to hand out under the ID *"
+        kinds.path, key="volume-filename.*", help="the spec to publish under the ID *"
     )
     transport_type: str = option(
         kinds.one_of("tcp", "socket", "tcp/server"), default="tcp", help="the only transport is TCP"
     )
-    ssl_enabled: bool = option(
-        kinds.boolean, default=False, key="transport.socket.ssl-enabled", help="take only clients that use TLS"
-    )
+    ssl_enabled: bool = option(kinds.boolean, default=False, key="transport.socket.ssl-enabled", help="require TLS")
     ssl_own_cert: str = option(
         kinds.path,
         default=OWN_CERT,
         key="transport.socket.ssl-own-cert",
-        help="the certificate shown to the other side",
+        help="the certificate to present to the peer",
     )
     ssl_private_key: str = option(
-        kinds.path, default=PRIVATE_KEY, key="transport.socket.ssl-private-key", help="its key"
+        kinds.path,
+        default=PRIVATE_KEY,
+        key="transport.socket.ssl-private-key",
+        help="the private key of that certificate",
     )
     ssl_ca_list: str = option(
-        kinds.path, default=CA_LIST, key="transport.socket.ssl-ca-list", help="who must have signed the other side's"
+        kinds.path,
+        default=CA_LIST,
+        key="transport.socket.ssl-ca-list",
+        help="the certificate authorities that must have signed the peer's certificate",
     )
     ssl_cipher_list: str | None = option(
         kinds.text,
@@ -183,7 +188,7 @@ class Server(Translator, Listening):
     ssl_allow: Mapping[str, Patterns] = option(
         kinds.words(),
         key="auth.login.*.ssl-allow",
-        help="with TLS: the names in the certificates of the clients that may attach to the volume *",
+        help="with TLS, the certificate names of the clients that may attach to the volume *",
     )
 
     process_uuid: str = attrs.field(init=False, default="")
@@ -230,7 +235,7 @@ class Server(Translator, Listening):
         for named, key in ((self.auth, "addr"), (self.auth_login, "login")):
             for name in named:
                 if name not in below:
-                    hint = f"below are: {', '.join(sorted(below)[:20])}"
+                    hint = f"the volumes below it are: {', '.join(sorted(below)[:20])}"
                     found.append((f"auth.{key}.{name}.allow", f"no volume '{name}' below this server", hint))
         return found
 
@@ -241,7 +246,7 @@ class Server(Translator, Listening):
         shown = self.auth_password and not self.ssl_enabled and not is_local(self.bind_address)
         if self.ssl_enabled:
             found += missing_files(self.ssl_own_cert, self.ssl_private_key, self.ssl_ca_list)
-        return [*found, SHOWN_PASSWORD] if shown else found
+        return [*found, CLEARTEXT_PASSWORD] if shown else found
 
     async def resolve_hosts(self) -> list[str]:
         """Resolve the host names in the address rules. Return a warning for each name that has no address."""
@@ -336,7 +341,7 @@ class Server(Translator, Listening):
         if State.UP in states and self.state is not State.UP:
             self.rise(ChildUp(self))
         elif states == {State.DOWN} and self.state is not State.DOWN:
-            self.rise(ChildDown(self, "everything below is down"))
+            self.rise(ChildDown(self, "all subvolumes are down"))
 
     async def _watch_volumes(self) -> None:
         """Report state changes of deeper volumes to their clients, since their events may not reach the server."""
@@ -355,7 +360,7 @@ class Server(Translator, Listening):
     async def stop(self) -> None:
         self.stop_serving()
         for session in list(self._sessions):
-            session.end("the server stops", in_order=True)
+            session.end("the server is stopping", in_order=True)
         with anyio.move_on_after(CLOSING_SECONDS):
             for closed in list(self._closing.values()):
                 await closed
@@ -369,8 +374,10 @@ class Server(Translator, Listening):
         session = self.session_type(self, connection, self._accepted)
         self._sessions[session] = None
         if len(self._sessions) > CONNECTIONS_MAX:
-            log.warning("%s: %s is turned away: %d connections", self.name, connection.peer, CONNECTIONS_MAX)
-            session.end(f"{CONNECTIONS_MAX} are connected already")
+            log.warning(
+                "%s: rejecting %s: the limit of %d connections is reached", self.name, connection.peer, CONNECTIONS_MAX
+            )
+            session.end(f"the limit of {CONNECTIONS_MAX} connections is reached")
         return session
 
     def session_ended(self, session: Session) -> None:
@@ -410,7 +417,7 @@ class Server(Translator, Listening):
         if refusal is not None:
             raise fail(errno.EACCES, f"Authentication failed: {refusal}")
         if self.clients >= CLIENTS_MAX:
-            raise fail(errno.EUSERS, f"{CLIENTS_MAX} clients are attached already, as many as this server takes")
+            raise fail(errno.EUSERS, f"the server's limit of {CLIENTS_MAX} clients is reached")
         return volume
 
     def spec(self, key: str, peer: str | None = None) -> str:

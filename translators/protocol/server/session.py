@@ -131,7 +131,7 @@ class Session:
         self._resume()
 
     def lost(self, error: OSError | None) -> None:
-        if error is not None and str(error.strerror).startswith("TLS: the certificate"):
+        if error is not None and getattr(error, "bad_certificate", False):  # a `TlsError`
             log.warning("%s: %s may not attach: %s", self._server.name, self.connection.peer, error.strerror)
         self.end(str(error.strerror) if error is not None else "closed by the client")
         self._server.connection_closed(self)
@@ -244,7 +244,7 @@ class Session:
         answer: dict[str, str | int | bytes]
         try:
             if self.serving is not None:
-                raise fail(errno.EBUSY, "this connection is attached already")
+                raise fail(errno.EBUSY, "this connection is already attached")
             volume = self._server.admitted(self.connection, options)
         except OSError as error:
             log.warning("%s: %s may not attach: %s", self._server.name, self.connection.peer, error)
@@ -252,7 +252,7 @@ class Session:
             self._reply(xid, handshake.setvolume_reply(-1, error.errno or errno.EINVAL, answer))
             return
         if handshake.is_client_of_first_release(options):
-            old = "is a program of volgraph's first release, and may read a copy that is old or not complete: update it"
+            old = "runs the first release of volgraph, which may read a stale or incomplete replica; hint: update it"
             log.warning("%s: %s %s", self._server.name, self.connection.peer, old)
         if _is_below_a_mirror(volume):
             self.client = f"{OUT_OF_BAND}/{self.client}"
@@ -363,8 +363,8 @@ class Session:
         if self._lease_seconds == handshake.NO_LIMIT or not self._reading or self.ended:
             return
         if self._probed_seconds >= self._lease_seconds:
-            reason = f"silent for {self._probed_seconds:g} s while a lock is waited for"
-            log.warning("%s: %s is disconnected: %s", self._server.name, self.connection.peer, reason)
+            reason = f"silent for {self._probed_seconds:g} s while a lock request is waiting"
+            log.warning("%s: disconnecting %s: %s", self._server.name, self.connection.peer, reason)
             self.end(reason)
         else:
             self._probed_seconds += interval
@@ -380,14 +380,14 @@ class Session:
 
     def _end_when_answered(self) -> None:
         if self._stopping and not self._waiting and (self.serving is None or not self.serving.outstanding):
-            self.end("the server stops", in_order=True)
+            self.end("the server is stopping", in_order=True)
 
     def end(self, reason: str, in_order: bool = False) -> None:
         """End this session. If `in_order` is true, deliver the replies that are already queued before closing."""
         if self.ended:
             return
         self.ended = True
-        log.info("%s: %s is gone: %s", self._server.name, self.connection.peer, reason)
+        log.info("%s: %s has disconnected: %s", self._server.name, self.connection.peer, reason)
         self._waiting.clear()
         if in_order:
             self.connection.finish()

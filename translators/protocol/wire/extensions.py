@@ -56,7 +56,7 @@ def read_calls(reader: Reader) -> list[tuple[Procedure, Reader]]:
     for _ in range(_count(reader)):
         procedure = PROCEDURES.get(reader.word())
         if procedure is None or procedure.fop not in CHAINED:
-            raise ProtocolError("a chain with a call that it may not have")
+            raise ProtocolError("a compound request with a call that is not allowed in one")
         calls.append((procedure, Reader(reader.opaque(CALL_BYTES_MAX))))
     reader.done()
     return calls
@@ -80,14 +80,14 @@ def read_results(reader: Reader, procedures: Sequence[Procedure]) -> list[tuple[
             break
     reader.done()
     if len(results) < count or (count < len(procedures) and results[-1][1] is None):
-        raise ProtocolError(f"{count} results for a chain of {len(procedures)} calls")
+        raise ProtocolError(f"{count} results for a compound request of {len(procedures)} calls")
     return results
 
 
 def _count(reader: Reader) -> int:
     count = reader.word()
     if not 0 < count <= CALLS_MAX:
-        raise ProtocolError(f"a chain of {count} calls; 1 to {CALLS_MAX} are allowed")
+        raise ProtocolError(f"a compound request of {count} calls; 1 to {CALLS_MAX} are allowed")
     return count
 
 
@@ -116,7 +116,7 @@ def read_paths(reader: Reader) -> tuple[Xdata | None, Sequence[PathQuery]]:
     reader.done()
     names = joined.split(b"\0")
     if len(parents) != len(names) * GFID_BYTES or NO_NAME.search(b"\0%b\0" % joined):
-        raise ProtocolError("paths without their directories, or with more than names in them")
+        raise ProtocolError("paths without their directories, or with invalid components")
     if not all(map(within_path_limits, names)):
         raise ProtocolError("a path that is too long")
     return xdata, [
@@ -161,9 +161,9 @@ def decode_path_hint(raw: bytes, last: Loc) -> PathHint:
         end = raw.find(b"/", at + GFID_BYTES)
         gfid, name = Gfid(raw[at : at + GFID_BYTES]), raw[at + GFID_BYTES : end]
         if end < 0 or name in (b"", b".", b"..") or 0 in name:
-            raise ProtocolError("a way with a place that has no name")
+            raise ProtocolError("a path hint with an empty name")
         way.append(Loc(gfid, parent, name))
         parent, at = gfid, end + 1
     if parent != last.parent or len(way) >= PLACES_MAX:
-        raise ProtocolError(f"a way of {len(way)} directories that does not lead to the name")
+        raise ProtocolError(f"a path hint of {len(way)} directories that does not lead to the name")
     return [*way, last]

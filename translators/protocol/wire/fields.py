@@ -357,7 +357,7 @@ def _unpack(reader: Reader, plus: bool) -> list[Entry]:
             at += USED.size + length
             name, padding = data[at - length : at].removesuffix(b"\0"), PADDING[length & 3]
             if not 0 < len(name) <= NAME_BYTES_MAX or SLASH in name or 0 in name or not data.startswith(padding, at):
-                raise ProtocolError("a listing with an impossible name")
+                raise ProtocolError("a listing with an invalid name")
             at += len(padding)
             if not plus:
                 entries.append(Entry(name, offset, kind))
@@ -369,7 +369,7 @@ def _unpack(reader: Reader, plus: bool) -> list[Entry]:
     except StructError:
         raise ProtocolError("a listing that ends within an entry") from None
     if not data.startswith(END, at):
-        raise ProtocolError("a list whose mark is neither 0 nor 1")
+        raise ProtocolError("a list whose continuation flag is neither 0 nor 1")
     reader.position = at + WORD.size
     return entries
 

@@ -108,7 +108,7 @@ def read_dump_reply(reader: Reader) -> list[Program]:
     programs: list[Program] = []
     while more := reader.word():
         if more != 1 or len(programs) == PROGRAMS_MAX:
-            raise ProtocolError("a list of programs without an end")
+            raise ProtocolError("an unterminated list of programs")
         name = from_text(reader.opaque(LABEL_BYTES_MAX))
         number, version = reader.fixed(TWO_QUADS)
         programs.append(Program(name, number, version))

@@ -75,7 +75,7 @@ class CallHeader:
 def parse_call(reader: Reader) -> CallHeader:
     xid, kind, rpc, program, version, procedure, flavour, length = reader.fixed(CALL_WORDS)
     if kind != CALL or rpc != RPC_VERSION:
-        raise ProtocolError(f"message type {kind!r} of RPC version {rpc!r}, where a call was due")
+        raise ProtocolError(f"message type {kind!r} of RPC version {rpc!r}, where a call was expected")
     if length > CREDENTIAL_BYTES_MAX:
         raise ProtocolError(f"a credential of {length} bytes")
     end = reader.position + length

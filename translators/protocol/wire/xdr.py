@@ -40,7 +40,7 @@ class Reader:
         try:
             values = form.unpack_from(self.data, start)
         except StructError:
-            raise ProtocolError(f"{form.size} bytes wanted, {self.end - start} left") from None
+            raise ProtocolError(f"{form.size} bytes expected, {self.end - start} left") from None
         self.position = start + form.size
         return values
 
@@ -48,7 +48,7 @@ class Reader:
         start = self.position
         after = start + 4
         if after > self.end:
-            raise ProtocolError(f"4 bytes wanted, {self.end - start} left")
+            raise ProtocolError(f"4 bytes expected, {self.end - start} left")
         self.position = after
         return int.from_bytes(self.data[start:after], "big")
 
@@ -56,7 +56,7 @@ class Reader:
         start = self.position
         after = start + count
         if after > self.end:
-            raise ProtocolError(f"{count} bytes wanted, {self.end - start} left")
+            raise ProtocolError(f"{count} bytes expected, {self.end - start} left")
         self.position = after
         return bytes(self.data[start:after])
 
@@ -69,7 +69,7 @@ class Reader:
         if count > limit:
             raise ProtocolError(f"{count} bytes, {limit} allowed")
         if end > self.end:
-            raise ProtocolError(f"{count} bytes wanted, {max(0, self.end - start)} left")
+            raise ProtocolError(f"{count} bytes expected, {max(0, self.end - start)} left")
         if end != after and data[after:end] != PADDING[count & 3]:
             raise ProtocolError("padding that is not zero")
         self.position = end
@@ -194,7 +194,7 @@ class Records:
         self._fragments += 1
         total = self._wanted + self._length
         if total > self.limit:
-            raise ProtocolError(f"a record of {total} bytes; {self.limit} at most")
+            raise ProtocolError(f"a record of {total} bytes; the limit is {self.limit}")
         if self._fragments > FRAGMENTS_MAX:
             raise ProtocolError(f"a record in more than {FRAGMENTS_MAX} fragments")
 

@@ -285,7 +285,7 @@ class Inode:
     def restore(self) -> None:
         """Revert to the state that was last pinned."""
         durable = self.durable
-        assert durable is not None, "every object is pinned when it is made"
+        assert durable is not None, "every object is pinned when it is created"
         self.st, self.xattrs, self.contents = durable.st, durable.xattrs.copy(), durable.contents.copy()
         if self.is_file:
             self._measure()

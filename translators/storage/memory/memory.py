@@ -66,23 +66,22 @@ def _to_unlock(node: MemoryNode, gfid: Gfid) -> Gfid:
 
 @attrs.define(eq=False)
 class Memory(MemoryNode):
-    """A brick in memory, modelled on storage/posix: for tests, simulation and scratch volumes.
+    """An in-memory brick, modelled on storage/posix, for tests, simulations and scratch volumes.
 
         volume scratch
           type storage/memory
           option size-limit 64MB
         end-volume
 
-    Every fop is answered at once, except for a lock that has to wait. As in storage/posix, locks and the heal index
-    are part of the brick. Callers other than root may do what mode, owner and access control list allow.
+    Every fop completes immediately, except for a lock request that has to wait. As in storage/posix, the brick
+    implements locks and the heal index. For callers other than root it checks the mode, owner and ACL.
 
     Unlike storage/posix, `rmdir` ignores `xflags` and never removes a tree, and `O_TRUNC` has no effect together with
     `O_RDONLY`.
 
-    The brick keeps two images: the present one, and the one that survives a loss of power. fsync copies the contents,
-    size and xattrs of a file into the second, fsyncdir the names of a directory. `crash("synced")` goes back to the
-    second image, as a disk does when the power goes. On a store with a journal
-    (`Memory("m", store=MemoryStore(journal=True))`) a crash may also leave some of the changes that were not synced:
+    The brick keeps two images: the current one, and the durable one that survives a power loss. fsync makes a file's
+    contents, size and xattrs durable, and fsyncdir a directory's entries. `crash("synced")` reverts to the durable
+    image. With a journal (`Memory("m", store=MemoryStore(journal=True))`), a crash may also keep some unsynced changes:
     see `Keep`.
     """
 

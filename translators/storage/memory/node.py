@@ -57,7 +57,9 @@ class OpenFile:
 class MemoryNode(Leaf):
     """The base class of `Memory`, which adds the fops."""
 
-    size_limit: int = option(size(low=PAGE), default=4 << 30, help="space for contents; ENOSPC beyond it")
+    size_limit: int = option(
+        size(low=PAGE), default=4 << 30, help="the space for file contents; writes beyond it fail with ENOSPC"
+    )
 
     store: MemoryStore = attrs.field(factory=MemoryStore, kw_only=True, repr=False)
     """The brick's contents. A new node on an existing store models the brick after a restart."""
@@ -168,7 +170,7 @@ class MemoryNode(Leaf):
 
     def _keep_open(self, fd: Fd, inode: Inode, flags: int) -> None:
         if self in fd.slots:
-            raise fail(errno.EINVAL, "this fd is open already")
+            raise fail(errno.EINVAL, "this fd is already open")
         fd.slots[self] = OpenFile(inode, flags)
         inode.open_fds += 1
         self._open.add(fd)

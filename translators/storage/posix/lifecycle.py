@@ -92,51 +92,51 @@ IGNORED_OPTIONS = frozenset(
 class PosixSettings(Leaf):
     """The options of `Posix`."""
 
-    directory: str = option(path, help="the brick's directory, which nothing else uses")
+    directory: str = option(path, help="the brick's directory, which nothing else should use")
     metadata: str = option(
         one_of("auto", "xattr", "sidecar"),
         default="auto",
-        help="where gfids and trusted.* attributes are kept: xattr: on the files, as GlusterFS does; sidecar: in a"
-        " database beside them, which needs no root; auto: as the brick always has, and on first use what works here"
-        " for the owner of the directory",
+        help="where gfids and trusted.* xattrs are stored; xattr: on the files, as in GlusterFS; sidecar: in a"
+        " database, which does not need root; auto: the brick's existing mode, or for a new brick one that works for"
+        " the directory's owner",
     )
     reserve: Share = option(
         percent_or_size,
         default=Share(percent=1.0),
-        help="how much of the disk stays free, in percent or as a size: when less is free, changes that take space are"
-        " refused with ENOSPC, except for healing; 0: no reserve",
+        help="the space to keep free, as a percentage or a size; below it, changes that need space fail with ENOSPC,"
+        " except for heals; 0: no reserve",
     )
     volume_id: str | None = option(
         uuid,
         default=None,
-        help="what trusted.glusterfs.volume-id of the directory must be: a brick does not start if its disk is not"
-        " mounted, or belongs to another volume",
+        help="the required trusted.glusterfs.volume-id of the directory, so that the brick does not start if its disk"
+        " is not mounted or belongs to another volume",
     )
     io_mode: str = option(
         one_of("auto", "inline", "worker"),
         default="auto",
-        help="where system calls are made: inline: on the event loop, which is fastest for cached data; worker: all on"
-        " a thread of the brick's own, for file systems that wait for a server and may hang; auto: worker on NFS, CIFS,"
-        " FUSE and the like, else inline",
+        help="where system calls run; inline: on the event loop, which is fastest for cached data; worker: on a"
+        " dedicated thread, for network file systems, which may hang; auto: worker on NFS, CIFS, FUSE and the like,"
+        " otherwise inline",
     )
     io_timeout: float = option(
         duration(0.01),
         default=30.0,
-        help="io-mode worker: a system call that takes longer than this takes the brick down",
+        help="with io-mode worker, the timeout of a system call, after which the brick goes down",
     )
     health_check_interval: float = option(
         duration(0),
         default=30.0,
-        help="time between checks that the disk can be written and read; 0: check only while the brick is down",
+        help="the interval between checks that the disk can be written and read; 0: check only while the brick is down",
     )
     health_check_timeout: float = option(
-        duration(0), default=20.0, help="a check that takes longer than this takes the brick down; 0: no limit"
+        duration(0), default=20.0, help="the timeout of a health check, after which the brick goes down; 0: no limit"
     )
     ctime: bool = option(
         boolean,
         default=True,
-        help="on: where GlusterFS keeps times of its clients' clocks (trusted.glusterfs.mdata), update and return them;"
-        " off: return the times of the file system",
+        help="on: update and return the client timestamps (trusted.glusterfs.mdata) if GlusterFS has stored any;"
+        " off: return the file system's timestamps",
     )
 
     ignored_options: ClassVar[frozenset[str]] = IGNORED_OPTIONS
@@ -144,7 +144,7 @@ class PosixSettings(Leaf):
     def warnings(self) -> Sequence[str]:
         wholes = {"/": "this machine", os.path.expanduser("~"): "your home directory"}
         whole = wholes.get(os.path.normpath(self.directory))
-        return [] if whole is None else [f"everything in {whole} belongs to the volume: name a directory of its own"]
+        return [] if whole is None else [f"everything in {whole} would belong to the volume: use a dedicated directory"]
 
 
 # --- lifecycle --------------------------------------------------------------------------------------------------------

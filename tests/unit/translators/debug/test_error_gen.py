@@ -181,7 +181,7 @@ def test_a_short_write_of_another_fop_is_a_located_error() -> None:
         linked("enable writev,fsync", "error-no short-write")
 
     (problem,) = caught.value.problems
-    assert problem.message == "a short-write is of writev alone, not of fsync"
+    assert problem.message == "short-write applies only to writev, not to fsync"
     assert problem.position is not None
     assert problem.position.line == 7
 

@@ -122,7 +122,7 @@ def test_more_clients_than_there_is_room_for_are_turned_away(backend: str, monke
         assert (await peers[0].attach())[0] == (await peers[1].attach())[0] == 0
         op_ret, op_errno, said = await peers[2].attach()
         assert (op_ret, op_errno) == (-1, errno.EUSERS)
-        assert "2 clients are attached already" in (codecs.old_text(said, "ERROR") or "")
+        assert "limit of 2 clients" in (codecs.old_text(said, "ERROR") or "")
         peers[1].close()
         await anyio.sleep(1)
         assert (await peers[2].attach())[0] == 0

@@ -74,7 +74,7 @@ def test_opening_waits_for_a_volume_that_is_coming_up_at_its_server(backend: str
 
     ended = run(main, 1, backend)
     assert 5 < ended.seconds < 6 if comes else ended.seconds == 10  # a volume that is down may still come up
-    assert ended.value == "[]" if comes else "brick is down there" in ended.value
+    assert ended.value == "[]" if comes else "brick is down on the server" in ended.value
 
 
 def test_an_open_that_times_out_says_that_the_volume_was_coming_up(backend: str) -> None:
@@ -84,7 +84,7 @@ def test_an_open_that_times_out_says_that_the_volume_was_coming_up(backend: str)
             with fails(errno.ENOTCONN) as caught:
                 async with volgraph.open(to("brick"), wait=10, seams=simulated(1, "client", network)):
                     pass
-            assert "brick is coming up there" in str(caught.value)
+            assert "brick is still starting" in str(caught.value)
 
     assert 10 <= run(main, 1, backend).seconds < 11
 

@@ -17,6 +17,7 @@ from tests.support.status import health_of
 from volgraph.daemon.daemon import log_state_changes
 from volgraph.graph import Buffer, Call, Graph, Loc, Seams, State, XattropKind, link
 from volgraph.graph.net.base import Connection
+from volgraph.graph.status import remedies_of
 from volgraph.opening import Opened, fetched
 from volgraph.sharing.fingerprint import described, difference
 from volgraph.testing.runtime.loop import run
@@ -123,9 +124,9 @@ def beside_glusterd(
 @pytest.mark.parametrize(
     ("volumes", "key", "told"),
     [
-        (THREE_VOLUMES, "photoz", "No volume photoz there. The server has: every, opt, photos"),
-        (THREE_VOLUMES, "opt/a/b", "No volume opt/a/b there. For a path in the volume opt write opt:/a/b"),
-        (NO_VOLUME, "photoz", "No volume photoz there. The server has no volumes yet"),
+        (THREE_VOLUMES, "photoz", "its volumes are: every, opt, photos"),
+        (THREE_VOLUMES, "opt/a/b", "for a path in the volume opt, write opt:/a/b"),
+        (NO_VOLUME, "photoz", "it has no volumes yet"),
     ],
 )
 def test_a_volume_that_does_not_exist_is_answered_with_those_that_do(
@@ -135,7 +136,7 @@ def test_a_volume_that_does_not_exist_is_answered_with_those_that_do(
         with pytest.raises(FileNotFoundError) as caught:
             async with volgraph.open(f"gluster://server/{key}", seams=Seams(network=network.at("client"))):
                 pass
-        assert caught.value.strerror == told
+        assert [remedy.purpose for remedy in remedies_of(caught.value)] == [told]
 
     beside_glusterd(test, backend, volumes)
 
@@ -146,17 +147,15 @@ def test_a_brick_that_does_not_run_is_named_with_the_command_that_starts_it(back
             async with volgraph.open("gluster://server/photos", seams=Seams(network=network.at("client"))):
                 pass
         assert caught.value.errno == errno.ENOTCONN
-        assert (
-            "photos-client-0: server:/bricks/photos: the process of this brick does not run"
-            " (to start it: gluster volume start photos force)"
-        ) in str(caught.value)
+        assert "photos-client-0: server:/bricks/photos: " in str(caught.value)
+        assert remedies_of(caught.value)[0].argv == ("gluster", "volume", "start", "photos", "force")
 
     beside_glusterd(test, backend)
 
 
 def test_a_glusterd_that_denies_calls_is_named_with_the_option_that_allows_them(backend: str) -> None:
     async def test(network: SimNetwork) -> None:
-        said = "the server takes calls from ports below 1024 only: write `option rpc-auth-allow-insecure on` into its"
+        said = "`option rpc-auth-allow-insecure on` to glusterd.vol"
         with pytest.raises(PermissionError, match=said):
             async with volgraph.open("gluster://server/photos", seams=Seams(network=network.at("client"))):
                 pass
@@ -164,13 +163,13 @@ def test_a_glusterd_that_denies_calls_is_named_with_the_option_that_allows_them(
         async with Graph(client, simulated(1, "client", network)) as graph:
             await graph.heard_from_top(5)
             assert client.state is State.DOWN
-            assert client.down_reason.startswith(f"server:24007: {said}")
-            assert client.way_back == ""
+            assert client.down_reason.startswith("server:24007: ")
+            assert said in client.way_back
 
     beside_glusterd(test, backend, denies=True)
 
 
-def test_bricks_that_deny_calls_are_told_once_with_the_command_that_lets_clients_in(backend: str) -> None:
+def test_bricks_that_deny_calls_get_one_command_that_lets_clients_in(backend: str) -> None:
     async def main() -> None:
         network = SimNetwork(1)
         names = [f"photos-client-{number}" for number in range(3)]
@@ -188,9 +187,9 @@ def test_bricks_that_deny_calls_are_told_once_with_the_command_that_lets_clients
             async with volgraph.open("gluster://server/photos", seams=Seams(network=network.at("client"))):
                 pass
         told = str(caught.value)
-        assert told.count("the server takes calls from ports below 1024 only") == 1
-        assert told.count("(to let this client in: gluster volume set photos server.allow-insecure on)") == 1
-        assert all(f"{name} (server:/bricks/{name})" in told for name in names)
+        commands = [" ".join(remedy.argv) for remedy in remedies_of(caught.value) if remedy.argv]
+        assert commands == ["gluster volume set photos server.allow-insecure on"]
+        assert all(f"{name}: server:/bricks/{name}: " in told for name in names)
 
     run(main, 1, backend)
 
@@ -354,7 +353,7 @@ def test_if_the_server_of_a_saved_spec_is_gone_those_of_the_bricks_are_asked(bac
                 assert len(volume.graph.find(Client)) == 3
             del cluster.specs[b"photos"]
             with pytest.raises(
-                OSError, match=r"no glusterd tells which bricks photos has now \(gone: .*; server: it has no volume"
+                OSError, match=r"no glusterd reports the current bricks of photos \(gone: .*; server: no volume"
             ):
                 async with opened(from_other_server):
                     pass
@@ -441,7 +440,7 @@ def test_a_mirror_of_a_cluster_tells_its_health_while_a_part_of_the_cluster_is_a
                 await mirror.write_bytes("/file", b"1")
             await second.aclose()
             async with opened(lambda text: text + LOCAL_COPY) as mirror:
-                assert "part photos-client-1 is away" in (await health_of(mirror.graph)).sentence
+                assert "photos-client-1 is offline" in (await health_of(mirror.graph)).sentence
                 assert not (await mirror.pending()).failed
 
     on_simulated_time(test, backend)
@@ -615,13 +614,12 @@ def test_a_volume_that_cannot_be_changed_says_so_with_the_command_that_allows_it
                 await anyio.sleep(5)  # until the first look for things to heal is over
                 found = await health_of(volume.graph)
             command = "gluster volume set photos features.read-only off"
-            how = f"to allow changes: {command}; or features.worm, if that is on"
-            assert found.sentence == f"degraded: photos-replicate-0-watched: read-only ({how})"
+            assert [each.code for each in found.findings] == ["volume-read-only"]
             assert [each.line for each in found.commands] == [command]
 
             cluster.specs[b"photos"] = mirror_of(0, 1, 2)  # now one of them takes changes: it is a fault of the others
             async with cluster.opened() as volume:
-                assert "features.read-only" not in (await health_of(volume.graph)).sentence
+                assert "volume-read-only" not in [each.code for each in (await health_of(volume.graph)).findings]
 
     on_simulated_time(test, backend)
 
@@ -659,10 +657,9 @@ def test_a_brick_that_does_not_let_a_machine_in_is_named_with_the_option_that_do
         client = Client("photos-client-0", remote_host="server", remote_subvolume="brick")
         async with Graph(server, Seams(network=network.at("server"))), Graph(client, simulated(1, "client", network)):
             await client.graph.heard_from_top(10)
-            assert client.way_back == (
-                "to let this machine in, name it: gluster volume set photos auth.allow LIST, with the address"
-                "; auth.reject must not name it; if server.allow-insecure was off: stop and start the volume"
-            )
+            (problem,) = client.diagnose()
+            assert problem.code == "access-denied"
+            assert problem.remedies[0].argv == ("gluster", "volume", "set", "photos", "auth.allow", "LIST")
 
     run(main, 1, backend)
 

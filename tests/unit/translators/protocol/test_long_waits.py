@@ -50,7 +50,7 @@ def test_a_graph_that_ends_gives_up_a_silent_server_after_the_usual_time(backend
             world.network.black_hole("client", "server")
             work, began = graph.tasks.start(ask(client)), anyio.current_time()
         assert anyio.current_time() - began < 6
-        with pytest.raises(OSError, match="no answer for 5 s"):
+        with pytest.raises(OSError, match="no reply for 5 s"):
             await work
 
     in_a_world(test, backend)

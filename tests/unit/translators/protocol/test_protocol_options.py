@@ -157,7 +157,7 @@ def test_a_silent_server_is_given_up_after_ten_seconds_unless_the_spec_says_othe
 @pytest.mark.parametrize(
     ("rules", "warning"),
     [
-        ("", "no client may attach: set auth.addr.b.allow"),
+        ("", "no client may attach"),
         (
             "addr.b.allow *; login.b.allow anna; login.anna.password x",
             "the addresses in auth.addr.b.allow need no password",
@@ -178,7 +178,7 @@ def test_a_server_that_lets_in_nobody_or_more_than_meant_says_so(rules: str, war
 
 def test_with_strict_rules_an_address_alone_is_not_enough() -> None:
     rules = Rules({"b": "*"}, {}, {"b": "anna"}, {"anna": "secret"}, strict=True)
-    assert rules.refusal("b", "10.0.0.1:1", None, None) == "a login is needed"
+    assert rules.refusal("b", "10.0.0.1:1", None, None) == "a login is required"
     assert rules.refusal("b", "10.0.0.1:1", "anna", "wrong") == "wrong password"
     assert rules.refusal("b", "10.0.0.1:1", "anna", "secret") is None
     assert not rules.mistakes(["b"])

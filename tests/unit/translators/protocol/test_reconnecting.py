@@ -35,6 +35,7 @@ from volgraph.graph import (
     State,
 )
 from volgraph.graph.runtime.seams import Clock
+from volgraph.graph.status import Code
 from volgraph.testing.runtime.loop import run
 from volgraph.testing.runtime.network import SimNetwork, simulated
 from volgraph.translators import Client, Memory
@@ -176,7 +177,7 @@ def test_a_silent_server_costs_one_timeout(backend: str) -> None:
             with fails(errno.ENOTCONN):
                 await client.stat(CALL, ROOT_LOC)
             assert 8.0 <= client.seams.clock.monotonic() - began < 8.1
-            assert "no answer for 8 s" in client.down_reason
+            assert "no reply for 8 s" in client.down_reason
             assert await graph.up(10)
 
     in_a_world(test, backend)
@@ -275,7 +276,10 @@ def test_a_client_says_down_when_its_first_attempt_fails(backend: str) -> None:
             await graph.heard_from_top(10)
             assert client.state is State.DOWN
             assert client.down_reason.startswith(f"server:{PORT}: ")
-            assert client.way_back == "start the server on server or correct remote-port"
+            (problem,) = client.diagnose()
+            start, check_port = problem.remedies
+            assert (problem.code, start.argv, start.host) == (Code.UNREACHABLE, ("volgraph", "serve", "SPEC"), "server")
+            assert "remote-port" in check_port.purpose
             with fails(errno.ENOTCONN):
                 client.stat(CALL, ROOT_LOC)
 
@@ -310,7 +314,7 @@ def test_a_refused_client_says_why_and_waits_before_it_asks_again(backend: str) 
             await graph.heard_from_top(10)
             assert client.state is State.DOWN
             assert "auth.addr.brick.allow" in client.down_reason
-            assert client.way_back == ""
+            assert [problem.code for problem in client.diagnose()] == [Code.MISCONFIGURED]
             await anyio.sleep(300)
         assert 5 <= len(network_attempts) <= 6
 
@@ -374,9 +378,9 @@ def test_the_graph_closes_while_calls_are_on_their_way(backend: str) -> None:
 @pytest.mark.parametrize(
     ("options", "corrects"),
     [
-        ({"username": "u", "password": "q"}, "correct username and password of far in the spec"),
-        ({}, "give far a username and password in the spec or allow this machine at the server"),
-        ({"remote_subvolume": "none"}, "correct remote-subvolume of far in the spec"),
+        ({"username": "u", "password": "q"}, "correct username and password"),
+        ({}, "set username and password"),
+        ({"remote_subvolume": "none"}, "remote-subvolume"),
     ],
 )
 def test_what_no_waiting_cures_is_named(backend: str, options: dict[str, str], corrects: str) -> None:
@@ -384,7 +388,9 @@ def test_what_no_waiting_cures_is_named(backend: str, options: dict[str, str], c
         how = {"remote_host": "server", "remote_port": PORT, "remote_subvolume": "brick", **options}
         async with Graph(Client("far", **how), simulated(1, "client", world.network)) as graph:
             await graph.heard_from_top(10)
-            assert client_of(graph).way_back == corrects
+            (problem,) = client_of(graph).diagnose()
+            assert problem.code == Code.MISCONFIGURED
+            assert corrects in problem.remedies[0].purpose
 
     in_a_world(test, backend, auth={}, auth_login={"brick": "u"}, auth_password={"u": "p"})
 
@@ -396,7 +402,7 @@ def test_a_server_that_takes_the_connection_and_does_not_answer_hangs(backend: s
         client = Client("client", remote_host="server", remote_port=PORT, remote_subvolume="brick", ping_timeout=5.0)
         async with Graph(client, simulated(1, "client", network)) as graph:
             await graph.heard_from_top(10)
-            assert client.way_back == "the server on server hangs"
+            assert [problem.code for problem in client.diagnose()] == ["server-hung"]
 
     run(main, 1, backend)
 

@@ -197,7 +197,7 @@ def test_a_client_that_meets_a_limit_of_its_server_is_told_which(backend: str, m
             await client.opendir(CALL, ROOT_LOC, others[1])
             with fails(errno.EMFILE) as too_many:
                 await client.opendir(CALL, ROOT_LOC, others[2])
-            assert "the server keeps 3 files open for one client" in str(too_many.value)
+            assert "3 open files" in str(too_many.value)
             client.release(fd)
             await client.opendir(CALL, ROOT_LOC, others[2])
             assert client.state is State.UP

@@ -287,7 +287,7 @@ def test_a_slow_line_that_still_carries_bytes_is_not_taken_for_dead(backend: str
             ends.append(calls.ended.result() if calls.ended.settled else "lives")
         return ends
 
-    assert run(main, 1, backend).value == ["lives", "no answer for 10 s"]
+    assert run(main, 1, backend).value == ["lives", "no reply for 10 s"]
 
 
 class Deaf:

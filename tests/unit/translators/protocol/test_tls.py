@@ -14,6 +14,7 @@ import volgraph
 from tests.support.protocol.authority import Authority
 from tests.support.waiting import until
 from volgraph.graph import Graph, State
+from volgraph.graph.status import Code
 from volgraph.opening import fetched
 from volgraph.translators import Client, Memory, Server
 
@@ -81,15 +82,15 @@ async def test_a_server_that_is_just_being_killed_is_no_matter_of_tls(authority:
         async with anyio.create_task_group() as group:
             group.start_soon(anyio.to_thread.run_sync, die)
             assert (await reason(far)).endswith(": Connection refused")
-        assert far.way_back.startswith("start the server on 127.0.0.1")
+        assert [problem.code for problem in far.diagnose()] == [Code.UNREACHABLE]
 
 
 async def test_a_server_with_tls_takes_no_plain_text(authority: Authority) -> None:
     async with serving(authority.options("server")) as server:
         plain_client = client(server, {})
-        assert "closes the connection at the first call" in await reason(plain_client)
-        assert plain_client.way_back == ("perhaps it wants TLS: turn on transport.socket.ssl-enabled in the spec")
-        with pytest.raises(OSError, match="Perhaps it wants TLS, over which no spec is fetched: copy the file"):
+        assert "closed the connection at the first call" in await reason(plain_client)
+        assert "turn on transport.socket.ssl-enabled" in plain_client.way_back
+        with pytest.raises(OSError, match="hint: the server may require TLS"):
             await fetched(f"gluster://127.0.0.1:{server.port}/photos", wait=5)
         with socket.create_connection(("127.0.0.1", server.port)) as plain:
             plain.sendall(b"\x80\0\0\x28" + bytes(40))
@@ -111,10 +112,8 @@ def _all_of(plain: socket.socket) -> bytes:
 async def test_a_client_with_tls_sends_nothing_to_a_server_without(authority: Authority) -> None:
     async with serving({}) as server:
         secure = client(server, authority.options("client"), username="anna", password="secret")
-        assert "closes the connection when TLS begins" in await reason(secure)
-        assert secure.way_back == (
-            "perhaps it speaks no TLS: turn off transport.socket.ssl-enabled in the spec or on there"
-        )
+        assert "during the TLS handshake" in await reason(secure)
+        assert "transport.socket.ssl-enabled off" in secure.way_back
         assert not server.clients
 
 
@@ -124,8 +123,9 @@ async def test_a_server_that_takes_the_connection_and_says_nothing_hangs(authori
         where = {"remote_host": "127.0.0.1", "remote_port": stopped.getsockname()[1], "remote_subvolume": "brick"}
         options = fields(authority.options("client")) if encrypted else {}
         far = Client("far", **where, **options, ping_timeout=0.5)
-        assert "no answer in time" in await reason(far)
-        assert far.way_back == "the server on 127.0.0.1 hangs"
+        await reason(far)
+        (problem,) = far.diagnose()
+        assert (problem.code, [remedy.host for remedy in problem.remedies]) == ("server-hung", ["127.0.0.1"])
 
 
 async def test_a_certificate_must_be_for_the_host(authority: Authority) -> None:
@@ -144,8 +144,11 @@ async def test_strangers_get_in_on_neither_side(
     mixed = {**stranger.signed("client"), "ca-list": authority.options("client")["ca-list"]}
     async with serving(authority.options("server")) as server:
         assert "certificate of the peer is refused" in await reason(client(server, stranger.options("client")))
-        assert "TLS: " in await reason(refused := client(server, mixed))
-        assert refused.way_back.endswith(f"this client is refused by the server: put a new one at {mixed['own-cert']}")
+        refused = client(server, mixed)
+        assert "TLS: " in await reason(refused)
+        (problem,) = refused.diagnose()
+        assert problem.code == "certificate-refused"
+        assert mixed["own-cert"] in problem.remedies[0].purpose
         assert not server.clients
     assert "may not attach: TLS: the certificate of the peer is refused: unable to get local issuer" in caplog.text
 
@@ -171,7 +174,7 @@ async def test_a_file_that_is_missing_is_named(authority: Authority, tmp_path: P
 
 def test_a_password_in_the_clear_is_warned_of() -> None:
     far = Client("far", remote_host="nas", remote_subvolume="b", username="anna", password="secret")
-    assert "the password goes over the network as it is" in far.warnings()[0]
+    assert "unencrypted" in far.warnings()[0]
     assert not Client("far", remote_host="nas", remote_subvolume="b").warnings()
     assert not attrs.evolve(far, remote_host="127.0.0.1").warnings()
     assert not any("password" in told for told in attrs.evolve(far, ssl_enabled=True).warnings())

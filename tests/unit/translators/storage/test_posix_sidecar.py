@@ -52,7 +52,7 @@ async def test_a_database_of_a_later_format_is_refused_with_what_to_do(tmp_path:
         pass
     with database(tmp_path) as opened:
         opened.execute(f"PRAGMA user_version = {FORMAT + 1}")
-    with pytest.raises(OSError, match="open the brick with the version that made it") as caught:
+    with pytest.raises(OSError, match="open the brick with the version that created it") as caught:
         async with running(tmp_path, "sidecar"):
             pass
     assert caught.value.errno == errno.EINVAL

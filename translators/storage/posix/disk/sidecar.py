@@ -24,6 +24,7 @@ from typing import Any, ClassVar
 
 from volgraph.graph import ROOT_GFID, Gfid, fail
 from volgraph.graph._attrs import define, field
+from volgraph.graph.status import Remedy, refusal
 from volgraph.translators.storage.base import is_internal_xattr
 from volgraph.translators.storage.changelog import index_of
 
@@ -110,10 +111,10 @@ class SidecarMetadata(InodeMetadata):
             return
         columns = [row[1] for row in self._database.execute("PRAGMA table_info(objects)")]
         if found or columns not in ([], _COLUMNS, _EARLIER):
-            raise fail(
+            raise refusal(
                 errno.EINVAL,
-                f".glusterfs/{FILE_NAME} has format {found}, which this version of volgraph does not know (it knows"
-                f" {FORMAT}): open the brick with the version that made it, or a later one",
+                f".glusterfs/{FILE_NAME} has format {found}, and this version of volgraph supports only {FORMAT}",
+                Remedy("open the brick with the version that created it, or a later one"),
             )
         change = _FROM_EARLIER if columns == _EARLIER else ""
         self._database.executescript(f"BEGIN IMMEDIATE; {change} {_SCHEMA} PRAGMA user_version = {FORMAT}; COMMIT;")
@@ -393,10 +394,11 @@ def _unsigned(ino: int) -> int:
 
 
 def _damaged(how: str) -> OSError:
-    return fail(
+    return refusal(
         errno.EUCLEAN,
-        f".glusterfs/{FILE_NAME} is damaged ({how}): restore it from a backup; or move this brick aside, create a"
-        " new one, and heal it from the other replicas or copy the old files into it through the volume",
+        f".glusterfs/{FILE_NAME} is damaged ({how})",
+        Remedy("restore it from a backup"),
+        Remedy("or replace the brick with a new one, and heal it or copy the old files into it through the volume"),
     )
 
 

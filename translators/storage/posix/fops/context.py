@@ -79,7 +79,7 @@ class ObjectResolver:
 
     def check_unopened(self, fd: Fd) -> None:
         if self.node in fd.slots:
-            raise fail(errno.EINVAL, "this fd is open already")
+            raise fail(errno.EINVAL, "this fd is already open")
 
     def gfid_of(self, fd: Fd) -> Gfid:
         slot: Slot | None = fd.slots.get(self.node)

@@ -224,7 +224,7 @@ async def test_what_was_locked_on_the_only_brick_of_a_unify_is_lost_with_it() ->
             gate.child.restart()
         await top.lk(bench.call.owned_by(b"another"), other, LockCommand.SET, Flock(LockType.WRITE))
 
-        with pytest.raises(OSError, match="locked by somebody else"):
+        with pytest.raises(OSError, match="locks held through this fd were lost"):
             await top.writev(bench.call, fd, b"x", 0)
         await top.writev(bench.call, other, b"y", 0)
 
