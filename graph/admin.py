@@ -393,6 +393,24 @@ class Handover(ABC):
         """Complete the changes that were in flight when the previous owner was killed. Clients wait for this."""
 
 
+class Attached(ABC):
+    """A node that stands for the whole volume of another process on this machine, which owns the bricks."""
+
+    @property
+    @abstractmethod
+    def bricks(self) -> Mapping[str, str]:
+        """The directories of the owner's bricks, by their names in this process's spec."""
+
+    @property
+    @abstractmethod
+    def why_read_only(self) -> str:
+        """Why the owner refuses changes from this process, or ""."""
+
+    @abstractmethod
+    async def absences(self) -> Sequence[Problem]:
+        """Return the owner's `status.diagnosis.absences`, or nothing if it does not reply."""
+
+
 class EagerLocking(ABC):
     """A node that keeps locks on servers between operations, and releases them when another client asks."""
 

@@ -9,7 +9,7 @@ import stat
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from enum import StrEnum
-from typing import Self
+from typing import Self, TypeAlias
 
 from ._attrs import define, field, frozen
 from .types import Gfid, Iatt
@@ -209,6 +209,9 @@ class Resolution:
         return bool(self.rule or self.source)
 
 
+Progress: TypeAlias = Callable[[HealReport], object]
+
+
 def _ignore(report: HealReport) -> None:
     pass
 
@@ -236,7 +239,7 @@ class HealRequest:
     """The limit on copying and comparing, in bytes per second."""
     background: bool = False
     """This is a scheduled scrub. Nobody waits for it, so clients should barely notice it."""
-    progress: Callable[[HealReport], object] = _ignore
+    progress: Progress = _ignore
     """May be called with parts of the result as soon as they are known."""
 
 

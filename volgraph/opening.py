@@ -21,7 +21,6 @@ from volgraph.volspec import Dialect, Params, Spec, SpecError, load, parse
 from volgraph.volspec.reading import SCHEME as SCHEME
 
 from .errors import CLOSED, StrPath, at_path
-from .sharing import owner_of
 from .text import spec_words
 from .vfs.bricks import bricks_of
 from .vfs.portal import loop_options as loop_options
@@ -301,6 +300,5 @@ def graph_of(
 
 async def warn_of_missing_replicas(graph: Graph) -> None:
     """Log one warning that names all inactive members. A degraded volume would otherwise go unnoticed."""
-    owner = owner_of(graph)
-    if problems := await (absences(graph.nodes) if owner is None else owner.absences()):
+    if problems := await absences(graph.nodes):
         log.warning("%s", "\n".join(lines(*problems, spec=spec_words(graph))))

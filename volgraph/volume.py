@@ -7,28 +7,27 @@ implementations are imported on first use, since most applications need none of 
 from __future__ import annotations
 
 import errno
-import math
 import os
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from functools import cached_property
 from stat import S_ISLNK
 from typing import TYPE_CHECKING
 
-from volgraph.graph import Graph, State
+from volgraph.graph import Graph
 from volgraph.graph.runtime.futures import running_loop
 
 from . import copy as copying
-from .errors import StrPath, retry_stale
-from .sharing import owner_of, state_of
+from .errors import StrPath
 from .vfs.entry_ops import NO_OBJECT
 from .vfs.file_ops import VolumeFiles
 
 if TYPE_CHECKING:
-    from volgraph.graph.healing import Backlog, HealReport
-    from volgraph.graph.status.probe import Probe
+    from volgraph.graph.healing import HealReport
+    from volgraph.graph.healing import Progress as HealSteps
     from volgraph.graph.status.tree import NodeStatus
 
-    from . import admin
+    from .admin import Admin
     from .admin.health import Health
     from .copy import Choose, CopyCount, OnError, Progress
 
@@ -55,9 +54,13 @@ class Volume(VolumeFiles):
                 "a Volume is opened: write `async with volgraph.open(SPEC)`, or `with volgraph.open_sync(SPEC)`"
             )
         super().__init__(graph, umask, label)
-        self._backlogs: dict[str, Backlog] = {}
-        self._probes: dict[str, Probe] = {}
-        self._owners_status: NodeStatus | None = None
+
+    @cached_property
+    def admin(self) -> Admin:
+        """The operator's interface, which the commands use: local, or that of the process that owns the bricks."""
+        from .admin import admin_of
+
+        return admin_of(self.graph, self)
 
     def __repr__(self) -> str:
         return f"<Volume {self._caller.volume_name!r}>"
@@ -142,7 +145,7 @@ class Volume(VolumeFiles):
         verify: bool = False,
         discard: bool = False,
         join: bool = False,
-        progress: admin.Progress | None = None,
+        progress: HealSteps | None = None,
         rate: float | None = None,
     ) -> HealReport:
         """Heal everything pending at or below `path`, in every mirror, and return a report.
@@ -169,60 +172,31 @@ class Volume(VolumeFiles):
         down.
         """
         if rate is not None and not rate > 0:
-            raise OSError(errno.EINVAL, f"rate={rate}: write a number of bytes above 0")
-        if (owner := owner_of(self.graph)) is not None:
-            how = {"verify": verify or full, "resolve": resolve, "accept": accept, "discard": discard, "join": join}
-            return await owner.heal(path, progress, rate=rate, **how)
-        from . import admin
-
-        decided = admin.parse_resolution(self.graph, resolve, discard)
-        old: Sequence[admin.OldDiskEntries] = ()
-        if accept is not None:
-            old = await admin.entries_only_on(self.graph, accept)
-            await admin.accept(self.graph, accept, join)
-        report = await admin.heal(self, path, verify or full or accept is not None, decided, progress, rate or math.inf)
-        if old:
-            await admin.add_restored_entries(self.graph, old, report)
-        await self._count_backlogs()
-        return report
+            raise OSError(errno.EINVAL, f"rate={rate}: use a number of bytes above 0")
+        return await self.admin.heal(
+            os.fsdecode(path),
+            verify=verify or full,
+            resolve=resolve,
+            accept=accept,
+            discard=discard,
+            join=join,
+            rate=rate,
+            progress=progress,
+        )
 
     async def pending(self, path: StrPath = "/") -> HealReport:
         """Report what needs healing at or below `path`, with paths and the versions of each conflict.
 
         Nothing is changed. Raise ENOENT if no replica has the path.
         """
-        if (owner := owner_of(self.graph)) is not None:
-            return await owner.pending(path)
-        from . import admin
-
-        await self._require(path)
-        report = await admin.pending(self.graph)
-        await self._count_backlogs()
-        return admin.narrowed(report, path)
-
-    @retry_stale
-    async def _require(self, path: StrPath) -> None:
-        from .admin.report import gfid_on_any_replica
-
-        await gfid_on_any_replica(self.graph, path)
-
-    async def _count_backlogs(self) -> None:
-        from volgraph.graph.status.probe import backlogs
-
-        self._backlogs = await backlogs(self.graph.nodes)
+        return await self.admin.pending(os.fsdecode(path))
 
     async def probe(self) -> NodeStatus:
         """Measure the latency and space of every online brick, then return `status()`.
 
         Values that a brick does not deliver within five seconds are None.
         """
-        if (owner := owner_of(self.graph)) is not None:
-            self._owners_status = await owner.status()
-            return self._owners_status
-        from volgraph.graph.status.probe import probe
-
-        self._probes = await probe(self.graph.nodes)
-        return self.status()
+        return await self.admin.probe()
 
     def status(self) -> NodeStatus:
         """Return the status tree of the graph, without any I/O.
@@ -230,11 +204,7 @@ class Volume(VolumeFiles):
         Heal counts are from the last `pending()` or `heal()`, and latency and space from the last `probe()`; until then
         they are None. If another process owns the bricks, this is its reply to the last `probe()`.
         """
-        if self._owners_status is not None and self.graph.top.state is State.UP:
-            return self._owners_status
-        from volgraph.graph.status.probe import status_of
-
-        return status_of(self.graph.top, self._backlogs, self._probes)
+        return self.admin.snapshot()
 
     async def health(self, spec: str = "") -> Health:
         """Query every node, and return a verdict with suggested next steps.
@@ -245,7 +215,7 @@ class Volume(VolumeFiles):
         from .text import SpecWords, spec_words
 
         words = SpecWords(spec or self._caller.label or spec_words(self.graph).name)
-        return judge(await state_of(self.graph), words)
+        return judge(await self.admin.status(), words)
 
 
 # --- a move that rename(2) allows but mv(1) refuses, because it would lose a file -------------------------------------

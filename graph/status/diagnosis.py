@@ -8,7 +8,7 @@ from contextlib import suppress
 
 import anyio
 
-from ..admin import Diagnosable, find_all
+from ..admin import Attached, Diagnosable, find_all
 from ..graph import children_first, copies_below
 from ..helpers import NO_FILES, entries_of
 from ..translator import State, Translator, implementation_of
@@ -104,6 +104,8 @@ async def absences(nodes: Sequence[Translator]) -> list[Problem]:
         found += [problem for problem in reported if problem.code == Code.LEFT_OUT]
     for cluster in running if found else ():
         found += [problem for problem in await investigate(cluster) if problem.code == Code.MAY_BE_NEWER]
+    for attached in find_all(nodes, Attached).values():
+        found += await attached.absences()
     return found
 
 

@@ -4,14 +4,14 @@ import json
 
 from tests.support.commands import command
 from volgraph import Health
+from volgraph.admin import admin_of
 from volgraph.admin.health import judge
 from volgraph.graph.status import SpecWords
-from volgraph.sharing import state_of
 
 
 async def health_of(graph, spec="SPEC", options=()):
     """Return the health of a running graph, which may be down."""
-    return judge(await state_of(graph), SpecWords(spec, options))
+    return judge(await admin_of(graph).status(), SpecWords(spec, options))
 
 
 def status(*words, cwd="."):

@@ -1,53 +1,33 @@
-"""Administration of a running graph: health, heals and membership changes.
+"""Administration of a running graph, through the protocols of `volgraph.graph.admin` alone.
 
-health      the verdict on a status tree, with suggested next steps
-report      pending heals and the versions of each conflict
-heal        healing every mirror (`cluster/afr`) of a graph
-subtrees    healing the mirrors behind servers
-membership  operator decisions: resolve conflicts; accept, forget or eject a replica
-pools       pools such as `cluster/unify`: consistency checks, drain and balance
+interface    `Admin`: what the commands can do
+local        `LocalAdmin`, and the choice between it and the `RemoteAdmin` of `volgraph.sharing`
+health       the verdict on a status tree, with suggested next steps
+report       pending heals and the versions of each conflict
+heal         healing every mirror of a graph, in rounds
+subtrees     asking servers to heal the mirrors behind them
+heal_server  a server's side of that request
+membership   accepting, forgetting and ejecting a member of a cluster
+pools        consistency checks, drain and balance of pools such as `cluster/unify`
+encoding     heal reports as JSON, for other processes
 """
 
-from .heal import (
-    OldDiskEntries,
-    Progress,
-    add_restored_entries,
-    entries_only_on,
-    heal,
-    parse_resolution,
-    without_self_heal,
-)
-from .membership import accept, children_of_mirrors, children_of_unifies, eject, forget
-from .pools import balance, drain, look_over, undo_drain, unknown_to_unify
-from .report import (
-    latest_change,
-    mirrors_up,
-    narrowed,
-    pending,
-    with_paths,
-)
+from .heal import add_restored_entries, entries_only_on, without_self_heal
+from .interface import Admin
+from .local import LocalAdmin, admin_of
+from .membership import accept, eject, forget
+from .pools import drain, look_over
 
 __all__ = [
-    "OldDiskEntries",
-    "Progress",
+    "Admin",
+    "LocalAdmin",
     "accept",
     "add_restored_entries",
-    "balance",
-    "children_of_mirrors",
-    "children_of_unifies",
+    "admin_of",
     "drain",
     "eject",
     "entries_only_on",
     "forget",
-    "heal",
-    "latest_change",
     "look_over",
-    "mirrors_up",
-    "narrowed",
-    "parse_resolution",
-    "pending",
-    "undo_drain",
-    "unknown_to_unify",
-    "with_paths",
     "without_self_heal",
 ]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import math
 import os
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from typing import TypeAlias
@@ -28,7 +28,16 @@ from volgraph.graph import (
 )
 from volgraph.graph._attrs import define, field, frozen
 from volgraph.graph.admin import Checkable, Healable, SelfHealing, find_all, members_of
-from volgraph.graph.healing import HealCode, HealItem, HealReport, HealRequest, NameChange, Resolution, invalid_rule
+from volgraph.graph.healing import (
+    HealCode,
+    HealItem,
+    HealReport,
+    HealRequest,
+    NameChange,
+    Progress,
+    Resolution,
+    invalid_rule,
+)
 from volgraph.graph.walk import fill_paths, listing
 
 from ..errors import StrPath
@@ -49,7 +58,6 @@ ROUNDS_MAX = 100
 PASSES_MAX = 3
 """The limit on passes over the servers of a tree. A pass is repeated only if the last one healed something."""
 
-Progress: TypeAlias = Callable[[HealReport], object]
 Scope: TypeAlias = Mapping[Gfid, bytes] | None
 """See `HealRequest.scope`."""
 

@@ -12,15 +12,13 @@ from volgraph.graph.healing import HealReport
 from volgraph.graph.runtime.mounts import types_by_mount_point
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.graph.status import SPEC, Remedy, refusal
+from volgraph.graph.status.probe import query
 from volgraph.graph.status.tree import nodes_of, with_served
 
-from ..sharing import owner_of, state_of
 from .health import on_server
 
 
 def children_of_mirrors(graph: Graph) -> list[str]:
-    if (owner := owner_of(graph)) is not None:
-        return owner.names
     mirrors = [node for node, healable in find_all(graph.nodes, Healable).items() if healable.is_mirror]
     return sorted({child.name for node in mirrors for child in node.children})
 
@@ -47,13 +45,7 @@ def _unknown(name: str, known: Collection[str]) -> OSError:
 
 
 async def accept(graph: Graph, name: str, join: bool = False, anyway: bool = True) -> HealReport:
-    """Activate a quarantined child. Return what had to be healed on the other replicas first.
-
-    Raise EINVAL if no cluster has a child of this name, and ENOTEMPTY if the disk belongs to another mirror and `join`
-    is not set to merge its files. Unless `anyway` is set, raise ENODATA if accepting it may lose data.
-    """
-    if (owner := owner_of(graph)) is not None:
-        return await owner.accept(name, join, anyway)
+    """See `Admin.accept`."""
     parents = _parents_of(graph, name)
     if not parents:
         await _refuse_if_behind_server(graph, name, "--accept")
@@ -90,15 +82,7 @@ def _is_mirror(node: Translator) -> bool:
 
 
 async def forget(graph: Graph, name: str, anyway: bool = True) -> Remaining:
-    """Permanently remove a mirror's replica or a pool's disk, whether or not the spec still names it.
-
-    Return what the remaining replicas lack. From now on they are used as they are. Unless `anyway` is set, do nothing
-    if they lack anything, since this may be the last complete replica.
-
-    Raise EINVAL if the name is unknown, and EBUSY if the member is in use.
-    """
-    if (owner := owner_of(graph)) is not None:
-        return await owner.forget(name, anyway)
+    """See `Admin.forget`."""
     clusters = find_all(graph.nodes, Membership)
     known = {node: await cluster.known_members() for node, cluster in clusters.items()}
     owners = [node for node in clusters if name in known[node]]
@@ -119,7 +103,7 @@ async def forget(graph: Graph, name: str, anyway: bool = True) -> Remaining:
 async def _refuse_if_behind_server(graph: Graph, name: str, option: str) -> None:
     """Raise EINVAL, with the command to run instead, if `name` is a replica behind a server."""
     steps = []
-    for client in with_served(await state_of(graph)):
+    for client in with_served(await query(graph.top)):
         served = client.behind
         for cluster in nodes_of(served) if served else ():
             if served and len(cluster.children) > 1 and any(child.name == name for child in cluster.children):
@@ -133,15 +117,7 @@ async def _refuse_if_behind_server(graph: Graph, name: str, option: str) -> None
 
 
 async def eject(graph: Graph, name: str, undo: bool = False) -> list[str]:
-    """Finish the operations in flight on a replica and release its disk. Return the mount points to unmount.
-
-    The replica comes back when the disk has been removed and mounted again, or with `undo`.
-
-    Raise EINVAL if no cluster has this child or its disk is behind a server, and EBUSY if no complete replica, or too
-    few replicas, would remain.
-    """
-    if (owner := owner_of(graph)) is not None:
-        return await owner.eject(name, undo)
+    """See `Admin.eject`."""
     parents = _parents_of(graph, name)
     if not parents:
         raise _unknown(name, _children(graph))

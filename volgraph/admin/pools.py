@@ -19,7 +19,6 @@ from volgraph.graph.healing import HealItem, HealRequest
 from volgraph.graph.status import Remedy, refusal
 
 from ..errors import StrPath
-from ..sharing import owner_of
 from ..vfs.resolver import as_bytes, components
 
 # --- consistency checks -----------------------------------------------------------------------------------------------
@@ -39,7 +38,7 @@ async def unknown_to_unify(graph: Graph, mirror: str, healed: Collection[HealIte
     return found
 
 
-async def look_over(
+async def check(
     graph: Graph,
     path: StrPath = "/",
     adopt: bool = False,
@@ -47,12 +46,7 @@ async def look_over(
     change: bool = True,
     discard: bool = False,
 ) -> list[Finding]:
-    """Check every pool at or below a path, and return the findings. See `Checkable.check` for the arguments.
-
-    `adopt` and `keep` raise EINVAL if the graph has no pool, and `keep` if no pool has such a child.
-    """
-    if (owner := owner_of(graph)) is not None:
-        return await owner.look_over(path, adopt, keep, change, discard)
+    """See `Admin.check`."""
     pools = find_all(graph.nodes, Checkable)
     if (adopt or keep) and not pools:
         raise refusal(errno.EINVAL, "nothing to adopt or keep: the volume has no cluster/unify")
@@ -69,6 +63,13 @@ async def look_over(
         if node.state is State.UP or adopt or discard
         for finding in await pool.check(below, adopt=adopt, keep=keep, change=change, discard=discard)
     ]
+
+
+look_over = check
+
+
+async def drain(graph: Graph, name: str, progress: MigrationProgress = lambda report: None) -> MigrationReport:
+    return await pool_of(graph, name).drain(name, progress)
 
 
 async def _restore_from_mirrors(graph: Graph) -> None:
@@ -91,34 +92,14 @@ def _parent_of(name: str, pools: Iterable[Translator]) -> Translator:
 # --- migration between children ---------------------------------------------------------------------------------------
 
 
-async def drain(graph: Graph, name: str, progress: MigrationProgress = lambda report: None) -> MigrationReport:
-    """Move all files off a child, and stop placing new files on it.
-
-    Raise EINVAL if no pool has this child, and EBUSY if a migration is already running.
-    """
-    if (owner := owner_of(graph)) is not None:
-        return await owner.drain(name, progress)
+def pool_of(graph: Graph, name: str) -> Rebalancing:
+    """Return the pool that has a child of this name, or raise EINVAL."""
     pools = _rebalancing(graph)
-    return await pools[_parent_of(name, pools)].drain(name, progress)
+    return pools[_parent_of(name, pools)]
 
 
-async def undo_drain(graph: Graph, name: str) -> None:
-    """Resume placing new files on a child."""
-    if (owner := owner_of(graph)) is not None:
-        return await owner.undo_drain(name)
-    pools = _rebalancing(graph)
-    return await pools[_parent_of(name, pools)].undo_drain(name)
-
-
-async def balance(
-    graph: Graph, progress: MigrationProgress = lambda report: None, fewer_copies: bool = False
-) -> MigrationReport:
-    """Move files from fuller to emptier children in every pool. Raise EINVAL if there is no pool.
-
-    With `fewer_copies`, files may also move to children that keep fewer replicas.
-    """
-    if (owner := owner_of(graph)) is not None:
-        return await owner.balance(progress, fewer_copies)
+async def balance(graph: Graph, progress: MigrationProgress, fewer_copies: bool) -> MigrationReport:
+    """See `Admin.balance`."""
     report = MigrationReport()
     for node, pool in _rebalancing(graph).items():
         if node.state is State.UP:

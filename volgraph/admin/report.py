@@ -106,10 +106,6 @@ async def latest_change(graph: Graph) -> int | None:
 # --- reports ----------------------------------------------------------------------------------------------------------
 
 
-async def with_paths(graph: Graph, report: HealReport) -> HealReport:
-    return await fill_paths(graph.top, report)
-
-
 async def pending(graph: Graph) -> HealReport:
     """Merge the pending heals of all mirrors, with the path of each object and the versions of each conflict."""
     report = HealReport(failed=unhealable(graph))

@@ -1,11 +1,11 @@
-"""Healing the mirrors behind servers: both sides of the request.
+"""Healing the mirrors behind servers: the request, and its client. `heal_server` is the other side.
 
 A request asks a server for one *pass* over its volume. The server first passes the request on to its own servers, then
 heals its own mirrors, and reports what was healed and what is left. Only the client that started the heal repeats the
 pass, so the number of heals of a mirror does not grow with its depth.
 
 The request is a `getxattr` of `HEAL_KEY` on the root, with a `Request` in its xdata. A heal can take hours, so the
-server runs it as a job and replies EAGAIN after `POLL_SECONDS`. The client repeats the request until the job is done,
+server runs it as a job and replies EAGAIN after two seconds. The client repeats the request until the job is done,
 and then reads the report page by page. A job that is no longer polled is cancelled.
 """
 
@@ -17,32 +17,24 @@ import logging
 import math
 import os
 from collections.abc import Callable, Iterator
-from contextlib import closing
 from typing import Any
-from weakref import WeakKeyDictionary
 
 import anyio
 import attrs
 
-from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Graph, ReplyFuture, State, Translator, Xattrs, fail
+from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Graph, State, Translator, fail
 from volgraph.graph._attrs import define, field, frozen
-from volgraph.graph.graph import Branch
+from volgraph.graph.admin import Remote, find_all
 from volgraph.graph.healing import HealItem, HealReport, NamedPath
-from volgraph.graph.status import one_line
-from volgraph.graph.status.diagnosis import needs_decision
-from volgraph.graph.status.probe import status_behind, status_of
+from volgraph.graph.status.probe import status_behind
 from volgraph.graph.status.tree import Fields, NodeStatus, with_served
 from volgraph.graph.xdata import HEAL_KEY
-from volgraph.translators.protocol.client.client import Client
 
-from ..sharing.rpc import report_as_json, report_from_json
+from .encoding import report_from_json
 
 log = logging.getLogger("volgraph")
 
-POLL_SECONDS = 2.0
 RETRY_SECONDS = 0.01
-ABANDONED_SECONDS = 30.0
-JOBS_MAX = 16  # for each served volume
 PAGE_BYTES = 256 * 1024
 REPORT_BYTES_MAX = 1 << 30
 
@@ -57,6 +49,8 @@ class Request:
     rate: float | None
     offset: int = 0
     """The position in the report at which to continue reading."""
+    with_codes: bool = True
+    """Whether the client can read the codes of heal items. Released versions omit this, and cannot."""
 
     def encode(self) -> bytes:
         return json.dumps(attrs.asdict(self)).encode()
@@ -68,12 +62,10 @@ class Request:
             fields = Fields.of(json.loads(raw))
             job, verify = fields.get("job", str, ""), fields.get("verify", bool, False)
             path = os.fsdecode(os.fsencode(fields.get("path", str, "/")))
-            return cls(job, path, verify, fields.number("rate") or None, fields.count("offset") or 0)
+            rate, offset = fields.number("rate") or None, fields.count("offset") or 0
+            return cls(job, path, verify, rate, offset, fields.get("with_codes", bool, False))
         except (OSError, ValueError, TypeError, RecursionError):
             raise fail(errno.EINVAL, HEAL_KEY) from None
-
-
-# --- the client ------------------------------------------------------------------------------------------------------
 
 
 @define
@@ -86,7 +78,7 @@ class Subtrees:
     progress: Callable[[HealReport], object] | None
     passes_left: int
     healed: list[HealItem] = field(init=False, factory=list)
-    _latest: dict[Client, HealReport] = field(init=False, factory=dict)
+    _latest: dict[Translator, HealReport] = field(init=False, factory=dict)
     """The last report of each server."""
     _compared: HealReport = field(init=False, factory=HealReport)
     """What a comparison could not heal. These objects may have no pending counters, so a later pass can miss them."""
@@ -94,16 +86,19 @@ class Subtrees:
     async def heal(self, verify: bool) -> dict[Translator, list[HealItem]]:
         """Run one pass on all servers concurrently. Return what was healed behind each client, if anything."""
         self.passes_left -= 1
-        reports = {node: HealReport() for node in self.graph.find(Client) if node.state is State.UP}
+        remotes = find_all((node for node in self.graph.nodes if node.state is State.UP), Remote)
+        reports = {client: HealReport() for client in remotes}
         request = Request("", self.path, verify, None if self.rate == math.inf else self.rate)
 
-        async def heal_behind(client: Client) -> None:
-            reports[client] = _attributed(await _heal_behind(client, request), client)
+        async def heal_behind(client: Translator, remote: Remote) -> None:
+            reports[client] = _attributed(
+                await _heal_behind(client, remote, request), f"behind {client.name} at {remote.server}"
+            )
 
         async with anyio.create_task_group() as tasks:
-            for client in reports:
-                if client.server_heals is not False:
-                    tasks.start_soon(heal_behind, client)
+            for client, remote in remotes.items():
+                if remote.server_heals is not False:
+                    tasks.start_soon(heal_behind, client, remote)
         self._latest |= reports
         for report in reports.values():
             self.healed += report.healed
@@ -123,19 +118,19 @@ class Subtrees:
         report.failed += [item for item in self._compared.failed if (item.gfid, item.reason) not in seen]
 
 
-async def _heal_behind(client: Client, request: Request) -> HealReport:
-    if client.server_heals is None:
+async def _heal_behind(client: Translator, remote: Remote, request: Request) -> HealReport:
+    if remote.server_heals is None:
         served = await status_behind(client)
         if served is not None and served.children and request.verify:
             log.warning("the server of %s is too old to compare its replicas on request", client.name)
-        return HealReport(pending=[] if served is None else list(_unavailable(served)))
+        return HealReport(pending=[] if served is None else list(unavailable(served)))
     try:
         return await _fetch_report(client, attrs.evolve(request, job=client.seams.new_gfid().text))
     except OSError as error:
-        return HealReport(failed=[_about_volume(f"not healed: {error.strerror}")])
+        return HealReport(failed=[about_volume(f"not healed: {error.strerror}")])
 
 
-async def _fetch_report(client: Client, request: Request) -> HealReport:
+async def _fetch_report(client: Translator, request: Request) -> HealReport:
     received = bytearray()
     while len(received) < REPORT_BYTES_MAX:
         call = Call().with_xdata({HEAL_KEY: attrs.evolve(request, offset=len(received)).encode()})
@@ -153,11 +148,10 @@ async def _fetch_report(client: Client, request: Request) -> HealReport:
     raise fail(errno.EPROTO)
 
 
-def _attributed(report: HealReport, client: Client) -> HealReport:
+def _attributed(report: HealReport, where: str) -> HealReport:
     """Name the server in each item. Conflicts lose their versions, because only the server can choose between them."""
 
     def attribute(item: HealItem) -> Iterator[HealItem]:
-        where = f"behind {client.name} at {client.server}"
         if not item.conflicts:
             yield attrs.evolve(item, reason=f"{where}: {item.reason}" if item.reason else where)
         for conflict in item.conflicts:
@@ -169,92 +163,17 @@ def _attributed(report: HealReport, client: Client) -> HealReport:
     return HealReport(healed, pending, split_brain, failed)
 
 
-def _unavailable(tree: NodeStatus) -> Iterator[HealItem]:
+def unavailable(tree: NodeStatus) -> Iterator[HealItem]:
     """Yield an item for each child that a heal cannot reach, and for each mirror that reports pending heals."""
     for node in with_served(tree):
         if node.pending:
-            yield _about_volume(f"{node.name} has {node.pending:,} to be healed: run volgraph heal on its server")
+            yield about_volume(f"{node.name} has {node.pending:,} to be healed: run volgraph heal on its server")
         for child in node.children if len(node.children) > 1 else ():
             if child.is_up and child.is_quarantined:
-                yield _about_volume(f"{child.name} of {node.name} is quarantined", child.name)
+                yield about_volume(f"{child.name} of {node.name} is quarantined", child.name)
             elif not child.is_up and not child.is_quarantined:  # else it was forgotten
-                yield _about_volume(f"{child.name} of {node.name} is offline: {child.reason}", child.name)
+                yield about_volume(f"{child.name} of {node.name} is offline: {child.reason}", child.name)
 
 
-def _about_volume(reason: str, *replicas: str) -> HealItem:
+def about_volume(reason: str, *replicas: str) -> HealItem:
     return HealItem(ROOT_GFID, replicas, reason=reason, path=NamedPath(b"/"))
-
-
-# --- the server ------------------------------------------------------------------------------------------------------
-
-
-@define(eq=False)
-class Job:
-    polled_at: float
-    report: ReplyFuture[bytes] = field(factory=ReplyFuture)
-    scope: anyio.CancelScope | None = None
-
-
-_jobs: WeakKeyDictionary[Translator, dict[tuple[str, str], Job]] = WeakKeyDictionary()
-"""The jobs of each served volume, by client and job name."""
-
-
-async def serve_heal(volume: Translator, call: Call) -> Xattrs:
-    """Start or poll a job. Raise EAGAIN while it runs, and EBUSY if too many do."""
-    request = Request.decode(call.asked(HEAL_KEY))
-    jobs, key, now = _jobs.setdefault(volume, {}), (call.client, request.job), volume.seams.clock.monotonic()
-    job = jobs.get(key)
-    if job is None:
-        if request.offset or len(jobs) >= JOBS_MAX:
-            raise fail(errno.ESTALE if request.offset else errno.EBUSY)
-        job = jobs[key] = Job(now)
-        volume.tasks.start_daemon(_run_job(volume, request, job, lambda: jobs.pop(key)))
-    job.polled_at = now
-    with anyio.move_on_after(POLL_SECONDS):
-        page = (await job.report)[request.offset : request.offset + PAGE_BYTES]
-        if len(page) < PAGE_BYTES and job.scope is not None:
-            job.scope.cancel()
-        return Xattrs({HEAL_KEY: page})
-    raise fail(errno.EAGAIN)
-
-
-async def _run_job(volume: Translator, request: Request, job: Job, remove: Callable[[], object]) -> None:
-    """Heal, and keep the job until its report has been read or its client stops polling."""
-
-    async def heal() -> None:
-        try:
-            report = await _heal_served(volume, request)
-        except OSError as error:
-            absent = error.errno in (errno.ENOENT, errno.ENOTDIR)  # the mirror above has yet to create the path here
-            report = HealReport(failed=[] if absent else [_about_volume(f"not healed: {error.strerror}")])
-        except Exception:  # a client's request must not stop the server
-            log.exception("%s: a requested heal failed", volume.name)
-            report = HealReport(failed=[_about_volume("not healed: see the log of the server")])
-        job.report.resolve(json.dumps(report_as_json(report)).encode())
-
-    clock = volume.seams.clock
-    try:
-        async with anyio.create_task_group() as tasks:
-            job.scope = tasks.cancel_scope
-            tasks.start_soon(heal)
-            while (left := job.polled_at + ABANDONED_SECONDS - clock.monotonic()) > 0:
-                await clock.sleep(max(left, POLL_SECONDS))
-            tasks.cancel_scope.cancel()
-    finally:
-        remove()
-
-
-async def _heal_served(top: Translator, request: Request) -> HealReport:
-    from ..volume import Volume
-    from .heal import heal
-
-    whole = top.graph.whole if isinstance(top.graph, Branch) else top.graph
-    assert isinstance(whole, Graph)
-    graph = whole.subgraph(top)
-    with closing(Volume(graph)) as volume:
-        report = await heal(volume, request.path, request.verify, rate=request.rate or math.inf, passes=1)
-    unavailable = list(_unavailable(status_of(top, {}, {})))
-    report.pending += unavailable or [
-        _about_volume(one_line(each.message, each.remedies)) for each in await needs_decision(graph.nodes)
-    ]
-    return report

@@ -17,7 +17,7 @@ from volgraph.graph.status import Remedy
 from volgraph.graph.status.text import with_remedies
 from volgraph.volspec.reading import YAML_SUFFIXES
 
-from ..admin import children_of_mirrors
+from ..admin.membership import children_of_mirrors
 from ..copy import Copy, LocalTree, Tree
 from ..copy.copy import IN_A_BRICK
 from ..copy.trees import VolumeReader, VolumeTree
@@ -55,11 +55,8 @@ from .files import is_directory, last_name
 
 def incomplete_file_keys(graph: Graph, copy: str) -> list[str]:
     """Return the xattr keys with which the mirrors above a replica flag an incomplete file."""
-    from volgraph.translators import Afr
-    from volgraph.translators.cluster.afr.changelog import Field
-
-    above = [afr for afr in graph.find(Afr) if any(each.name == copy for each in children_first(afr)[:-1])]
-    return [Field.INCOMPLETE.key(afr.name) for afr in above]
+    above = [node for node in graph.nodes if any(each.name == copy for each in children_first(node)[:-1])]
+    return [key for mirror in find_all(above, Healable).values() if (key := mirror.partial_file_key())]
 
 
 @define

@@ -8,9 +8,8 @@ from typing import Any
 
 from volgraph.volspec.errors import printable
 
-from ..admin import eject, without_self_heal
+from ..admin import admin_of, without_self_heal
 from ..opening import entered
-from ..sharing import owner_of
 from ..text import SpecWords, quoted
 from .common import add_command, add_spec_options, linked, require_spec_first, run, spec_options_of
 
@@ -32,9 +31,10 @@ def register(commands: Any) -> None:
 async def take_out(args: argparse.Namespace) -> int:
     require_spec_first("eject", args.spec, args.copy)
     async with entered(without_self_heal(await linked(args, args.spec)), args.wait, brief=True) as graph:
+        admin = admin_of(graph)
         logging.disable(logging.WARNING)  # the replica is meant to go offline
         try:
-            points, stays = await eject(graph, args.copy, args.undo), owner_of(graph) is not None
+            points = await admin.eject(args.copy, args.undo)
         finally:
             logging.disable(logging.NOTSET)
     if args.undo:
@@ -42,7 +42,7 @@ async def take_out(args: argparse.Namespace) -> int:
         return 0
     first = f", after: umount {' '.join(map(quoted, points))}" if points else ""
     print(printable(f"{args.copy} may be unplugged now{first}"))
-    if stays:
+    if admin.is_remote:
         undo = SpecWords(args.spec, spec_options_of(args)).command("eject", "--undo")
         print(
             f"It comes back by itself when the disk is mounted again. If the disk stays in: {undo} {quoted(args.copy)}"

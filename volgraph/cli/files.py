@@ -15,7 +15,6 @@ from volgraph.graph import ROOT_GFID
 from volgraph.graph.status import Remedy
 from volgraph.graph.status.text import with_remedies
 
-from ..sharing import decisions_of
 from ..text import SpecWords
 from ..vfs.dirs import DirEntry, stat_result
 from ..vfs.file import IO_BYTES_MAX
@@ -127,7 +126,7 @@ async def ls(args: argparse.Namespace, volume: Volume, where: VolumePath) -> Non
 async def warn_if_empty_replica(volume: Volume, where: VolumePath) -> None:
     """Print advice when the root is empty, since the mirror may have one empty replica and one full one."""
     if (await volume.stat(where)).st_ino == ROOT_GFID.ino:
-        for problem in map(SpecWords(where.spec).resolve_problem, await decisions_of(volume.graph)):
+        for problem in map(SpecWords(where.spec).resolve_problem, await volume.admin.needs_decision()):
             report(f"{where.spec}: {problem.message}", problem.remedies)
 
 

@@ -25,25 +25,16 @@ from volgraph.graph.healing import HealCode, HealItem, HealReport
 from volgraph.graph.status.diagnosis import not_up
 from volgraph.graph.status.text import lines
 from volgraph.graph.status.tree import nodes_of
+from volgraph.graph.walk import fill_paths
 from volgraph.volspec.errors import printable
 
-from ..admin import (
-    OldDiskEntries,
-    accept,
-    add_restored_entries,
-    children_of_mirrors,
-    children_of_unifies,
-    entries_only_on,
-    forget,
-    latest_change,
-    look_over,
-    with_paths,
-    without_self_heal,
-)
+from ..admin import admin_of, without_self_heal
+from ..admin.heal import OldDiskEntries, add_restored_entries, entries_only_on
 from ..admin.health import is_tiered, missing_children, progress_of, remedies_on_servers
+from ..admin.membership import children_of_mirrors, children_of_unifies
 from ..admin.pools import has_mirrored_pools
+from ..admin.report import latest_change
 from ..opening import entered, started, warn_of_missing_replicas
-from ..sharing import current_state, decisions_of, owner_of, state_of
 from ..text import SpecWords
 from ..vfs.dirs import stat_result
 from ..volume import Volume
@@ -102,8 +93,8 @@ async def heal_forget(args: argparse.Namespace, where: VolumePath) -> int:
     in_spec, spec = without_self_heal(await linked(args, where.spec)), SpecWords(where.spec, spec_options_of(args))
     of_unify = args.forget in children_of_unifies(in_spec) or not children_of_mirrors(in_spec)
     async with entered(in_spec, args.wait, brief=True) as graph:
-        left = await forget(graph, args.forget, args.anyway)
-        is_in_spec = args.forget in children_of_mirrors(graph)
+        left = await admin_of(graph).forget(args.forget, args.anyway)
+        is_in_spec = args.forget in children_of_mirrors(in_spec)
         known = await latest(graph)
     if not left.is_whole and not args.anyway:
         _list(left)
@@ -178,7 +169,7 @@ async def list_conflict_copies(args: argparse.Namespace, where: VolumePath) -> i
         file = version and await _real_file_of(volume, version)
         directory = next((path for path, st in found if stat.S_ISDIR(st.st_mode)), "")
         own_name = directory and await _free_name_for(volume, directory)
-        strays = [each for each in await look_over(volume.graph, where.path, change=False) if each.kind == "stray"]
+        strays = [each for each in await volume.admin.check(where.path, change=False) if each.kind == "stray"]
     words = SpecWords(where.spec, spec_options_of(args))
     print(f"{len(found):,} {'discarded' if args.discard else 'kept'}")
     if found and not args.discard:
@@ -302,12 +293,12 @@ async def lost_files(args: argparse.Namespace, where: VolumePath) -> int:
     words = SpecWords(where.spec, spec_options_of(args))
     async with opened(args, where.spec) as volume:
         try:
-            found = await look_over(volume.graph, where.path, change=args.discard, discard=args.discard)
+            found = await volume.admin.check(where.path, change=args.discard, discard=args.discard)
         except OSError as error:
             if args.discard and error.errno == errno.ENOTCONN:
                 error.strerror = f"nothing is removed: {error.strerror}"
             raise
-        missing = missing_children(await current_state(volume.graph))
+        missing = missing_children(await volume.admin.current())
     kind = "discarded" if args.discard else "lost"
     for line in found_lines([each for each in found if each.kind in (kind, "failed")], words, where.path):
         print(line)
@@ -466,11 +457,11 @@ async def heal(args: argparse.Namespace) -> int:
             with _with_resume_hint(args):
                 report = await (volume.pending(where) if args.info else _healed(args, volume, where, healed))
         if before is not None:
-            report.healed = [*(await with_paths(volume.graph, before)).healed, *report.healed]
+            report.healed = [*(await fill_paths(volume.graph.top, before)).healed, *report.healed]
             await add_restored_entries(volume.graph, old, report)
         try:
             with _with_resume_hint(args):
-                found = adopted + await look_over(volume.graph, where.path, args.adopt, args.keep, not args.info)
+                found = adopted + await volume.admin.check(where.path, args.adopt, args.keep, not args.info)
                 if not args.info and any(each.kind == "adopted" for each in found):
                     # Only now can the mirrors below see these files and find that their replicas differ.
                     again = await _healed(args, volume, where, healed)
@@ -483,12 +474,13 @@ async def heal(args: argparse.Namespace) -> int:
                 print(*lines_of(report, words, healed=False, limit=limit, all_names=args.list), sep="\n")
             raise
         # Query while the volume is open: a protocol client goes down as soon as it is closed.
-        advised, away = await decisions_of(volume.graph), _away(volume.graph)
-        tree = await current_state(volume.graph)
+        advised = await volume.admin.needs_decision()
+        tree = await volume.admin.current()
         out = [node for node in nodes_of(tree) if node.is_up and node.is_quarantined]
         missing = missing_children(tree)
+        away = [child.name for parent, child in missing if parent.is_mirror]
         if (missing or not report.clean) and any(node.remote for node in volume.graph.nodes):
-            tree = await state_of(volume.graph)  # includes the volumes behind servers
+            tree = await volume.admin.status()  # includes the volumes behind servers
     all_seen = all(parent.is_mirror for parent, _ in missing)  # only a mirror has an offline child's files elsewhere
     if missing and is_tiered(tree):  # an offline child may hide a subtree that needs a heal
         all_seen = False
@@ -525,7 +517,7 @@ async def _accepted(
         try:
             with _with_resume_hint(args):
                 old = await entries_only_on(graph, args.accept)
-                return await accept(graph, args.accept, args.join, args.anyway), old
+                return await admin_of(graph).accept(args.accept, args.join, args.anyway), old
         except OSError as error:
             if error.errno == errno.ENOTCONN and "--forget" in str(error) and (known := await latest(graph)):
                 error.filename = f"{error.filename}; {known}"
@@ -542,7 +534,7 @@ async def _namespaces_built(args: argparse.Namespace, where: VolumePath) -> list
     if not has_mirrored_pools(spec):
         return []
     async with entered(spec, args.wait, brief=True) as graph:
-        found = [] if graph.top.state is State.UP else await look_over(graph, adopt=True)
+        found = [] if graph.top.state is State.UP else await admin_of(graph).check(adopt=True)
     return [each for each in found if each.kind in ("adopted", "empty")]
 
 
@@ -587,14 +579,6 @@ def _replicas_with_errno(report: HealReport, *codes: int) -> list[str]:
                 }
                 found |= told or set(item.blamed)
     return sorted(found)
-
-
-def _away(graph: Graph) -> list[str]:
-    """Return the offline replicas of all mirrors."""
-    if (owner := owner_of(graph)) is not None:
-        return owner.away
-    names = children_of_mirrors(graph)
-    return [node.name for node in graph.nodes if node.name in names and node.state is State.DOWN]
 
 
 @contextmanager

@@ -12,12 +12,11 @@ from typing import TYPE_CHECKING, Any
 
 import anyio
 
-from volgraph.graph import Graph
 from volgraph.graph.status import SPEC, Remedy, hint
 from volgraph.graph.status.text import duration
 from volgraph.volspec.errors import printable
 
-from ..admin import balance, drain, undo_drain, without_self_heal
+from ..admin import Admin, admin_of, without_self_heal
 from ..opening import started
 from ..text import SpecWords, human
 from .common import (
@@ -70,13 +69,13 @@ async def drain_command(args: argparse.Namespace) -> int:
     require_spec_first("drain", args.spec, args.child)
     spec = SpecWords(args.spec, spec_options_of(args))
     resume = Remedy("to resume", ("volgraph", "drain", SPEC, args.child))
-    async with _opened(args) as graph:
+    async with _opened(args) as admin:
         if args.undo:
-            await undo_drain(graph, args.child)
+            await admin.undo_drain(args.child)
             print(printable(f"{args.child} gets new files again"))
             return 0
         with _on_interrupt(resume, spec), _progress(f"{args.spec}: draining {args.child}", has_end=True) as step:
-            moved = await drain(graph, args.child, step)
+            moved = await admin.drain(args.child, step)
     _print(moved)
     if moved.left:
         print(printable(f"{args.child} is not empty"), hint(resume, spec), sep="\n")
@@ -90,9 +89,9 @@ async def drain_command(args: argparse.Namespace) -> int:
 async def balance_command(args: argparse.Namespace) -> int:
     spec = SpecWords(args.spec, spec_options_of(args))
     resume = Remedy("to resume", ("volgraph", "balance", SPEC))
-    async with _opened(args) as graph:
+    async with _opened(args) as admin:
         with _on_interrupt(resume, spec), _progress(f"{args.spec}: balancing", has_end=False) as step:
-            moved = await balance(graph, step, args.fewer_copies)
+            moved = await admin.balance(step, args.fewer_copies)
     _print(moved)
     if moved.more_copies:
         files = "1 file was" if moved.more_copies == 1 else f"{moved.more_copies:,} files were"
@@ -104,10 +103,10 @@ async def balance_command(args: argparse.Namespace) -> int:
 
 
 @asynccontextmanager
-async def _opened(args: argparse.Namespace) -> AsyncIterator[Graph]:
+async def _opened(args: argparse.Namespace) -> AsyncIterator[Admin]:
     spec = path_or_root(args.spec).spec
     async with started(without_self_heal(await linked(args, spec)), args.wait, brief=True) as graph:
-        yield graph
+        yield admin_of(graph)
 
 
 def _print(moved: MigrationReport) -> None:

@@ -17,10 +17,9 @@ from volgraph.graph.status.text import refusal
 from volgraph.graph.status.tree import with_served
 from volgraph.volspec.errors import printable
 
-from ..admin import without_self_heal
+from ..admin import admin_of, without_self_heal
 from ..admin.health import Health, health_text, judge
 from ..opening import entered
-from ..sharing import state_of
 from .common import (
     UsageError,
     add_command,
@@ -100,7 +99,7 @@ async def _health(args: argparse.Namespace) -> Health:
         mount = Remedy("to mount a volume here", ("volgraph", "mount", "SPEC", args.spec))
         raise refusal(errno.EINVAL, f"{args.spec}: no volume is mounted here", Remedy("name the volume's spec"), mount)
     async with entered(without_self_heal(await linked(args, args.spec)), args.wait, brief=True) as graph:
-        health = judge(await state_of(graph), SpecWords(args.spec, spec_options_of(args)))
+        health = judge(await admin_of(graph).status(), SpecWords(args.spec, spec_options_of(args)))
         await warn_if_new(graph, args.spec)
     return health
 

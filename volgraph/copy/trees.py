@@ -24,7 +24,6 @@ from volgraph.graph._attrs import define
 from volgraph.graph.features import INLINE_BYTES_MAX, InlineFile, features_of
 from volgraph.graph.xdata import HOLDER_KEY
 
-from ..sharing import state_of
 from ..text import human
 from ..vfs.bricks import bricks_of
 from ..vfs.dirs import stat_result
@@ -616,7 +615,9 @@ class VolumeTree:
                 if more > (free := free_in_volume(space)):
                     holder = (space.xdata or {}).get(HOLDER_KEY)
                     name = holder.decode(errors="replace") if isinstance(holder, bytes) else ""
-                    return more - max(free, max_file_space(await state_of(self.volume.graph), name))
+                    from ..admin import admin_of  # imported late: few copies get here
+
+                    return more - max(free, max_file_space(await admin_of(self.volume.graph).status(), name))
         return 0
 
     @property

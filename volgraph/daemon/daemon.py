@@ -11,7 +11,6 @@ import os
 import socket
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
-from weakref import WeakSet
 
 import attrs
 
@@ -22,6 +21,7 @@ from volgraph.graph.status import Code, Problem, Remedy, one_line
 from volgraph.graph.status.diagnosis import causes, quarantines, remedies_in
 
 from ..admin.report import unhealable
+from ..sharing.successor import is_wanted
 from ..text import SpecWords
 from .events import EventHook, HealReporter, events_sent_to, log_event
 from .schedule import ScrubSchedule, healers_of
@@ -205,14 +205,6 @@ def _status(graph: Graph, mirrors: Iterable[Translator]) -> str:
 IDLE_CHECKS = 10
 """The number of checks for clients per idle period."""
 
-_wanted: WeakSet[Graph] = WeakSet()
-"""The graphs whose bricks a long-running process is waiting for."""
-
-
-def make_way(graph: Graph) -> None:
-    """Make `until_idle` return for this graph. The clients fail over to the next owner."""
-    _wanted.add(graph)
-
 
 async def until_idle(graph: Graph, seconds: float) -> None:
     """Return once there has been no client for `seconds`, or another process wants the bricks."""
@@ -220,7 +212,7 @@ async def until_idle(graph: Graph, seconds: float) -> None:
 
     clock, accepted = graph.seams.clock, -1
     used_at = clock.monotonic()
-    while clock.monotonic() - used_at < seconds and graph not in _wanted:
+    while clock.monotonic() - used_at < seconds and not is_wanted(graph):
         nodes = [*graph.nodes, *graph.top.parents]  # a server may have been put above the volume
         servers = [node for node in nodes if isinstance(node, Server)]
         before, accepted = accepted, sum(server.accepted for server in servers)

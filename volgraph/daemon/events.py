@@ -35,9 +35,11 @@ from volgraph.graph._attrs import define, field, frozen
 from volgraph.graph.admin import SelfHealing
 from volgraph.graph.healing import Conflict, HealItem, HealReport
 from volgraph.graph.status import SPEC, Remedy, SpecWords, hint
+from volgraph.graph.walk import fill_paths
 
-from ..admin import mirrors_up, unknown_to_unify, with_paths
 from ..admin.health import LIST_CONFLICT_COPIES, LIST_CONFLICTS, conflict_copies_notice
+from ..admin.pools import unknown_to_unify
+from ..admin.report import mirrors_up
 
 log = logging.getLogger("volgraph")
 
@@ -276,7 +278,7 @@ class HealReporter:
             for new in self._nameless.values():
                 in_conflict = [each.item for each in new.conflicts]
                 with anyio.move_on_after(SEARCH_SECONDS):
-                    await with_paths(self.graph, HealReport(new.healed, [], in_conflict, new.failed))
+                    await fill_paths(self.graph.top, HealReport(new.healed, [], in_conflict, new.failed))
             healed = {mirror: [item for item in new.healed if item.path] for mirror, new in self._nameless.items()}
             self._log_all(self._nameless)
             await self._log_strays(healed)

@@ -24,8 +24,8 @@ from volgraph.graph.admin import LocalDisk, find_all
 from volgraph.graph.status import Remedy, SpecWords
 from volgraph.graph.status.text import with_remedies
 
+from ..admin import admin_of
 from ..admin.health import Health, judge
-from ..sharing import state_of
 from ..vfs.bricks import is_stopped
 from .mountpoint import MountPoint, mounted_at, real_path
 
@@ -100,7 +100,7 @@ async def told(graph: Graph, spec: SpecWords, size: int) -> bytes:
         raise fail(errno.ERANGE)
     for disk in find_all(graph.nodes, LocalDisk).values():
         disk.check_location()  # so that a disk that was just removed is not reported as healthy
-    return zlib.compress(json.dumps(judge(await state_of(graph), spec).as_json()).encode())
+    return zlib.compress(json.dumps(judge(await admin_of(graph).status(), spec).as_json()).encode())
 
 
 async def ask(directory: str) -> Health:

@@ -4,15 +4,13 @@ The first process to open the volume owns its bricks and listens on a control so
 finds the bricks locked, connects to that socket, and becomes a client of the owner's volume, with the permissions of
 its own user.
 
-    acquire               acquiring the bricks or attaching to their owner; starting a successor
+    acquire               acquiring the bricks, or attaching to their owner
+    successor             starting the next owner
     fingerprint, plugins  checking that two processes have the same volume
+    address               where an owner listens
     control_socket        the owner's listeners
-    rpc                   the RPC client and the JSON encoding of reports
-    server                the owner's server and its handlers for control requests
+    server                the owner's server, for fops and control requests
     client                the client nodes that replace the whole graph, with failover between owners
-    remote_admin          control requests of an attached process: status, heal and so on
+    requests              the table of control requests
+    rpc, remote_admin     sending one request; the `Admin` that does so for each call
 """
-
-from .remote_admin import current_state, decisions_of, owner_of, state_of
-
-__all__ = ["current_state", "decisions_of", "owner_of", "state_of"]

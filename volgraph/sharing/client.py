@@ -38,6 +38,7 @@ from volgraph.graph import (
     Translator,
     fail,
 )
+from volgraph.graph.admin import Attached
 from volgraph.graph.errors import ReplicasDiffer
 from volgraph.graph.graph import exported_volume
 from volgraph.graph.runtime.syscalls import Disk
@@ -48,11 +49,11 @@ from volgraph.translators.protocol import Calls, Client, Reader
 
 from ..text import spec_words
 from ..vfs.bricks import bricks_of, why_unresponsive
-from .acquire import Successor
-from .control_socket import on_network_filesystem
+from .address import on_network_filesystem
 from .fingerprint import Description, described, difference
-from .remote_admin import ATTACHED, OwnerProxy
+from .remote_admin import RemoteAdmin
 from .rpc import STALE, Progress, ask, connect_to_owner
+from .successor import Successor
 
 log = logging.getLogger("volgraph")
 
@@ -76,8 +77,6 @@ class OwnerClient(Client):
     description: Description = attrs.field(init=False, default=())
     whole: str = attrs.field(init=False, default="")
     """The name of the owner's top volume. This process may have opened only a subvolume, such as one replica."""
-    copies: Mapping[str, Any] = attrs.field(init=False, factory=dict)
-    """The replica states, as the owner last reported them."""
     _stale: Any = attrs.field(init=False, default=None)
     """The stale replicas, as the last owner reported them. The next owner gets them before any fop."""
 
@@ -187,6 +186,7 @@ class OwnerClient(Client):
 # --- failover ---------------------------------------------------------------------------------------------------------
 
 R = TypeVar("R")
+T = TypeVar("T")
 P = ParamSpec("P")
 
 OWNER_SECONDS = 10.0
@@ -206,7 +206,7 @@ NEW_NAMES = frozenset(("mknod", "mkdir", "symlink", "link", "create"))
 
 
 @attrs.define(eq=False, repr=False)
-class FailoverClient(Translator):
+class FailoverClient(Translator, Attached):
     """The parent of `OwnerClient`. It stays up while ownership passes from one process to the next."""
 
     children_allowed: ClassVar[tuple[int, int | None]] = (1, 1)
@@ -222,7 +222,7 @@ class FailoverClient(Translator):
         """Return a graph that uses the volume of process `pid` instead of `graph`, which has not been started."""
         client = OwnerClient.of(graph, pid)
         node = cls(client.remote_subvolume, [client])
-        node.type_name, node._successor = ATTACHED, Successor.of(graph)
+        node.type_name, node._successor = "attached", Successor.of(graph)
         attached = Graph(node, graph.seams)
         attached.spec = graph.spec
         return attached
@@ -232,6 +232,30 @@ class FailoverClient(Translator):
         client = self.child
         assert isinstance(client, OwnerClient)
         return client
+
+    # --- the control plane -------------------------------------------------------------------------------------------
+
+    def implementation(self, protocol: type[T]) -> T | None:
+        admin = RemoteAdmin(self, self.client.ask)
+        return admin if isinstance(admin, protocol) else super().implementation(protocol)
+
+    @property
+    def bricks(self) -> Mapping[str, str]:
+        return self.client.bricks
+
+    @property
+    def why_read_only(self) -> str:
+        """The owner serves subvolumes read-only, because writing to one replica would make the replicas diverge."""
+        whole, pid = self.client.whole, self.client.pid
+        if self.name == whole:
+            return ""
+        owner = f"pid {pid}" if pid else "another process"
+        return f"{self.name} is a part of {whole}, which {owner} has open: write to {whole}, with its own spec"
+
+    async def absences(self) -> Sequence[Problem]:
+        with suppress(OSError):  # the volume is usable without this report
+            return await RemoteAdmin(self, self.client.ask).absences()
+        return ()
 
     # --- failover ----------------------------------------------------------------------------------------------------
 
@@ -259,7 +283,7 @@ class FailoverClient(Translator):
 
     async def _warn_of_missing_replicas(self) -> None:
         """The next owner may have other replicas than the last one, and the log of `volgraph keep` is discarded."""
-        if problems := await OwnerProxy(self.client).absences():
+        if problems := await self.absences():
             assert isinstance(self.graph, Graph)
             log.warning("%s", "\n".join(lines(*problems, spec=spec_words(self.graph))))
 

@@ -5,11 +5,9 @@ A process without clients pays only for the sockets: the server code is imported
 
 from __future__ import annotations
 
-import hashlib
 import logging
 import os
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -19,8 +17,9 @@ from volgraph.graph import Graph, State
 from volgraph.graph._attrs import define
 from volgraph.graph.admin import STATE_DIRECTORY, Handover, LocalDisk, find_all
 from volgraph.graph.net.base import Connection, Listener, Receiver
-from volgraph.graph.runtime.mounts import may_hang
-from volgraph.graph.runtime.syscalls import Disk, folder_of, runtime_dir
+from volgraph.graph.runtime.syscalls import runtime_dir
+
+from .address import SOCKET_NAME, fallback_socket_path, socket_of
 
 if TYPE_CHECKING:
     from .server import ControlServer, ControlSession
@@ -28,33 +27,8 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("volgraph")
 
-SOCKET_NAME = "volgraph.sock"
 HEAL_SECONDS = 5.0
 """How long clients wait for crash recovery after an owner was killed. Longer heals continue while they are served."""
-
-
-@contextmanager
-def socket_of(directory: str) -> Iterator[str]:
-    """Yield the path of a brick's control socket. It goes through /proc, as socket paths are limited to 107 bytes."""
-    folder = os.open(os.path.join(directory, STATE_DIRECTORY), os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW)
-    try:
-        yield f"/proc/self/fd/{folder}/{SOCKET_NAME}"
-    finally:
-        os.close(folder)
-
-
-def on_network_filesystem(directory: str) -> bool:
-    """Return whether a brick is on a file system that may hang, such as NFS.
-
-    Serving the control socket must never access such a brick: the owner would hang, and its clients with it.
-    """
-    return may_hang(Disk(), directory)
-
-
-def fallback_socket_path(directory: str, uid: int) -> str:
-    """Return the socket path, in a per-user directory, for a brick that may hang or has no sockets (exFAT)."""
-    place = os.path.abspath(directory) if on_network_filesystem(directory) else os.path.realpath(directory)
-    return f"{folder_of(uid)}/{hashlib.sha256(os.fsencode(place)).hexdigest()[:32]}.sock"
 
 
 @define(eq=False)
@@ -64,7 +38,7 @@ class ControlSocket:
     path: str
     listener: Listener
     inode: int
-    guests: list[ControlSession]
+    sessions: list[ControlSession]
     """The sessions that connected through this socket."""
 
     def close(self) -> None:
@@ -74,7 +48,7 @@ class ControlSocket:
                 os.unlink(self.path)
 
 
-class Door:
+class ControlSockets:
     """The control sockets of one graph."""
 
     def __init__(self, graph: Graph) -> None:
@@ -121,7 +95,7 @@ class Door:
             try:
                 self._control_sockets[brick] = await self._open_socket(brick)
             except OSError as error:
-                log.info("%s: other programs cannot come in through %s: %s", node.name, brick.directory, error)
+                log.info("%s: other processes cannot attach through %s: %s", node.name, brick.directory, error)
 
     def _close_ejected(self) -> None:
         """Close the socket of each ejected brick, provided another socket remains.
@@ -131,17 +105,17 @@ class Door:
         left = [brick for brick in self._control_sockets if not brick.holds_disk]
         if len(left) < len(self._control_sockets):
             for brick in left:
-                entrance = self._control_sockets.pop(brick)
-                entrance.close()
-                for guest in entrance.guests:
-                    guest.use_other_socket()
+                control = self._control_sockets.pop(brick)
+                control.close()
+                for session in control.sessions:
+                    session.use_other_socket()
 
     async def _open_socket(self, brick: LocalDisk) -> ControlSocket:
         if not brick.may_hang:
             try:
                 return await self._beside(brick.directory)
             except OSError as error:
-                log.info("%s: its disk takes no socket: %s", brick.directory, error)
+                log.info("%s: cannot create a socket on its disk: %s", brick.directory, error)
         return await self._elsewhere(brick.directory)
 
     async def _elsewhere(self, directory: str) -> ControlSocket:
@@ -149,10 +123,10 @@ class Door:
         path = fallback_socket_path(directory, os.geteuid())
         with suppress(FileNotFoundError):
             os.unlink(path)
-        guests: list[ControlSession] = []
+        sessions: list[ControlSession] = []
         with anyio.CancelScope(shield=True):
-            listener = await self._graph.seams.network.listen(path, 0, partial(self._on_connect, guests))
-        return ControlSocket(path, listener, _inode(path), guests)
+            listener = await self._graph.seams.network.listen(path, 0, partial(self._on_connect, sessions))
+        return ControlSocket(path, listener, _inode(path), sessions)
 
     async def _beside(self, directory: str) -> ControlSocket:
         """Listen inside the brick. We hold its lock, so a socket left by an earlier owner can be removed."""
@@ -160,22 +134,22 @@ class Door:
         with suppress(FileNotFoundError):
             os.unlink(path)
         folder = os.stat(os.path.dirname(path))
-        guests: list[ControlSession] = []
+        sessions: list[ControlSession] = []
         with socket_of(directory) as short, anyio.CancelScope(shield=True):  # cancelling `listen` would leak a socket
-            listener = await self._graph.seams.network.listen(short, 0, partial(self._on_connect, guests))
+            listener = await self._graph.seams.network.listen(short, 0, partial(self._on_connect, sessions))
         if os.geteuid() == 0 and folder.st_uid:  # let the brick's user connect too
             with suppress(OSError):
                 os.chown(path, folder.st_uid, folder.st_gid)
-        return ControlSocket(path, listener, _inode(path), guests)
+        return ControlSocket(path, listener, _inode(path), sessions)
 
-    def _on_connect(self, guests: list[ControlSession], connection: Connection) -> Receiver:
+    def _on_connect(self, sessions: list[ControlSession], connection: Connection) -> Receiver:
         if self._server is None:
             from .server import ControlServer
 
             self._server = ControlServer.above(self._graph)
-        guest = self._server.accept_client(connection)
-        guests[:] = [*(each for each in guests if not each.ended), guest]
-        return guest
+        session = self._server.accept_client(connection)
+        sessions[:] = [*(each for each in sessions if not each.ended), session]
+        return session
 
     def _close(self) -> None:
         """Stop accepting clients, and finish the calls in flight."""

@@ -10,14 +10,14 @@ from volgraph.graph import Translator
 from volgraph.graph.graph import own_nodes
 from volgraph.graph.render import options_set
 
-from .control_socket import on_network_filesystem
+from ..admin.encoding import decoded
+from .address import on_network_filesystem
 from .plugins import (
     DIRECTORY_OPTION,
     code_of,
     plugin_options,
     settings_of,
 )
-from .rpc import read
 
 # --- whole volumes ----------------------------------------------------------------------------------------------------
 
@@ -72,7 +72,7 @@ def difference(here: Description, there: Any) -> str:
     A subvolume of the owner's volume counts as the same, because the owner serves it read-only. Raise EPROTO if the
     owner's fingerprint is malformed.
     """
-    return read(lambda told: _first_difference(here, told), there)
+    return decoded(lambda told: _first_difference(here, told), there)
 
 
 def _first_difference(here: Description, there: Description) -> str:

@@ -1,176 +1,92 @@
-"""The control requests that an attached process sends to the owner of the bricks."""
+"""`RemoteAdmin`: the `Admin` of a process that is attached to the owner of the bricks."""
 
 from __future__ import annotations
 
-import os
-from collections.abc import Callable, Mapping
-from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Any, ClassVar, TypeAlias, TypeVar
 
-from volgraph.graph import Graph
-from volgraph.graph.admin import Remaining
-from volgraph.graph.status import Code, Problem
-from volgraph.graph.status.diagnosis import needs_decision
+from volgraph.graph import State, Translator
+from volgraph.graph.admin import Finding, MigrationProgress, MigrationReport, Remaining
+from volgraph.graph.healing import HealReport, Progress
+from volgraph.graph.status import Problem
+from volgraph.graph.status.probe import status_of
+from volgraph.graph.status.tree import NodeStatus
 
-if TYPE_CHECKING:
-    from volgraph.graph.admin import Finding, MigrationReport
-    from volgraph.graph.healing import HealReport
-    from volgraph.graph.status.tree import NodeStatus
+from ..admin import Admin
+from ..admin.encoding import decoded
+from .requests import REQUESTS
 
-    from ..errors import StrPath
-    from .client import OwnerClient
-    from .rpc import Progress
+T = TypeVar("T")
 
-ATTACHED = "attached"
-"""The type name of the node that stands for another process's whole graph."""
+Ask: TypeAlias = Callable[[str, Mapping[str, Any], Callable[[Any], object] | None], Awaitable[Any]]
+"""Sends one request to the current owner: its name, its arguments and a receiver for its steps. Returns JSON."""
 
 
-def owner_of(graph: Graph) -> OwnerProxy | None:
-    """Return a proxy for the owner's volume, or None if the graph is not attached to another process."""
-    if graph.top.type_name != ATTACHED:
-        return None
-    from .client import FailoverClient
+class RemoteAdmin(Admin):
+    is_remote: ClassVar[bool] = True
 
-    assert isinstance(graph.top, FailoverClient)
-    return OwnerProxy(graph.top.client)
+    def __init__(self, top: Translator, ask: Ask) -> None:
+        """`top` stands for the owner's volume of the same name, which may be a subvolume."""
+        self._top, self._ask = top, ask
+        self._probed: NodeStatus | None = None
 
+    async def _request(self, request: str, progress: Callable[[Any], object] | None = None, /, **arguments: Any) -> T:
+        """Send a request of the table, and return its decoded result."""
+        row = REQUESTS[request]
 
-async def state_of(graph: Graph) -> NodeStatus:
-    """Return the status of every node, from the owner if the graph is attached."""
-    from volgraph.graph.status.probe import query
+        def on_step(value: Any) -> None:
+            if progress is not None and row.step is not None:
+                progress(decoded(row.step.decode, value))
 
-    if (owner := owner_of(graph)) is not None:
-        return await owner.status()
-    return await query(graph.top)
-
-
-async def current_state(graph: Graph) -> NodeStatus:
-    """Like `state_of`, but do not probe the nodes of a local graph."""
-    from volgraph.graph.status.probe import status_of
-
-    owner = owner_of(graph)
-    return status_of(graph.top, {}, {}) if owner is None else await owner.status()
-
-
-async def decisions_of(graph: Graph) -> list[Problem]:
-    """Return the problems that no heal resolves without the operator, from the owner if the graph is attached."""
-    owner = owner_of(graph)
-    return await (needs_decision(graph.nodes) if owner is None else owner.needs_decision())
-
-
-class OwnerProxy:
-    """A proxy for the owner's volume.
-
-    Its methods mirror those of `Volume` and the functions of `admin`, which delegate here when the volume is
-    attached.
-    """
-
-    def __init__(self, node: OwnerClient) -> None:
-        self._node, self._ask = node, node.ask
-
-    async def status(self) -> NodeStatus:
-        from volgraph.graph.status.tree import node_from_json
-
-        return node_from_json(await self._ask("status", {"volume": self._node.remote_subvolume}))
+        result: T = decoded(row.result.decode, await self._ask(request, arguments, on_step))
+        return result
 
     async def absences(self) -> list[Problem]:
-        """Describe the inactive members. Errors are ignored, since the volume is usable without this report."""
-        with suppress(OSError):
-            return await self._problems("missing")
-        return []
+        return await self._request("missing")
+
+    def snapshot(self) -> NodeStatus:
+        if self._probed is not None and self._top.state is State.UP:
+            return self._probed
+        return status_of(self._top, {}, {})
+
+    async def current(self) -> NodeStatus:
+        return await self.probe()
+
+    async def probe(self) -> NodeStatus:
+        self._probed = await self.status()
+        return self._probed
+
+    async def status(self) -> NodeStatus:
+        return await self._request("status", volume=self._top.name)
 
     async def needs_decision(self) -> list[Problem]:
-        return await self._problems("advice")
+        return await self._request("advice")
 
-    async def _problems(self, request: str) -> list[Problem]:
-        """Request a list of problems. An older owner replies with sentences, as a list or by node name."""
-        reply = await self._ask(request, {"problems": True})
-        if isinstance(reply, dict):
-            return [Problem(Code.UNKNOWN, str(node), f"{node}: {text}") for node, text in reply.items()]
-        if not reply:
-            return []
-        from volgraph.graph.status.tree import problem_from_json
+    async def pending(self, path: str = "/") -> HealReport:
+        return await self._request("pending", path=path)
 
-        return [Problem(Code.UNKNOWN, "", each) if isinstance(each, str) else problem_from_json(each) for each in reply]
+    async def heal(self, path: str = "/", *, progress: Progress | None = None, **options: Any) -> HealReport:
+        return await self._request("heal", progress, path=path, **options)
 
-    async def pending(self, path: StrPath) -> HealReport:
-        return await self._report("pending", {"path": os.fsdecode(path)})
+    async def check(
+        self, path: str = "/", adopt: bool = False, keep: str = "", change: bool = True, discard: bool = False
+    ) -> list[Finding]:
+        return await self._request("look_over", path=path, adopt=adopt, keep=keep, change=change, discard=discard)
 
-    async def heal(self, path: StrPath, progress: Callable[[HealReport], object] | None, **how: Any) -> HealReport:
-        from .rpc import report_from_json
+    async def accept(self, name: str, join: bool = False, anyway: bool = True) -> HealReport:
+        return await self._request("accept", name=name, join=join, anyway=anyway)
 
-        def step(told: Any) -> None:
-            if progress is not None:
-                progress(report_from_json(told))
+    async def forget(self, name: str, anyway: bool = True) -> Remaining:
+        return await self._request("forget", name=name, anyway=anyway)
 
-        return await self._report("heal", {"path": os.fsdecode(path), **how}, step)
+    async def eject(self, name: str, undo: bool = False) -> list[str]:
+        return await self._request("eject", name=name, undo=undo)
 
-    async def accept(self, name: str, join: bool, anyway: bool = True) -> HealReport:
-        return await self._report("accept", {"name": name, "join": join, "anyway": anyway})
-
-    async def _report(self, question: str, how: Mapping[str, Any], step: Progress | None = None) -> HealReport:
-        from .rpc import report_from_json
-
-        report = report_from_json(await self._ask(question, how, step))
-        self._node.copies = await self._ask("copies")
-        return report
-
-    async def forget(self, name: str, anyway: bool) -> Remaining:
-        told = await self._ask("forget", {"name": name, "anyway": anyway})
-        self._node.copies = await self._ask("copies")
-        incomplete = {str(copy): [os.fsencode(path) for path in paths] for copy, paths in told["incomplete"].items()}
-        return Remaining(tuple(map(str, told["empty"])), incomplete)
-
-    async def eject(self, name: str, undo: bool) -> list[str]:
-        return [str(point) for point in await self._ask("eject", {"name": name, "undo": undo})]
-
-    async def look_over(self, path: StrPath, adopt: bool, keep: str, change: bool, discard: bool) -> list[Finding]:
-        from volgraph.graph.admin import Finding
-
-        how: dict[str, Any] = {"path": os.fsdecode(path), "adopt": adopt, "keep": keep, "change": change}
-        how |= {"discard": True} if discard else {}  # older owners reject this key
-        told = await self._ask("look_over", how)
-        return [Finding(kind, os.fsencode(at), tuple(names), note) for kind, at, names, note in told]
-
-    async def drain(self, name: str, progress: Callable[[MigrationReport], object]) -> MigrationReport:
-        return await self._moved("drain", {"name": name}, progress)
+    async def drain(self, name: str, progress: MigrationProgress | None = None) -> MigrationReport:
+        return await self._request("drain", progress, name=name)
 
     async def undo_drain(self, name: str) -> None:
-        await self._ask("undo_drain", {"name": name})
+        await self._request("undo_drain", name=name)
 
-    async def balance(self, progress: Callable[[MigrationReport], object], fewer_copies: bool) -> MigrationReport:
-        return await self._moved("balance", {"fewer_copies": fewer_copies}, progress)
-
-    async def _moved(
-        self, question: str, how: Mapping[str, Any], progress: Callable[[MigrationReport], object]
-    ) -> MigrationReport:
-        from .rpc import moved_from_json
-
-        return moved_from_json(await self._ask(question, how, lambda told: progress(moved_from_json(told))))
-
-    @property
-    def why_read_only(self) -> str:
-        """The reason why this client is read-only, or "".
-
-        The owner serves subvolumes read-only, because writing to one replica would make the replicas diverge.
-        """
-        part, whole, pid = self._node.remote_subvolume, self._node.whole, self._node.pid
-        if part == whole:
-            return ""
-        who = f"pid {pid}" if pid else "another program"
-        return f"{part} is a part of {whole}, which {who} has open: write to {whole}, with its own spec"
-
-    @property
-    def bricks(self) -> dict[str, str]:
-        """Brick directories, by their names in this process's spec."""
-        return self._node.bricks
-
-    @property
-    def away(self) -> list[str]:
-        """The members of `names` that are offline."""
-        return list(self._node.copies.get("away", []))
-
-    @property
-    def names(self) -> list[str]:
-        """The replicas of the owner's mirrors, as it last reported them."""
-        return list(self._node.copies.get("names", []))
+    async def balance(self, progress: MigrationProgress | None = None, fewer_copies: bool = False) -> MigrationReport:
+        return await self._request("balance", progress, fewer_copies=fewer_copies)

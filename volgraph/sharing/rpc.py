@@ -1,4 +1,4 @@
-"""Control requests to the owner of a volume: the RPC client, and the JSON encoding of reports.
+"""Control requests to the owner of a volume: the RPC client. `requests` lists them.
 
 Each control request uses its own connection and carries JSON, not fops. The owner sends any number of callbacks, then
 the reply. The client may close the connection at any time, which cancels the request.
@@ -11,30 +11,24 @@ import json
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
+from typing import Any, TypeAlias
 
 import anyio
-import attrs
 
-from volgraph.graph import Gfid, ProtocolError, Seams, fail
-from volgraph.graph.admin import STATE_DIRECTORY, MigrationReport, Unmoved
+from volgraph.graph import ProtocolError, Seams
+from volgraph.graph.admin import STATE_DIRECTORY
 from volgraph.graph.net.base import Peer
-from volgraph.translators.cluster.afr.report import Conflict, HealItem, HealReport, NameChange, NamedPath, Version
+from volgraph.graph.status.text import with_remedies
+from volgraph.graph.status.tree import remedy_from_json
 from volgraph.translators.protocol.client.connection import Calls
 from volgraph.translators.protocol.client.handshake import reason_of
 from volgraph.translators.protocol.wire.xdr import Reader
 
-from .control_socket import (
+from .address import (
     fallback_socket_path,
     on_network_filesystem,
     socket_of,
 )
-
-if TYPE_CHECKING:
-    pass
-# --- the RPC client ---------------------------------------------------------------------------------------------------
-
-T = TypeVar("T")
 
 PROGRAM, VERSION, ASK = 0x766F6C67, 1, 1
 """The RPC program that only the control socket serves, its version, and its only procedure."""
@@ -43,6 +37,9 @@ PROGRESS, PART = 1001, 1002
 STALE = 1003
 """Callback to an attached client: the stale replicas, as JSON (see `server.stale_replicas`)."""
 PART_BYTES = 1 << 20
+
+FORMAT = 2
+"""The version of the replies that this client understands. See `requests`."""
 
 CONNECT_SECONDS = 5.0
 
@@ -58,9 +55,9 @@ async def connect_to_owner(seams: Seams, directories: Sequence[str], calls: Call
     Raise EACCES if the listener belongs to an untrusted user, and ECONNREFUSED if no socket accepts.
     """
     for directory in directories:
-        for door in _socket_paths(directory):
+        for address in _socket_paths(directory):
             try:
-                with door as path:
+                with address as path:
                     calls.connection = await seams.network.connect(path, 0, calls)
             except OSError as error:
                 if error.errno not in NOT_LISTENING:
@@ -68,7 +65,7 @@ async def connect_to_owner(seams: Seams, directories: Sequence[str], calls: Call
                 continue
             _check_owner(directory, calls.connection.process)
             return
-    raise fail(errno.ECONNREFUSED, "no program shares these disks")
+    raise OSError(errno.ECONNREFUSED, "no process shares these bricks")
 
 
 def _socket_paths(directory: str) -> Iterator[AbstractContextManager[str]]:
@@ -93,13 +90,13 @@ def _check_owner(directory: str, process: Peer | None) -> None:
     """Raise EACCES unless the peer runs as root, this user or the brick's user. Others could serve forged files."""
     trusted = {0, os.geteuid()} | (set() if on_network_filesystem(directory) else {_user_of(directory)})
     if process is None or process.uid not in trusted:
-        raise fail(errno.EACCES, f"brick {directory}: a process of another user answers for it")
+        raise OSError(errno.EACCES, f"brick {directory}: its control socket belongs to another user")
 
 
 async def ask(
     seams: Seams,
     directories: Sequence[str],
-    question: str,
+    name: str,
     arguments: Mapping[str, Any] | None = None,
     progress: Progress | None = None,
 ) -> Any:
@@ -108,43 +105,37 @@ async def ask(
     An `OSError` in the owner is raised again here. Raise ENOTCONN if the owner exits during the request, EPROTO if the
     reply is malformed, and ETIMEDOUT if connecting times out.
     """
-    asker = _CallbackReceiver(progress)
-    calls = Calls(asker, seams.clock.monotonic, 0, 0)
-    asker.calls = calls
+    receiver = _CallbackReceiver(progress)
+    calls = Calls(receiver, seams.clock.monotonic, 0, 0)
+    receiver.calls = calls
     try:
         with anyio.fail_after(CONNECT_SECONDS):
             await connect_to_owner(seams, directories, calls)
-        request = json.dumps({"question": question, "arguments": arguments or {}}).encode()
+        request = json.dumps({"question": name, "arguments": arguments or {}, "format": FORMAT}).encode()
         last = await calls.ask(PROGRAM, VERSION, ASK, request, lambda reader: bytes(reader.rest()))
-        answer = json.loads(b"".join([*asker.parts, last]))
+        answer = json.loads(b"".join([*receiver.parts, last]))
         if "error" in answer:
             code, text, subject = answer["error"]
-            raise OSError(int(code), str(text), *([] if subject is None else [str(subject)]))
+            failure = OSError(int(code), str(text), *([] if subject is None else [str(subject)]))
+            failure.cause = str(answer.get("cause", ""))  # type: ignore[attr-defined]
+            raise with_remedies(failure, list(map(remedy_from_json, answer.get("remedies", ()))))
         return answer["answer"]
     except (ProtocolError, ValueError, TypeError, KeyError, RecursionError) as error:
-        raise fail(errno.EPROTO, f"the program that has the disks does not speak as this one: {error}") from None
+        raise OSError(errno.EPROTO, f"the owner of the bricks sent a malformed reply: {error}") from None
     except TimeoutError as error:
-        raise fail(errno.ETIMEDOUT, f"the program that has the disks: {reason_of(error)}") from None
+        raise OSError(errno.ETIMEDOUT, f"the owner of the bricks: {reason_of(error)}") from None
     except OSError:
-        if asker.failed is not None:
-            raise asker.failed from None
+        if receiver.failed is not None:
+            raise receiver.failed from None
         raise
     finally:
-        calls.end("the question is answered")
-
-
-def read(value_of: Callable[[Any], T], told: Any) -> T:
-    """Decode a reply with `value_of`. Raise EPROTO if it is malformed."""
-    try:
-        return value_of(told)
-    except (ValueError, TypeError, KeyError, AttributeError, IndexError) as error:
-        raise fail(errno.EPROTO, f"the answer of the program that has the disks: {error!r:.200}") from None
+        calls.end("the request is complete")
 
 
 class _CallbackReceiver:
     """Receives the callbacks of one request."""
 
-    name = "the program that has the disks"
+    name = "the owner of the bricks"
 
     def __init__(self, progress: Progress | None) -> None:
         self.parts: list[bytes] = []
@@ -165,70 +156,4 @@ class _CallbackReceiver:
             except Exception as error:
                 self.failed = error
                 assert self.calls is not None
-                self.calls.end("broken off")
-
-
-# --- JSON encoding of heal and migration reports ----------------------------------------------------------------------
-
-
-def report_as_json(report: HealReport) -> Any:
-    parts = (report.healed, report.pending, report.split_brain, report.failed)
-    return [[_item_as_json(item) for item in items] for items in parts]
-
-
-def _item_as_json(item: HealItem) -> Any:
-    path = None if item.path is None else os.fsdecode(item.path)
-    conflicts = [
-        [each.reason, os.fsdecode(each.name), [attrs.astuple(version) for version in each.versions]]
-        for each in item.conflicts
-    ]
-    names = [[[each.copy, os.fsdecode(each.path)] for each in part] for part in (item.removed, item.came_back)]
-    return [item.gfid.hex(), item.blamed, item.sources, item.reason, path, conflicts, *names]
-
-
-def report_from_json(told: Any) -> HealReport:
-    """Decode a heal report. Raise EPROTO if it is malformed."""
-    return read(_report, told)
-
-
-def _report(told: Any) -> HealReport:
-    healed, pending, split_brain, failed = ([_item_from_json(item) for item in items] for items in told)
-    return HealReport(healed, pending, split_brain, failed)
-
-
-def _item_from_json(told: Any) -> HealItem:
-    gfid, blamed, sources, reason, path, conflicts, *names = told  # older versions send no name changes
-    removed, came_back = (
-        tuple(NameChange(str(copy), os.fsencode(name)) for copy, name in part) for part in names or ((), ())
-    )
-    return HealItem(
-        Gfid(bytes.fromhex(gfid)),
-        tuple(map(str, blamed)),
-        tuple(map(str, sources)),
-        str(reason),
-        None if path is None else NamedPath(os.fsencode(path)),
-        tuple(
-            Conflict(str(why), tuple(Version(*version) for version in versions), os.fsencode(name))
-            for why, name, versions in conflicts
-        ),
-        removed,
-        came_back,
-    )
-
-
-def moved_as_json(moved: MigrationReport, with_left: bool = True, with_copies: bool = False) -> Any:
-    left = [[os.fsdecode(each.path), each.why] for each in moved.left] if with_left else []
-    numbers = [moved.files, moved.bytes, moved.total, moved.total_bytes]
-    return [*numbers, *([moved.more_copies] if with_copies else []), left]
-
-
-def moved_from_json(told: Any) -> MigrationReport:
-    """Decode a migration report. Raise EPROTO if it is malformed."""
-    return read(_moved, told)
-
-
-def _moved(told: Any) -> MigrationReport:
-    *numbers, left = told
-    files, size, total, total_size, *copies = map(int, numbers)
-    stay = [Unmoved(os.fsencode(path), str(why)) for path, why in left]
-    return MigrationReport(files, size, total, total_size, stay, sum(copies[:1]))
+                self.calls.end("cancelled")

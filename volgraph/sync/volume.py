@@ -20,7 +20,6 @@ from volgraph.graph.runtime.futures import running_loop
 from volgraph.graph.status.tree import NodeStatus
 
 from ..errors import StrPath, Unpicklable
-from ..sharing import owner_of
 from ..vfs.file import File
 from ..vfs.portal import Blocking, OtherLoop, Steps, blocking, calling_back, entering, iterating
 from ..volume import Volume
@@ -198,13 +197,13 @@ class VolumeSync(Unpicklable, Blocking):
     def status(self) -> NodeStatus:
         """Like `Volume.status`, but if another process owns the bricks, query it now as `probe` does."""
 
-        async def told() -> NodeStatus:
-            if owner_of(self.graph) is not None and self.graph.top.state is State.UP:
+        async def current() -> NodeStatus:
+            if self.graph.top.state is State.UP:
                 with suppress(OSError):  # the owner has just exited
-                    return await self._wrapped.probe()
+                    return await self._wrapped.admin.current()
             return self._wrapped.status()
 
-        return self._wait(told)
+        return self._wait(current)
 
     write_bytes = blocking(Volume.write_bytes)
     read_bytes = blocking(Volume.read_bytes)

@@ -10,9 +10,7 @@ from collections.abc import Iterator, Mapping
 from typing import TypeAlias
 
 from volgraph.graph import Graph
-from volgraph.graph.admin import LocalDisk, find_all
-
-from ..sharing import owner_of
+from volgraph.graph.admin import Attached, LocalDisk, find_all
 
 Overlap: TypeAlias = tuple[str, str, str]
 """A brick's name, the relation (`is` or `lies inside`), and the other brick's name."""
@@ -20,9 +18,10 @@ Overlap: TypeAlias = tuple[str, str, str]
 
 def bricks_of(graph: Graph) -> dict[str, str]:
     """Return the directory of each local brick by name, even if another process owns them."""
-    if (owner := owner_of(graph)) is not None:
-        return owner.bricks
-    return {node.name: disk.directory for node, disk in find_all(graph.nodes, LocalDisk).items()}
+    found = {node.name: disk.directory for node, disk in find_all(graph.nodes, LocalDisk).items()}
+    for attached in find_all(graph.nodes, Attached).values():
+        found.update(attached.bricks)
+    return found
 
 
 def overlaps(directories: Mapping[str, str]) -> Iterator[Overlap]:

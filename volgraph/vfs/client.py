@@ -19,13 +19,12 @@ import anyio.lowlevel
 
 from volgraph.graph import Call, Fd, Graph, ReadyReply, ReplyFuture, State, Translator, Xdata, started
 from volgraph.graph._attrs import define, field
-from volgraph.graph.admin import LocalDisk, find_all
+from volgraph.graph.admin import Attached, LocalDisk, find, find_all
 from volgraph.graph.errors import ReplicasDiffer, with_errno
 from volgraph.graph.runtime.futures import running_loop
 from volgraph.graph.runtime.seams import monotonic_here
 
 from ..errors import OTHER_LOOP, StrPath
-from ..sharing import owner_of
 from ..text import SpecWords, spec_file, spec_words
 
 if TYPE_CHECKING:
@@ -115,9 +114,9 @@ class Caller:
         if isinstance(error, ReplicasDiffer) and error.strerror == os.strerror(errno.EIO):
             error.strerror = f"{error.strerror} ({error.why}: {self.spec.command('heal', '--info')})"
         if error.errno == errno.EROFS and error.strerror == os.strerror(errno.EROFS):
-            owner = owner_of(self.graph)
-            if owner is not None and owner.why_read_only:
-                error.strerror = f"{error.strerror} ({owner.why_read_only})"
+            attached = find(self.top, Attached)
+            if attached is not None and attached.why_read_only:
+                error.strerror = f"{error.strerror} ({attached.why_read_only})"
         if error.errno == errno.ENOTCONN and error.strerror == os.strerror(errno.ENOTCONN):
             reasons = what_is_down(self.graph)
             error.strerror += f" ({reasons})" if reasons else ""

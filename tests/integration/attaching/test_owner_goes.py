@@ -15,15 +15,15 @@ from tests.support.commands import command
 from tests.support.gluster.glusterd import lives
 from tests.support.waiting import HANG_SECONDS, wait_until
 from volgraph.graph import State
-from volgraph.sharing import acquire, client
+from volgraph.sharing import client, successor
 
 
 @pytest.fixture(autouse=True)
 def _no_keeper(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Here the next owner is a program of the test, but for the tests of `volgraph keep`."""
-    monkeypatch.setattr(acquire, "IDLE_SECONDS", 1)
+    monkeypatch.setattr(successor, "IDLE_SECONDS", 1)
     if not request.function.__name__.startswith("test_volgraph_keep"):
-        monkeypatch.setattr(acquire.Successor, "start", lambda self: None)
+        monkeypatch.setattr(successor.Successor, "start", lambda self: None)
         monkeypatch.setattr(client, "OWNER_SECONDS", HANG_SECONDS)
 
 
@@ -155,8 +155,8 @@ def test_volgraph_keep_takes_over_until_nobody_uses_the_volume(spec: str, tmp_pa
 
 
 def test_a_program_that_closes_the_volume_starts_no_next_owner(spec: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    started = list[acquire.Successor]()
-    monkeypatch.setattr(acquire.Successor, "start", started.append)
+    started = list[successor.Successor]()
+    monkeypatch.setattr(successor.Successor, "start", started.append)
     with program(spec):
         with volgraph.open_sync(spec) as vol:
             assert vol.listdir("/") == ["hello"]

@@ -15,8 +15,8 @@ import volgraph
 from tests.support.attaching.scene import SPEC, Program, program, write_mirror_spec
 from tests.support.waiting import HANG_SECONDS
 from volgraph import HealItem, HealReport
+from volgraph.admin.encoding import report_as_json, report_from_json
 from volgraph.graph import Gfid
-from volgraph.sharing.rpc import report_as_json, report_from_json
 from volgraph.translators.cluster.afr.report import Conflict, NameChange, Version
 from volgraph.vfs import bricks
 
@@ -97,7 +97,7 @@ def test_a_report_is_the_same_after_its_way() -> None:
 
 @pytest.mark.parametrize("told", [None, {}, [], [[], [], []], [[1], [], [], []], [[["x"] * 6], [], [], []]])
 def test_an_answer_that_makes_no_sense_is_an_error(told: object) -> None:
-    with pytest.raises(OSError, match="the answer of the program") as caught:
+    with pytest.raises(OSError, match="malformed") as caught:
         report_from_json(told)
     assert caught.value.errno == errno.EPROTO
 

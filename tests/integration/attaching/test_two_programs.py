@@ -22,7 +22,7 @@ from tests.support.attaching.scene import SPEC, STRANGER, Program, program, writ
 from tests.support.commands import command, command_process
 from tests.support.waiting import until, wait_until
 from volgraph.graph.runtime.syscalls import folder_of
-from volgraph.sharing import acquire, client, control_socket
+from volgraph.sharing import acquire, address, client
 from volgraph.sharing.fingerprint import described
 from volgraph.translators import Posix
 
@@ -169,7 +169,7 @@ def test_a_mirror_whose_disks_may_hang_or_take_no_sockets_is_shared(spec: str, t
         assert not list(tmp_path.glob("*/.glusterfs/*.sock"))
         with volgraph.open_sync(spec) as vol:
             assert vol.read_bytes("/hello") == b"hello"
-        mine = {Path(control_socket.fallback_socket_path(str(tmp_path / name), os.geteuid())) for name in "ab"}
+        mine = {Path(address.fallback_socket_path(str(tmp_path / name), os.geteuid())) for name in "ab"}
         assert mine <= set(doors.iterdir())
     assert not mine & set(doors.iterdir())
 
@@ -183,7 +183,7 @@ def test_a_disk_that_may_hang_is_not_touched_when_volumes_are_compared(
         raise AssertionError("this would hang")
 
     brick = Posix("a", directory=str(tmp_path))
-    monkeypatch.setattr(control_socket, "may_hang", lambda disk, directory: True)
+    monkeypatch.setattr(address, "may_hang", lambda disk, directory: True)
     monkeypatch.setattr(os, "stat", hangs)
     monkeypatch.setattr(os, "lstat", hangs)
     assert described(brick)[0]["folder"] == [str(tmp_path), 0, 0]

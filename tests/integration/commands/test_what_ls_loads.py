@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+import volgraph
 from tests.support.mirrors import mirror_volfile
 
 LS = """
@@ -41,8 +42,10 @@ def loaded(tmp_path_factory: pytest.TempPathFactory) -> set[str]:
     (folder / "m.vol").write_text(mirror_volfile(folder / "a", folder / "b"))
     for name in "ab":
         (folder / name).mkdir()
-    status, *modules = python(LS, folder)
-    assert status == "0"
+    with volgraph.open_sync(folder / "m.vol") as volume:
+        volume.write_bytes("/f", b"")  # an empty root makes ls look for an empty replica
+    listed, status, *modules = python(LS, folder)
+    assert (listed, status) == ("f", "0")
     return set(modules)
 
 

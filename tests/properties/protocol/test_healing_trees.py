@@ -13,7 +13,7 @@ import pytest
 from tests.support.protocol.simulated import fails
 from tests.support.protocol.trees import Site, client, new_site
 from volgraph import Volume
-from volgraph.admin import subtrees
+from volgraph.admin import heal_server, subtrees
 from volgraph.admin.heal import PASSES_MAX
 from volgraph.graph import FOPS, ROOT_GFID, ROOT_LOC, Call, Fd, Loc, Translator
 from volgraph.graph.xdata import HEAL_KEY
@@ -150,14 +150,15 @@ def test_a_conflict_behind_a_server_is_reported_and_cannot_be_decided_by_the_cli
 
 
 def test_a_heal_may_outlast_every_timeout_and_its_report_has_several_pages(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(subtrees, "PAGE_BYTES", 50)
+    for side in (subtrees, heal_server):
+        monkeypatch.setattr(side, "PAGE_BYTES", 50)
 
     async def test(tree: Tree) -> None:
         async with tree.without("n01"):
             await tree.vol.write_bytes("/f", bytes(4 << 20))
         began = anyio.current_time()
         report = await tree.vol.heal(rate=32 << 10)
-        assert anyio.current_time() - began > 2 * subtrees.ABANDONED_SECONDS
+        assert anyio.current_time() - began > 2 * heal_server.ABANDONED_SECONDS
         assert report.clean
         assert len(await tree.contents()) == 1
 
@@ -173,7 +174,7 @@ def test_a_server_cancels_a_heal_that_nobody_waits_for() -> None:
         inner = tree.site.volumes["n0"]
         assert isinstance(inner, Afr)
         assert inner.crawler.at_work is not None
-        await anyio.sleep(2 * subtrees.ABANDONED_SECONDS)
+        await anyio.sleep(2 * heal_server.ABANDONED_SECONDS)
         assert inner.crawler.at_work is None
 
     in_a_tree(test)
@@ -219,13 +220,13 @@ def test_a_malformed_request_is_refused(sent: Any) -> None:
 
 
 def test_the_number_of_passes_does_not_grow_with_depth(monkeypatch: pytest.MonkeyPatch) -> None:
-    passes, heal_served = Counter[str](), subtrees._heal_served
+    passes, heal_served = Counter[str](), heal_server._heal_served
 
-    async def counted(top: Translator, request: subtrees.Request) -> Any:
+    async def counted(top: Translator, request: heal_server.Request) -> Any:
         passes[top.name] += 1
         return await heal_served(top, request)
 
-    monkeypatch.setattr(subtrees, "_heal_served", counted)
+    monkeypatch.setattr(heal_server, "_heal_served", counted)
 
     async def test(tree: Tree) -> None:
         await tree.vol.heal()

@@ -301,7 +301,7 @@ def heals_on_request(volume: Translator) -> bool:
 
 
 async def _heal(volume: Translator, call: Call) -> Xattrs:
-    from volgraph.admin.subtrees import serve_heal  # imported late: few servers are asked
+    from volgraph.admin.heal_server import serve_heal  # imported late: few servers are asked
 
     reply = await serve_heal(volume, call)
     _told.pop(volume, None)  # the cached status is out of date

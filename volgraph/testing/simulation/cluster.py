@@ -23,8 +23,8 @@ import attrs
 from volgraph.daemon.schedule import start_heal_triggers
 from volgraph.graph import Graph, ReplyFuture, Seams, Translator
 from volgraph.graph.admin import STATE_DIRECTORY, Handover, find_all
+from volgraph.sharing.address import socket_of
 from volgraph.sharing.client import FailoverClient, OwnerClient
-from volgraph.sharing.control_socket import socket_of
 from volgraph.sharing.fingerprint import described
 from volgraph.sharing.server import ControlServer
 from volgraph.translators import Client, Server

@@ -1,0 +1,74 @@
+"""Heal reports as JSON, for the control socket and for heals behind servers. Released versions share the format."""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+import attrs
+
+from volgraph.graph import Gfid
+from volgraph.graph.healing import Conflict, HealCode, HealItem, HealReport, NameChange, NamedPath, Version
+
+T = TypeVar("T")
+
+
+def decoded(decode: Callable[[Any], T], value: Any) -> T:
+    """Apply a decoder to another process's reply. Raise EPROTO if the reply is malformed."""
+    try:
+        return decode(value)
+    except (ValueError, TypeError, KeyError, AttributeError, IndexError) as error:
+        raise OSError(errno.EPROTO, f"the other process sent a malformed reply: {error!r:.200}") from None
+
+
+def report_as_json(report: HealReport, with_codes: bool = True) -> Any:
+    """Encode a report. Released versions cannot read it `with_codes`."""
+    parts = (report.healed, report.pending, report.split_brain, report.failed)
+    return [[_item_as_json(item, with_codes) for item in items] for items in parts]
+
+
+def _item_as_json(item: HealItem, with_codes: bool) -> Any:
+    path = None if item.path is None else os.fsdecode(item.path)
+    conflicts = [
+        [each.reason, os.fsdecode(each.name), [attrs.astuple(version) for version in each.versions]]
+        for each in item.conflicts
+    ]
+    names = [[[each.copy, os.fsdecode(each.path)] for each in part] for part in (item.removed, item.came_back)]
+    codes = [{"code": item.code, "errors": item.errors, "damaged": item.damaged}] if with_codes else []
+    return [item.gfid.hex(), item.blamed, item.sources, item.reason, path, conflicts, *names, *codes]
+
+
+def report_from_json(value: Any) -> HealReport:
+    """Decode a report of any version. Raise EPROTO if it is malformed."""
+    return decoded(_report_from_json, value)
+
+
+def _report_from_json(value: Any) -> HealReport:
+    healed, pending, split_brain, failed = ([_item_from_json(item) for item in items] for items in value)
+    return HealReport(healed, pending, split_brain, failed)
+
+
+def _item_from_json(value: Any) -> HealItem:
+    gfid, blamed, sources, reason, path, conflicts, *rest = value
+    removed, came_back = (
+        tuple(NameChange(str(replica), os.fsencode(name)) for replica, name in part) for part in rest[:2] or ((), ())
+    )
+    codes = rest[2] if rest[2:] else {}
+    return HealItem(
+        Gfid(bytes.fromhex(gfid)),
+        tuple(map(str, blamed)),
+        tuple(map(str, sources)),
+        str(reason),
+        None if path is None else NamedPath(os.fsencode(path)),
+        tuple(
+            Conflict(str(why), tuple(Version(*version) for version in versions), os.fsencode(name))
+            for why, name, versions in conflicts
+        ),
+        removed,
+        came_back,
+        tuple(map(str, codes.get("damaged", ()))),
+        next((code for code in HealCode if code == codes.get("code")), HealCode.NONE),
+        tuple((str(replica), int(number)) for replica, number in codes.get("errors", ())),
+    )

@@ -1,0 +1,99 @@
+"""A server's side of a heal request: each runs as a job that its client polls. See `subtrees` for the protocol."""
+
+from __future__ import annotations
+
+import errno
+import json
+import logging
+import math
+from collections.abc import Callable
+from weakref import WeakKeyDictionary
+
+import anyio
+
+from volgraph.graph import Call, Graph, ReplyFuture, Translator, Xattrs, fail
+from volgraph.graph._attrs import define, field
+from volgraph.graph.graph import Branch
+from volgraph.graph.healing import HealReport
+from volgraph.graph.status import one_line
+from volgraph.graph.status.diagnosis import needs_decision
+from volgraph.graph.status.probe import status_of
+from volgraph.graph.xdata import HEAL_KEY
+
+from ..vfs.attr_ops import VolumeAttributes
+from .encoding import report_as_json
+from .heal import heal
+from .subtrees import PAGE_BYTES, Request, about_volume, unavailable
+
+log = logging.getLogger("volgraph")
+
+POLL_SECONDS = 2.0
+ABANDONED_SECONDS = 30.0
+JOBS_MAX = 16  # for each served volume
+
+
+@define(eq=False)
+class Job:
+    polled_at: float
+    report: ReplyFuture[bytes] = field(factory=ReplyFuture)
+    scope: anyio.CancelScope | None = None
+
+
+_jobs: WeakKeyDictionary[Translator, dict[tuple[str, str], Job]] = WeakKeyDictionary()
+"""The jobs of each served volume, by client and job name."""
+
+
+async def serve_heal(volume: Translator, call: Call) -> Xattrs:
+    """Start or poll a job. Raise EAGAIN while it runs, and EBUSY if too many do."""
+    request = Request.decode(call.asked(HEAL_KEY))
+    jobs, key, now = _jobs.setdefault(volume, {}), (call.client, request.job), volume.seams.clock.monotonic()
+    job = jobs.get(key)
+    if job is None:
+        if request.offset or len(jobs) >= JOBS_MAX:
+            raise fail(errno.ESTALE if request.offset else errno.EBUSY)
+        job = jobs[key] = Job(now)
+        volume.tasks.start_daemon(_run_job(volume, request, job, lambda: jobs.pop(key)))
+    job.polled_at = now
+    with anyio.move_on_after(POLL_SECONDS):
+        page = (await job.report)[request.offset : request.offset + PAGE_BYTES]
+        if len(page) < PAGE_BYTES and job.scope is not None:
+            job.scope.cancel()
+        return Xattrs({HEAL_KEY: page})
+    raise fail(errno.EAGAIN)
+
+
+async def _run_job(volume: Translator, request: Request, job: Job, remove: Callable[[], object]) -> None:
+    """Heal, and keep the job until its report has been read or its client stops polling."""
+
+    async def work() -> None:
+        try:
+            report = await _heal_served(volume, request)
+        except OSError as error:
+            absent = error.errno in (errno.ENOENT, errno.ENOTDIR)  # the mirror above has yet to create the path here
+            report = HealReport(failed=[] if absent else [about_volume(f"not healed: {error.strerror}")])
+        except Exception:  # a client's request must not stop the server
+            log.exception("%s: a requested heal failed", volume.name)
+            report = HealReport(failed=[about_volume("not healed: see the log of the server")])
+        job.report.resolve(json.dumps(report_as_json(report, request.with_codes)).encode())
+
+    clock = volume.seams.clock
+    try:
+        async with anyio.create_task_group() as tasks:
+            job.scope = tasks.cancel_scope
+            tasks.start_soon(work)
+            while (left := job.polled_at + ABANDONED_SECONDS - clock.monotonic()) > 0:
+                await clock.sleep(max(left, POLL_SECONDS))
+            tasks.cancel_scope.cancel()
+    finally:
+        remove()
+
+
+async def _heal_served(top: Translator, request: Request) -> HealReport:
+    whole = top.graph.whole if isinstance(top.graph, Branch) else top.graph
+    assert isinstance(whole, Graph)
+    graph = whole.subgraph(top)
+    report = await heal(VolumeAttributes(graph), request.path, request.verify, rate=request.rate or math.inf, passes=1)
+    report.pending += list(unavailable(status_of(top, {}, {}))) or [
+        about_volume(one_line(each.message, each.remedies)) for each in await needs_decision(graph.nodes)
+    ]
+    return report

@@ -1,0 +1,112 @@
+"""`LocalAdmin`: the `Admin` of a graph whose nodes run in this process."""
+
+from __future__ import annotations
+
+import math
+from functools import cached_property
+
+from volgraph.graph import Graph
+from volgraph.graph.admin import Finding, MigrationProgress, MigrationReport, Remaining, find_all
+from volgraph.graph.healing import Backlog, HealReport, Progress
+from volgraph.graph.status import Problem
+from volgraph.graph.status.diagnosis import needs_decision
+from volgraph.graph.status.probe import Probe, backlogs, probe, query, status_of
+from volgraph.graph.status.tree import NodeStatus
+
+from ..errors import at_path
+from ..vfs.attr_ops import VolumeAttributes
+from . import membership, pools, report
+from .heal import add_restored_entries, entries_only_on, heal, parse_resolution
+from .interface import Admin
+
+
+def admin_of(graph: Graph, client: VolumeAttributes | None = None) -> Admin:
+    """Return the `Admin` of a running graph. A top node that stands for another process's graph provides its own."""
+    return find_all([graph.top], Admin).get(graph.top) or LocalAdmin(graph, client)
+
+
+class LocalAdmin(Admin):
+    def __init__(self, graph: Graph, client: VolumeAttributes | None = None) -> None:
+        """`client` resolves paths, and names them in errors. By default one is created when it is needed."""
+        self.graph = graph
+        self._given_client = client
+        self._backlogs: dict[str, Backlog] = {}
+        self._probes: dict[str, Probe] = {}
+
+    @cached_property
+    def _client(self) -> VolumeAttributes:
+        return self._given_client or VolumeAttributes(self.graph)
+
+    def snapshot(self) -> NodeStatus:
+        return status_of(self.graph.top, self._backlogs, self._probes)
+
+    async def current(self) -> NodeStatus:
+        return self.snapshot()
+
+    async def probe(self) -> NodeStatus:
+        self._probes = await probe(self.graph.nodes)
+        return self.snapshot()
+
+    async def status(self) -> NodeStatus:
+        return await query(self.graph.top)
+
+    async def needs_decision(self) -> list[Problem]:
+        return await needs_decision(self.graph.nodes)
+
+    async def pending(self, path: str = "/") -> HealReport:
+        try:
+            await report.gfid_on_any_replica(self.graph, path)
+        except OSError as error:
+            raise at_path(self._client._caller.explained(error), self._client._caller.named(path)) from None
+        found = await report.pending(self.graph)
+        self._backlogs = await backlogs(self.graph.nodes)
+        return report.narrowed(found, path)
+
+    async def heal(
+        self,
+        path: str = "/",
+        *,
+        verify: bool = False,
+        resolve: str | None = None,
+        accept: str | None = None,
+        discard: bool = False,
+        join: bool = False,
+        rate: float | None = None,
+        progress: Progress | None = None,
+    ) -> HealReport:
+        resolution = parse_resolution(self.graph, resolve, discard)
+        old = () if accept is None else await entries_only_on(self.graph, accept)
+        if accept is not None:
+            await self.accept(accept, join)
+        healed = await heal(self._client, path, verify or accept is not None, resolution, progress, rate or math.inf)
+        if old:
+            await add_restored_entries(self.graph, old, healed)
+        self._backlogs = await backlogs(self.graph.nodes)
+        return healed
+
+    async def check(
+        self, path: str = "/", adopt: bool = False, keep: str = "", change: bool = True, discard: bool = False
+    ) -> list[Finding]:
+        return await pools.check(self.graph, path, adopt, keep, change, discard)
+
+    async def accept(self, name: str, join: bool = False, anyway: bool = True) -> HealReport:
+        return await membership.accept(self.graph, name, join, anyway)
+
+    async def forget(self, name: str, anyway: bool = True) -> Remaining:
+        return await membership.forget(self.graph, name, anyway)
+
+    async def eject(self, name: str, undo: bool = False) -> list[str]:
+        return await membership.eject(self.graph, name, undo)
+
+    async def drain(self, name: str, progress: MigrationProgress | None = None) -> MigrationReport:
+        return await pools.pool_of(self.graph, name).drain(name, progress or _ignore)
+
+    async def undo_drain(self, name: str) -> None:
+        await pools.pool_of(self.graph, name).undo_drain(name)
+
+    async def balance(self, progress: MigrationProgress | None = None, fewer_copies: bool = False) -> MigrationReport:
+        return await pools.balance(self.graph, progress or _ignore, fewer_copies)
+
+
+def _ignore(report: MigrationReport) -> None:
+    pass

@@ -1,0 +1,177 @@
+"""The table of control requests: what the owner runs for each, and how its results travel as JSON.
+
+A request names a row and carries the keyword arguments of its handler. Names and encodings are shared with released
+versions. A client states its version (`rpc.FORMAT`), and the owner replies in the form that it understands:
+
+1. Results are sentences, and heal items have no codes. Clients that state no version have this one.
+2. Results are problems, heal items have codes, and errors have remedies.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
+from typing import Any
+
+from volgraph.graph import State
+from volgraph.graph._attrs import frozen
+from volgraph.graph.admin import Finding, Handover, MigrationReport, Remaining, Unmoved, find_all
+from volgraph.graph.graph import exported_volume
+from volgraph.graph.status import Code, Problem, one_line
+from volgraph.graph.status.diagnosis import absences, quarantines
+from volgraph.graph.status.probe import query
+from volgraph.graph.status.tree import NodeStatus, node_as_json, node_from_json, problem_as_json, problem_from_json
+
+from ..admin import LocalAdmin
+from ..admin.encoding import report_as_json, report_from_json
+from ..admin.membership import children_of_mirrors
+from ..vfs.client import what_is_down
+from .fingerprint import described
+from .successor import make_way
+
+# --- encodings --------------------------------------------------------------------------------------------------------
+
+
+def _same(value: Any) -> Any:
+    return value
+
+
+@frozen
+class Codec:
+    encode: Callable[[Any], Any] = _same
+    decode: Callable[[Any], Any] = _same
+    """Takes the reply of an owner of any version."""
+    encode_v1: Callable[[Any], Any] | None = None
+    """Replaces `encode` for a client of version 1."""
+
+    def encoder(self, version: int) -> Callable[[Any], Any]:
+        return self.encode_v1 if version < 2 and self.encode_v1 else self.encode
+
+
+def _remaining_as_json(left: Remaining) -> Any:
+    incomplete = {name: list(map(os.fsdecode, paths)) for name, paths in left.incomplete.items()}
+    return {"empty": left.empty, "incomplete": incomplete}
+
+
+def _remaining_from_json(value: Any) -> Remaining:
+    incomplete = {str(name): list(map(os.fsencode, paths)) for name, paths in value["incomplete"].items()}
+    return Remaining(tuple(map(str, value["empty"])), incomplete)
+
+
+def _findings_as_json(findings: Sequence[Finding]) -> Any:
+    return [[each.kind, os.fsdecode(each.path), list(each.children), each.note] for each in findings]
+
+
+def _findings_from_json(value: Any) -> list[Finding]:
+    return [Finding(kind, os.fsencode(path), tuple(children), note) for kind, path, children, note in value]
+
+
+def _migration_as_json(report: MigrationReport, with_unmoved: bool = True) -> Any:
+    unmoved = [[os.fsdecode(each.path), each.why] for each in report.left] if with_unmoved else []
+    return [report.files, report.bytes, report.total, report.total_bytes, report.more_copies, unmoved]
+
+
+def _migration_from_json(value: Any) -> MigrationReport:
+    *numbers, unmoved = value
+    files, size, total, total_size, *copies = map(int, numbers)  # an owner of version 1 may omit the copies
+    left = [Unmoved(os.fsencode(path), str(why)) for path, why in unmoved]
+    return MigrationReport(files, size, total, total_size, left, sum(copies[:1]))
+
+
+def _problems_as_json(problems: Sequence[Problem]) -> Any:
+    return list(map(problem_as_json, problems))
+
+
+def _problems_from_json(value: Any) -> list[Problem]:
+    if isinstance(value, dict):
+        return [Problem(Code.UNKNOWN, str(node), f"{node}: {text}") for node, text in value.items()]
+    return [Problem(Code.UNKNOWN, "", each) if isinstance(each, str) else problem_from_json(each) for each in value]
+
+
+def _sentences(problems: Sequence[Problem]) -> list[str]:
+    return [one_line(each.message, each.remedies) for each in problems]
+
+
+def _sentences_by_node(problems: Sequence[Problem]) -> dict[str, str]:
+    return {each.node: one_line(each.message, each.remedies) for each in problems}
+
+
+PLAIN = Codec()
+REPORT = Codec(report_as_json, report_from_json, partial(report_as_json, with_codes=False))
+MIGRATION = Codec(_migration_as_json, _migration_from_json)
+MIGRATION_STEP = Codec(partial(_migration_as_json, with_unmoved=False), _migration_from_json)
+
+# --- handlers that are not methods of `Admin` -------------------------------------------------------------------------
+
+
+async def _fingerprint(admin: LocalAdmin) -> Any:
+    return described(exported_volume(admin.graph.top))
+
+
+async def _status(admin: LocalAdmin, volume: str) -> NodeStatus:
+    """Return the status of the subvolume that the client opened. For the whole volume, include servers above it."""
+    top = admin.graph.top
+    return await query(top if volume == exported_volume(top).name else admin.graph.node(volume))
+
+
+async def _absences(admin: LocalAdmin) -> list[Problem]:
+    return await absences(admin.graph.nodes)
+
+
+async def _why_down(admin: LocalAdmin) -> str:
+    return what_is_down(admin.graph)
+
+
+async def _replicas(admin: LocalAdmin) -> Any:
+    """Describe the replicas for a client of version 1. Later ones read the status tree."""
+    nodes, names = admin.graph.nodes, children_of_mirrors(admin.graph)
+    offline = [node.name for node in nodes if node.name in names and node.state is State.DOWN]
+    quarantined = [problem for node in nodes for problem in quarantines(node).values()]
+    return {"kept_out": _sentences_by_node(quarantined), "names": names, "away": offline}
+
+
+async def _inherit_stale(admin: LocalAdmin, /, **stale: Mapping[str, Sequence[str]]) -> None:
+    """Adopt the stale replicas that the previous owner reported, by mirror."""
+    for node, mirror in find_all(admin.graph.nodes, Handover).items():
+        mirror.inherit_stale_replicas(stale.get(node.name, {}))
+
+
+async def _make_way(admin: LocalAdmin) -> None:
+    make_way(admin.graph)
+
+
+# --- the table --------------------------------------------------------------------------------------------------------
+
+
+@frozen
+class Request:
+    handler: Callable[..., Awaitable[Any]]
+    """Takes the owner's `LocalAdmin` and the request's arguments."""
+    result: Codec = PLAIN
+    step: Codec | None = None
+    """If set, the handler also takes `progress`, whose calls are forwarded to the client."""
+    step_seconds: float = 0.0
+    """The minimum interval between forwarded steps. Those in between are dropped."""
+
+
+REQUESTS: Mapping[str, Request] = {
+    "status": Request(_status, Codec(node_as_json, node_from_json)),
+    "advice": Request(LocalAdmin.needs_decision, Codec(_problems_as_json, _problems_from_json, _sentences_by_node)),
+    "pending": Request(LocalAdmin.pending, REPORT),
+    "heal": Request(LocalAdmin.heal, REPORT, REPORT),
+    "look_over": Request(LocalAdmin.check, Codec(_findings_as_json, _findings_from_json)),
+    "accept": Request(LocalAdmin.accept, REPORT),
+    "forget": Request(LocalAdmin.forget, Codec(_remaining_as_json, _remaining_from_json)),
+    "eject": Request(LocalAdmin.eject, Codec(decode=lambda points: list(map(str, points)))),
+    "drain": Request(LocalAdmin.drain, MIGRATION, MIGRATION_STEP, 0.5),
+    "undo_drain": Request(LocalAdmin.undo_drain),
+    "balance": Request(LocalAdmin.balance, MIGRATION, MIGRATION_STEP, 0.5),
+    # attaching and failover
+    "volume": Request(_fingerprint),
+    "missing": Request(_absences, Codec(_problems_as_json, _problems_from_json, _sentences)),
+    "down": Request(_why_down),
+    "copies": Request(_replicas),
+    "inherit_stale": Request(_inherit_stale),
+    "make_way": Request(_make_way),
+}
