@@ -280,7 +280,7 @@ def test_a_second_drain_saves_what_has_not_changed() -> None:
         vol._portal.call(vol.graph.top.accept, "b")
         left = drained(vol)
         assert left.keys() == {"/d/0", "/d/renamed"}
-        assert all("old copy" in why for why in left.values())
+        assert all("old version" in why for why in left.values())
         assert vol.read_bytes("/d/2") == FILES["/d/2"]
 
 

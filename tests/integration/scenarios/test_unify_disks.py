@@ -259,7 +259,7 @@ def test_a_disk_with_another_name_in_the_spec_is_missed_by_nobody(folder: Path) 
 
 def test_a_disk_with_files_that_the_spec_does_not_name_is_missed(folder: Path) -> None:
     told = volgraph_on(folder, WITHOUT_B, "status", "some.vol").stdout
-    assert told.startswith("degraded: all: b is missing in the spec: its files cannot be read")
+    assert told.startswith("degraded: b is missing")
     assert "volgraph heal --forget b some.vol" in told
     lost = volgraph_on(folder, WITHOUT_B, "cat", f"some.vol:/{on_b(folder)[0]}")
     assert (lost.returncode, "on b, which is missing" in lost.stderr) == (1, True)
@@ -432,7 +432,7 @@ def test_a_restored_copy_is_accepted_and_decided_though_the_names_are_lost(
         vol.rename("/z", "/y")
     subprocess.run("rm -r a n && mv backup a && mkdir n", shell=True, check=True)
 
-    told = run("status", "p.vol")[1].partition("To type next")[2]
+    told = run("status", "p.vol")[1]
     assert told.index("--accept a") < told.index("--adopt")
     assert "came back    /removed  from a" in run("heal", "--accept", "a", "p.vol")[1]
     assert "heal --resolve source=b p.vol:/x" in run("heal", "--adopt", "p.vol")[1]

@@ -264,7 +264,7 @@ def test_a_heal_beside_a_program_tells_of_a_disk_that_is_away(run: Run, words: t
     with program(f"{tmp_path}/home.vol"):
         status, told = run(*words, "home.vol")
     assert status == 1
-    assert "away         part black" in told
+    assert "black is offline" in told
 
 
 def test_an_empty_mount_point_in_place_of_a_forgotten_disk_holds_nothing_up(run: Run) -> None:
@@ -308,7 +308,7 @@ def test_a_file_that_becomes_a_photo_while_its_disk_is_away_is_told_of(run: Run)
     os.rename("black", "black.away")
     assert run("mv", "home.vol:/a.txt", "home.vol:/a.jpg")[0] == 0
     os.rename("black.away", "black")
-    assert "fewer copies" in run("status", "home.vol")[1]
+    assert "volgraph balance home.vol" in run("status", "home.vol")[1]
 
 
 def test_a_twin_that_was_first_used_without_the_disk_is_put_right_by_the_commands_that_are_told(run: Run) -> None:

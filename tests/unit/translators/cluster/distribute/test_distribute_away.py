@@ -90,7 +90,7 @@ async def test_a_listing_shows_what_is_there_before_it_fails() -> None:
         bench.gates[2].turn(False)
         fd = await bench.opened_directory()
         listed, offset = set(), 0
-        with pytest.raises(OSError, match="c2 cannot be reached, and may have more") as caught:
+        with pytest.raises(OSError, match="c2 is offline and may have more") as caught:
             while page := (await bench.top.readdir(bench.call, fd, 1 << 16, offset)).entries:
                 listed |= {entry.name.decode() for entry in page}
                 offset = page[-1].offset
@@ -160,7 +160,7 @@ async def test_a_distribute_is_up_while_one_child_is() -> None:
         bench.top.rise = lambda event, rise=bench.top.rise: (told.append(type(event).__name__), rise(event))[0]  # type: ignore[method-assign]
         for gate in bench.gates:
             gate.turn(False)
-        assert (bench.top.state, bench.top.down_reason) == (State.DOWN, "c0 down, c1 down, c2 down")
+        assert (bench.top.state, bench.top.down_reason) == (State.DOWN, "c0, c1, c2 are offline")
         bench.gates[1].turn(True)
         assert bench.top.state is State.UP
         assert told == ["ChildChanged", "ChildChanged", ChildDown.__name__, ChildUp.__name__]
@@ -183,13 +183,13 @@ async def test_a_program_gets_the_known_names_and_then_the_error() -> None:
             await vol.write_bytes(f"/{name}", b"")
         gates[1].turn(False)
         seen = set()
-        with pytest.raises(OSError, match="c1 cannot be reached") as caught:
+        with pytest.raises(OSError, match="c1 is offline") as caught:
             async for entry in vol.scandir("/"):
                 seen.add(entry.name)
         assert (caught.value.errno, caught.value.filename) == (errno.ENOTCONN, "/")
         assert seen < names
         assert seen
-        with pytest.raises(OSError, match="c1 cannot be reached"):
+        with pytest.raises(OSError, match="c1 is offline"):
             await vol.listdir("/")
 
 

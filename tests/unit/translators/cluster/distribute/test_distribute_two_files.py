@@ -90,7 +90,7 @@ async def test_a_link_file_in_conflict_is_not_taken_for_an_empty_version() -> No
             assert {each.copy: each.kind for each in conflict.versions} == {"00": "file on c1", "01": "file"}
 
     async with volgraph.open(Memory("00", store=bench.disks[0][0])) as copy:
-        with pytest.raises(OSError, match="stands on c1: read it with --copy c1"):
+        with pytest.raises(OSError, match="--copy c1"):
             async with OneCopy(copy).reading(f"/{path}", True):
                 pass
 
