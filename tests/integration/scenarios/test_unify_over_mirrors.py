@@ -322,3 +322,30 @@ def test_a_twin_that_was_first_used_without_the_disk_is_put_right_by_the_command
     assert run("heal", "--accept", "black", "home.vol")[0] == 0
     assert run("status", "--check", "home.vol") == (0, "")
     assert Path("white/a.txt").read_bytes() == b"a"
+
+
+@pytest.mark.parametrize(
+    ("rule", "winner"), [("largest", "first and larger"), ("newest", "second"), ("source=red", "first and larger")]
+)
+def test_a_mirrored_namespace_follows_the_resolution_of_a_conflict(run: Run, rule: str, winner: str) -> None:
+    spec = "".join(volume(name, "storage/posix", {"directory": name}) for name in DISKS[:4])
+    spec += volume("data", "cluster/afr", {}, "red", "blue") + volume("tree", "cluster/afr", {}, "black", "white")
+    Path("home.vol").write_text(spec + volume("home", "cluster/unify", {"namespace": "tree"}, "data"))
+    put(file=b"start")
+    versions = {"first and larger": ("blue", "white"), "second": ("red", "black")}
+    for text, offline in versions.items():
+        for disk in offline:
+            os.rename(disk, f"{disk}.away")
+        advance_file_clock()
+        put(file=text.encode())
+        for disk in offline:
+            os.rename(f"{disk}.away", disk)
+    assert run("heal", "home.vol")[0] == 1
+
+    status, output = run("heal", "--resolve", rule, "home.vol:/file")
+
+    assert status == 0, output
+    assert run("heal", "home.vol")[0] == 0
+    with volgraph.open_sync("home.vol") as vol:
+        assert vol.read_text("/file") == winner
+        assert sorted(vol.read_text(f"/{name}") for name in vol.listdir("/")) == [*versions]

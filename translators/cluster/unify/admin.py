@@ -8,6 +8,7 @@ from contextlib import suppress
 from functools import partial
 
 import anyio.lowlevel
+import attrs
 
 from volgraph.graph import ROOT_GFID, Call, Gfid, Loc, State, Translator, children_first
 from volgraph.graph._attrs import frozen
@@ -26,16 +27,16 @@ from volgraph.graph.admin import (
 )
 from volgraph.graph.healing import HealReport, HealRequest
 from volgraph.graph.helpers import entries_of
-from volgraph.graph.status import Code, Problem, cause_of, remedies_of
-from volgraph.graph.status.diagnosis import causes
+from volgraph.graph.status import Code, Impact, Problem, Remedy, cause_of, remedies_of
+from volgraph.graph.status.diagnosis import causes, diagnose
 
 from . import membership, problems
 from .backlog import is_at
 from .maintenance import drain
-from .maintenance.adopt import follow_resolution
+from .maintenance.adopt import follow_resolution, resolve_location_record
 from .maintenance.fsck import ConsistencyCheck
 from .members import Members
-from .mirrors import mirrors_above
+from .mirrors import mirrors_above, mirrors_in
 from .problems import Cause
 from .scheduler import Scheduler
 
@@ -73,9 +74,16 @@ class UnifyAdmin(Diagnosable, Healable, Checkable, Membership, Rebalancing):
                 verification.result()
         except OSError as error:
             if code := cause_of(error):
-                yield Problem(code, self._members.name, str(error.strerror), remedies_of(error))
+                yield Problem(
+                    code, self._members.name, str(error.strerror), (*self._first_steps(), *remedies_of(error))
+                )
             elif error.errno == errno.EIO:
                 yield Problem("unverified", self._members.name, str(error.filename or error.strerror))
+
+    def _first_steps(self) -> list[Remedy]:
+        """Return the remedies for the quarantined replicas of the children, which block a rebuild of the namespace."""
+        found = [each for child in self._members.children for node in mirrors_in(child) for each in diagnose(node)]
+        return [remedy for each in found if each.impact is Impact.QUARANTINED for remedy in each.remedies]
 
     def _disk_problems(self) -> Iterator[Problem]:
         members = self._members
@@ -138,6 +146,17 @@ class UnifyAdmin(Diagnosable, Healable, Checkable, Membership, Rebalancing):
                     await follow_resolution(self._members, child, entry)
 
     async def finish(self, report: HealReport, verified: tuple[bytes, Gfid] | None) -> None:
+        replicas = {child.name for node in mirrors_in(self._members.namespace) for child in node.children}
+        for item in list(report.split_brain):
+            sides = {version.copy for each in item.conflicts for version in each.versions}
+            if sides and sides <= replicas and not any(each.name for each in item.conflicts):
+                with suppress(OSError):  # a disk is offline: the conflict stays in the report
+                    if (result := await resolve_location_record(self._members, item.gfid)) and result.clean:
+                        report.split_brain.remove(item)
+                        report.healed += [attrs.evolve(each, path=item.path) for each in result.healed]
+        await self._look_up_directories()
+
+    async def _look_up_directories(self) -> None:
         """Look up every directory, and every entry that is listed without attributes. Failures are skipped.
 
         A lookup creates the directories that a child lacks, and recovers interrupted operations. Below a mirror it is

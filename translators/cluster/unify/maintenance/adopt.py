@@ -14,6 +14,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import closing, suppress
 
 from volgraph.graph import NULL_GFID, Entry, Gfid, Iatt, Loc, Translator
+from volgraph.graph.healing import HealReport, HealRequest, Resolution
 from volgraph.graph.helpers import entries_of
 from volgraph.translators.common.missed_changes import CLOCKS_DIFFER_NS
 
@@ -23,8 +24,9 @@ from ..backlog import LocationRecord, backlog_directory, free_name, is_at, locat
 from ..intents import locked
 from ..locate import Found, object_at
 from ..members import Members
+from ..mirrors import has_replica_conflict, mirrors_above, mirrors_in
 from ..transaction import read_settled
-from .migrate import Copy, clear_staging, compare_with_known, sole_migration
+from .migrate import Copy, clear_staging, compare_with_known, difference, sole_migration
 
 TARGET_BYTES_MAX = 4096
 
@@ -269,3 +271,35 @@ async def follow_resolution(members: Members, child: Translator, loc: Loc) -> No
             members.change.resolve(None)
             await members.namespace.unlink(call, loc)
             await enter(members, child, loc, new)
+
+
+async def resolve_location_record(members: Members, gfid: Gfid) -> HealReport | None:
+    """Resolve a conflict of a mirrored namespace over nothing but a file's location record. Return the heal's report.
+
+    A file that was written on both sides of a partition has two records. The operator cannot choose between two empty
+    entries, and need not: once the file itself is resolved, the record that describes it wins. Return None if the
+    conflict is of another kind, or the file may still change.
+    """
+    if any(mirrors_above(members.unify)):  # the entries also record blame, which must not be dropped
+        return None
+    asking = members.own_call({members.keys.location: 0})
+    for node, mirror in mirrors_in(members.namespace).items():
+        first, *others = node.children
+        records = {each: LocationRecord.of(members, await each.lookup(asking, Loc(gfid))) for each in node.children}
+        disks = {record.disk if record else "" for record in records.values()}
+        child = members.child_with(disks.pop())
+        if disks or child is None or any([await difference(members, gfid, first, other) for other in others]):
+            continue
+        members.require_current(child)
+        if await has_replica_conflict(child, gfid):
+            return None
+        file = (await child.lookup(members.own_call(), Loc(gfid))).iatt
+        distances = {
+            replica.name: abs(record.mtime_ns - file.mtime_ns)
+            for replica, record in records.items()
+            if record is not None and record.size == file.size
+        }
+        if distances:
+            resolution = Resolution(source=min(distances, key=distances.__getitem__), discard=True)
+            return await mirror.heal(HealRequest(verify=True, scope={gfid: b""}, resolve=resolution))
+    return None
