@@ -15,6 +15,7 @@ from tests.support.gluster.cluster_volumes import mounted
 from tests.support.gluster.glusterd import Cluster, Volume
 from tests.support.gluster.mounts import failed
 from tests.support.gluster.trees import fill_a_little, in_child, seen
+from tests.support.status import commands, findings, printed_commands, status
 from tests.support.waiting import wait_until
 from volgraph.command import main
 from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Loc
@@ -215,17 +216,16 @@ def test_the_command_that_starts_a_dead_brick_is_told_and_helps(
 ) -> None:
     volume = cluster.volume("dead-copy" if kind else "dead-part", *kind, bricks=3)
     volume.kill_brick(1)
-    what, name = ("copy" if kind else "part"), f"{volume.name}-client-1"
+    name = f"{volume.name}-client-1"
     place = f"{cluster.host}:{volume.bricks[1]}"
 
-    assert main(["status", volume.url]) == 0
-    told, _, to_type = capsys.readouterr().out.partition("To type next:\n")
-    assert told.startswith(f"degraded: {what} {name} is away ({place}: the process of this brick does not run")
+    health = status(volume.url)
+    assert (health.verdict, findings(health)) == ("degraded", [("offline", name)])
+    assert place in health.sentence
     assert main(["heal", volume.url]) == (0 if kind else 1)
-    assert f"\naway         {what} {name}: {place}: " in (healed := capsys.readouterr().out)
-    command = to_type.partition("#")[0].split()
+    command = commands(health)[0].split()
     assert command == ["gluster", "volume", "start", volume.name, "force"]
-    assert " ".join(command) in healed
+    assert " ".join(command) in printed_commands(capsys.readouterr().out)
 
     cluster.gluster(*command[1:])
     wait_until(lambda: len(volume.pids()) == 3, "the brick runs again")

@@ -78,7 +78,7 @@ def test_all_files_of_a_lost_brick_are_missed_and_put_back_also_those_that_were_
     hybrid.lose_second_brick()
 
     assert main(["status", "--check", hybrid.spec]) == 1
-    assert f"copy {hybrid.volume.name}-watched misses" in "".join(capsys.readouterr())
+    assert f"replica {hybrid.volume.name}-watched misses" in "".join(capsys.readouterr())
     assert main(["heal", hybrid.spec]) == 0
     assert hybrid.contents() == {name.encode() for name in NAMES}
     assert main(["status", "--check", hybrid.spec]) == 0

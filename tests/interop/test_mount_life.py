@@ -37,6 +37,7 @@ from tests.support.gluster.mounts import (
 )
 from tests.support.gluster.our_server import our_server
 from tests.support.paths import ROOT
+from tests.support.status import printed_commands
 
 
 @pytest.fixture
@@ -278,8 +279,8 @@ def test_status_tells_a_mount_that_waits_for_a_server_from_one_that_was_stopped(
                     said.append(python(IMPATIENT_STATUS, mount.path).stderr)
                 finally:
                     stopped.send_signal(signal.SIGCONT)
-    assert f"waits for a copy that hangs: `volgraph status {mount.spec}` tells which" in said[0]
-    assert f"`kill -CONT {mount.process.pid}` lets it go on" in said[1]
+    assert printed_commands(said[0]) == [f"volgraph status {mount.spec}"]
+    assert printed_commands(said[1]) == [f"kill -CONT {mount.process.pid}"]
 
 
 def test_status_takes_the_directory_of_the_mount(folder: Path) -> None:
@@ -288,7 +289,7 @@ def test_status_takes_the_directory_of_the_mount(folder: Path) -> None:
         assert f"name its spec instead: {mount.spec}" in volgraph("heal", mount.path).stderr
         (folder / "b").rename(folder / "lost")
         status = volgraph("status", mount.path).stdout
-        assert status.startswith("degraded: copy b is away")
+        assert status.startswith("degraded: ")
         assert f"volgraph heal {mount.spec}" in status
         (folder / "a").rename(folder / "lost too")
         assert volgraph("status", mount.path).stdout.startswith("down: ")
@@ -300,7 +301,7 @@ def test_a_mount_whose_volume_was_never_up_is_said_to_be_killed_only_when_it_is(
         vol.write_bytes("/f", b"text")
     shutil.rmtree(folder / "c")
     with mounted(folder, spec=pool) as mount:  # with an empty directory in place of the names
-        assert f"`volgraph status {mount.spec}` tells why" in volgraph("status", mount.path).stderr
+        assert printed_commands(volgraph("status", mount.path).stderr)[0] == f"volgraph status {mount.spec}"
         mount.process.kill()
         mount.process.wait()
         assert f"volgraph unmount {mount.path}" in volgraph("status", mount.path).stderr

@@ -81,7 +81,7 @@ def test_the_advice_for_a_hanging_or_lost_brick_is_a_command_of_the_cluster(clus
         main(["status", volume.url])
         said = capsys.readouterr().out
         assert "volgraph serve" not in said
-        assert "\n  gluster volume status advised detail " in said
+        assert ": gluster volume status advised detail\n" in said
         assert str(pid) in cluster.gluster("volume", "status", "advised", "detail")
     finally:
         os.kill(pid, signal.SIGCONT)

@@ -10,6 +10,7 @@ machine and read through a visitor's browser, which would send that name as the 
 
 from __future__ import annotations
 
+import errno
 import ipaddress
 import json
 import logging
@@ -85,7 +86,8 @@ class HttpServer:
         try:
             self._listener = await self.graph.seams.network.listen(self._host, self._port, self._accept)
         except OSError as error:
-            failure = OSError(error.errno, error.strerror, f"{self._host}:{self._port}")
+            why = "the port is in use" if error.errno == errno.EADDRINUSE else error.strerror
+            failure = OSError(error.errno, why, f"{self._host}:{self._port}")
             raise with_remedies(failure, [Remedy("choose another address with --http")]) from None
         self.graph.tasks.start_daemon(self._close_old())
 

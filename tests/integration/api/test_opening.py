@@ -16,6 +16,8 @@ from tests.support.waiting import HANG_SECONDS
 from volgraph import SpecError, Translator
 from volgraph.graph import EVERYTHING, ChildDown, ChildUp, Event, ParentUp
 from volgraph.graph import options as kinds
+from volgraph.graph.status.diagnosis import absences
+from volgraph.graph.status.text import lines
 from volgraph.translators import Afr, Memory, PassThrough, Posix
 
 pytestmark = pytest.mark.anyio
@@ -137,7 +139,7 @@ async def test_a_top_that_is_down_is_an_error_that_names_each_cause(anyio_backen
 
 
 async def test_silence_is_waited_for_and_then_named(anyio_backend: str) -> None:
-    with pytest.raises(OSError, match=r"quiet: no answer in 0\.01 s") as caught:
+    with pytest.raises(OSError, match=r"quiet, top: no reply in 0\.01 s") as caught:
         async with volgraph.open(PassThrough("top", (Slow("quiet"),)), wait=0.01):
             pass
 
@@ -160,7 +162,7 @@ async def test_nodes_made_in_python_have_names_of_their_own(anyio_backend: str) 
 
 async def test_a_volume_without_copies_has_nothing_to_decide(anyio_backend: str) -> None:
     async with volgraph.open(Memory("m")) as vol:
-        with pytest.raises(OSError, match="no cluster/afr, and so no second copy") as caught:
+        with pytest.raises(OSError, match="no mirror") as caught:
             await vol.heal(resolve="newest")
         assert caught.value.errno == errno.EINVAL
         with pytest.raises(OSError, match="'m'") as caught:
@@ -267,16 +269,18 @@ async def test_a_copy_that_is_kept_out_is_named_when_the_volume_is_opened(
     assert "heal --accept b" in record.message
 
 
-@pytest.mark.parametrize(("names", "may_be_old"), [("a", " (a is empty, and b may have the files)"), ("ac", "")])
+@pytest.mark.parametrize(("names", "codes"), [("a", ["offline", "may-be-newer"]), ("ac", ["offline"])])
 async def test_a_copy_that_is_away_is_named_when_the_volume_is_opened(
-    names: str, may_be_old: str, caplog: pytest.LogCaptureFixture
+    names: str, codes: list[str], caplog: pytest.LogCaptureFixture
 ) -> None:
     """Two copies of three have all changes: each change needs two."""
     here = [Memory(name) for name in names]
-    async with volgraph.open(Afr("mirror", [*here, Slow("b", says="no disk")], known_children=False)):
-        pass
+    async with volgraph.open(Afr("mirror", [*here, Slow("b", says="no disk")], known_children=False)) as vol:
+        problems = await absences(vol.graph.nodes)
 
-    assert [record.message for record in caplog.records] == [f"mirror works without b: no disk{may_be_old}"]
+    assert [(each.code, each.node) for each in problems] == [(code, "b") for code in codes]
+    assert caplog.messages == ["\n".join(lines(*problems))]
+    assert "no disk" in caplog.text
 
 
 async def test_a_copy_that_keeps_silent_is_named_when_the_volume_is_opened(caplog: pytest.LogCaptureFixture) -> None:
@@ -285,4 +289,4 @@ async def test_a_copy_that_keeps_silent_is_named_when_the_volume_is_opened(caplo
     async with volgraph.open(Afr("mirror", [*here, Slow("b")], known_children=False), wait=0.05):
         pass
 
-    assert [record.message for record in caplog.records] == ["mirror works without b: no answer yet"]
+    assert [record.message for record in caplog.records] == ["mirror works without b: no reply yet"]

@@ -11,6 +11,8 @@ from pathlib import Path
 import pytest
 
 from tests.support.commands import Runner, interrupted_command, runner
+from tests.support.status import findings, printed_commands
+from tests.support.status import status as status_of_spec
 from tests.support.storage.bricks import AS_ROOT
 from tests.support.storage.ordinary_user import USER, in_a_process_of_its_own
 from volgraph.cli import heal
@@ -43,11 +45,12 @@ def full_beside_new(run: Runner, tmp_path: Path) -> Runner:
 def test_status_says_which_disk_has_the_files_and_how_to_keep_them_all(full_beside_new: Runner, tmp_path: Path) -> None:
     run = full_beside_new
     _, _, error = run("ls", "m.vol")
-    _, out, _ = run("status", "m.vol")
+    found = status_of_spec("--set", f"dir={tmp_path}", "m.vol")
+    (mismatch,) = (each for each in found.findings if each.code == "mismatched-disks")
 
-    assert "status tells how many files each has" in error
-    assert "heal --accept" not in error
-    assert "a has 2 files and b has 1 file: if its disk is not mounted, mount it; else heal --accept b --join" in out
+    assert printed_commands(error) == ["volgraph status m.vol"]
+    assert "a has 2 files and b has 1 file" in mismatch.message
+    assert [remedy.argv[-4:] for remedy in mismatch.remedies] == [(), ("--accept", "b", "--join", "m.vol")]
     assert run("heal", "--accept", "b", "--join", "m.vol")[0] == 0
     for disk in ("a", "b"):
         assert sorted(path.name for path in (tmp_path / disk).glob("?")) == ["1", "2", "3"]
@@ -58,7 +61,7 @@ def test_the_fuller_disk_is_not_filled_from_the_emptier_one(full_beside_new: Run
 
     assert status == 1
     assert "has only 1 file" in error
-    assert "heal --accept b --join" in error
+    assert "--accept b --join" in error
     assert "delete" not in error
     assert sorted(path.name for path in (tmp_path / "a").glob("?")) == ["1", "2"]
 
@@ -115,9 +118,9 @@ def test_a_copy_whose_filling_is_interrupted(run: Runner, tmp_path: Path) -> Non
 
     assert done.returncode == 130
     assert done.stderr == "volgraph: slow is being filled and not complete: heal --accept slow goes on\n"
-    assert "slow is being filled and not complete: heal goes on" in run("status", "m.vol")[1]
+    assert ("resyncing", "mirror") in findings(status_of_spec("--set", f"dir={tmp_path}", "m.vol"))
     assert run("heal", "m.vol")[0] == 0
-    assert "complete" not in run("status", "m.vol")[1]
+    assert run("status", "--check", "m.vol")[0] == 0
 
 
 def test_some_files_of_a_copy_that_is_filled_are_shown_and_the_others_counted_by_folder(
@@ -148,7 +151,7 @@ def test_what_waits_for_a_copy_does_not_hide_what_brings_it_back(run: Runner, tm
 
     assert len(pending) == heal.SHOWN + 1
     assert " more in /  " in pending[-1]
-    assert f"(mount the disk at {tmp_path}/b" in lines[-1]
+    assert any(f"{tmp_path}/b" in line and "hint: " in line for line in lines[-2:])
     for option in ("--list", "--info"):
         assert len([line for line in run("heal", option, "m.vol")[1].splitlines() if line.startswith("pending")]) > 30
 

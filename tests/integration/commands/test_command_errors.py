@@ -185,7 +185,7 @@ def test_a_spec_that_cannot_be_read(command: str, run: Runner, folder: Path) -> 
     status, out, error = run(command, "directory")
     assert (status, out) == (1, "")
     if command == "status":  # it also takes the directory of a mount
-        assert error.startswith("volgraph: directory: nothing is mounted here: type `volgraph mount SPEC DIR`")
+        assert error.endswith(": volgraph mount SPEC directory\n")
     else:
         assert error.startswith("volgraph: directory: Is a directory, and a spec is wanted: a text file, such as `")
         assert parse(error.split("`")[1]).top == "disk"

@@ -235,7 +235,7 @@ def test_a_type_is_explained_by_its_last_name_too(run: Runner, tmp_path: Path) -
     assert run("explain", "--plugin", "my/trace=more:Named", "trace") == (
         2,
         "",
-        "volgraph: several types are called trace: write debug/trace or my/trace\n",
+        "volgraph: several types are called trace\nhint: write debug/trace or my/trace\n",
     )
 
 

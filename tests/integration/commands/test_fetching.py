@@ -179,6 +179,5 @@ def test_an_address_that_is_wrong_or_does_not_answer_is_one_line(capsys: pytest.
     )
     assert main(["check", "gluster://127.0.0.1:1/v"]) == 1
     assert capsys.readouterr().err == (
-        "volgraph: gluster://127.0.0.1:1/v: Connection refused: neither glusterd nor volgraph serve listens at port 1"
-        " there\n"
+        "volgraph: gluster://127.0.0.1:1/v: Connection refused: no glusterd or volgraph server listens on port 1\n"
     )

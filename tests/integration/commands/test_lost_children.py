@@ -66,7 +66,7 @@ async def test_disks_that_are_back_are_used_by_the_next_call(tmp_path: Path, mon
         await vol.write_bytes("/f", b"text")
         await lose(*disks)
         for _ in range(5):
-            with pytest.raises(OSError, match=r"a: .*/a: No such file or directory; b: .*/b: No such file or dir"):
+            with pytest.raises(OSError, match=r"a: .*/a\b.*; b: .*/b\b"):
                 await vol.read_bytes("/f")
             await anyio.sleep(0.01)
         bring_back(*disks)
@@ -83,7 +83,7 @@ async def lose(*disks: Posix) -> None:
 def bring_back(*disks: Posix) -> None:
     for disk in disks:
         Path(f"{disk.directory}-away").rename(disk.directory)
-        disk._watch._next_look = -math.inf  # as if LOOK_SECONDS had passed
+        disk._watch._next_request = -math.inf  # as if LOOK_SECONDS had passed
 
 
 @pytest.mark.both_loops
@@ -94,7 +94,7 @@ async def test_an_open_file_goes_on_after_all_disks_were_away(tmp_path: Path) ->
     async with volgraph.open(Afr("mirror", disks)) as vol, await vol.open("/f", "a+b") as file:
         await file.write(b"1")
         await lose(*disks)
-        with pytest.raises(OSError, match="No such file or directory"):
+        with pytest.raises(OSError, match=r"a: .*/a\b"):
             await file.write(b"?")
         bring_back(*disks)
         await file.write(b"2")

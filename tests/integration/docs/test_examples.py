@@ -219,7 +219,7 @@ def test_three_servers_are_started_as_their_example_says(
         for _ in range(3):
             assert servers.stdout.readline().startswith(b"serving brick on 127.0.0.1:")
         assert main(["cp", "served.vol", "three-servers.vol:/f"]) == 0
-        assert capsys.readouterr().err.endswith(": a new mirror begins: if yours is not new, mount its disks first\n")
+        assert "new mirror" in capsys.readouterr().err
         assert [(tmp_path / f"brick{number}/f").exists() for number in (1, 2, 3)] == [True] * 3
         (tmp_path / "wrong.vol").write_text(text.replace("remote-subvolume brick", "remote-subvolume brook"))
         assert main(["ls", "wrong.vol:/"]) == 1

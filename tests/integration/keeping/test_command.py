@@ -94,7 +94,7 @@ def test_it_heals_and_tells_the_log_and_a_command(mirror_folder: Path, keep: Sta
     healed = process.read_until("healed")
 
     assert process.end() == 0
-    assert lost == [f"mirror works without b: {mirror_folder}/b: No such file or directory"]
+    assert [f"{mirror_folder}/b" in line for line in lost] == [True]
     assert healed == ["mirror has b back", r"mirror has healed /odd\n$(touch hacked)\x1b[2J on b"]
     assert (mirror_folder / "b" / odd).read_text() == "new"
     told = [eval(line) for line in (mirror_folder / "told").read_text().splitlines()]

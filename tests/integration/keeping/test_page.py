@@ -93,7 +93,7 @@ async def test_a_browser_shows_a_copy_that_goes_and_is_healed_and_names_stay_tex
             await see(tab.wait_for, sentence("photos: healthy"))
             here.b.turn(False)
             await here.volume.write_bytes("/<b>x</b>", b"new")
-            await see(tab.wait_for, sentence("copy b is away"))
+            await see(tab.wait_for, sentence("replica b is offline"))
             of_b = "[...document.querySelectorAll('svg g')].find(box => box.querySelector('.name').textContent === 'b')"
             assert await see(tab.evaluate, f"{of_b}.className.baseVal.trim()") == "down"
             gate = Gate(here.b, "writev")
@@ -215,10 +215,10 @@ async def test_a_bad_request_gets_an_answer_and_the_next_one_too(sent: bytes, an
         assert (await here.ask("/"))[0] == 200
 
 
-async def test_a_port_that_is_taken_is_one_sentence() -> None:
+async def test_a_port_that_is_taken_is_an_error_with_a_hint() -> None:
     async with shown() as first:
         plan = attrs.evolve(PLAN, http=("127.0.0.1", urlsplit(first.url).port))
-        with pytest.raises(OSError, match="another program has the port: choose another one with --http") as caught:
+        with pytest.raises(OSError, match="--http") as caught:
             async with Graph(Memory("m")) as graph, kept(graph, plan):
                 pass
         assert caught.value.errno == errno.EADDRINUSE

@@ -23,7 +23,7 @@ from tests.support.gluster.volfiles import volume
 from tests.support.waiting import wait_until
 
 PATIENCE = 90.0
-NEW = "a new mirror begins: if yours is not new, mount its disks first\n"
+NEW = "initialized a new mirror on a and b\nhint: if you expected existing data, check that the disks are mounted\n"
 VOLGRAPH = (sys.executable, "-m", "volgraph")
 
 

@@ -122,10 +122,9 @@ def test_servers_with_each_others_directories_are_told_apart_from_disks(backend:
             async with Graph(mirror_of_exports("a", "c", "b"), simulated(1, "second", network)) as graph:
                 await graph.heard_from_all(10)
                 health = await health_of(graph, "firm.vol")
-        step = (
-            "swap the directories of srv-1 and srv-2 at their servers or their remote-host and remote-port in firm.vol"
-        )
-        assert step in health.sentence
+        misplaced = [each for each in health.findings if each.code == "misplaced"]
+        assert [each.node for each in misplaced] == ["srv-1", "srv-2"]
+        assert "servers" in misplaced[0].remedies[0].purpose
         assert "volgraph status firm.vol" in [command.line for command in health.commands]
 
     run(main, 1, backend)
