@@ -17,7 +17,7 @@ from glob import escape, has_magic
 from inspect import getmembers, iscoroutinefunction
 from pathlib import PurePosixPath
 from stat import S_ISDIR, S_ISLNK
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 from weakref import WeakSet
 
 from fsspec import AbstractFileSystem
@@ -33,9 +33,7 @@ from ..volume import Volume, refuse_link_onto_its_file
 from .files import HIDDEN
 from .transaction import around, current_blocks
 from .urls import copied_to, looks_like_a_pattern, only_stars, outermost, refuse_loss, with_named_directory
-
-if TYPE_CHECKING:
-    from .filesystem import VolumeFileSystem
+from .volumes import SharedVolume
 
 # --- dispatch to the volume's event loop ------------------------------------------------------------------------------
 
@@ -50,7 +48,7 @@ def on_volume_loop(method: M) -> M:
     """Run a coroutine method on the event loop of the volume, whichever loop awaits it."""
 
     @functools.wraps(method)
-    async def run(self: VolumeFileSystem, *args: Any, **kwargs: Any) -> Any:
+    async def run(self: NamespaceOps, *args: Any, **kwargs: Any) -> Any:
         shared = self._shared
         opened = shared.ready()
         if opened is None:
@@ -81,7 +79,7 @@ def with_blocking_methods(cls: C) -> C:
 
 def blocking_method(name: str, usual: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(usual)
-    def call(self: VolumeFileSystem, *args: Any, timeout: float | None = None, **kwargs: Any) -> Any:
+    def call(self: NamespaceOps, *args: Any, timeout: float | None = None, **kwargs: Any) -> Any:
         blocks = current_blocks()
 
         async def work() -> Any:
@@ -107,6 +105,7 @@ ONLY_A_STAR = "No such file or directory (rm expands only *; for other patterns 
 
 class NamespaceOps(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no types
     auto_mkdir: bool
+    _shared: SharedVolume
 
     @property
     def _vol(self) -> Volume:
