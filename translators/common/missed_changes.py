@@ -392,13 +392,13 @@ def object_of(asked: object) -> tuple[Gfid, bytes]:
 # --- retagging, for a translator between afr and the bricks that names replicas differently ---------------------------
 
 
-def with_copies(packed: bytes, tags: Mapping[str, str]) -> bytes:
+def retag(packed: bytes, tags: Mapping[str, str]) -> bytes:
     """Return the packed entries with their replica tags mapped through `tags`."""
     return pack(MissedChange(entry.name, tags.get(entry.copy, entry.copy), entry.stood) for entry in unpack(packed))
 
 
-def part_with_copies(asked: bytes, tags: Mapping[str, str]) -> bytes:
-    """Like `with_copies`, for a `page_of` or `part_of` value."""
+def retag_request(asked: bytes, tags: Mapping[str, str]) -> bytes:
+    """Like `retag`, for a `page_of` or `part_of` value."""
     gfid, rest = asked[:16], asked[16:]
     copy = rest.removeprefix(PART).decode("ascii", "replace")
     return gfid + PART + tags[copy].encode() if rest.startswith(PART) and copy in tags else asked

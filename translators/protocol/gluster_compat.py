@@ -35,10 +35,10 @@ from ..common.missed_changes import (
     UNKNOWN,
     MissedChange,
     pack,
-    part_with_copies,
     replica_tag,
+    retag,
+    retag_request,
     unpack,
-    with_copies,
 )
 from .wire.xdr import from_text, text
 
@@ -176,7 +176,7 @@ class NestedKeyMap:
             call.xdata = self._below(call.xdata)
             if MISSED_KEY in call.xdata and self.copies:
                 counts = any(isinstance(value, dict) for value in args)
-                record = (with_copies if counts else part_with_copies)(call.xdata[MISSED_KEY], self._tags_below)
+                record = (retag if counts else retag_request)(call.xdata[MISSED_KEY], self._tags_below)
                 call.xdata = {**call.xdata, MISSED_KEY: record}
         for at, value in enumerate(args):
             if isinstance(value, dict):
@@ -204,7 +204,7 @@ class NestedKeyMap:
         found = {_lowered(name, AFR, self.keys): value for name, value in values.items()}
         for key in (MISSED_KEY, PRE_IMAGE_KEY) if self.copies else ():
             if key in found:
-                found[key] = with_copies(found[key], self._tags_above)  # type: ignore[arg-type, assignment]
+                found[key] = retag(found[key], self._tags_above)  # type: ignore[arg-type, assignment]
         return found
 
     def client_domain(self, below: str) -> str:
@@ -292,7 +292,7 @@ class AnnouncedNames:
     _names: dict[tuple[Gfid, bytes], list[bytes]] = field(factory=dict)
     """Keyed by directory and lock owner. Each change has its own lock owner."""
 
-    def put_on_record(self, call: Call, target: Any, kind: XattropKind, values: Mapping[str, bytes]) -> Call:
+    def with_journal_entries(self, call: Call, target: Any, kind: XattropKind, values: Mapping[str, bytes]) -> Call:
         """Return the call to use for an incoming xattrop. If it blames replicas, it journals the announced names.
 
         Bricks accept journal entries only from the system, but GlusterFS sends the xattrop as the user who makes the

@@ -152,13 +152,13 @@ class Exchange(Translator):
                 raise
             if command != LockCommand.GET:
                 if flock.type == LockType.UNLOCK:
-                    self._locks.given_back(call.client, call.lk_owner, fd.gfid, flock)
+                    self._locks.unlocked(call.client, call.lk_owner, fd.gfid, flock)
                 else:
                     self._locks.taken(call, call.lk_owner, fd, flock)
             return reply
 
     async def flush(self, call: Call, fd: Fd) -> Any:
-        self._locks.given_back(call.client, call.lk_owner, fd.gfid)
+        self._locks.unlocked(call.client, call.lk_owner, fd.gfid)
         return await self._forward("flush", (call, fd), {})
 
     def release(self, fd: Fd) -> None:

@@ -95,19 +95,19 @@ class FdLocks:
         exclusive, call = flock.type == LockType.WRITE, call.with_xdata(None)
         queue.hold(FdLock("", call.client, owner, exclusive, start, end, pid=flock.pid, fd=fd, call=call, on=on))
 
-    def given_back(self, client: str, owner: bytes, gfid: Gfid, flock: Flock | None = None) -> None:
+    def unlocked(self, client: str, owner: bytes, gfid: Gfid, flock: Flock | None = None) -> None:
         """Record that an owner has unlocked a range, or the whole object if `flock` is None."""
         queue = self._files.get(gfid)
         if queue is not None:
             start, end = (0, END) if flock is None else byte_range(flock)
             queue.carve(Lock("", client, owner, False, start, end))
-            self._tidy(queue)
+            self._drop_if_empty(queue)
 
     def forget(self, lock: FdLock) -> None:
         """Remove one lock, which must be held."""
         queue = self._files[lock.fd.gfid]
         queue.let_go(queue.held.index(lock))
-        self._tidy(queue)
+        self._drop_if_empty(queue)
 
     def released(self, fd: Fd) -> list[FdLock]:
         """Remove and return the locks of a closed fd."""
@@ -120,12 +120,12 @@ class FdLocks:
         """Remove the locks of a disconnected client."""
         for queue in list(self._files.values()):
             queue.drop_client(client)
-            self._tidy(queue)
+            self._drop_if_empty(queue)
 
     def clear(self) -> None:
         self._files.clear()
         self._tally = Tally()
 
-    def _tidy(self, queue: FdRanges) -> None:
+    def _drop_if_empty(self, queue: FdRanges) -> None:
         if queue.empty:
             self._files.pop(queue.gfid, None)

@@ -144,7 +144,7 @@ class Queue:
     def blocking_holders(self, lock: Lock) -> list[Lock]:
         return [other for other in self.held if other.excludes(lock)]
 
-    def in_the_way(self, lock: Lock, ahead: Sequence[Lock]) -> Iterator[Lock]:
+    def blockers(self, lock: Lock, ahead: Sequence[Lock]) -> Iterator[Lock]:
         """Yield the locks that `lock` must wait for: conflicting held locks, and conflicting requests in `ahead`.
 
         An owner that already holds a lock in this domain does not wait for requests, because they may be waiting for
@@ -192,7 +192,7 @@ class Queue:
         while self.waiting:
             still: list[Lock] = []
             for lock in self.waiting:
-                if next(self.in_the_way(lock, still), None) is None:
+                if next(self.blockers(lock, still), None) is None:
                     self.tally.count(lock.client, 0, -1)
                     self.hold(lock)
                     granted.append(lock)
@@ -388,8 +388,8 @@ class LockTable:
             return ReadyReply(Locked(flock))
         check_owner(lock)
         # As in fcntl(2), only a held lock makes SET fail. A blocking request also queues behind older requests.
-        in_the_way = queue.in_the_way(lock, queue.waiting if command == WAIT else ())
-        if next(in_the_way, None) is None:
+        blockers = queue.blockers(lock, queue.waiting if command == WAIT else ())
+        if next(blockers, None) is None:
             self._check_limits(lock)
             queue.hold(lock)
             self._files[gfid] = queue
@@ -526,7 +526,7 @@ class LockTable:
     ) -> ReadyReply[Acknowledged] | ReplyFuture[Acknowledged]:
         check_owner(lock)
         queue = home.get(gfid)
-        if queue is None or next(queue.in_the_way(lock, queue.waiting), None) is None:
+        if queue is None or next(queue.blockers(lock, queue.waiting), None) is None:
             self._check_limits(lock)
             if queue is None:
                 queue = home[gfid] = Queue(home, gfid, self._tally)
@@ -599,7 +599,7 @@ class LockTable:
             if place.home is self._files:
                 waits.setdefault((other.client, other.owner), []).append((place, other))
         seen: set[tuple[str, bytes]] = set()
-        rest = list(queue.in_the_way(lock, queue.waiting))
+        rest = list(queue.blockers(lock, queue.waiting))
         while rest:
             other = rest.pop()
             if other.same_owner(lock):
@@ -608,7 +608,7 @@ class LockTable:
             if owner not in seen:
                 seen.add(owner)
                 for place, waiting in waits.get(owner, ()):
-                    rest += place.in_the_way(waiting, place.ahead_of(waiting))
+                    rest += place.blockers(waiting, place.ahead_of(waiting))
         return False
 
     # --- bookkeeping -------------------------------------------------------------------------------------------------

@@ -46,7 +46,7 @@ from .changelog import XATTROP, counts, index_of, marked
 Parts: TypeAlias = Mapping[str, PreImage]
 """The pre-images of one name, by replica tag."""
 
-NO_ROOM = frozenset(
+NO_SPACE = frozenset(
     (
         *(errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EMLINK, errno.ENAMETOOLONG),
         *(errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS),  # a file system without symlinks
@@ -100,7 +100,7 @@ class ChangeJournal(ABC):
 
     @abstractmethod
     def _keep(self, gfid: Gfid, name: bytes, parts: Parts) -> None:
-        """Replace the parts of a name. After an error in `NO_ROOM`, the old parts must be intact."""
+        """Replace the parts of a name. After an error in `NO_SPACE`, the old parts must be intact."""
 
     @abstractmethod
     def _drop(self, gfid: Gfid, name: bytes) -> None:
@@ -292,7 +292,7 @@ class ChangeJournal(ABC):
         try:
             self._keep(gfid, name, new)
         except OSError as error:
-            if error.errno not in NO_ROOM:
+            if error.errno not in NO_SPACE:
                 raise
             if not old.items() <= new.items():
                 self._drop(gfid, name)  # a missing entry is better than a wrong one
@@ -324,7 +324,7 @@ def _either(one: PreImage, other: PreImage) -> PreImage:
     return one.joined(other).each[0]
 
 
-def is_meant(call: Call, gfid: Gfid, key: str) -> bool:
+def addresses_journal(call: Call, gfid: Gfid, key: str) -> bool:
     """Return whether an xattr call addresses the journal. Only root and internal calls can access it."""
     return key == MISSED_KEY and gfid == ROOT_GFID and permissions.exempt(call) and call.asked(key) is not None
 
@@ -340,10 +340,10 @@ def _is_valid_entry(entry: MissedChange) -> bool:
 
 
 class _IgnoreNoSpace:
-    """A context that suppresses the errors in `NO_ROOM`."""
+    """A context that suppresses the errors in `NO_SPACE`."""
 
     def __enter__(self) -> None:
         pass
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> bool:
-        return isinstance(error, OSError) and error.errno in NO_ROOM
+        return isinstance(error, OSError) and error.errno in NO_SPACE

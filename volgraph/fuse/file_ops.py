@@ -63,7 +63,7 @@ class Locks:
     async def _change(self, call: Call, file: OpenFile, command: LockCommand, flock: Flock) -> None:
         await self.session.top.lk(call, file.fd, command, flock)
         if flock.type == LockType.UNLOCK:
-            self._held.given_back(call.client, call.lk_owner, file.fd.gfid, flock)
+            self._held.unlocked(call.client, call.lk_owner, file.fd.gfid, flock)
         else:
             self._held.taken(call, call.lk_owner, file.fd, flock)
             if self.session.outdated is not None:  # the application is about to read what the previous holder wrote
@@ -90,7 +90,7 @@ class Locks:
     async def flush(self, caller: Caller, file: OpenFile, owner: int) -> None:
         """Flush a file that a process has closed, which releases that process's fcntl locks."""
         call = self._owned(caller, owner)
-        self._held.given_back(call.client, call.lk_owner, file.fd.gfid)
+        self._held.unlocked(call.client, call.lk_owner, file.fd.gfid)
         await self.session.top.flush(call, file.fd)
 
     def released(self, fd: Fd) -> None:
@@ -99,7 +99,7 @@ class Locks:
 
     async def release_flock(self, caller: Caller, file: OpenFile, owner: int) -> None:
         call = self._owned(caller, owner, b"flock")
-        self._held.given_back(call.client, call.lk_owner, file.fd.gfid)
+        self._held.unlocked(call.client, call.lk_owner, file.fd.gfid)
         with suppress(OSError):  # releasing the fd also releases the lock
             await self.session.top.lk(call, file.fd, LockCommand.SET, Flock(LockType.UNLOCK, owner=call.lk_owner))
 

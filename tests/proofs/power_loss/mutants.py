@@ -24,9 +24,9 @@ from volgraph.graph import Acknowledged, Gfid, Iatt
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.translators.storage.posix import Posix
 from volgraph.translators.storage.posix.disk import create, open, recovery
-from volgraph.translators.storage.posix.disk.create import Making
+from volgraph.translators.storage.posix.disk.create import Creation
 from volgraph.translators.storage.posix.disk.handles import HandlesToSync, handle_name
-from volgraph.translators.storage.posix.disk.index import Marks
+from volgraph.translators.storage.posix.disk.index import XattrWriter
 from volgraph.translators.storage.posix.disk.lockfile import Owner
 from volgraph.translators.storage.posix.disk.metadata import InodeMetadata
 from volgraph.translators.storage.posix.disk.paths import Found, Place, Where
@@ -94,7 +94,7 @@ def _sidecar_is_not_synced() -> AbstractContextManager[object]:
 
 
 def _orphan_when_a_link_fails() -> AbstractContextManager[object]:
-    return mock.patch.object(Making, "_undo", return_value=None)
+    return mock.patch.object(Creation, "_undo", return_value=None)
 
 
 def _rename_removes_the_handle_first() -> AbstractContextManager[object]:
@@ -118,7 +118,7 @@ def _rename_in_two_steps() -> AbstractContextManager[object]:
 
 
 def _named_before_it_is_whole() -> AbstractContextManager[object]:
-    def hasty(self: Making) -> Iatt:
+    def hasty(self: Creation) -> Iatt:
         brick, handle = self.brick, handle_name(self.gfid)
         brick.handles.prepare(self.gfid)
         self._create_staged(handle)
@@ -126,7 +126,7 @@ def _named_before_it_is_whole() -> AbstractContextManager[object]:
         self.hidden = 1
         return Iatt(self.gfid, self._set_metadata(brick.fd, handle), 1)
 
-    return mock.patch.object(Making, "_make_by_handle", hasty)
+    return mock.patch.object(Creation, "_make_by_handle", hasty)
 
 
 @contextmanager
@@ -183,14 +183,14 @@ def _nothing_is_swept() -> AbstractContextManager[object]:
 
 
 def _marks_are_not_listed() -> AbstractContextManager[object]:
-    def unlisted(self: Marks, gfid: Gfid, at: Where, change: Any, flags: int = 0) -> None:
+    def unlisted(self: XattrWriter, gfid: Gfid, at: Where, change: Any, flags: int = 0) -> None:
         self.metadata.set_all(gfid, at, change.values, flags)
 
-    return mock.patch.object(Marks, "count", unlisted)
+    return mock.patch.object(XattrWriter, "count", unlisted)
 
 
 def _lost_entries_stay_lost() -> AbstractContextManager[object]:
-    return mock.patch.object(Marks, "relist", return_value=None)
+    return mock.patch.object(XattrWriter, "relist", return_value=None)
 
 
 def _rename_is_not_noted() -> AbstractContextManager[object]:

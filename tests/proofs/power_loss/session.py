@@ -97,7 +97,7 @@ class Session:
     ) -> None:
         """`marked`: the file gets a counter of afr when it is made. `keep`: it stays open."""
         fd = Fd(flags=os.O_RDWR)
-        call = self._making(gfid, {PENDING: ONE} if marked else {})
+        call = self._creation(gfid, {PENDING: ONE} if marked else {})
         if self.step(lambda: self.brick.create(call, self.loc(path), os.O_RDWR | os.O_EXCL, mode, 0, fd)):
             fd.gfid = gfid_of(gfid)
             if data:
@@ -108,19 +108,19 @@ class Session:
 
     def make_whole(self, path: str, gfid: str, data: bytes) -> None:
         """A file that gets its name together with its contents and a time of 1970."""
-        call = self._making(gfid, dict(InlineFile(data, mtime_ns=7).xdata))
+        call = self._creation(gfid, dict(InlineFile(data, mtime_ns=7).xdata))
         self.step(lambda: self.brick.mknod(call, self.loc(path), 0o100640, 0, 0))
 
     def mkdir(self, path: str, gfid: str) -> None:
-        self.step(lambda: self.brick.mkdir(self._making(gfid, {}), self.loc(path), 0o750, 0))
+        self.step(lambda: self.brick.mkdir(self._creation(gfid, {}), self.loc(path), 0o750, 0))
 
     def symlink(self, path: str, gfid: str) -> None:
-        self.step(lambda: self.brick.symlink(self._making(gfid, {}), b"target", self.loc(path), 0))
+        self.step(lambda: self.brick.symlink(self._creation(gfid, {}), b"target", self.loc(path), 0))
 
     def mkfifo(self, path: str, gfid: str) -> None:
-        self.step(lambda: self.brick.mknod(self._making(gfid, {}), self.loc(path), 0o010600, 0, 0))
+        self.step(lambda: self.brick.mknod(self._creation(gfid, {}), self.loc(path), 0o010600, 0, 0))
 
-    def _making(self, gfid: str, xattrs: dict[str, Any]) -> Call:
+    def _creation(self, gfid: str, xattrs: dict[str, Any]) -> Call:
         return Call(gid=8, xdata={"gfid-req": gfid_of(gfid), **xattrs})
 
     def open(self, gfid: str) -> None:

@@ -36,7 +36,7 @@ from volgraph.graph import (
     State,
 )
 from volgraph.translators import Afr, Memory, Posix
-from volgraph.translators.storage.posix.disk.create import Making
+from volgraph.translators.storage.posix.disk.create import Creation
 from volgraph.translators.storage.posix.disk.sidecar import SidecarMetadata
 
 CALLS_MAX = 200
@@ -288,7 +288,7 @@ def test_the_end_of_a_file_without_a_name_leaves_nothing_whatever_fails(folder: 
 
 def test_an_undo_left_out_is_found(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The sweep itself: it must not pass a brick that leaves half an object behind."""
-    monkeypatch.setattr(Making, "_undo", lambda self, dir_fd, name: None)
+    monkeypatch.setattr(Creation, "_undo", lambda self, dir_fd, name: None)
     for name in ("create", "mknod", "symlink"):
         (folder / name).mkdir()
         with pytest.raises((AssertionError, OSError)):

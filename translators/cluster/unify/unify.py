@@ -50,7 +50,7 @@ from volgraph.graph.features import Features, PathQuery, Resolved, features_of, 
 from volgraph.graph.status import Impact, one_line
 from volgraph.graph.xdata import HOLDER_KEY, SUSPECT_KEY
 from volgraph.translators.common.cluster import pattern_warning, reply_of_all, total_space
-from volgraph.translators.storage.missed_changes import is_meant
+from volgraph.translators.storage.missed_changes import addresses_journal
 
 from . import dir_heal, entry_ops, file_ops, readdir, under_afr
 from .admin import UnifyAdmin
@@ -454,12 +454,12 @@ class Unify(FileOps):
         return self._change(entry_ops.rename(self.members, call, old, new))
 
     async def getxattr(self, call: Call, loc: Loc, name: str | None) -> Xattrs:
-        if name is not None and is_meant(call, loc.gfid, name):
+        if name is not None and addresses_journal(call, loc.gfid, name):
             return await (await place_of_journal(self.members, call)).getxattr(call, loc, name)
         return await super().getxattr(call, loc, name)
 
     async def removexattr(self, call: Call, loc: Loc, name: str) -> Acknowledged:
-        if is_meant(call, loc.gfid, name):
+        if addresses_journal(call, loc.gfid, name):
             return await (await place_of_journal(self.members, call)).removexattr(call, loc, name)
         return await super().removexattr(call, loc, name)
 

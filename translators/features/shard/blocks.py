@@ -35,7 +35,7 @@ REMOVED_NAME = b".remove_me"
 REMOVED = Gfid.from_text("77dd5a45-dbf5-4592-b31b-b440382302e9")
 """Both directories have the same gfids in every volume."""
 
-AT_ONCE = 16
+CONCURRENCY = 16
 """Maximum number of blocks that one call reads, writes or removes concurrently."""
 NAMED_MAX = 1024
 """If more blocks than this may exist, `/.shard` is listed to find them instead of trying each name."""
@@ -44,7 +44,7 @@ REMEMBERED_MAX = 1 << 17
 GONE = frozenset((errno.ENOENT, errno.ESTALE))
 
 
-def by_itself(call: Call, fop: str = "", xdata: Xdata | None = None) -> Call:
+def internal_call(call: Call, fop: str = "", xdata: Xdata | None = None) -> Call:
     """Return an internal call, made as root for a caller whose permissions have been checked. Root owns the blocks."""
     flags = stamp_of(fop) if call.stamp_flags else 0
     return Call(0, 0, (), call.pid, call.lk_owner, call.client, xdata, call.stamp_ns, flags, False)
@@ -65,17 +65,17 @@ class Blocks:
         return self._files.get(block)
 
     async def run_concurrently(self, work: Iterable[Coroutine[Any, Any, R]]) -> list[R]:
-        """Run the coroutines, at most `AT_ONCE` concurrently, and return their results in order.
+        """Run the coroutines, at most `CONCURRENCY` concurrently, and return their results in order.
 
         After an error no more are started. The first error is raised once those already started have finished.
         """
         results: list[R] = []
         errors: list[OSError] = []
-        under_way: deque[Awaitable[R]] = deque()
+        in_flight: deque[Awaitable[R]] = deque()
 
         async def take() -> None:
             try:
-                results.append(await under_way.popleft())
+                results.append(await in_flight.popleft())
             except OSError as error:
                 errors.append(error)
 
@@ -83,10 +83,10 @@ class Blocks:
             if errors:
                 each.close()
                 break
-            under_way.append(started(each, self.shard.tasks))
-            if len(under_way) == AT_ONCE:
+            in_flight.append(started(each, self.shard.tasks))
+            if len(in_flight) == CONCURRENCY:
                 await take()
-        while under_way:
+        while in_flight:
             await take()
         if errors:
             raise errors[0]
@@ -100,7 +100,7 @@ class Blocks:
         if known is not None:
             return known
         try:
-            found = await self.shard.child.lookup(by_itself(call), place_of(gfid, number))
+            found = await self.shard.child.lookup(internal_call(call), block_loc(gfid, number))
         except OSError as error:
             if error.errno in GONE:
                 return None
@@ -111,7 +111,7 @@ class Blocks:
         found = await self.find(call, gfid, number)
         while found is None:
             new = self.shard.seams.new_gfid()
-            if await self.make_file(call, place_of(gfid, number), {"gfid-req": new}):
+            if await self.make_file(call, block_loc(gfid, number), {"gfid-req": new}):
                 return self._remember(gfid, number, new)
             found = await self.find(call, gfid, number)  # another client created it
         return found
@@ -122,7 +122,7 @@ class Blocks:
         This uses `create` rather than `mknod`. Below a distribute, a GlusterFS brick mistakes the layout that
         accompanies a mknod for an xattr of the file, and drops the other xattrs.
         """
-        making, fd = by_itself(call, "create", xdata), Fd(flags=os.O_RDWR)
+        making, fd = internal_call(call, "create", xdata), Fd(flags=os.O_RDWR)
         child = self.shard.child
         try:
             await child.create(making, loc, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o644, 0, fd)
@@ -144,7 +144,7 @@ class Blocks:
         lookup lets a distribute create the directory on bricks that lack it.
         """
         try:
-            await self.shard.child.lookup(by_itself(call), Loc(parent=ROOT_GFID, name=DIRECTORY_NAME))
+            await self.shard.child.lookup(internal_call(call), Loc(parent=ROOT_GFID, name=DIRECTORY_NAME))
         except OSError as error:
             if error.errno not in GONE:
                 raise
@@ -158,7 +158,7 @@ class Blocks:
     async def _make_directories(self, call: Call) -> None:
         """Create both directories, tolerating another client that does so concurrently."""
         for parent, name, gfid in ((ROOT_GFID, DIRECTORY_NAME, DIRECTORY), (DIRECTORY, REMOVED_NAME, REMOVED)):
-            making = by_itself(call, "mkdir", {"gfid-req": gfid})
+            making = internal_call(call, "mkdir", {"gfid-req": gfid})
             try:
                 await self.shard.child.mkdir(making, Loc(parent=parent, name=name), 0o755, 0)
             except OSError as error:
@@ -182,13 +182,13 @@ class Blocks:
 
     async def read(self, call: Call, gfid: Gfid, number: int, size: int, offset: int) -> Buffer:
         """Read a range of a block. The result is short if the block ends earlier, and empty if it is missing."""
-        reading = by_itself(call)
+        reading = internal_call(call)
         data = await self.use(call, gfid, number, lambda fd: read_in_full(self.shard.child, reading, fd, size, offset))
         return b"" if data is None else data
 
     async def write(self, call: Call, gfid: Gfid, number: int, data: memoryview, offset: int, flags: int) -> int:
         """Like `write_block`, but look up the block and create it if it is missing."""
-        writing = by_itself(call, "writev")
+        writing = internal_call(call, "writev")
         taken = await self.use(
             call, gfid, number, lambda fd: self.write_block(writing, fd, data, offset, flags), make=True
         )
@@ -221,7 +221,7 @@ class Blocks:
             return numbers
         found = []
         prefix = gfid.text.encode() + b"."
-        fd, reading, offset = Fd(DIRECTORY, is_dir=True), by_itself(call), 0
+        fd, reading, offset = Fd(DIRECTORY, is_dir=True), internal_call(call), 0
         child = self.shard.child
         try:
             await child.opendir(reading, Loc(DIRECTORY), fd)
@@ -240,12 +240,12 @@ class Blocks:
             child.release(fd)
 
     async def remove(self, call: Call, gfid: Gfid, numbers: range) -> None:
-        removing = by_itself(call, "unlink")
+        removing = internal_call(call, "unlink")
 
         async def remove(number: int) -> None:
             self.forget(gfid, number)
             try:
-                await self.shard.child.unlink(removing, place_of(gfid, number))
+                await self.shard.child.unlink(removing, block_loc(gfid, number))
             except OSError as error:
                 if error.errno not in GONE:
                     raise
@@ -256,7 +256,7 @@ class Blocks:
         """Remove the data beyond a file's new size from its blocks."""
         number, left = divmod(size, block_size)
         if number and left:
-            cutting = by_itself(call, "ftruncate")
+            cutting = internal_call(call, "ftruncate")
             await self.use(call, gfid, number, lambda fd: self.shard.child.ftruncate(cutting, fd, left))
         await self.remove(call, gfid, range(max(number + bool(left), 1), -(-before // block_size)))
 
@@ -264,7 +264,7 @@ class Blocks:
         """Make these blocks and their directory entries durable."""
         if not numbers:
             return
-        syncing = by_itself(call)
+        syncing = internal_call(call)
 
         async def sync(number: int) -> None:
             await self.use(call, gfid, number, lambda fd: self.shard.child.fsync(syncing, fd, datasync))
@@ -273,7 +273,7 @@ class Blocks:
         fd = Fd(DIRECTORY, is_dir=True)
         try:
             await self.shard.child.opendir(syncing, Loc(DIRECTORY), fd)
-            await self.shard.child.fsyncdir(by_itself(call, xdata={SYNC_DIR_ONLY_KEY: 1}), fd, 0)
+            await self.shard.child.fsyncdir(internal_call(call, xdata={SYNC_DIR_ONLY_KEY: 1}), fd, 0)
         finally:
             self.shard.child.release(fd)
 
@@ -296,5 +296,5 @@ class Blocks:
         self._files.clear()
 
 
-def place_of(gfid: Gfid, number: int) -> Loc:
+def block_loc(gfid: Gfid, number: int) -> Loc:
     return Loc(parent=DIRECTORY, name=b"%s.%d" % (gfid.text.encode(), number))

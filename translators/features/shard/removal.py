@@ -15,7 +15,7 @@ from volgraph.graph import Call, Fd, Gfid, Loc
 from volgraph.graph._attrs import define, field
 from volgraph.graph.helpers import entries_of
 
-from .blocks import GONE, REMOVED, Blocks, by_itself
+from .blocks import GONE, REMOVED, Blocks, internal_call
 from .sizes import ASKED, SIZE_KEY, Size, block_size_in, xattrs_of
 
 FIRST_SECONDS = 10.0
@@ -39,7 +39,7 @@ class Removal:
     async def withdraw(self, call: Call, gfid: Gfid) -> None:
         """Remove the marker of a file that was not unlinked after all."""
         with suppress(OSError):
-            await self.blocks.shard.child.unlink(by_itself(call, "unlink"), marker_of(gfid))
+            await self.blocks.shard.child.unlink(internal_call(call, "unlink"), marker_of(gfid))
 
     async def finish(self, call: Call, gfid: Gfid, length: int) -> None:
         """Delete a file's blocks, after it was unlinked or after its last close since then.
@@ -54,7 +54,7 @@ class Removal:
 
     async def _removed(self, call: Call, gfid: Gfid, length: int = 0) -> bool:
         """Delete the blocks and then the marker. Return False if the file is still linked or open somewhere."""
-        child, asking = self.blocks.shard.child, by_itself(call)
+        child, asking = self.blocks.shard.child, internal_call(call)
         try:
             await child.fstat(asking, Fd(gfid, os.O_RDONLY))
             return False
@@ -62,7 +62,7 @@ class Removal:
             if error.errno not in GONE:
                 raise
         try:
-            marker = (await child.lookup(by_itself(call, xdata=ASKED), marker_of(gfid))).xdata or {}
+            marker = (await child.lookup(internal_call(call, xdata=ASKED), marker_of(gfid))).xdata or {}
         except OSError as error:
             if error.errno in GONE:
                 return True  # another client deleted it first
@@ -71,7 +71,7 @@ class Removal:
         length = max(length, Size.unpacked(marker.get(SIZE_KEY, b""), gfid).length)
         if block_size:
             await self.blocks.remove(call, gfid, range(1, -(-length // block_size)))
-        await child.unlink(by_itself(call, "unlink"), marker_of(gfid))
+        await child.unlink(internal_call(call, "unlink"), marker_of(gfid))
         return True
 
     async def require_blocks(self, call: Call, gfid: Gfid) -> None:
@@ -83,7 +83,7 @@ class Removal:
         places = [Loc(gfid), *([marker_of(gfid)] if gfid in self.open_here else [])]
         for place in places:
             try:
-                await self.blocks.shard.child.lookup(by_itself(call), place)
+                await self.blocks.shard.child.lookup(internal_call(call), place)
                 return
             except OSError as error:
                 if error.errno not in GONE:

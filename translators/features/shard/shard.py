@@ -62,7 +62,7 @@ from volgraph.graph.helpers import read_in_full
 from volgraph.graph.xdata import APPEND_KEY, CONTENT_KEY, DRIFT_KEY
 from volgraph.translators.storage.base import check_offset
 
-from .blocks import DIRECTORY, DIRECTORY_NAME, GONE, REMOVED, Blocks, by_itself
+from .blocks import DIRECTORY, DIRECTORY_NAME, GONE, REMOVED, Blocks, internal_call
 from .removal import Removal
 from .sizes import (
     ASKED,
@@ -130,7 +130,7 @@ class Shard(Translator):
     _files: Inodes[ShardedFile] = attrs.field(init=False, factory=lambda: Inodes(ShardedFile))
     _blocks: Blocks = attrs.field(init=False)
     _removal: Removal = attrs.field(init=False)
-    _looking: bool = attrs.field(init=False, default=False)
+    _resuming: bool = attrs.field(init=False, default=False)
 
     def __attrs_post_init__(self) -> None:
         self._blocks = Blocks(self)
@@ -142,8 +142,8 @@ class Shard(Translator):
         if isinstance(event, ObjectsChanged):
             event = attrs.evolve(event, objects=tuple(map(self._as_file_change, event.objects)))
         super().notify(event)
-        if isinstance(event, ParentUp) and not self._looking:
-            self._looking = True
+        if isinstance(event, ParentUp) and not self._resuming:
+            self._resuming = True
             self.tasks.start_daemon(self._removal.resume_deletions())
 
     def _as_file_change(self, changed: tuple[Gfid, bytes]) -> tuple[Gfid, bytes]:
@@ -178,7 +178,7 @@ class Shard(Translator):
 
     async def _own_xattr(self, call: Call, target: Loc | Fd, key: str) -> dict[str, bytes]:
         """Fetch one shard xattr. Return an empty dict if the file does not have it."""
-        asking = by_itself(call)
+        asking = internal_call(call)
         try:
             if isinstance(target, Fd):
                 return (await self.child.fgetxattr(asking, target, key)).values
@@ -199,7 +199,7 @@ class Shard(Translator):
         """Add a delta to the size. Unlike an absolute value, a delta preserves other clients' concurrent updates."""
         by = Size(by.length, max(by.space, -before.space))
         if by != Size():
-            changing = by_itself(call)
+            changing = internal_call(call)
             values = {SIZE_KEY: by.packed()}
             if isinstance(target, Fd):
                 await self.child.fxattrop(changing, target, XattropKind.ADD_ARRAY64, values)
@@ -213,7 +213,7 @@ class Shard(Translator):
     async def _locked(self, call: Call, target: Loc | Fd) -> AsyncIterator[None]:
         """Hold the lock that serializes size changes between clients."""
         owner = self.seams.random.getrandbits(64).to_bytes(8, "big")
-        locking = by_itself(call).owned_by(owner)
+        locking = internal_call(call).owned_by(owner)
 
         async def lock(command: LockCommand, type: LockType) -> None:
             if isinstance(target, Fd):
@@ -236,23 +236,23 @@ class Shard(Translator):
         file, coming = self._files.pin(gfid), self.tasks.start(change)
 
         def over() -> None:
-            file.under_way = tuple(each for each in file.under_way if each is not coming)
+            file.in_flight = tuple(each for each in file.in_flight if each is not coming)
             self._files.unpin(gfid)
 
-        file.under_way += (coming,)
+        file.in_flight += (coming,)
         coming.when_settled(over)
         return coming
 
     # --- the attributes that callers see -----------------------------------------------------------------------------
 
-    def _seen(self, iatt: Iatt, size: Size) -> Iatt:
+    def _with_size(self, iatt: Iatt, size: Size) -> Iatt:
         file = self._files[iatt.gfid]
         changes = {"size": size.length, "blocks": size.space}
         if file.changed_ns > iatt.mtime_ns:
             changes |= {"mtime_ns": file.changed_ns, "ctime_ns": max(file.changed_ns, iatt.ctime_ns)}
         return iatt.replaced(**changes)
 
-    def _told(self, iatt: Iatt, xdata: Xdata | None) -> Iatt:
+    def _visible_iatt(self, iatt: Iatt, xdata: Xdata | None) -> Iatt:
         """Return an object's attributes for callers, given the xdata of a reply to `ASKED`. Update the cache."""
         if not iatt.is_file:
             return iatt
@@ -262,36 +262,36 @@ class Shard(Translator):
             return iatt
         size = Size.unpacked(xdata.get(SIZE_KEY, b""), iatt.gfid)
         file.length = size.length
-        return self._seen(iatt, size)
+        return self._with_size(iatt, size)
 
-    async def _whole(self, call: Call, reply: R, target: Fd | None = None) -> R:
+    async def _with_file_attributes(self, call: Call, reply: R, target: Fd | None = None) -> R:
         """Replace the first block's attributes with the whole file's, in the reply of a fop that changes no size."""
-        told = {name: getattr(reply, name, None) for name in ("iatt", "pre", "post")}
-        of_file = {name: iatt for name, iatt in told.items() if iatt is not None and iatt.is_file}
+        iatts = {name: getattr(reply, name, None) for name in ("iatt", "pre", "post")}
+        of_file = {name: iatt for name, iatt in iatts.items() if iatt is not None and iatt.is_file}
         if not of_file:
             return reply
         there = target or Loc(next(iter(of_file.values())).gfid)
         if not (await self._file(call, there)).block_size:
             return reply
         size = await self._size(call, there)
-        return attrs.evolve(reply, **{name: self._seen(iatt, size) for name, iatt in of_file.items()})  # type: ignore[misc]
+        return attrs.evolve(reply, **{name: self._with_size(iatt, size) for name, iatt in of_file.items()})  # type: ignore[misc]
 
     async def _resized(self, call: Call, target: Loc | Fd, before: Size, after: Size) -> Changed:
         """Build the reply of a fop that may have changed a file's size."""
         if not call.attributes:
             return Changed()
         iatt = await self._iatt(call, target)
-        return Changed(self._seen(iatt, before), self._seen(iatt, after))
+        return Changed(self._with_size(iatt, before), self._with_size(iatt, after))
 
     async def _iatt(self, call: Call, target: Loc | Fd) -> Iatt:
         """Return the attributes of the first block."""
         if isinstance(target, Fd):
-            return (await self.child.fstat(by_itself(call), target)).iatt
-        return (await self.child.stat(by_itself(call), target)).iatt
+            return (await self.child.fstat(internal_call(call), target)).iatt
+        return (await self.child.stat(internal_call(call), target)).iatt
 
     async def _set_mtime(self, call: Call, target: Loc | Fd, time_ns: int) -> None:
         """Set the file's own mtime to the time when a later block was modified. Other clients rely on it."""
-        changing = stamped(by_itself(call), self.seams.clock.time_ns(), Stamp.CTIME if call.stamp_flags else 0)
+        changing = stamped(internal_call(call), self.seams.clock.time_ns(), Stamp.CTIME if call.stamp_flags else 0)
         if isinstance(target, Fd):
             await self.child.fsetattr(changing, target, NewAttributes(mtime_ns=time_ns))
         else:
@@ -319,7 +319,7 @@ class Shard(Translator):
         return self._found(call, await self.child.lookup(asking(call), loc))
 
     def _found(self, call: Call, reply: LookedUp) -> LookedUp:
-        iatt = self._told(reply.iatt, reply.xdata)
+        iatt = self._visible_iatt(reply.iatt, reply.xdata)
         return LookedUp(iatt, reply.postparent, without_own(reply.xdata, iatt))
 
     async def mkdir(self, call: Call, loc: Loc, mode: int, umask: int) -> Made:
@@ -355,11 +355,11 @@ class Shard(Translator):
             file.block_size = self.shard_block_size
             return made
         await self._emptied(call, fd, flags)
-        return await self._whole(call, made, fd)
+        return await self._with_file_attributes(call, made, fd)
 
     async def link(self, call: Call, old: Loc, new: Loc) -> Made:
         refuse_own(old, new)
-        return await self._whole(call, await self.child.link(call, old, new))
+        return await self._with_file_attributes(call, await self.child.link(call, old, new))
 
     async def unlink(self, call: Call, loc: Loc, xflags: int = 0) -> Removed:
         refuse_own(loc)
@@ -368,9 +368,9 @@ class Shard(Translator):
     async def rename(self, call: Call, old: Loc, new: Loc) -> Renamed:
         refuse_own(old, new)
         if (old.parent, old.name) == (new.parent, new.name):
-            return await self._whole(call, await self.child.rename(call, old, new))
+            return await self._with_file_attributes(call, await self.child.rename(call, old, new))
         renamed = await self._removing_last_link(call, new, partial(self.child.rename, call, old, new))
-        return await self._whole(call, renamed)
+        return await self._with_file_attributes(call, renamed)
 
     async def _removing_last_link(self, call: Call, loc: Loc, fop: Callable[[], Awaitable[R]]) -> R:
         """Run a fop that may remove the last link of the file at `loc`, and then delete that file's blocks.
@@ -381,16 +381,16 @@ class Shard(Translator):
         there = await self._stat_if_sharded(call, loc)
         if there is None:
             return await fop()
-        earlier = self._files[there.gfid].under_way
+        earlier = self._files[there.gfid].in_flight
 
-        async def in_turn() -> R:
+        async def serialized() -> R:
             for change in earlier:
                 with suppress(Exception):  # reported to its own caller
                     await change
             now = await self._stat_if_sharded(call, loc) if earlier or there.nlink > 1 else there
             return await (fop() if now is None or now.nlink > 1 else self._remove_with_blocks(call, now.gfid, fop))
 
-        return await self._run_shielded(there.gfid, in_turn())
+        return await self._run_shielded(there.gfid, serialized())
 
     async def _stat_if_sharded(self, call: Call, loc: Loc) -> Iatt | None:
         """Return the attributes of the file at `loc` if it may have more than one block, else None.
@@ -399,7 +399,7 @@ class Shard(Translator):
         file without its attributes would orphan its blocks. Others are only logged: a damaged file must stay removable.
         """
         try:
-            reply = await self.child.lookup(asking(by_itself(call)), Loc(parent=loc.parent, name=loc.name))
+            reply = await self.child.lookup(asking(internal_call(call)), Loc(parent=loc.parent, name=loc.name))
             iatt = self._found(call, reply).iatt
         except OSError as error:
             if error.errno in TRANSIENT:
@@ -408,8 +408,8 @@ class Shard(Translator):
                 log.warning("%s: removing %r may leave its blocks behind: %s", self.name, os.fsdecode(loc.name), error)
             return None
         file = self._files[iatt.gfid]
-        is_cut = iatt.is_file and file.block_size and (file.extent > file.block_size or file.fds or file.under_way)
-        return iatt if is_cut else None
+        is_sharded = iatt.is_file and file.block_size and (file.extent > file.block_size or file.fds or file.in_flight)
+        return iatt if is_sharded else None
 
     async def _remove_with_blocks(self, call: Call, gfid: Gfid, fop: Callable[[], Awaitable[R]]) -> R:
         """Run a fop that removes the file's last link, and schedule the deletion of its blocks."""
@@ -425,7 +425,7 @@ class Shard(Translator):
         if file.fds:
             self._removal.open_here.add(gfid)
         else:
-            self.tasks.start(self._removal.finish(by_itself(call), gfid, file.extent))
+            self.tasks.start(self._removal.finish(internal_call(call), gfid, file.extent))
         return reply
 
     # --- listings ----------------------------------------------------------------------------------------------------
@@ -441,7 +441,7 @@ class Shard(Translator):
 
     def _adjust_entry(self, entry: Entry) -> None:
         if entry.iatt is not None:
-            entry.iatt = self._told(entry.iatt, entry.xdata)
+            entry.iatt = self._visible_iatt(entry.iatt, entry.xdata)
             entry.xdata = without_own(entry.xdata, entry.iatt)
 
     async def _list(
@@ -459,10 +459,10 @@ class Shard(Translator):
 
     async def stat(self, call: Call, loc: Loc) -> Attributes:
         refuse_own(loc)
-        return await self._whole(call, await self.child.stat(without_drift(call), loc))
+        return await self._with_file_attributes(call, await self.child.stat(without_drift(call), loc))
 
     async def fstat(self, call: Call, fd: Fd) -> Attributes:
-        return await self._whole(call, await self.child.fstat(without_drift(call), fd), fd)
+        return await self._with_file_attributes(call, await self.child.fstat(without_drift(call), fd), fd)
 
     async def setattr(self, call: Call, loc: Loc, new: NewAttributes) -> Changed:
         refuse_own(loc)
@@ -472,7 +472,7 @@ class Shard(Translator):
             return resized if others.empty else await self.setattr(call, loc, others)
         reply = await self.child.setattr(call, loc, new)
         self._drop_deferred_mtime(loc.gfid, new)
-        return await self._whole(call, reply)
+        return await self._with_file_attributes(call, reply)
 
     async def fsetattr(self, call: Call, fd: Fd, new: NewAttributes) -> Changed:
         if new.size is not None:
@@ -481,7 +481,7 @@ class Shard(Translator):
             return resized if others.empty else await self.fsetattr(call, fd, others)
         reply = await self.child.fsetattr(call, fd, new)
         self._drop_deferred_mtime(fd.gfid, new)
-        return await self._whole(call, reply, fd)
+        return await self._with_file_attributes(call, reply, fd)
 
     def _drop_deferred_mtime(self, gfid: Gfid, new: NewAttributes) -> None:
         """Drop a deferred mtime update when the caller sets the mtime, as `cp -p` does before it closes a file."""
@@ -525,7 +525,7 @@ class Shard(Translator):
         except OSError:
             file.unsynced |= unsynced
             raise
-        return await self._whole(call, await self.child.fsync(call, fd, datasync), fd)
+        return await self._with_file_attributes(call, await self.child.fsync(call, fd, datasync), fd)
 
     async def _check_fd_access(self, call: Call, fd: Fd, flag: int) -> tuple[ShardedFile, int]:
         """Check access through an fd, and return the file's cached state and the fd's flags.
@@ -563,7 +563,7 @@ class Shard(Translator):
             length = (await self._size(call, fd)).length
             size = max(min(size, length - offset), 0)
             data = await self._read(call, fd, file.block_size, size, offset, filled=True)
-        iatt = (await self.fstat(by_itself(call), fd)).iatt if call.attributes else None
+        iatt = (await self.fstat(internal_call(call), fd)).iatt if call.attributes else None
         return Data(data, iatt, offset + size >= length)
 
     async def _read(self, call: Call, fd: Fd, block_size: int, size: int, offset: int, filled: bool = False) -> Buffer:
@@ -572,7 +572,7 @@ class Shard(Translator):
         async def read(piece: Piece) -> Buffer:
             if piece.number:
                 return await self._blocks.read(call, fd.gfid, piece.number, piece.length, piece.offset)
-            return await read_in_full(self.child, by_itself(call), fd, piece.length, piece.offset)
+            return await read_in_full(self.child, internal_call(call), fd, piece.length, piece.offset)
 
         wanted = list(pieces(block_size, offset, size))
         parts = [await read(wanted[0])] if len(wanted) == 1 else await self._blocks.run_concurrently(map(read, wanted))
@@ -630,9 +630,9 @@ class Shard(Translator):
         """Seek within one block. Return None if the block is missing or the seek fails with ENXIO."""
         try:
             if not number:
-                return (await self.child.seek(by_itself(call), fd, offset, what)).offset
+                return (await self.child.seek(internal_call(call), fd, offset, what)).offset
             found = await self._blocks.use(
-                call, fd.gfid, number, lambda block: self.child.seek(by_itself(call), block, offset, what)
+                call, fd.gfid, number, lambda block: self.child.seek(internal_call(call), block, offset, what)
             )
             return None if found is None else found.offset
         except OSError as error:
@@ -645,7 +645,7 @@ class Shard(Translator):
         if not file.block_size:
             return await self.child.rchecksum(call, fd, offset, length)
         check_range(offset, length)
-        data = (await self.readv(by_itself(call), fd, length, offset)).data
+        data = (await self.readv(internal_call(call), fd, length, offset)).data
         return Checksums(zlib.adler32(data, 0), hashlib.md5(data, usedforsecurity=False).digest())
 
     # --- writing -----------------------------------------------------------------------------------------------------
@@ -741,7 +741,7 @@ class Shard(Translator):
         xdata = None if call.asked(APPEND_KEY) is None else {APPEND_KEY: 1}
         if not call.attributes or written.pre is None or written.post is None:
             return Written(written.count, xdata=xdata)
-        return Written(written.count, self._seen(written.pre, before), self._seen(written.post, after), xdata)
+        return Written(written.count, self._with_size(written.pre, before), self._with_size(written.post, after), xdata)
 
     async def _write(self, call: Call, fd: Fd, block_size: int, data: Buffer, offset: int, flags: int) -> int:
         """Write data to the blocks that it spans. Return the growth in allocated space."""
@@ -854,7 +854,7 @@ class Shard(Translator):
             if keep_size and end > max(-(-before.length // block_size), 1) * block_size:
                 raise fail(errno.EOPNOTSUPP, "fallocate beyond the end of a sharded file")
             if length > block_size:
-                space = await self.child.statfs(by_itself(call), Loc(fd.gfid))
+                space = await self.child.statfs(internal_call(call), Loc(fd.gfid))
                 if length > space.bavail * space.frsize:
                     raise fail(errno.ENOSPC, fd.gfid)
             file = self._files[fd.gfid]
@@ -896,7 +896,7 @@ class Shard(Translator):
 
         async def change(piece: Piece) -> int:
             if piece.number:
-                own = by_itself(call, "writev")
+                own = internal_call(call, "writev")
                 own.attributes = True
                 done = await self._blocks.use(call, fd.gfid, piece.number, lambda block: fop(own, block, piece), make)
                 file.unsynced.add(piece.number)
@@ -945,11 +945,11 @@ class Shard(Translator):
 
     async def xattrop(self, call: Call, loc: Loc, kind: XattropKind, values: Mapping[str, bytes]) -> Xattrs:
         refuse_keys(values, errno.EPERM)
-        return await self._whole(call, await self.child.xattrop(call, loc, kind, values))
+        return await self._with_file_attributes(call, await self.child.xattrop(call, loc, kind, values))
 
     async def fxattrop(self, call: Call, fd: Fd, kind: XattropKind, values: Mapping[str, bytes]) -> Xattrs:
         refuse_keys(values, errno.EPERM)
-        return await self._whole(call, await self.child.fxattrop(call, fd, kind, values), fd)
+        return await self._with_file_attributes(call, await self.child.fxattrop(call, fd, kind, values), fd)
 
 
 def refuse_own(*locs: Loc) -> None:

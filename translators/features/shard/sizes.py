@@ -72,7 +72,7 @@ class ShardedFile:
     """The last length seen."""
     reached: int = 0
     """The highest offset that this client has tried to write. A failed write may leave blocks beyond the end."""
-    under_way: tuple[ReplyFuture[Any], ...] = ()
+    in_flight: tuple[ReplyFuture[Any], ...] = ()
     """This client's in-flight size changes and link removals for the file."""
     fds: int = 0
     """The number of fds open on this client."""

@@ -39,7 +39,7 @@ PAYLOAD_BYTES_MAX = 16 * 1024 * 1024
 """Maximum file data in one message. It fits in a record of the default maximum size."""
 HEAD_BYTES_MAX = 1024
 """Upper bound on the size of the headers that precede a call's arguments."""
-CALLS_AT_ONCE = 1024
+IN_FLIGHT_MAX = 1024
 IN_FLIGHT_BYTES_MAX = PAYLOAD_BYTES_MAX
 """Limits on the fops in flight, excluding blocking locks, and on the bytes that they read and write.
 
@@ -119,8 +119,8 @@ class Calls:
         self._late: set[int] = set()
         """The xids of calls that timed out. Their replies may still arrive."""
         self._waiting: deque[Request] = deque()
-        self._calls_under_way = 0
-        self._bytes_under_way = 0
+        self._calls_in_flight = 0
+        self._bytes_in_flight = 0
         self._unsent = 0
         """The connection's unsent byte count at the last timeout check."""
         self._xid = 0
@@ -213,7 +213,7 @@ class Calls:
             pending = Pending(decode, self._now(), True)
         else:
             pending = Pending(decode, self._now(), False, args[1] if procedure.asks_for_bytes else len(payload))
-        if self._bytes_under_way or self._waiting or self._calls_under_way >= CALLS_AT_ONCE:
+        if self._bytes_in_flight or self._waiting or self._calls_in_flight >= IN_FLIGHT_MAX:
             self._send_or_queue(pending, procedure.number, call, owner, body, payload)
         else:
             self._send_request(pending, procedure.number, call, owner, body, payload)
@@ -272,24 +272,24 @@ class Calls:
         self, pending: Pending, procedure: int, call: Call, owner: bytes, body: bytes, payload: Buffer
     ) -> None:
         """Send a call now, or queue it if other calls are queued or the in-flight limits are reached."""
-        if self._waiting or not self._has_room(pending):
+        if self._waiting or not self._has_capacity(pending):
             self._waiting.append((pending, procedure, call, owner, body, payload))
         else:
             self._send_request(pending, procedure, call, owner, body, payload)
 
-    def _has_room(self, pending: Pending) -> bool:
+    def _has_capacity(self, pending: Pending) -> bool:
         """Return whether the in-flight limits allow this call. A call of any size fits if no bytes are in flight."""
         if pending.size is None:
             return True
-        free = not self._bytes_under_way or self._bytes_under_way + pending.size <= IN_FLIGHT_BYTES_MAX
-        return free and self._calls_under_way < CALLS_AT_ONCE
+        free = not self._bytes_in_flight or self._bytes_in_flight + pending.size <= IN_FLIGHT_BYTES_MAX
+        return free and self._calls_in_flight < IN_FLIGHT_MAX
 
     def _send_request(
         self, pending: Pending, procedure: int, call: Call, owner: bytes, body: bytes, payload: Buffer
     ) -> None:
         if pending.size is not None:
-            self._calls_under_way += 1
-            self._bytes_under_way += pending.size
+            self._calls_in_flight += 1
+            self._bytes_in_flight += pending.size
         assert self.connection is not None
         if self._calls or procedure in FOLLOWED:
             self.connection.hold()
@@ -301,12 +301,12 @@ class Calls:
     def _uncount(self, pending: Pending) -> None:
         """Remove a call from the in-flight counters."""
         if pending.size is not None:
-            self._calls_under_way -= 1
-            self._bytes_under_way -= pending.size
+            self._calls_in_flight -= 1
+            self._bytes_in_flight -= pending.size
 
     def _send_waiting(self) -> None:
         """Send as many queued calls as the limits allow. Their timeouts start now."""
-        while self._waiting and not self.ended.settled and self._has_room(self._waiting[0][0]):
+        while self._waiting and not self.ended.settled and self._has_capacity(self._waiting[0][0]):
             request = self._waiting.popleft()
             request[0].sent_at = self._now()
             self._send_request(*request)

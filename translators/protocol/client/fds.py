@@ -17,9 +17,9 @@ from ..wire.rpc import lock_owner
 from .connection import Calls, Pending
 from .locks import wire_owner
 
-ONCE = os.O_CREAT | os.O_EXCL | os.O_TRUNC
+ONE_TIME_FLAGS = os.O_CREAT | os.O_EXCL | os.O_TRUNC
 """Open flags that must not take effect again when a file is reopened."""
-REOPENED_AT_ONCE = 256
+REOPEN_BATCH = 256
 REOPENING = Call(pid=-1000)
 """The system caller that reopens fds.
 
@@ -99,14 +99,14 @@ class OpenFds:
             if flock.type != LockType.UNLOCK and fd in self._fds:
                 self._locks.taken(call, wire_owner(call), fd, flock)
             elif not (call.xdata and WITHDRAW_KEY in call.xdata):  # a withdrawal may only cancel a blocked request
-                self._locks.given_back(call.client, wire_owner(call), fd.gfid, flock)
+                self._locks.unlocked(call.client, wire_owner(call), fd.gfid, flock)
 
         answer.when_settled(partial(_if_successful, answer, succeeded))
 
     def follow_flush(self, call: Call, fd: Fd, answer: Pending) -> None:
         """Track a flush, which releases all fcntl locks that its lock owner holds on the file."""
         if len(self._locks):
-            released = partial(self._locks.given_back, call.client, wire_owner(call), fd.gfid)
+            released = partial(self._locks.unlocked, call.client, wire_owner(call), fd.gfid)
             answer.when_settled(partial(_if_successful, answer, released))
 
     def client_gone(self, client: str) -> None:
@@ -156,13 +156,13 @@ def _if_successful(answer: Pending, then: Callable[[], None]) -> None:
 
 
 def _batches(slots: list[OpenFd]) -> Iterator[list[OpenFd]]:
-    for first in range(0, len(slots), REOPENED_AT_ONCE):
-        yield slots[first : first + REOPENED_AT_ONCE]
+    for first in range(0, len(slots), REOPEN_BATCH):
+        yield slots[first : first + REOPEN_BATCH]
 
 
 def _open_again(calls: Calls, slot: OpenFd) -> Pending:
     procedure = BY_FOP["opendir" if slot.is_dir else "open"]
-    args: Iterable[object] = (Loc(slot.gfid),) if slot.is_dir else (Loc(slot.gfid), slot.flags & ~ONCE)
+    args: Iterable[object] = (Loc(slot.gfid),) if slot.is_dir else (Loc(slot.gfid), slot.flags & ~ONE_TIME_FLAGS)
     return calls.fop(procedure, REOPENING, lock_owner(slot.call), list(args), lambda fd: ANONYMOUS)
 
 
@@ -210,7 +210,7 @@ async def _second_fd(client: Translator, call: Call, fd: Fd, slot: OpenFd | None
 
     Return None if `fd` is open but the file cannot be opened again, because it is unlinked or the brick squashes root.
     """
-    second = Fd(fd.gfid, (os.O_WRONLY if slot is None else slot.flags & ~ONCE) | os.O_APPEND)
+    second = Fd(fd.gfid, (os.O_WRONLY if slot is None else slot.flags & ~ONE_TIME_FLAGS) | os.O_APPEND)
     for caller in (call.with_xdata(None), REOPENING):  # the caller may have lost access since the first open
         try:
             await client.open(caller, Loc(fd.gfid), second.flags, second)

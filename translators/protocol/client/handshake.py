@@ -298,7 +298,7 @@ def is_silent(client: Client) -> bool:
     if _is_simulated(client):
         return False
     try:
-        found = os.stat(_note_of(client))
+        found = os.stat(_marker_path(client))
     except OSError:
         return False
     age = client.seams.clock.time_ns() / 1e9 - found.st_mtime
@@ -315,10 +315,10 @@ def note_silence(client: Client, silent: bool) -> None:
     with suppress(OSError):
         if silent:
             runtime_dir()
-            with open(_note_of(client), "w"):  # updates the mtime if the file exists
+            with open(_marker_path(client), "w"):  # updates the mtime if the file exists
                 pass
         else:
-            os.unlink(_note_of(client))
+            os.unlink(_marker_path(client))
 
 
 def _is_simulated(client: Client) -> bool:
@@ -326,6 +326,6 @@ def _is_simulated(client: Client) -> bool:
     return not isinstance(client.seams.network, Sockets)
 
 
-def _note_of(client: Client) -> str:
+def _marker_path(client: Client) -> str:
     endpoint = client.endpoint
     return f"{folder_of(os.geteuid())}/{endpoint.host.replace('/', '%')}:{endpoint.port or ''}.silent"

@@ -84,7 +84,7 @@ class Dispatcher:
     reply_bytes_max: int
     resume: Callable[[], None]
     process: Peer | None = None
-    told_changes: ChangeNotifier | None = field(init=False, default=None)
+    notifier: ChangeNotifier | None = field(init=False, default=None)
     client_gone: bool = field(init=False, default=False)
     outstanding: int = field(init=False, default=0)
     bytes_held: int = field(init=False, default=0)
@@ -105,8 +105,8 @@ class Dispatcher:
         """Release the locks and fds of a disconnected client. In-flight calls finish, but their replies are dropped."""
         self.client_gone = True
         attached[self.volume].pop(self.client, None)
-        if self.told_changes is not None:
-            self.told_changes.end()
+        if self.notifier is not None:
+            self.notifier.end()
         self.volume.disconnect(self.client)
         self.fds.release_all()
 
@@ -177,7 +177,7 @@ class Dispatcher:
             flags = args[1] if len(args) > 1 else 0
             args.append(Fd(args[0].gfid, flags, is_dir=procedure.fop == "opendir"))
         if procedure.fop == "xattrop":
-            call = self.announced.put_on_record(call, *args)
+            call = self.announced.with_journal_entries(call, *args)
         answer: Awaitable[Any] | None = None
         if opens_again:
             answer = _opened_again(self.volume, call, *args)
@@ -259,8 +259,8 @@ class Dispatcher:
                 self.volume.release(args[-1])
             self._fail(xid, procedure, error)
             return
-        if self.told_changes is not None and procedure.fop == "lk":
-            self.told_changes.notify_now()
+        if self.notifier is not None and procedure.fop == "lk":
+            self.notifier.notify_now()
         if procedure.reads:
             self.send((rpc.reply(xid, len(body) + len(answer.data)), body, answer.data))
         else:

@@ -110,7 +110,7 @@ class ServedChain:
             return
         for procedure, request in calls:
             self._decode(procedure, caller, request)
-        self._go_on()
+        self._continue()
 
     def _decode(self, procedure: Procedure, caller: Call, request: Reader) -> None:
         """Queue one call. A call that cannot be decoded fails when its turn comes."""
@@ -125,7 +125,7 @@ class ServedChain:
             self.held += [arg for arg in args if type(arg) is Fd and fds.begin_use(arg)]
             self.left.append((procedure, partial(self.serving.start, procedure, call, args), args))
 
-    def _go_on(self) -> None:
+    def _continue(self) -> None:
         while self.left and not self.serving.client_gone:
             procedure, start, args = self.left.popleft()
             try:
@@ -149,7 +149,7 @@ class ServedChain:
             self._fail(procedure, error)
         else:
             self._succeed(procedure, answer)
-        self._go_on()
+        self._continue()
 
     def _succeed(self, procedure: Procedure, answer: Any) -> None:
         try:
@@ -275,7 +275,7 @@ KNOWN_MAX = 256
 
 attached: WeakKeyDictionary[Translator, dict[str, set[str]]] = WeakKeyDictionary()
 """The clients of each volume, each with the replicas that it has declared it knows."""
-_told: WeakKeyDictionary[Translator, tuple[float, ReplyFuture[bytes]]] = WeakKeyDictionary()
+_status_cache: WeakKeyDictionary[Translator, tuple[float, ReplyFuture[bytes]]] = WeakKeyDictionary()
 
 
 def serve_virtual_xattr(volume: Translator, call: Call, args: Sequence[Any]) -> Awaitable[Xattrs] | None:
@@ -284,15 +284,15 @@ def serve_virtual_xattr(volume: Translator, call: Call, args: Sequence[Any]) -> 
         return None
     if args[1] == CLIENTS_KEY:
         return ReadyReply(Xattrs({CLIENTS_KEY: b"%d" % len(attached[volume].keys() - {call.client})}))
-    for question, count in ((NOT_KNOWING_KEY, _not_knowing), (KNOWING_KEY, _knowing)):
-        if str(args[1]).startswith(question):
-            copies = set(args[1].removeprefix(question).split(" "))
-            return ReadyReply(Xattrs({args[1]: b"%d" % count(attached[volume], call.client, copies)}))
+    for prefix, count in ((NOT_KNOWING_KEY, _not_knowing), (KNOWING_KEY, _knowing)):
+        if str(args[1]).startswith(prefix):
+            replicas = set(args[1].removeprefix(prefix).split(" "))
+            return ReadyReply(Xattrs({args[1]: b"%d" % count(attached[volume], call.client, replicas)}))
     if args[1] == HEAL_KEY and heals_on_request(volume):
         return _heal(volume, call)
     if args[1] == CLOCKS_KEY:
-        return _tell_time(volume)
-    return _tell(volume) if args[1] == STATUS_KEY else None
+        return _clocks_xattr(volume)
+    return _status_xattr(volume) if args[1] == STATUS_KEY else None
 
 
 def heals_on_request(volume: Translator) -> bool:
@@ -304,32 +304,32 @@ async def _heal(volume: Translator, call: Call) -> Xattrs:
     from volgraph.admin.heal_server import serve_heal  # imported late: few servers are asked
 
     reply = await serve_heal(volume, call)
-    _told.pop(volume, None)  # the cached status is out of date
+    _status_cache.pop(volume, None)  # the cached status is out of date
     return reply
 
 
-def _not_knowing(clients: dict[str, set[str]], client: str, copies: set[str]) -> int:
+def _not_knowing(clients: dict[str, set[str]], client: str, replicas: set[str]) -> int:
     """Record that `client` knows these replicas, and return how many other clients do not know all of them."""
     known = clients.get(client)
-    if known is not None and len(known | copies) <= KNOWN_MAX:
-        known |= copies
-    return sum(not known >= copies for other, known in clients.items() if other != client)
+    if known is not None and len(known | replicas) <= KNOWN_MAX:
+        known |= replicas
+    return sum(not known >= replicas for other, known in clients.items() if other != client)
 
 
-def _knowing(clients: dict[str, set[str]], client: str, copies: set[str]) -> int:
-    return sum(not known.isdisjoint(copies) for other, known in clients.items() if other != client)
+def _knowing(clients: dict[str, set[str]], client: str, replicas: set[str]) -> int:
+    return sum(not known.isdisjoint(replicas) for other, known in clients.items() if other != client)
 
 
-async def _tell_time(volume: Translator) -> Xattrs:
+async def _clocks_xattr(volume: Translator) -> Xattrs:
     return Xattrs({CLOCKS_KEY: await times_below(volume)})
 
 
-async def _tell(volume: Translator) -> Xattrs:
+async def _status_xattr(volume: Translator) -> Xattrs:
     now = volume.seams.clock.monotonic()
-    asked_at, answer = _told.get(volume, (0.0, None))
+    asked_at, answer = _status_cache.get(volume, (0.0, None))
     if answer is None or now - asked_at > FRESH_SECONDS:
         answer = volume.tasks.coming(_status(volume))
-        _told[volume] = now, answer
+        _status_cache[volume] = now, answer
     return Xattrs({STATUS_KEY: await answer})
 
 
@@ -374,23 +374,23 @@ class ChangeNotifier:
     send: Callable[[list[tuple[Gfid, bytes]]], None]
     _waiting: dict[tuple[Gfid, bytes], None] = field(init=False, factory=dict)
     _any: bool = field(init=False, default=False)
-    _telling: bool = field(init=False, default=False)
+    _sending: bool = field(init=False, default=False)
     _ended: bool = field(init=False, default=False)
 
     def __attrs_post_init__(self) -> None:
-        subscribe_changes(self.volume, self._heard, self.client)
+        subscribe_changes(self.volume, self._on_change, self.client)
 
     def end(self) -> None:
         self._ended = True
-        unsubscribe_changes(self.volume, self._heard)
+        unsubscribe_changes(self.volume, self._on_change)
 
-    def _heard(self, event: ObjectsChanged) -> None:
+    def _on_change(self, event: ObjectsChanged) -> None:
         self._waiting.update(dict.fromkeys(event.objects))
         if not event.objects or len(self._waiting) > OBJECTS_MAX:
             self._any = True
-        if not self._telling:
-            self._telling = True
-            self.tasks.start_daemon(self._tell())
+        if not self._sending:
+            self._sending = True
+            self.tasks.start_daemon(self._send_pending())
 
     def notify_now(self) -> None:
         """Send the pending notifications now.
@@ -404,9 +404,9 @@ class ChangeNotifier:
             self._any = False
             self.send(objects)
 
-    async def _tell(self) -> None:
+    async def _send_pending(self) -> None:
         while (self._waiting or self._any) and not self._ended:
             if self.connection.unsent < UNSENT_BYTES_MAX:
                 self.notify_now()
             await self.seams.clock.sleep(PAUSE_SECONDS)
-        self._telling = False
+        self._sending = False

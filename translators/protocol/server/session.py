@@ -39,8 +39,8 @@ from .fds import FDS_MAX
 
 log = logging.getLogger("volgraph.server")
 
-FRAMES_AT_ONCE = 64
-SECONDS_AT_ONCE = 0.0005
+SLICE_RECORDS_MAX = 64
+SLICE_SECONDS = 0.0005
 """Limits on the number of records processed, and on the time spent, before yielding to other tasks."""
 SLICE_RECORDS_MIN = 3
 """This many records are processed regardless of the time limit.
@@ -101,7 +101,7 @@ class Session:
         self._reading = True
         self._stopping = False
         """True once the server is stopping. No more records are accepted."""
-        self._state_told = State.UNKNOWN
+        self._reported_state = State.UNKNOWN
         self._now = monotonic_here(server.seams.clock)
         self._began_at = self._now()
         self._partial_since: float | None = None
@@ -184,8 +184,8 @@ class Session:
 
     def _process_slice(self) -> None:
         """Process records for one time slice, or until the session is `_full`."""
-        until = self._now() + SECONDS_AT_ONCE
-        for answered in range(1, FRAMES_AT_ONCE + 1):
+        until = self._now() + SLICE_SECONDS
+        for answered in range(1, SLICE_RECORDS_MAX + 1):
             if not self._waiting:
                 return
             try:
@@ -229,7 +229,7 @@ class Session:
             case (rpc.HANDSHAKE_PROGRAM, handshake.SETVOLUME):
                 self._attach(header.xid, handshake.read_setvolume_request(reader))
             case (rpc.HANDSHAKE_PROGRAM, handshake.GETSPEC):
-                self._hand_out_spec(header.xid, handshake.read_getspec_request(reader)[1])
+                self._serve_spec(header.xid, handshake.read_getspec_request(reader)[1])
             case (rpc.HANDSHAKE_PROGRAM, handshake.SET_LK_VERSION):
                 self._reply(header.xid, handshake.lk_version_reply())
             case (rpc.HANDSHAKE_PROGRAM, handshake.SUBSCRIBE_CHANGES) if self.serving is not None:
@@ -267,7 +267,7 @@ class Session:
         )
         self._lease_seconds = handshake.lease_from_options(options)
         self._records.limit = self._server.record_size_max
-        self._state_told = _state_of(volume)
+        self._reported_state = _state_of(volume)
         features = features_of(volume)
         limits = handshake.Limits(
             self._server.record_size_max,
@@ -286,24 +286,22 @@ class Session:
             "ERROR": "Success",
             "process-uuid": self._server.process_uuid,
             "clnt-lk-version": 0,
-            **handshake.state_options(self._state_told),
+            **handshake.state_options(self._reported_state),
             **limits.as_options(),
         }
         self._reply(xid, handshake.setvolume_reply(0, 0, answer))
 
     def _subscribe_client(self, serving: Dispatcher) -> None:
         """Subscribe the client to notifications of the changes that other clients make."""
-        if serving.told_changes is None:
+        if serving.notifier is None:
 
             def send(objects: Sequence[tuple[Gfid, bytes]]) -> None:
                 self._call_back(handshake.OBJECTS_CHANGED, handshake.objects_changed(objects))
 
             server, volume = self._server, serving.volume
-            serving.told_changes = ChangeNotifier(
-                volume, self.client, self.connection, server.seams, server.tasks, send
-            )
+            serving.notifier = ChangeNotifier(volume, self.client, self.connection, server.seams, server.tasks, send)
 
-    def _hand_out_spec(self, xid: int, key: str) -> None:
+    def _serve_spec(self, xid: int, key: str) -> None:
         try:
             body = handshake.getspec_reply(self._server.spec(key, self.connection.peer))
         except OSError as error:
@@ -323,9 +321,9 @@ class Session:
         if self.serving is None:
             return
         volume = self.serving.volume
-        now = _state_of(volume) if self._state_told is State.UNKNOWN else volume.state
-        if now is not self._state_told and now is not State.UNKNOWN:
-            self._state_told = now
+        now = _state_of(volume) if self._reported_state is State.UNKNOWN else volume.state
+        if now is not self._reported_state and now is not State.UNKNOWN:
+            self._reported_state = now
             self._call_back(handshake.CHILD_UP if now is State.UP else handshake.CHILD_DOWN, b"")
 
     def send_contention(self, event: Contention) -> None:

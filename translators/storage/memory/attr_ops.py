@@ -40,7 +40,7 @@ from ..base import (
     unknown_path,
 )
 from ..changelog import INDEX_GFID_OF_KEY, XATTROP, apply_xattrop, index_of
-from ..missed_changes import is_meant
+from ..missed_changes import addresses_journal
 from .file_ops import drop_set_id
 from .inode import PAGE, Inode
 from .node import MemoryNode, shown
@@ -150,7 +150,7 @@ def _get(node: MemoryNode, call: Call, inode: Inode, name: str | None) -> ReadyR
         return ReadyReply(Xattrs({name: INDEX_GFID_OF_KEY[name]}))
     if name == PATH_KEY:
         return ReadyReply(Xattrs({name: _path_of(inode) or unknown_path(inode.gfid)}))
-    if is_meant(call, inode.gfid, name):
+    if addresses_journal(call, inode.gfid, name):
         return ReadyReply(Xattrs({name: node.store.missed.answer(call)}))
     if name == BASELINE_KEY and inode.is_file and permissions.exempt(call):
         if node.store.last_equal.is_current(inode.gfid, inode.st):  # a healer does not store a current baseline again
@@ -228,7 +228,7 @@ def _remove(node: MemoryNode, call: Call, inode: Inode, name: str) -> ReadyReply
     if is_internal_xattr(name):
         raise fail(errno.EPERM, name)
     check_xattr_name(name)
-    if is_meant(call, inode.gfid, name):
+    if addresses_journal(call, inode.gfid, name):
         node.store.missed.forget_requested(call)
         return ReadyReply(Acknowledged())
     if call.uid:

@@ -326,7 +326,7 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable):
         return self._on_worker
 
     @property
-    def works_apart(self) -> bool:
+    def uses_worker(self) -> bool:
         """Whether fops run on the worker thread."""
         return self._on_worker
 
@@ -864,7 +864,7 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable):
             self._close(slot, brick)
             slot.leave(self._reopen_file)
 
-    def let_go_of_nameless(self, gfid: Gfid) -> None:
+    def close_unlinked(self, gfid: Gfid) -> None:
         """Close an unlinked file. On its next use, each of its fds opens whichever file has this gfid by then."""
         if gfid not in self.brick.unlinked:
             return

@@ -182,7 +182,7 @@ class Posix(PosixLifecycle, DirectCopying):
 
         A subclass must see every fop.
         """
-        is_plain = type(self) is Posix and not (self.fault or self.works_apart) and self.times.never_existed
+        is_plain = type(self) is Posix and not (self.fault or self.uses_worker) and self.times.never_existed
         return self.brick if is_plain else None
 
     # --- directory entries -------------------------------------------------------------------------------------------

@@ -114,7 +114,7 @@ def test_each_write_to_an_open_file_is_found_at_its_name_or_refused(a, b, name, 
 
 @pytest.mark.parametrize("mode", MODES)
 def test_one_brick_gives_up_more_folders_than_it_keeps_open(a, mode):
-    names = [f"p/{number}" for number in range(handles.GIVEN_UP_MAX + 3)]
+    names = [f"p/{number}" for number in range(handles.EVICTED_MAX + 3)]
     with opened([a], mode) as vol:
         for name in names:
             vol.makedirs(f"/up/{name}")

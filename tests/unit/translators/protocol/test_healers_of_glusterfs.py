@@ -115,7 +115,7 @@ async def test_a_name_that_changed_is_on_record_for_each_copy_that_is_blamed_wit
     async def count(change: bytes, name: str, values: dict[str, bytes]) -> None:
         xdata = {"glusterfs.xattrop-entry-create": name} if name else None
         args = Loc(DIRECTORY), XattropKind.ADD_ARRAY, values
-        call = names.put_on_record(Call(uid=uid, lk_owner=change, xdata=xdata), *args)
+        call = names.with_journal_entries(Call(uid=uid, lk_owner=change, xdata=xdata), *args)
         await ask("xattrop", brick, call, *args)
 
     await count(b"1", "no copy missed it", {"trusted.afr.dirty": one, BLAME: none, other: none})

@@ -250,7 +250,7 @@ def test_a_burst_of_writes_and_reads_waits_its_turn(
 
 
 def test_calls_that_wait_for_their_turn_fail_with_the_connection(backend: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(calls_module, "CALLS_AT_ONCE", 2)
+    monkeypatch.setattr(calls_module, "IN_FLIGHT_MAX", 2)
 
     async def test(world: World) -> None:
         async def never(call: Call, loc: Loc) -> None:

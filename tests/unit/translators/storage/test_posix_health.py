@@ -23,7 +23,7 @@ from volgraph.graph.runtime.mounts import DISKS
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.graph.status import SPEC, Code
 from volgraph.translators import Afr, Posix
-from volgraph.translators.storage.posix.disk.health import LOOK_SECONDS
+from volgraph.translators.storage.posix.disk.health import ON_DEMAND_SECONDS
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time(autojump=False)]
 
@@ -157,7 +157,7 @@ async def test_calls_do_not_wait_for_a_disk_that_hangs_when_they_look_at_it_agai
         async with timing_out(disk, "fdatasync"):
             await told(hand.brick, State.DOWN)
             with anyio.fail_after(TIMEOUT):  # which would expire if each call waited
-                for _ in range(int(2 * TIMEOUT / LOOK_SECONDS)):
+                for _ in range(int(2 * TIMEOUT / ON_DEMAND_SECONDS)):
                     await hand.brick.check_now()
 
 

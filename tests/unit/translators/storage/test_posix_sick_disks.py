@@ -42,7 +42,7 @@ from volgraph.graph import (
 )
 from volgraph.graph.runtime.seams import Pool
 from volgraph.translators import Afr, Posix
-from volgraph.translators.storage.posix.disk.health import SECOND_LOOK
+from volgraph.translators.storage.posix.disk.health import GRACE_SECONDS
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time(autojump=False)]
 
@@ -173,7 +173,7 @@ async def test_a_long_queue_of_short_calls_is_no_hang(tmp_path: Path) -> None:
         for reply in replies:  # together they take longer than the timeout
             assert await anyio.to_thread.run_sync(begun.acquire, True, SECONDS)
             jump(TIMEOUT / 3)
-            await anyio.sleep(2 * SECOND_LOOK)  # the watchdog may run
+            await anyio.sleep(2 * GRACE_SECONDS)  # the watchdog may run
             may_return.release()
             await reply
         disk.is_slow = False

@@ -104,7 +104,7 @@ class ApplicationLocks:
         await self._until_reacquired(owner)
         with self._request(fd, owner, slot) as waiter:
             if flock.type == LockType.UNLOCK:
-                self.held.given_back(call.client, call.lk_owner, fd.gfid, flock)
+                self.held.unlocked(call.client, call.lk_owner, fd.gfid, flock)
                 reply: Locked = await self._callers.give_back(call, FcntlLock(fd, flock), "")
                 return reply
             return await self._take(call, fd, slot, command == LockCommand.WAIT, flock, waiter)
@@ -126,7 +126,7 @@ class ApplicationLocks:
         on = granted.on(afr.copies)
         here = fd.slots.get(afr) is slot
         if not here or (slot is not None and slot.lost) or not afr.copies.quorum.met(on):
-            self.held.given_back(call.client, call.lk_owner, fd.gfid, flock)
+            self.held.unlocked(call.client, call.lk_owner, fd.gfid, flock)
             await self._callers.give_back(call, FcntlLock(fd, flock), "")
             self._files.refuse_lost(fd)
             raise fail(errno.ENOTCONN if here else errno.EBADF, fd.gfid)
@@ -186,7 +186,7 @@ class ApplicationLocks:
 
     def flushed(self, call: Call, fd: Fd) -> None:
         """Forget the owner's locks on a file that it has closed."""
-        self.held.given_back(call.client, call.lk_owner, fd.gfid)
+        self.held.unlocked(call.client, call.lk_owner, fd.gfid)
 
     def released(self, fd: Fd) -> None:
         self._users.pop(fd, None)

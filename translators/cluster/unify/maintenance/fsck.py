@@ -332,8 +332,8 @@ class ConsistencyCheck:
         if recorded is not None and recorded not in data_children and await self._link_on_recorded(loc, iatt, recorded):
             data_children = [recorded, *data_children]
         if len(data_children) > 1:
-            is_meant = self._is_wanted(path) or iatt.gfid in self._decided
-            decided = [child for child in data_children if child.name == self.keep and is_meant]
+            addresses_journal = self._is_wanted(path) or iatt.gfid in self._decided
+            decided = [child for child in data_children if child.name == self.keep and addresses_journal]
             if decided and iatt.nlink > 1:
                 self._decided.add(iatt.gfid)
             kept = (decided or [child for child in data_children if child is recorded] or data_children)[0]

@@ -262,7 +262,7 @@ def with_owner_access(brick: Brick, gfids: list[Gfid]) -> Iterator[None]:
         yield
     finally:
         for gfid in lent:
-            take_back(brick, gfid)
+            restore_mode(brick, gfid)
 
 
 def _lend(brick: Brick, gfid: Gfid) -> bool:
@@ -276,7 +276,7 @@ def _lend(brick: Brick, gfid: Gfid) -> bool:
     return True
 
 
-def take_back(brick: Brick, gfid: Gfid) -> None:
+def restore_mode(brick: Brick, gfid: Gfid) -> None:
     """Restore the original mode, unless the object is gone or its mode has changed since."""
     mode, wider = brick.metadata.lent()[gfid]
     with suppress(OSError):

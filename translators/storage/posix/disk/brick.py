@@ -25,7 +25,7 @@ from volgraph.translators.storage.base import RESERVED_IN_ROOT
 from volgraph.translators.storage.changelog import INDEXES
 
 from .handles import NEW, Directories, Handles, UnsyncedHandles, handle_name, is_directory_handle
-from .index import DiskIndex, Marks
+from .index import DiskIndex, XattrWriter
 from .lockfile import Owner
 from .metadata import InodeMetadata
 from .paths import NOWHERE, READ_DIRECTORY, Found, itself, link_to, where
@@ -173,7 +173,7 @@ class Brick:
     privileged: bool
     read_only: OSError | None = None
     ballast: Ballast = field(init=False)
-    marks: Marks = field(init=False)
+    marks: XattrWriter = field(init=False)
     missed: DiskChangeJournal = field(init=False)
     last_equal: DiskBaselineTable = field(init=False)
     reserve: Reserve = field(init=False)
@@ -198,8 +198,8 @@ class Brick:
     """
 
     def __attrs_post_init__(self) -> None:
-        self.ballast = Ballast(self.disk, self.fd, self.metadata.make_room)
-        self.marks = Marks(self.metadata, self.index, self.opens, self.ballast)
+        self.ballast = Ballast(self.disk, self.fd, self.metadata.free_space)
+        self.marks = XattrWriter(self.metadata, self.index, self.opens, self.ballast)
         self.missed = DiskChangeJournal(self.disk, self.fd, self.ballast)
         self.last_equal = DiskBaselineTable(self.disk, self.fd, self.has)
         self.handles = Handles(self.disk, self.fd)
@@ -466,7 +466,7 @@ class Brick:
         if opened is not None and (former != place or self.disk.fstat(opened).st_ino != found.st.st_ino):
             self.directories.give_up(gfid)  # it may have been moved out of band and replaced by a copy
         if former == place:
-            self.directories.stands(gfid, place, found.st)
+            self.directories.mark_verified(gfid, place, found.st)
             return True
         known: os.stat_result | None = None
         with suppress(OSError):
@@ -475,7 +475,7 @@ class Brick:
             return False
         self.handles.about_to_repair(gfid)
         self.ballast.lend(partial(self.handles.point, gfid, place))
-        self.directories.stands(gfid, place, found.st)
+        self.directories.mark_verified(gfid, place, found.st)
         self._handle_made(parent, gfid, found)
         self.metadata.after_rename(attrs.evolve(found, gfid=gfid), found.where, place, place)
         if former is not None and not self.moved.follows_a_crash:

@@ -34,7 +34,7 @@ Build = Callable[[int, bytes, int], int]
 
 
 @define(eq=False)
-class Making:
+class Creation:
     """The creation of one object."""
 
     brick: Brick

@@ -25,7 +25,7 @@ from volgraph.translators.storage.base import RESERVED_IN_ROOT
 
 from .handles import handle_name
 
-LOOKED_AT_MAX = 1000
+SUBDIRECTORIES_MAX = 1000
 """The maximum number of subdirectories examined. A brick that is down is checked every second."""
 FAILED = "disk-failed"
 """The problem code for an error that has no better one."""
@@ -79,7 +79,7 @@ def _remount(disk: Disk | None, directory: str) -> tuple[Remedy, ...]:
 def check_no_nested_brick(disk: Disk, directory: str, root_fd: int) -> None:
     """Raise ENODEV, with a remedy, if a subdirectory is a brick."""
     path = os.path.realpath(directory)
-    for subdirectory in islice(_subdirectories(disk, path, root_fd), LOOKED_AT_MAX):
+    for subdirectory in islice(_subdirectories(disk, path, root_fd), SUBDIRECTORIES_MAX):
         if _is_brick(disk, root_fd, subdirectory):
             raise _nested_brick(disk, directory, path, subdirectory)
 

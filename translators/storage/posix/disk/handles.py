@@ -29,7 +29,7 @@ STAGED = b".handle"
 
 DIRECTORIES_MAX = 256
 """The maximum number of directories kept open."""
-GIVEN_UP_MAX = 16
+EVICTED_MAX = 16
 """The number of evicted directories whose descriptors stay open. A single fop evicts fewer."""
 NAMES_MAX = 8192
 """The size of the cache of handle paths."""
@@ -192,12 +192,12 @@ class Directories:
     root_fd: int
     _open: OrderedDict[Gfid, int] = field(factory=OrderedDict, init=False)
     _places: dict[Gfid, Place] = field(factory=dict, init=False)
-    _standing: dict[Place, tuple[int, Gfid]] = field(factory=dict, init=False)
+    _verified: dict[Place, tuple[int, Gfid]] = field(factory=dict, init=False)
     """By location, the inode number and gfid of each open directory whose handle is known to lead there."""
     _unreadable: set[int] = field(factory=set, init=False)
     paths: dict[Gfid, bytes] = field(factory=dict, init=False)
     """The kernel's path for each open directory when its handle was last verified."""
-    _given_up: deque[int] = field(factory=deque, init=False)
+    _evicted: deque[int] = field(factory=deque, init=False)
 
     def readable(self, fd: int) -> bool:
         """Return whether xattrs can be read through the descriptor, which is several times faster than by path."""
@@ -229,22 +229,22 @@ class Directories:
         The descriptor is closed later, because the current fop may still hold it.
         """
         self.moves(gfid)
-        self._given_up.append(self._open.pop(gfid))
-        if len(self._given_up) > GIVEN_UP_MAX:
-            self.disk.close(self._given_up.popleft())
+        self._evicted.append(self._open.pop(gfid))
+        if len(self._evicted) > EVICTED_MAX:
+            self.disk.close(self._evicted.popleft())
 
-    def stands(self, gfid: Gfid, place: Place, st: os.stat_result) -> None:
+    def mark_verified(self, gfid: Gfid, place: Place, st: os.stat_result) -> None:
         """Record that a directory is at `place` and that its handle leads there.
 
         The record is kept only while the directory is open, which prevents reuse of its inode number.
         """
         if gfid in self._open:
             self.moves(gfid)
-            self._places[gfid], self._standing[place] = place, (st.st_ino, gfid)
+            self._places[gfid], self._verified[place] = place, (st.st_ino, gfid)
 
     def standing(self, place: Place, st: os.stat_result) -> Gfid | None:
         """Return the gfid of the directory recorded at `place` if its inode matches `st`, or None."""
-        ino, gfid = self._standing.get(place, (None, None))
+        ino, gfid = self._verified.get(place, (None, None))
         return gfid if ino == st.st_ino else None
 
     def moves(self, gfid: Gfid) -> None:
@@ -252,13 +252,13 @@ class Directories:
         self.paths.pop(gfid, None)
         place = self._places.pop(gfid, None)
         if place is not None:
-            self._standing.pop(place, None)
+            self._verified.pop(place, None)
 
     def close(self) -> None:
         while self._open:
             self.disk.close(self._open.popitem()[1])
-        while self._given_up:
-            self.disk.close(self._given_up.pop())
+        while self._evicted:
+            self.disk.close(self._evicted.pop())
 
     def enter(self, handles: Handles, gfid: Gfid) -> int:
         """Open a directory by gfid, walking down from the nearest open ancestor. Raises ESTALE if that leads nowhere.

@@ -29,7 +29,7 @@ R = TypeVar("R")
 
 WAITING_MAX = 1 << 14
 """The maximum number of outstanding calls."""
-SECOND_LOOK = 0.02
+GRACE_SECONDS = 0.02
 """The grace period after a call times out, in seconds. It lets a stalled event loop receive late results."""
 
 
@@ -108,7 +108,7 @@ class Worker:
             first = next(iter(self._outstanding), None)
             await self.clock.sleep(max(0.0, self._first_since + self.timeout - self.clock.monotonic()))
             if first in self._outstanding:
-                await self.clock.sleep(SECOND_LOOK)
+                await self.clock.sleep(GRACE_SECONDS)
                 if first in self._outstanding:
                     self.on_timeout()
                     await self.idle()
@@ -138,7 +138,7 @@ class Worker:
 FILE_NAME = b"health_check"
 RETRY_SECONDS = 1.0
 """The maximum interval between checks of a brick that is down or read-only."""
-LOOK_SECONDS = 1.0
+ON_DEMAND_SECONDS = 1.0
 """How long a call waits for an on-demand check, and the minimum interval between such checks."""
 
 _FULL = frozenset((errno.ENOSPC, errno.EDQUOT))
@@ -276,9 +276,9 @@ class Watch:
             now = self.clock.monotonic()
             if now < self._next_request:
                 return
-            self._requested, self._next_request = ReplyFuture(), now + LOOK_SECONDS
+            self._requested, self._next_request = ReplyFuture(), now + ON_DEMAND_SECONDS
             self.check_soon()
-        with anyio.move_on_after(LOOK_SECONDS) as limit:
+        with anyio.move_on_after(ON_DEMAND_SECONDS) as limit:
             await self._requested
         if limit.cancelled_caught:
             self._requested, self._next_request = None, self.clock.monotonic() + RETRY_SECONDS

@@ -197,7 +197,7 @@ _PRE_OPS = (struct.pack(">3I", 1, 0, 0), struct.pack(">3I", 0, 0, 1))
 
 
 @define(eq=False)
-class Marks:
+class XattrWriter:
     """Sets and removes xattrs, and updates the heal index for those that are changelog counters.
 
     A transaction updates the counters twice, in its pre-op and its post-op. In between, the counters of an open file

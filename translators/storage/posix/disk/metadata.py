@@ -263,7 +263,7 @@ class InodeMetadata:
     def sync(self) -> None:
         """Make separately stored metadata durable. May be called on any thread."""
 
-    def make_room(self) -> None:
+    def free_space(self) -> None:
         """Free the temporary space of separately stored metadata, because the disk is full."""
 
     def close(self) -> None:

@@ -24,7 +24,7 @@ from volgraph.translators.common.mountpoints import check_mounted
 from volgraph.translators.storage.base import RESERVED_IN_ROOT, VOLUME_ID_KEY
 
 from . import health, records
-from .access_checks import take_back
+from .access_checks import restore_mode
 from .brick import LANDFILL, LINK_REFUSED, UNLINKED, Brick
 from .create import empty_trash
 from .diagnose import LOWER_LAYER, ReadOnlyDisk, check_no_nested_brick
@@ -547,7 +547,7 @@ def _repair(brick: Brick) -> None:
     The sweep checks the handles later.
     """
     for gfid in brick.metadata.lent():
-        take_back(brick, gfid)
+        restore_mode(brick, gfid)
     _empty(brick, UNLINKED, _recover_unlinked)
     _empty(brick, NEW, _recover_staged)
     empty_trash(brick)

@@ -357,7 +357,7 @@ class SidecarMetadata(InodeMetadata):
         if not self.read_only:
             self.disk.fsync(self._log)
 
-    def make_room(self) -> None:
+    def free_space(self) -> None:
         """Checkpoint and truncate the write-ahead log, which otherwise grows to several megabytes."""
         if not self.read_only and not self._database.in_transaction:
             with suppress(OSError):

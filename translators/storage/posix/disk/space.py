@@ -45,7 +45,7 @@ class Ballast:
 
     disk: Disk
     fd: int
-    give_back: Callable[[], None]
+    free_temporary: Callable[[], None]
     """Frees space that is only in temporary use elsewhere."""
     held: int = field(init=False, default=0)
     """The current size of the ballast file."""
@@ -82,7 +82,7 @@ class Ballast:
                 tries, self.short = tries + 1, True
                 if not self._give(is_new) and tries > 1:
                     raise
-                self.give_back()
+                self.free_temporary()
 
     def _give(self, is_new: bool) -> bool:
         """Release one piece of the ballast. Return False if none is available for this kind of write."""
@@ -114,7 +114,7 @@ class Ballast:
 
 # --- the free space reserve -------------------------------------------------------------------------------------------
 
-LOOK_SECONDS = 1.0
+ON_DEMAND_SECONDS = 1.0
 """The minimum interval between free space checks, unless a file was removed from a full disk."""
 CREDIT = 1 << 20
 WRITE_COST = 4096
@@ -148,7 +148,7 @@ class Reserve:
     privileged: bool
     ballast: Ballast
     _credit: float = field(init=False, default=0)
-    _next_look: float = field(init=False, default=-math.inf)
+    _next_refresh: float = field(init=False, default=-math.inf)
     _full: bool = field(init=False, default=False)
 
     def __attrs_post_init__(self) -> None:
@@ -156,7 +156,7 @@ class Reserve:
             self._credit = math.inf
             return
         with suppress(OSError):  # a failing disk is detected by the first fop or the health check
-            self._look()
+            self._refresh()
 
     @property
     def full(self) -> bool:
@@ -173,7 +173,7 @@ class Reserve:
     def freed(self) -> None:
         """Note that a file was removed. On a full disk, this lets an immediate retry see the freed space."""
         if self._full:
-            self._next_look = -math.inf
+            self._next_refresh = -math.inf
 
     def written(self, call: Call, size: int) -> None:
         """Account for a write of `size` bytes before it is made. May raise ENOSPC."""
@@ -185,15 +185,15 @@ class Reserve:
         """Check the reserve before any other change that allocates space. May raise ENOSPC."""
         if self._credit == math.inf:
             return
-        self._look()
+        self._refresh()
         self._credit = 0 if self._full else CREDIT
         if self._full and call.pid >= 0:
             raise fail(errno.ENOSPC, f"less than the reserve is free ({self.wanted})")
 
-    def _look(self) -> None:
+    def _refresh(self) -> None:
         now = self.clock.monotonic()
-        if now >= self._next_look:
-            self._next_look = now + LOOK_SECONDS
+        if now >= self._next_refresh:
+            self._next_refresh = now + ON_DEMAND_SECONDS
             self._full = self._is_full(self.disk.fstatvfs(self.root_fd))
 
     def _is_full(self, space: os.statvfs_result) -> bool:

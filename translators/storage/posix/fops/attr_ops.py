@@ -129,7 +129,7 @@ class SpaceFops:
     ) -> Awaitable[R]:
         """Run `change(descriptor, ...)` on a thread, and stamp the file before the caller gets the reply."""
         node, disk = self.node, self.node.disk
-        if node.works_apart:
+        if node.uses_worker:
             return self._inline(call, slot, change, *(other.fd for other in others), *args)
         descriptor = disk.dup(slot.fd)  # the slot may be closed before the change ends
         stamp = node.brick.stamps.writing_in_background(call, slot.gfid, descriptor)

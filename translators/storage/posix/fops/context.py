@@ -203,7 +203,7 @@ class XdataRequest:
 
 
 @lru_cache(maxsize=1024)
-def _question(keys: tuple[str, ...]) -> XdataRequest:
+def _parse_request(keys: tuple[str, ...]) -> XdataRequest:
     named = [key for key in keys if key.startswith(XATTR_NAMESPACES)]
     patterns = tuple(filter(is_pattern, named)) + ((ALL,) if "list-xattr" in keys else ())
     plain = [key for key in named if key not in patterns]
@@ -236,7 +236,7 @@ class XdataReplies:
         if not asked:
             return {SUSPECT_KEY: 1} if node.suspect and iatt.gfid == ROOT_GFID else None
         node.mirrors.observe(call, asked)
-        question = _question(tuple(asked))
+        question = _parse_request(tuple(asked))
         if question.only and not call.uid and iatt.gfid != ROOT_GFID:  # fast path: may run for each entry of a listing
             only = node.brick.metadata.get(iatt.gfid, at, question.only)
             return None if only is None else {question.only: only}

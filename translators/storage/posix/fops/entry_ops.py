@@ -55,7 +55,7 @@ from volgraph.translators.storage.changelog import AFR_PREFIX, INDEX_OF_GFID
 from ..disk import access_checks
 from ..disk.access_checks import retry_with_owner_access
 from ..disk.brick import Brick
-from ..disk.create import Build, Making, remove_tree
+from ..disk.create import Build, Creation, remove_tree
 from ..disk.handles import handle_name
 from ..disk.paths import Found, Place, attempt, is_at, is_gone, link_to, where
 from ..fds import OPEN_FLAGS, OpenFile
@@ -154,9 +154,9 @@ class EntryFops:
         def build(dir_fd: int, name: bytes, mode: int) -> int:
             return self.node.disk.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW, mode, dir_fd=dir_fd)
 
-        making = self._making(call, loc, self._parent(loc), mode_bits.S_IFREG, mode, umask, build)
+        making = self._creation(call, loc, self._parent(loc), mode_bits.S_IFREG, mode, umask, build)
         if self.node.brick.unlinked and is_heal_create(call):
-            self.node.let_go_of_nameless(requested_gfid(call))
+            self.node.close_unlinked(requested_gfid(call))
         if file is not None:
             making.file = file
             self.node.brick.reserve.written(call, len(file.contents))
@@ -200,7 +200,7 @@ class EntryFops:
             how = kept & ~os.O_SYNC | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW
             return self.node.disk.open(name, how, mode, dir_fd=dir_fd)
 
-        making = self._making(call, loc, parent_fd, mode_bits.S_IFREG, mode, umask, build)
+        making = self._creation(call, loc, parent_fd, mode_bits.S_IFREG, mode, umask, build)
         iatt = making.run()
         self.objects.keep(fd, OpenFile(making.descriptor, iatt.gfid, kept, making.hidden))
         self.node.brick.stamps.accept(call, iatt.gfid, making.st)
@@ -219,10 +219,12 @@ class EntryFops:
         return Made(now.iatt, parent, parent)
 
     def _make(self, call: Call, loc: Loc, kind: int, mode: int, umask: int, build: Build) -> Made:
-        making = self._making(call, loc, self._parent(loc), kind, mode, umask, build)
+        making = self._creation(call, loc, self._parent(loc), kind, mode, umask, build)
         return self._made(making, making.run())
 
-    def _making(self, call: Call, loc: Loc, parent_fd: int, kind: int, mode: int, umask: int, build: Build) -> Making:
+    def _creation(
+        self, call: Call, loc: Loc, parent_fd: int, kind: int, mode: int, umask: int, build: Build
+    ) -> Creation:
         """Check that the object may be created, and prepare its creation. Raises EACCES, EPERM or ENOSPC.
 
         If the directory has a default ACL, the umask is not applied.
@@ -238,9 +240,9 @@ class EntryFops:
         parent_st = self.node.disk.fstat(parent_fd)
         if not parent_st.st_nlink:
             brick.check_root()
-        return Making(brick, self.node.mirrors, call, loc, parent_fd, parent_st, kind, mode, build, inherits_acl)
+        return Creation(brick, self.node.mirrors, call, loc, parent_fd, parent_st, kind, mode, build, inherits_acl)
 
-    def _made(self, making: Making, iatt: Iatt) -> Made:
+    def _made(self, making: Creation, iatt: Iatt) -> Made:
         call, parent = making.call, making.loc.parent
         if not call.attributes:
             return Made(iatt)
@@ -485,7 +487,7 @@ class PathResolver:
 
     def resolve(self, call: Call, queries: Sequence[PathQuery], cached: bool) -> ReadyReply[Resolved]:
         """Resolve nothing in worker mode, where system calls may hang."""
-        if self.node.works_apart:
+        if self.node.uses_worker:
             return unresolved(queries)
         brick, counters = self.node.brick, frozenset(() if cached else call.xdata or ())
         if not self._may_stat_directly(brick, call, counters):

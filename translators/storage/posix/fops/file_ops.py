@@ -112,7 +112,7 @@ class SyncBatcher:
 
     def wanted(self, call: Call) -> bool:
         """Return whether the call asks for batching and this brick can provide it."""
-        return call.asked(BATCH_FSYNC_KEY) is not None and self.possible and not self.node.works_apart
+        return call.asked(BATCH_FSYNC_KEY) is not None and self.possible and not self.node.uses_worker
 
     async def sync_names(self, gfid: Gfid) -> Acknowledged:
         """Implement fsyncdir: sync a directory's entries and the handles of their objects."""
@@ -314,7 +314,7 @@ class ContentFops:
         File systems journal xattr changes in order, so only a sidecar needs an explicit sync.
         """
         node, metadata = self.node, self.node.brick.metadata
-        if metadata.apart and not node.works_apart:
+        if metadata.apart and not node.uses_worker:
             return node.run_on_worker(_sync_metadata, metadata)
         return ReadyReply(_sync_metadata(metadata))
 

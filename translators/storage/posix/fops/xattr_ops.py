@@ -20,7 +20,7 @@ from volgraph.translators.storage.base import (
     unknown_path,
 )
 from volgraph.translators.storage.changelog import INDEX_GFID_OF_KEY, XATTROP, apply_xattrop, index_of
-from volgraph.translators.storage.missed_changes import is_meant
+from volgraph.translators.storage.missed_changes import addresses_journal
 from volgraph.translators.storage.permissions import ACCESS
 
 from ..disk import access_checks
@@ -66,7 +66,7 @@ class XattrFops:
             access_checks.check_get_xattr(self.node.brick, call, at, name)
         if name in INDEX_GFID_OF_KEY and gfid == ROOT_GFID:
             return Xattrs({name: INDEX_GFID_OF_KEY[name]})
-        if is_meant(call, gfid, name):
+        if addresses_journal(call, gfid, name):
             return Xattrs({name: self.node.brick.missed.answer(call)})
         if name == PATHINFO and gfid == ROOT_GFID:
             return Xattrs({name: os.fsencode(f"<POSIX({self.node.directory}):{gethostname()}:{self.node.directory}/>")})
@@ -135,7 +135,7 @@ class XattrFops:
         if is_internal_xattr(name):
             raise fail(errno.EPERM, name)
         check_xattr_name(name)
-        if is_meant(call, gfid, name):
+        if addresses_journal(call, gfid, name):
             self.node.brick.missed.forget_requested(call)
             return Acknowledged()
         if call.uid:
