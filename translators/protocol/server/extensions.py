@@ -255,7 +255,7 @@ def serve_hinted_lookup(volume: Translator, call: Call, args: Sequence[Any]) -> 
     if way is None:
         return None
     if not isinstance(way, bytes):
-        raise ProtocolError("a way that is no bytes")
+        raise ProtocolError("a path hint that is not bytes")
     call.xdata = xdata = dict(call.xdata or {})
     del xdata[WAY_KEY]
     return lookup_path(volume, call, decode_path_hint(way, args[0]))

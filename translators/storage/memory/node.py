@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import errno
 import random
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import attrs
@@ -32,7 +32,9 @@ from volgraph.graph import (
     option,
 )
 from volgraph.graph._attrs import define
+from volgraph.graph.admin import Diagnosable
 from volgraph.graph.options import size
+from volgraph.graph.status import Code, Impact, Problem
 from volgraph.graph.translator import FopTable
 from volgraph.graph.xdata import CONTENT_KEY, DRIFT_KEY, SUSPECT_KEY
 
@@ -54,7 +56,7 @@ class OpenFile:
 
 
 @attrs.define(eq=False)
-class MemoryNode(Leaf):
+class MemoryNode(Leaf, Diagnosable):
     """The base class of `Memory`, which adds the fops."""
 
     size_limit: int = option(
@@ -79,6 +81,13 @@ class MemoryNode(Leaf):
     def notify(self, event: Event) -> None:
         if isinstance(event, ParentUp) and not self._crashed:
             self.rise(ChildUp(self))
+
+    def diagnose(self) -> Sequence[Problem]:
+        if self._crashed:
+            return [Problem("crashed", self.name, self.down_reason, impact=Impact.OFFLINE)]
+        if self.state is UP and self.store.suspect:
+            return [Problem(Code.SUSPECT, self.name, f"{self.name} was in use when its machine went down")]
+        return ()
 
     async def stop(self) -> None:
         self._forget_process()

@@ -3,7 +3,7 @@
 brick           `Brick`: resolves objects by name and by gfid, and repairs their handles
 open            opening or initializing a brick directory
 lockfile        exclusive ownership of a brick; ejected disks
-diagnose        unmounted, misplaced and read-only disks
+diagnose        the problem and remedies for an error; misplaced, blank and read-only directories
 recovery        the sweep after an unclean shutdown
 paths           object locations and a cache of directory paths
 handles         the mapping from gfid to object
