@@ -394,7 +394,7 @@ def test_errors_name_the_next_step(cluster: Cluster, photos: Volume, capsys: pyt
     assert "No volume photoz there. The server has: " in (said := capsys.readouterr().err)
     assert photos.name in said
     assert main(["ls", f"gluster://{cluster.host}/stopped:/"]) == 1
-    assert "(to start it: gluster volume start stopped force)" in capsys.readouterr().err
+    assert "run: gluster volume start stopped force\n" in capsys.readouterr().err
     photos.set(server_allow_insecure="off")
     try:
         assert main(["ls", f"{photos.url}:/"]) == 1

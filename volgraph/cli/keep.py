@@ -15,10 +15,20 @@ from typing import TYPE_CHECKING, Any
 
 import anyio
 
-from volgraph.graph import Graph
+from volgraph.graph import Graph, Types
 from volgraph.graph.options import duration
 
-from .common import WAIT_SECONDS, add_command, add_spec_options, byte_rate, from_stdin, linked, run, spec_options_of
+from .common import (
+    WAIT_SECONDS,
+    add_command,
+    add_spec_options,
+    byte_rate,
+    from_stdin,
+    linked,
+    plugins,
+    run,
+    spec_options_of,
+)
 
 if TYPE_CHECKING:
     from ..daemon.daemon import Plan
@@ -87,7 +97,7 @@ async def keep(args: argparse.Namespace) -> int:
 
     graph = from_stdin(args) if args.spec == "-" else await linked(args, args.spec)
     with logging_to_stderr(), anyio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
-        if args.until_idle is None and _describes_server(graph):
+        if args.until_idle is None and _describes_server(graph, Types(plugins(args))):
             log.warning("keep exports nothing: to serve %s as well, run volgraph serve instead", args.spec)
         if args.until_idle is None and not await _wait_for_ownership(args, graph, signals):
             return 0
@@ -105,8 +115,10 @@ async def keep(args: argparse.Namespace) -> int:
     return 0
 
 
-def _describes_server(graph: Graph) -> bool:
-    return graph.spec is not None and any(each.type.text == "protocol/server" for each in graph.spec.volumes.values())
+def _describes_server(graph: Graph, types: Types) -> bool:
+    """Return whether the spec has a server, which need not be part of the linked graph."""
+    names = set() if graph.spec is None else {volume.type.text for volume in graph.spec.volumes.values()}
+    return any(name in types and types[name].listens for name in names)
 
 
 async def _wait_for_ownership(args: argparse.Namespace, graph: Graph, signals: AsyncIterator[signal.Signals]) -> bool:

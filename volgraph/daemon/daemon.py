@@ -16,7 +16,7 @@ import attrs
 
 from volgraph.graph import Graph, State, Translator
 from volgraph.graph._attrs import frozen
-from volgraph.graph.admin import Membership, SelfHealing, find_all, members_of
+from volgraph.graph.admin import Listening, Membership, SelfHealing, find_all, members_of
 from volgraph.graph.status import Code, Problem, Remedy, one_line
 from volgraph.graph.status.diagnosis import causes, quarantines, remedies_in
 
@@ -208,13 +208,11 @@ IDLE_CHECKS = 10
 
 async def until_idle(graph: Graph, seconds: float) -> None:
     """Return once there has been no client for `seconds`, or another process wants the bricks."""
-    from volgraph.translators.protocol.server.server import Server
-
     clock, accepted = graph.seams.clock, -1
     used_at = clock.monotonic()
     while clock.monotonic() - used_at < seconds and not is_wanted(graph):
         nodes = [*graph.nodes, *graph.top.parents]  # a server may have been put above the volume
-        servers = [node for node in nodes if isinstance(node, Server)]
+        servers = find_all(nodes, Listening).values()
         before, accepted = accepted, sum(server.accepted for server in servers)
         if accepted != before or any(server.clients for server in servers):
             used_at = clock.monotonic()

@@ -20,9 +20,7 @@ from volgraph.graph.admin import STATE_DIRECTORY
 from volgraph.graph.net.base import Peer
 from volgraph.graph.status.text import with_remedies
 from volgraph.graph.status.tree import remedy_from_json
-from volgraph.translators.protocol.client.connection import Calls
-from volgraph.translators.protocol.client.handshake import reason_of
-from volgraph.translators.protocol.wire.xdr import Reader
+from volgraph.translators.protocol import Calls, Reader, reason_of
 
 from .address import (
     fallback_socket_path,

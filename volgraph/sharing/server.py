@@ -22,11 +22,7 @@ from volgraph.graph.status.text import cause_of
 from volgraph.graph.status.tree import remedy_as_json
 from volgraph.graph.types import Buffer
 from volgraph.translators.features.read_only import ReadOnly
-from volgraph.translators.protocol.server.server import Server
-from volgraph.translators.protocol.server.session import Session
-from volgraph.translators.protocol.wire import codecs
-from volgraph.translators.protocol.wire.rpc import CallHeader
-from volgraph.translators.protocol.wire.xdr import Reader
+from volgraph.translators.protocol import CallHeader, Reader, Server, Session, old_text
 
 from ..admin import LocalAdmin
 from .requests import REQUESTS
@@ -198,7 +194,7 @@ class ControlServer(Server):
         if not connection.peer.startswith("unix:"):
             raise fail(errno.EACCES, "only local processes may attach")
         self.check_disks()
-        name = codecs.old_text(options, "remote-subvolume")
+        name = old_text(options, "remote-subvolume")
         if name == self.child.name:
             return self.child
         part = next((node for node in children_first(self.child) if node.name == name), None)

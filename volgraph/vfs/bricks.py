@@ -44,14 +44,11 @@ def overlaps(directories: Mapping[str, str]) -> Iterator[Overlap]:
 
 
 def same_exports(graph: Graph) -> Iterator[str]:
-    """Yield a warning for each `protocol/client` that uses the same export of the same server as another."""
-    from volgraph.translators.protocol.client.client import Client
-
+    """Yield a warning for each client that uses the same export of the same server as another."""
     found: dict[object, str] = {}
-    for node in graph.find(Client):
-        other = found.setdefault(node.served_volume, node.name)
-        if other != node.name:
-            what = f"{node.remote_subvolume} of {node.server}"
+    for node in graph.nodes:
+        if (served := node.served_volume) and (other := found.setdefault(served, node.name)) != node.name:
+            what = f"{served[1]} of {served[0]}"
             yield f"volume {node.name}: it reaches {what}, as {other} does: in a mirror that would be one copy, not two"
 
 

@@ -19,7 +19,7 @@ from weakref import WeakKeyDictionary, WeakSet
 import anyio
 
 from volgraph.graph import Graph
-from volgraph.graph.admin import EagerLocking, find_all
+from volgraph.graph.admin import EagerLocking, Remote, find_all
 from volgraph.graph.runtime.futures import running_loop
 
 from ..errors import CLOSED, FORKED, OWN_CALLBACK
@@ -40,12 +40,10 @@ def track_eager_locks(graph: Graph) -> None:
 
 def release_eager_locks(loop: AbstractEventLoop) -> None:
     """Release the eager locks of all graphs on this thread's event loop, which is about to block."""
-    from volgraph.translators import Client  # imported late: many volumes have none
-
     for graph in [each for each in _graphs.get(loop, ()) if not each.tasks.closed]:
         for mirror in find_all(graph.nodes, EagerLocking).values():
             mirror.release_locks()
-        for client in graph.find(Client):
+        for client in find_all(graph.nodes, Remote).values():
             client.send_now()
 
 

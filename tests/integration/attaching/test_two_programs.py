@@ -405,7 +405,7 @@ def test_the_state_of_a_volume_that_is_down_is_told(tmp_path: Path) -> None:
         assert f"mirror is down there (mount the disk at {tmp_path}/b)" in command("ls", spec).stderr
         os.rename(tmp_path / "away", tmp_path / "b")
         told = command("ls", spec)
-        assert told.returncode == 0 or "opens its disks again: try again in a few seconds" in told.stderr
+        assert told.returncode == 0 or "is reopening its disks: try again in a few seconds" in told.stderr
 
 
 def test_commands_that_start_together_wait_for_each_other(spec: str) -> None:

@@ -51,7 +51,7 @@ def test_an_example_checks_clean(path: Path, capsys: pytest.CaptureFixture[str])
     assert (status, out.startswith(f"{path}: ok, ")) == (0, True)
     assert all(": warning: " in line for line in err.splitlines())
     if path.name != "stock-glusterfs-client.vol":  # a stock file has options that mean nothing here
-        expected = ("replicas allows split-brain", "the password goes over the network")
+        expected = ("replicas allows split-brain", "the password is sent unencrypted")
         assert [line for line in err.splitlines() if not any(each in line for each in expected)] == []
 
 

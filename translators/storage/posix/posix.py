@@ -58,59 +58,61 @@ from .lifecycle import Dispatch, FopTable, PosixLifecycle
 
 @attrs.define(eq=False)
 class Posix(PosixLifecycle, DirectCopying):
-    """A brick: a directory on a local file system, in the format of GlusterFS.
+    """A brick in a directory of a local file system, in GlusterFS's on-disk format.
 
         volume near
           type storage/posix
           option directory /srv/near
         end-volume
 
-    As root, a brick has the format of glusterfsd, and either can open the other's: gfids in `trusted.gfid`, handles
-    below `.glusterfs`, counters of replication in `trusted.afr.*`. Where `trusted.*` attributes are refused, as to an
-    ordinary user, a database below `.glusterfs` holds them (`option metadata sidecar`). A brick keeps the kind of
-    metadata that it was made with.
+    As root, a brick has the format of glusterfsd, and each can open the other's bricks: gfids are in `trusted.gfid`,
+    handles below `.glusterfs`, and changelog counters in `trusted.afr.*`. Where `trusted.*` xattrs cannot be set, as by
+    an ordinary user, they are stored in a database below `.glusterfs` (`option metadata sidecar`). A brick keeps the
+    metadata mode that it was created with.
 
-    The file system must have symbolic links: FAT and exFAT are refused. NTFS-3G works with a sidecar; it keeps modes
-    and owners only if it is mounted with `permissions`.
+    The file system must support symbolic links, so FAT and exFAT are rejected. NTFS-3G works with a sidecar, and
+    preserves modes and owners only if it is mounted with `permissions`.
 
-    A brick can be copied to another disk with `cp -a` or `rsync -aHAX`, and is the same brick there. If the extended
-    attributes are not copied, that holds only with a sidecar; otherwise the copy takes its files for new ones, and logs
-    a warning.
+    A brick can be copied to another disk with `cp -a` or `rsync -aHAX`, and remains the same brick. If xattrs are not
+    copied, that holds only with a sidecar; otherwise the copy treats its files as new, and logs a warning.
 
-    A directory that already holds files can become a brick. These files have no gfid at first. A lookup of the name
-    gives the file one if its xdata offers it (`gfid-req`), and else answers ENODATA. A listing shows such files without
-    attributes. Other programs may read and write files in the directory, as long as no two work on one file at a time.
-    With a sidecar, remove directories only through the volume. If another program removes one and makes it again, the
-    new one may get the same inode number, and then also the old one's gfid and `trusted.*`.
+    A directory that already contains files can become a brick. These files have no gfid at first. A lookup assigns one
+    if its xdata offers it (`gfid-req`), and otherwise fails with ENODATA. Listings show such files without attributes.
+    Other processes may read and write files in the directory, as long as no file is accessed by two concurrently. With
+    a sidecar, remove directories only through the volume: one that is removed and recreated out of band may get the
+    same inode number, and with it the old gfid and `trusted.*` xattrs.
 
-    If the brick runs as root, new objects belong to the caller. For callers other than root the brick checks what the
-    kernel would check: mode, owner and access control list. It checks a path one component at a time: a lookup by name
-    needs the right to search the directory. If the brick runs as an ordinary user, all objects belong to that user, and
-    the kernel checks that user's rights.
+    If the brick runs as root, new objects belong to the caller. For callers other than root the brick checks mode,
+    owner and ACL as the kernel would. It checks a path one component at a time: a lookup by name needs search
+    permission on the directory. If the brick runs as an ordinary user, all objects belong to that user, and the kernel
+    checks that user's permissions.
 
-    Root may use the brick of an ordinary user. New files then belong to root, and the brick's own files below
-    `.glusterfs` stay the user's. A directory that belongs to a user becomes that user's brick, with a sidecar, also if
-    root opens it first, unless `metadata` says xattr.
+    Root may use an ordinary user's brick. New files then belong to root, and the brick's own files below `.glusterfs`
+    still belong to the user. A directory that a user owns becomes that user's brick, with a sidecar, even if root opens
+    it first, unless `metadata` is xattr.
 
-    Times are those of the file system. On a brick where GlusterFS keeps times of its clients in
-    `trusted.glusterfs.mdata`, these are updated and returned instead (`option ctime`); no other brick is given any.
-    `trusted.gfid2path.*` is updated where it exists. The mode of a symlink, and any ctime, cannot be set. fallocate,
-    discard, zerofill and copy_file_range answer EOPNOTSUPP if the file system cannot do them.
+    Timestamps come from the file system. If GlusterFS has stored client timestamps on the brick, in
+    `trusted.glusterfs.mdata`, these are updated and returned instead (`option ctime`); they are never added to other
+    bricks. `trusted.gfid2path.*` is updated where it exists. The mode of a symlink, and any ctime, cannot be set.
+    fallocate, discard, zerofill and copy_file_range fail with EOPNOTSUPP if the file system does not support them.
 
-    The brick itself answers locks and the heal index; features/locks and features/index above it do nothing.
+    The brick implements locks and the heal index itself; features/locks and features/index above it do nothing.
 
-    A disk that fails or hangs takes only its own brick down. System calls are made on the event loop. On file systems
-    that wait for a server they all run on one thread of the brick's own (`option io-mode`). There a call that takes
-    longer than `io-timeout` takes the brick down: waiting callers get an error, and calls that have not begun never
-    run. Every `health-check-interval` a file is written and read back. A brick whose directory was removed, replaced or
-    unmounted goes down, too: at that check, when a fop misses the directory, or when another program of this machine
-    comes to use the volume. The brick comes up again when the hanging call has returned and a check has passed. Its
-    locks are then forgotten, as after the end of a process; open files stay open.
+    A disk that fails or hangs takes only its own brick down. System calls run on the event loop, or on a dedicated
+    thread for network file systems (`option io-mode`). There, a call that exceeds `io-timeout` takes the brick down:
+    waiting callers get an error, and queued calls never run. Every `health-check-interval`, a file is written and read
+    back. A brick also goes down if its directory is removed, replaced or unmounted. It detects this at a health check,
+    when a fop cannot find the directory, or when another local process attaches to the volume. The brick comes up again
+    once the hung call has returned and a check has passed. Its locks are then lost, as after a restart, but open files
+    stay open.
 
-    A brick that cannot be written when it starts is served read-only: its file system is mounted read-only, or its user
-    may only read it. `status` says read-only, changes are EROFS, and nothing is repaired. Once the disk can be
-    written, which is looked at every few seconds, the brick is opened anew.
-    Below a cluster translator, which would try to change it, such a brick is a child that is down.
+    A brick that cannot be written when it starts is served read-only, whether its file system is mounted read-only or
+    its user lacks write permission. `status` reports it, changes fail with EROFS, and nothing is repaired. The brick
+    checks every few seconds whether the disk has become writable, and then reopens it. Below a cluster translator,
+    which would try to modify it, such a brick is a child that is down.
+
+    A subclass may override any fop. With `io-mode worker`, a plain method runs on the worker thread, where the
+    inherited fops complete immediately. An `async def` method, and any lock fop or flush, runs on the event loop.
     """
 
     objects: ObjectResolver = attrs.field(init=False, repr=False)

@@ -69,7 +69,7 @@ class Creation:
         self._keeps_group = self.parent_st.st_mode & S_ISGID != 0
         brick.unsynced_handles.named(loc.parent, self.gfid)
         if self.file is not None and brick.metadata.apart and any(map(index_of, self.xattrs)):
-            raise fail(errno.ENOSYS, "a loss of power could keep the file and lose its marks")
+            raise fail(errno.ENOSYS, "a power loss could keep the file and lose its pending counters")
         try:
             if not (self._keeps_group or self.inherits_acl):
                 if self.kind != S_IFDIR:
