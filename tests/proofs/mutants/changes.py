@@ -52,7 +52,7 @@ def goes_on_without_pre_op_quorum() -> Iterator[None]:
     may = Transaction._may_proceed
 
     def heedless(self: Transaction) -> bool:
-        return self.announced or may(self)
+        return self.pre_op_done or may(self)
 
     with mock.patch.object(Transaction, "_may_proceed", heedless):
         yield
@@ -229,7 +229,7 @@ def counts_on_pre_ops_that_failed() -> Iterator[None]:
     """As if the array in memory were what is on the disks."""
 
     def pre_op(self: Transaction) -> Any:
-        self.announced = True
+        self.pre_op_done = True
         for target in self.marked:
             yield self.update_phase("pre-op", self.live, target, Update(self.afr.copies.keys.pre_op(self.kind)))
         return True

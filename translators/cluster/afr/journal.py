@@ -106,6 +106,15 @@ async def _read_all(
     return found
 
 
+def contents_pre_images(pages: Iterable[Xattrs]) -> dict[str, PreImage]:
+    """Merge the witnesses' first journal pages of a file. Return the pre-image of its contents by replica tag."""
+    found = dict[str, PreImage]()
+    for entry in (entry for page in pages for entry in unpack(page.values.get(MISSED_KEY))):
+        if entry.name == CONTENTS:
+            found[entry.copy] = found.get(entry.copy, entry.stood).joined(entry.stood)
+    return found
+
+
 async def pre_images_at(afr: ReplicaSet, call: Call, gfid: Gfid, name: bytes) -> Mapping[int, PreImage]:
     """Return the journaled pre-images of one directory entry, by replica."""
     before = MissedChange(

@@ -52,7 +52,7 @@ from volgraph.graph.features import InlineFile, features_of
 from volgraph.graph.fops import Stamp, stamped
 from volgraph.graph.xdata import BATCH_FSYNC_KEY, CONTENT_KEY, MISSED_KEY, XATTR_BARRIER_KEY
 from volgraph.translators.common.cluster import NEVER_SYNCED
-from volgraph.translators.common.missed_changes import ALL_REPLICAS, page_of, unpack
+from volgraph.translators.common.missed_changes import ALL_REPLICAS, page_of
 from volgraph.translators.storage.direct_copy import CopySession, DirectCopying, StoredFile
 
 from ..changelog import (
@@ -69,7 +69,7 @@ from ..changelog import (
     settling,
     unpacked,
 )
-from ..journal import NO_JOURNAL, matches_journal
+from ..journal import NO_JOURNAL, contents_pre_images, matches_journal
 from ..locks.held import given
 from ..locks.internal import InodeLock
 from ..quorum import Copy, conflict, later_than_accusers
@@ -104,7 +104,7 @@ class HealNeed:
     attributes: NewAttributes
     xattrs: Mapping[int, Mapping[str, bytes]]
     """By sink, the xattrs that it lacks or has with a different value."""
-    unsaid: Mapping[int, frozenset[int]]
+    unrecorded: Mapping[int, frozenset[int]]
     """By sink, the arbiters of the file that it does not record yet."""
 
 
@@ -141,8 +141,8 @@ def need_of(healing: HealContext) -> HealNeed | None:
             return None
         xattrs[sink] = {name: value for name, value in wanted.items() if present.get(name) != value}
     to_write = frozenset(sink for sink in sinks - stand_ins if data is not None and not _holds(healing, sink, data))
-    unsaid = {sink: stand_ins - copies[sink].record.stand_ins for sink in sinks}
-    return HealNeed(sources, sinks, data, to_write, attributes, xattrs, unsaid)
+    unrecorded = {sink: stand_ins - copies[sink].record.stand_ins for sink in sinks}
+    return HealNeed(sources, sinks, data, to_write, attributes, xattrs, unrecorded)
 
 
 def need_of_missing(healing: HealContext, sinks: frozenset[int]) -> HealNeed | None:
@@ -219,7 +219,7 @@ def may_have_holes(iatt: Iatt, data: Buffer) -> bool:
 # 8. When the batch is full or has taken `BATCH_SECONDS`, sync what was written.
 # 9. Clear the counters read in step 4, and sync again.
 
-AT_ONCE = 32
+LOCKED_MAX = 32
 """The number of files locked against clients at a time. They stay locked for about 20 ms on a local disk."""
 BATCH_SECONDS = 0.1
 """A batch accepts no more files after this time. A client that removes one of them waits for the batch to end."""
@@ -276,7 +276,7 @@ async def heal_batch(afr: ReplicaSet, run: Run, waiting: dict[Gfid, None]) -> tu
     end = now() + BATCH_SECONDS
     try:
         while waiting and len(taken) < BATCH_MAX and now() < end:
-            some = list(islice(waiting, AT_ONCE))
+            some = list(islice(waiting, LOCKED_MAX))
             for gfid in some:
                 del waiting[gfid]
             taken += some
@@ -315,7 +315,7 @@ class Batch:
         files = await self._locked(new, self.afr.healing_domain)
         files = await self._flag_partial_copies(files)
         files = await self._locked(files, self.afr.name)
-        files = [file for file in await self._inspected(files) if self._is_marked(file)]
+        files = [file for file in await self._inspected(files) if self._is_flagged(file)]
         files = await self._each(files, self._journal_heal_targets)
         files = await self._each(files, self._shorten)
         files = await self._each(files, self._write)
@@ -367,18 +367,18 @@ class Batch:
         asking = self.call.with_xdata(asked)
         asking_for_bytes = self.call.with_xdata({CONTENT_KEY: BYTES_MAX, **asked})
 
-        tell_bytes = [features_of(node).inline_contents for node in self.afr.children]
+        inline = [features_of(node).inline_contents for node in self.afr.children]
 
         def ask(file: SmallFile, to: Answers[Any]) -> None:
             empty = self.run.made.get(file.healing.gfid, ())
             for child, node in enumerate(self.afr.children):
-                call = asking_for_bytes if tell_bytes[child] and child not in empty else asking
+                call = asking_for_bytes if inline[child] and child not in empty else asking
                 to.wind([node], Translator.lookup, call, file.healing.loc)
 
         files = await self._each(files, ask)
         for file in files:
             file.healing.know(dict(enumerate(file.answers)))
-        for child in (child for child, tells in enumerate(tell_bytes) if not tells):
+        for child in (child for child, is_inline in enumerate(inline) if not is_inline):
             files = await self._read_on(child, files)
         simple = list[SmallFile]()
         for file in files:
@@ -439,12 +439,10 @@ class Batch:
         return [child for child in file.need.to_write if file.healing.copies[child].iatt.size]
 
     async def _is_as_recorded(self, file: SmallFile) -> bool:
-        pages = [answer.value.values.get(MISSED_KEY) for answer in file.answers if answer.value is not None]
-        entries = [entry for page in pages for entry in unpack(page) if not entry.name]
+        held = contents_pre_images(answer.value for answer in file.answers if answer.value is not None)
         for child in self._sinks_with_data(file):
-            known = (self.afr.copies.keys.tag(child), ALL_REPLICAS)
-            stood = sorted((entry.stood for entry in entries if entry.copy in known), key=lambda each: not each.is_ours)
-            if not await matches_journal(self.afr, child, file.healing.copies, stood[0] if stood else None):
+            pre_image = held.get(self.afr.copies.keys.tag(child), held.get(ALL_REPLICAS))
+            if not await matches_journal(self.afr, child, file.healing.copies, pre_image):
                 return False
         return await name_it_lacks(file.healing, min(file.need.sources), file.need.to_write) is None
 
@@ -459,10 +457,10 @@ class Batch:
             update.send(to, self._nodes(file.need.sources), self.call, file.healing.loc)
 
     def _flag_partial(self, file: SmallFile, to: Answers[Any]) -> None:
-        silent = [child for child in file.need.to_write if not any(file.healing.copies[child].record.incomplete)]
-        flag(self.afr.copies.keys.incomplete).send(to, self._nodes(silent), self.call, file.healing.loc)
+        unflagged = [child for child in file.need.to_write if not any(file.healing.copies[child].record.incomplete)]
+        flag(self.afr.copies.keys.incomplete).send(to, self._nodes(unflagged), self.call, file.healing.loc)
 
-    def _is_marked(self, file: SmallFile) -> bool:
+    def _is_flagged(self, file: SmallFile) -> bool:
         """Return whether all copies to be written are flagged as partial.
 
         They may not be if, for example, a client has changed the file since step 2.
@@ -495,12 +493,12 @@ class Batch:
         files = await self._synced(self.files, lambda file: file.need.sinks)
         if self.afr.copies.generation != self._began:
             return []  # membership changed: a child may have lost power, and with it the writes before the sync
-        files = await self._each(files, partial(self._take_back, on_new=False))
+        files = await self._each(files, partial(self._clear_counters, on_new=False))
         for file in files:
             self.afr.copies.ask_again(file.healing.gfid)
         await self._each(list(filter(self._is_still_blamed, files)), self._journal_heal_targets)
         files = await self._synced(files, _blaming_sources)
-        healed = [file.healing for file in await self._each(files, partial(self._take_back, on_new=True))]
+        healed = [file.healing for file in await self._each(files, partial(self._clear_counters, on_new=True))]
         for each in healed:
             self.afr.copies.ask_again(each.gfid)
         return [HealedFile(each.gfid, *each.roles()) for each in healed]
@@ -524,7 +522,7 @@ class Batch:
 
         return await self._each(files, ask, NEVER_SYNCED) if self.afr.ensure_durability else files
 
-    def _take_back(self, file: SmallFile, to: Answers[Any], on_new: bool) -> None:
+    def _clear_counters(self, file: SmallFile, to: Answers[Any], on_new: bool) -> None:
         """Subtract the counters that were read, which concern only the sinks that are now healed.
 
         `on_new` selects the copies that a heal created with their contents, or else all others. The same xattrop
@@ -533,7 +531,7 @@ class Batch:
         keys = self.afr.copies.keys
         for child, copy in sorted(file.healing.copies.items()):
             marks = {**copy.record.marks(keys), keys.incomplete: copy.record.incomplete}
-            update = clear(marks) | Update(keys.standing_in(file.need.unsaid.get(child, ())))
+            update = clear(marks) | Update(keys.standing_in(file.need.unrecorded.get(child, ())))
             if update and copy.record.created_by_heal == on_new:
                 update.send(to, self._nodes([child]), self.call, file.healing.loc)
 
@@ -624,7 +622,7 @@ class MissingFiles(Batch):
     async def make(self, files: Iterable[MissingFile]) -> set[tuple[bytes, int]]:
         """Run steps 1 to 4. Return the (name, child) pairs that were created."""
         made, left = set[tuple[bytes, int]](), iter(files)
-        while not (self._refused or self.run.cannot_create_with_data) and (some := list(islice(left, AT_ONCE))):
+        while not (self._refused or self.run.cannot_create_with_data) and (some := list(islice(left, LOCKED_MAX))):
             self._missing = {each.gfid: each for each in some}
             with self.afr.transactions.released(self._missing.keys()):
                 made |= await self._make(some)
@@ -647,7 +645,7 @@ class MissingFiles(Batch):
         new = [self._file(each.gfid, everywhere - each.lacked_by) for each in missing]
         files = await self._locked(await self._locked(new, self.afr.healing_domain), self.afr.name)
         files = [file for file in await self._each(files, self._ask_for_all) if self._is_simple(file)]
-        complete = await self._each(files, self._make_whole)
+        complete = await self._each(files, self._create)
         errors = {answer.errno for file in files for answer in file.answers if not answer.ok}
         self._refused = bool(errors & {errno.EOPNOTSUPP, errno.ENOSYS})
         self.run.cannot_create_with_data = errno.ENOSYS in errors
@@ -682,7 +680,7 @@ class MissingFiles(Batch):
         healing.blamed |= sinks
         return True
 
-    def _make_whole(self, file: SmallFile, to: Answers[Any]) -> None:
+    def _create(self, file: SmallFile, to: Answers[Any]) -> None:
         need, source = file.need, file.healing.copies[min(file.need.sources)].iatt
         new = InlineFile(need.data or b"", source.uid, source.gid, source.atime_ns, source.mtime_ns)
         mark = {self.afr.copies.keys.incomplete: COUNTERS.pack(*made_whole(source))}
@@ -759,7 +757,7 @@ class DirectCopy:
     async def make(self, files: Iterable[MissingFile]) -> set[tuple[bytes, int]]:
         """Create the missing files. Return the (name, child) pairs that were created."""
         made, left = set[tuple[bytes, int]](), iter(files)
-        while self._is_usable() and (some := list(islice(left, AT_ONCE))):
+        while self._is_usable() and (some := list(islice(left, LOCKED_MAX))):
             barriers = {child for each in some for child in each.lacked_by if self._sessions[child].needs_barrier}
             if not self._accept(some[0].place.parent) or (barriers and len(some) < SYNCED_MIN):
                 break

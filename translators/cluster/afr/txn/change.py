@@ -58,7 +58,7 @@ class Change(Generic[R]):
     done_on: frozenset[int] = field(init=False, default=frozenset())
     blame: frozenset[int] = field(init=False, default=frozenset())
     """The replicas that missed the change."""
-    owed: frozenset[int] = field(init=False, default=frozenset())
+    missed_by: frozenset[int] = field(init=False, default=frozenset())
     """`blame` plus the replicas missing from the spec."""
     error: OSError | None = field(init=False, default=None)
     over: bool = field(init=False, default=False)
@@ -169,7 +169,10 @@ class Change(Generic[R]):
 
         Each has `pre_image` unless it is listed in `exceptions`. The entries are written together with the blame.
         """
-        held, queued = {child: exceptions.get(child, pre_image) for child in sorted(self.owed)}, self.transaction.queued
+        held, queued = (
+            {child: exceptions.get(child, pre_image) for child in sorted(self.missed_by)},
+            self.transaction.queued,
+        )
         queued[gfid] = queued.get(gfid, Update()) | self.transaction.afr.copies.keys.journal_entries({name: held}, held)
 
     def _outcome_unknown_on(self) -> list[int]:
@@ -209,15 +212,15 @@ class Change(Generic[R]):
             return
         succeeded = verdict.succeeded
         self._outcomes, self.done_on = outcomes, succeeded & transaction.good_in_all or succeeded & transaction.good
-        self.blame, self.owed = verdict.blame, verdict.blame | transaction.afr.copies.left_out
+        self.blame, self.missed_by = verdict.blame, verdict.blame | transaction.afr.copies.left_out
         if self.blame:
             transaction.afr.behind.missed(self._unaware(outcomes), self.done_on)
-        if self.owed:
+        if self.missed_by:
             self.journal_missed()
-        transaction.happened(self.owed)
-        if self.owed and self.makes_object and self.object_is_new:
+        transaction.happened(self.missed_by)
+        if self.missed_by and self.makes_object and self.object_is_new:
             yield from self._mark_new_object()
-        elif self.owed and len(transaction.marked) > 1:
+        elif self.missed_by and len(transaction.marked) > 1:
             yield from self._mark_moved_object()
 
     def _unaware(self, outcomes: Outcomes) -> frozenset[int]:
@@ -245,7 +248,7 @@ class Change(Generic[R]):
         if iatt.is_file:
             self.note(iatt.gfid, CONTENTS, NOTHING, dict.fromkeys(self._outcome_unknown_on(), ours(iatt.gfid)))
         keys = self.transaction.afr.copies.keys
-        update = keys.blame(self.owed, contents_of(iatt))
+        update = keys.blame(self.missed_by, contents_of(iatt))
         if self.done_on <= (arbiters := keys.requested_arbiters(self.call.xdata)):
             update |= keys.promote_arbiters(arbiters)  # no intended data replica has the file
         yield from self._mark(Loc(iatt.gfid), update)
@@ -257,7 +260,7 @@ class Change(Generic[R]):
         """
         iatt: Iatt = self.any_reply.iatt  # type: ignore[attr-defined]
         self.transaction.moved = Loc(iatt.gfid)
-        yield from self._mark(self.transaction.moved, self.transaction.afr.copies.keys.move_blame(self.owed))
+        yield from self._mark(self.transaction.moved, self.transaction.afr.copies.keys.move_blame(self.missed_by))
 
     def _mark(self, target: Loc, update: Update) -> Phases[None]:
         """Update an object's counters on the replicas that applied the change, and drop any that fail."""

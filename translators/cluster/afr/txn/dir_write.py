@@ -175,10 +175,10 @@ class NameChange(Change[R]):
         if done and self.makes_object and done[0].iatt.gfid != self.call.asked("gfid-req"):
             return {}
         copies = self.transaction.afr.copies
-        if stood := _reported_pre_images(
+        if pre_images := _reported_pre_images(
             copies.keys, {child: each.reply for child, each in outcomes.items() if each.ok}
         ):
-            gone = stood.get(GONE, {}).get("", NOTHING).gfid
+            gone = pre_images.get(GONE, {}).get("", NOTHING).gfid
             if gone != NULL_GFID:  # they may have it under another name
                 copies.inodes[gone].missed_removal |= frozenset(behind)
             moved = done[0].iatt.gfid if isinstance(done[0], Renamed) else None
@@ -223,13 +223,13 @@ class NameChange(Change[R]):
         done: Any = self.any_reply
         if self.makes_object and not self.object_is_new:
             return  # `create` opened an existing file, so no entry changed
-        keys, stood = self.transaction.afr.copies.keys, self._pre_images_from(self._done_anywhere())
-        if (gone := stood.get(GONE, {}).get("")) is not None:
+        keys, pre_images = self.transaction.afr.copies.keys, self._pre_images_from(self._done_anywhere())
+        if (gone := pre_images.get(GONE, {}).get("")) is not None:
             self.transaction.afr.copies.inodes[gone.gfid].missed_removal |= self.blame
         for loc, which in zip(self.touched, (MOVED, GONE) if isinstance(done, Renamed) else (GONE,), strict=True):
-            reported = self._with_arbiters(which, stood.get(which, {}))
-            otherwise = NOTHING if stood or isinstance(done, Made) else UNKNOWN
-            exceptions = {child: reported[keys.tag(child)] for child in self.owed if keys.tag(child) in reported}
+            reported = self._with_arbiters(which, pre_images.get(which, {}))
+            otherwise = NOTHING if pre_images or isinstance(done, Made) else UNKNOWN
+            exceptions = {child: reported[keys.tag(child)] for child in self.missed_by if keys.tag(child) in reported}
             self.note(loc.parent, loc.name, reported.get("", otherwise), exceptions)
 
     def _done_anywhere(self) -> frozenset[int]:
@@ -671,7 +671,7 @@ class EntryWriter:
     ) -> Change[Any]:
         def let_go() -> None:
             if change.error is None and change.done_on == inner.live:
-                inner.announced = False  # its dirty flags were removed with the directory
+                inner.pre_op_done = False  # its dirty flags were removed with the directory
             self._transactions.leave(inner, ALL_NAMES, closes=change.error is None)
 
         change.let_go = let_go

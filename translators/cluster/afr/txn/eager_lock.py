@@ -30,7 +30,7 @@ from ..read.inspection import readable_for
 from ..replica_set import ReplicaSet
 from .change import Change
 from .runner import Phases, sent
-from .transaction import Transaction, announce, settle, take_lock
+from .transaction import Transaction, post_op_unlocked, pre_op_unlocked, take_lock
 
 # --- the open transaction of one object -------------------------------------------------------------------------------
 
@@ -47,7 +47,7 @@ class OpenTransaction(Transaction):
 
     single: bool = field(kw_only=True, default=False)
     """Whether it serves only one change, whose caller waits for the transaction to end."""
-    newborn: bool = field(kw_only=True, default=False)
+    prelocked: bool = field(kw_only=True, default=False)
     """Whether the file is still being created and has no fd yet."""
     closing: bool = field(init=False, default=False)
     """Whether further changes are barred from joining."""
@@ -259,9 +259,9 @@ class OpenTransactions:
     ) -> Phases[None]:
         """Evaluate the replies and record the blame. The change fails if fewer than a quorum store the blame."""
         yield from change.judged()
-        yield from transaction.put_on_record(change.owed)
+        yield from transaction.record_blame(change.missed_by)
         change.conclude()
-        if change.error is None and not change.owed <= transaction.on_record:
+        if change.error is None and not change.missed_by <= transaction.recorded:
             change.error = transaction.error
         is_no_directory = change.error is not None and change.error.errno == errno.ENOTDIR
         self.leave(transaction, claim, closes or is_no_directory)  # a file may be removed along with its counters
@@ -324,7 +324,7 @@ class OpenTransactions:
     async def open_unlocked(self, transaction: OpenTransaction, claim: Claim) -> OpenTransaction:
         """Begin a transaction with a deferred lock, and acquire `claim` in it."""
         transaction.try_enter(claim)
-        if not announce(transaction):
+        if not pre_op_unlocked(transaction):
             return await self._open(transaction)
         self._by_gfid[transaction.gfids[0]] = transaction
         transaction.users = 1
@@ -396,7 +396,7 @@ class OpenTransactions:
         reports a sync error only once, to either the fsync or the flush.
         """
         transaction = self._by_gfid.get(gfid)
-        if transaction is not None and not transaction.users and transaction.ends_plainly:
+        if transaction is not None and not transaction.users and transaction.ends_cleanly:
             self.close_soon(gfid)
         else:
             await self.close(gfid)
@@ -465,16 +465,16 @@ class OpenTransactions:
 
     def _end(self, transaction: OpenTransaction) -> None:
         self._idle.pop(transaction.gfid, None)
-        if transaction.locks or not transaction.ends_plainly:
+        if transaction.locks or not transaction.ends_cleanly:
             transaction.steps.start(self._run_end(transaction))
-        elif (answers := settle(transaction)) is None:
+        elif (answers := post_op_unlocked(transaction)) is None:
             self._over(transaction)
         else:
-            transaction.steps.start(self._run_settled(transaction, answers))
+            transaction.steps.start(self._run_post_op(transaction, answers))
 
-    def _run_settled(self, transaction: OpenTransaction, answers: Answers[Any]) -> Phases[None]:
+    def _run_post_op(self, transaction: OpenTransaction, answers: Answers[Any]) -> Phases[None]:
         yield sent("post-op", answers)
-        transaction.announced = False
+        transaction.pre_op_done = False
         yield from self._run_end(transaction)
 
     def _run_end(self, transaction: OpenTransaction) -> Phases[None]:
@@ -569,8 +569,8 @@ class OpenTransactions:
     def adopt(self, fd: Fd) -> None:
         """Switch a new file's transaction to the fd that `create` opened, so it can end even after an unlink."""
         transaction = self._by_gfid.get(fd.gfid)
-        if transaction is not None and transaction.newborn:
-            transaction.newborn, transaction.marked = False, [fd]
+        if transaction is not None and transaction.prelocked:
+            transaction.prelocked, transaction.marked = False, [fd]
             for lock in transaction.locks:
                 assert isinstance(lock, InodeLock)
                 lock.target = fd
@@ -586,7 +586,7 @@ class OpenTransactions:
         The result is empty if the pre-op was not done by `moment`, or if the transaction is about to end.
         """
         transaction = self._by_gfid.get(gfid)
-        if transaction is None or transaction.closing or not transaction.announced:
+        if transaction is None or transaction.closing or not transaction.pre_op_done:
             return {}
         if not 0 < transaction.opened_at <= moment:
             return {}

@@ -50,7 +50,7 @@ from ..replica_set import ReplicaSet
 from .change import Change, run_single_change
 from .eager_lock import Claim, OpenTransaction, OpenTransactions
 from .runner import Outcomes, Phases
-from .transaction import Transaction, may_defer_lock, may_use_compound
+from .transaction import Transaction, is_healthy, may_defer_lock, may_use_compound
 
 R = TypeVar("R")
 P = ParamSpec("P")
@@ -119,15 +119,15 @@ class DataChange(Change[R]):
         """
         before: Iatt | None = getattr(self.any_reply, "pre", None)
         only_suspects = self.done_on <= self.transaction.afr.suspects.children
-        stood = UNKNOWN if before is None or only_suspects else PreImage.of(before)
+        pre_image = UNKNOWN if before is None or only_suspects else PreImage.of(before)
         after: Iatt | None = getattr(self.any_reply, "post", None)
-        changed = stood if after is None or stood == UNKNOWN else stood.or_changed_to(after)
+        changed = pre_image if after is None or pre_image == UNKNOWN else pre_image.or_changed_to(after)
         exceptions = dict.fromkeys(self._outcome_unknown_on(), changed)
         for child, iatt in (self._on_full_disks or {}).items():
             # A size that this change cannot have produced indicates an out-of-band edit.
-            if stood != UNKNOWN and after is not None and stood.size <= iatt.size <= after.size:
+            if pre_image != UNKNOWN and after is not None and pre_image.size <= iatt.size <= after.size:
                 exceptions[child] = PreImage.of(iatt)
-        self.note(self.transaction.gfids[0], CONTENTS, stood, exceptions)
+        self.note(self.transaction.gfids[0], CONTENTS, pre_image, exceptions)
 
     def _appended(self) -> bool:
         """Return whether the write went beyond the previous end of the file.
@@ -217,7 +217,7 @@ class DataWriter:
         afr, there = self._afr, Loc(gfid)
         if afr.eager_lock and afr.post_op_delay and may_use_compound(afr, ()):
             self._transactions.open_prelocked(
-                OpenTransaction(afr, Kind.DATA, [InodeLock.for_data(there)], [there], newborn=True)
+                OpenTransaction(afr, Kind.DATA, [InodeLock.for_data(there)], [there], prelocked=True)
             )
 
     async def _enter(self, call: Call, target: Loc | Fd, span: Span) -> OpenTransaction:
@@ -377,14 +377,14 @@ async def change_counters(
 
 async def _may_skip_transaction(afr: ReplicaSet, call: Call, target: Loc | Fd) -> bool:
     copies = afr.copies
-    if len(copies.up) < len(copies.keys.pending) or afr.laggard_timeout or not afr.has_only_our_bricks:
+    if not is_healthy(afr) or not afr.has_only_our_bricks:
         return False
     slot = target.slots.get(afr) if isinstance(target, Fd) else None
     if slot is not None and (slot.missing or slot.lost):
         return False
     if not copies.last_readable(target.gfid):
         await readable_for(afr, call, target)
-    return len(copies.up) == len(copies.keys.pending) and copies.last_all_good(target.gfid)
+    return is_healthy(afr, [target.gfid])
 
 
 async def _change_flags(afr: ReplicaSet, call: Call, target: Loc | Fd, values: Mapping[str, bytes]) -> Xattrs:

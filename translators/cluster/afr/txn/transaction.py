@@ -52,14 +52,27 @@ from volgraph.graph.errors import ReplicasDiffer
 from volgraph.graph.fanout import Chain, answers_of, wind_fast
 from volgraph.graph.features import features_of, send_compound
 from volgraph.graph.xdata import BYPASS_KEY, MISSED_KEY
-from volgraph.translators.common.missed_changes import PreImage, page_of, unpack
+from volgraph.translators.common.missed_changes import PreImage, page_of
 
 from ..changelog import NOBODY, Changelog, Kind, Update, flag
+from ..journal import contents_pre_images
 from ..locks.internal import InodeLock, Lock
 from ..quorum import combined_error
 from ..read.inspection import partial_copy_error
 from ..replica_set import ReplicaSet
 from .runner import Outcomes, Phase, Phases, Steps, sent
+
+
+def is_healthy(afr: ReplicaSet, gfids: Collection[Gfid] = ()) -> bool:
+    """Return whether no replica is expected to miss a change to these objects, which the fast paths require.
+
+    All members are online, including any that the spec omits, and all were good at the last inspection. Stragglers are
+    not fenced either, since that needs to know which phase is late.
+    """
+    copies = afr.copies
+    is_complete = len(copies.up) == len(copies.keys.pending)
+    return is_complete and not afr.laggard_timeout and all(map(copies.last_all_good, gfids))
+
 
 # --- compound calls ---------------------------------------------------------------------------------------------------
 # The lock is sent in one message with the pre-op, and the post-op with the unlock. Each saves a round trip.
@@ -83,11 +96,7 @@ def accept_compound(afr: ReplicaSet, children: Collection[int]) -> bool:
 
 
 def may_use_compound(afr: ReplicaSet, gfids: Collection[Gfid]) -> bool:
-    """Return whether all replicas are online, accept compound calls, and were good at the last inspection."""
-    up = afr.copies.up
-    if len(up) < len(afr.copies.keys.pending) or not accept_compound(afr, up):
-        return False
-    return all(map(afr.copies.last_all_good, gfids))
+    return is_healthy(afr, gfids) and accept_compound(afr, afr.copies.up)
 
 
 def lock_and_pre_op(transaction: Transaction) -> Phases[Sequence[tuple[int, Mapping[str, bytes]]]]:
@@ -199,20 +208,16 @@ def check_stale_copies(
     outcomes = yield transaction.phase("look", transaction.live, ask)
     _leave(transaction, {child: each for child, each in outcomes.items() if each.errno == errno.ENOTCONN}, behind)
     witnesses = {child for child, outcome in outcomes.items() if outcome.ok and child not in tags}
-    stood: dict[str, PreImage] = {}  # by replica tag, its state when it first missed a change
-    for witness in sorted(witnesses):
-        for entry in unpack(outcomes[witness].reply.values.get(MISSED_KEY)):
-            if not entry.name:
-                stood[entry.copy] = stood.get(entry.copy, entry.stood).joined(entry.stood)
+    held = contents_pre_images(outcomes[witness].reply for witness in sorted(witnesses))
     holds = transaction.afr.suspects.holds
     # A copy journaled as written by the volume was compared in an earlier transaction.
-    compared = [child for child, tag in tags.items() if tag in stood and not stood[tag].is_ours and child in outcomes]
+    compared = [child for child, tag in tags.items() if tag in held and not held[tag].is_ours and child in outcomes]
     iatts = {child: outcomes[child].reply.iatt for child in compared if outcomes[child].ok}
     differing = [
         child
         for child, iatt in iatts.items()
         if not (child in records and records[child].unchanged_since_heal(iatt))
-        and not any(holds(child, iatt, each) for each in stood[tags[child]].each)
+        and not any(holds(child, iatt, each) for each in held[tags[child]].each)
     ]
     if differing and len(keys.pending) > 2:
         now = yield transaction.phase("look", witnesses, partial(transaction.ask_for_attributes, target=target))
@@ -220,10 +225,10 @@ def check_stale_copies(
         differing = [child for child in differing if not any(each.is_still(iatts[child]) for each in present)]
     transaction.live -= {child for child in compared if child in differing or child not in iatts}
     if unchanged := [child for child in iatts if child not in differing]:
-        recorded = yield transaction.update_phase(
+        journaled = yield transaction.update_phase(
             "pre-op", witnesses, target, keys.heal_targets(target.gfid, unchanged)
         )
-        _leave(transaction, {child: each for child, each in recorded.items() if not each.ok}, behind)
+        _leave(transaction, {child: each for child, each in journaled.items() if not each.ok}, behind)
 
 
 def _leave(transaction: Transaction, failed: Outcomes, behind: Collection[int]) -> None:
@@ -273,9 +278,9 @@ class Transaction:
     """For entry operations: participating replicas that are stale for this directory (see docs/replication.md)."""
     blamed: frozenset[int] = field(init=False, default=frozenset())
     """The replicas that missed a successful change."""
-    on_record: frozenset[int] = field(init=False, default=frozenset())
+    recorded: frozenset[int] = field(init=False, default=frozenset())
     """The replicas in `blamed` whose blame is stored on a quorum."""
-    announced: bool = field(init=False, default=False)
+    pre_op_done: bool = field(init=False, default=False)
     """Whether the pre-op was sent, perhaps not to all replicas, so that the post-op must clear its dirty flags."""
     outcome_unknown: bool = field(init=False, default=False)
     """Whether a change's outcome is unknown. The dirty flags then stay until a healer has compared the replicas."""
@@ -374,8 +379,8 @@ class Transaction:
     @property
     def has_unblamed_offline(self) -> bool:
         """For a transaction `in_doubt`: whether an offline server would count as a good replica when it returns."""
-        away = set(range(len(self.afr.children))) - self.afr.copies.up if self.afr.servers else ()
-        return any(not marks.pending[child][Kind.ENTRY] for marks in self._foreign_dirty.values() for child in away)
+        offline = set(range(len(self.afr.children))) - self.afr.copies.up if self.afr.servers else ()
+        return any(not marks.pending[child][Kind.ENTRY] for marks in self._foreign_dirty.values() for child in offline)
 
     @property
     def witnesses(self) -> frozenset[int]:
@@ -406,13 +411,13 @@ class Transaction:
             raise fail(errno.ENOTCONN, f"{self.afr.name}: too few children are up")
         if self.afr.servers and may_use_compound(self.afr, self.gfids) and not self._may_skip_pre_op():
             yield from self.begin_compound()
-        if not self.announced and not (yield from self._begin_step_by_step()):
+        if not self.pre_op_done and not (yield from self._begin_step_by_step()):
             return False
         if self._returned and (returned := (self._returned & self.live) - self.stand_ins):
             yield from check_stale_copies(self, returned, self._incomplete)
-            silent = (returned & self._lacking_bytes & self.live).difference(self._incomplete)
-            if silent and self.kind is Kind.DATA and self.good & self.live:
-                yield from self._flag_partial(silent)
+            unflagged = (returned & self._lacking_bytes & self.live).difference(self._incomplete)
+            if unflagged and self.kind is Kind.DATA and self.good & self.live:
+                yield from self._flag_partial(unflagged)
         if not self._may_proceed():
             yield from self._post_op(self.marked)
             return False
@@ -428,12 +433,12 @@ class Transaction:
         """
         self._register_dirty()
         for child, changelog in (yield from lock_and_pre_op(self)):
-            self.announced = True
+            self.pre_op_done = True
             self._read_blame(child, changelog)
-        if not self.announced:
+        if not self.pre_op_done:
             yield from self._unlock()  # whatever `lock_and_pre_op` could not release
             self._renew_lock_owner()
-        return self.announced
+        return self.pre_op_done
 
     def _begin_step_by_step(self) -> Phases[bool]:
         if self.pre_op_sent is not None:
@@ -591,7 +596,7 @@ class Transaction:
 
         Return False, after clearing the flags and unlocking, if the change may not proceed.
         """
-        self.announced = True
+        self.pre_op_done = True
         self._register_dirty()
         pre_op = Update(self.pre_op_values)
         for number, target in enumerate(self.marked, 1):
@@ -689,16 +694,16 @@ class Transaction:
         for gfid in self.gfids:
             self.afr.copies.ask_again(gfid)
 
-    def put_on_record(self, blame: frozenset[int]) -> Phases[None]:
+    def record_blame(self, blame: frozenset[int]) -> Phases[None]:
         """Write the blame for the current change to disk while the transaction stays open.
 
         A replica is blamed once per missed entry operation, but only once for all the data it misses.
         """
         if self.kind is Kind.ENTRY:
-            self.on_record -= blame
-        owed = (blame if self.kind is Kind.ENTRY else self.blamed) - self.on_record
-        if owed:
-            yield from self._add_to_counters(self.marked, owed, self.afr.copies.keys.blame(owed, [self.kind]))
+            self.recorded -= blame
+        to_blame = (blame if self.kind is Kind.ENTRY else self.blamed) - self.recorded
+        if to_blame:
+            yield from self._add_to_counters(self.marked, to_blame, self.afr.copies.keys.blame(to_blame, [self.kind]))
 
     # --- post-op -----------------------------------------------------------------------------------------------------
 
@@ -709,7 +714,7 @@ class Transaction:
             self.afr.healer.wake_later()  # a replica that stays online would not otherwise wake the healer
 
     @property
-    def ends_plainly(self) -> bool:
+    def ends_cleanly(self) -> bool:
         """Whether ending needs only the post-op and unlock: all replicas agreed and no fsync is due.
 
         Always false with `laggard-timeout`, because the caller must learn of a late reply.
@@ -725,12 +730,12 @@ class Transaction:
         after the reply to the first. A caller that did not wait for that and then computed for a long time would block
         all other clients with its locks.
         """
-        return self.ends_plainly and accept_compound(self.afr, self.live)
+        return self.ends_cleanly and accept_compound(self.afr, self.live)
 
     def _close(self) -> Phases[None]:
         self.afr.changed()
         if self.outcome_unknown:
-            if not self.announced:  # there was no pre-op, but the healer still needs a dirty flag
+            if not self.pre_op_done:  # there was no pre-op, but the healer still needs a dirty flag
                 yield from self._add_to_counters(self.marked, NOBODY, flag(self.afr.copies.keys.dirty, self.kind))
             yield from self._unlock()
             return
@@ -758,7 +763,7 @@ class Transaction:
         self.set_outcome_unknown()
         if kept & self.good:
             self.happened(refused)
-            yield from self.put_on_record(refused)
+            yield from self.record_blame(refused)
         return False
 
     def _sync_phase(self, children: Collection[int]) -> Phase:
@@ -768,17 +773,19 @@ class Transaction:
     def _post_op(self, marked: Sequence[Loc | Fd]) -> Phases[None]:
         """Clear the dirty flags, blame the replicas that missed a change, and unlock."""
         self._unregister_dirty()
-        owed = self.blamed - self.on_record
-        if self.announced and not owed and accept_compound(self.afr, self.live):
+        to_blame = self.blamed - self.recorded
+        if self.pre_op_done and not to_blame and accept_compound(self.afr, self.live):
             yield from post_op_and_unlock(self, dict.fromkeys(self.live, len(marked)))
-        elif self.announced or owed:
+        elif self.pre_op_done or to_blame:
             # One xattrop, so that no crash leaves a replica with neither the dirty flag nor the blame.
-            post_op = Update(self.post_op_values if self.announced else {})
-            yield from self._add_to_counters(marked, owed, post_op | self.afr.copies.keys.blame(owed, [self.kind]))
+            post_op = Update(self.post_op_values if self.pre_op_done else {})
+            yield from self._add_to_counters(
+                marked, to_blame, post_op | self.afr.copies.keys.blame(to_blame, [self.kind])
+            )
         if self.granted:
             yield from self._unlock()
 
-    def _add_to_counters(self, marked: Sequence[Loc | Fd], owed: frozenset[int], update: Update) -> Phases[None]:
+    def _add_to_counters(self, marked: Sequence[Loc | Fd], to_blame: frozenset[int], update: Update) -> Phases[None]:
         """Update the counters of the marked objects, one object at a time.
 
         The second update goes only to replicas that applied the first. If a rename is recorded in only one of its two
@@ -788,7 +795,7 @@ class Transaction:
         for target in marked:
             answers: Answers[Any] = Answers()
             self.xattrop(answers, self.afr.laggards.unfenced(children), target, update)
-            if answers.flawless and not owed and self.moved is None:
+            if answers.flawless and not to_blame and self.moved is None:
                 continue
             outcomes = yield sent("post-op", answers)
             self.drop(outcomes)  # a replica that fails here keeps its dirty flag
@@ -798,10 +805,10 @@ class Transaction:
             refusing, self._refusing = self._refusing & self.afr.copies.up, frozenset()
             yield self.update_phase("post-op", refusing, marked[0], flag(self.afr.copies.keys.incomplete))
         # Invalidate again: a reader may have inspected the replicas after the change but before the blame was stored.
-        for gfid in self.gfids if owed else ():
-            self.afr.copies.missed(gfid, owed)
-        if not owed or self._enough(children):
-            self.on_record |= owed
+        for gfid in self.gfids if to_blame else ():
+            self.afr.copies.missed(gfid, to_blame)
+        if not to_blame or self._enough(children):
+            self.recorded |= to_blame
             if self.moved is not None:
                 yield from self._forget_move(self.moved, children)
         else:
@@ -900,15 +907,15 @@ def may_defer_lock(afr: ReplicaSet, fd: Fd) -> bool:
         if child not in fd.slots or not features_of(child).local_locks:
             return False
     copies = afr.copies
-    if not afr.is_alone or afr.laggard_timeout or afr.suspects.children or copies.keys.arbiters:
+    if not is_healthy(afr) or not afr.is_alone or afr.suspects.children or copies.keys.arbiters:
         return False
     state = copies.inodes.known(fd.gfid)
     if state is None or state.generation != copies.generation or state.missed_removal:
         return False
-    return len(state.readable) == len(copies.up) == len(copies.keys.pending)
+    return len(state.readable) == len(copies.up)
 
 
-def announce(transaction: Transaction) -> bool:
+def pre_op_unlocked(transaction: Transaction) -> bool:
     """Do the pre-op without the lock.
 
     Return False if a replica refused or has other counters set. The lock is then taken, and `Transaction.begin`
@@ -917,7 +924,7 @@ def announce(transaction: Transaction) -> bool:
     children, values = transaction.afr.children, transaction.pre_op_values
     replies = wind_fast(children, "fxattrop", (transaction.call, transaction.marked[0], ADD, values))
     if type(replies) is list and [reply.values for reply in replies].count(values) == len(children):
-        transaction.announced = True
+        transaction.pre_op_done = True
         return True
     transaction.pre_op_sent = answers_of(children, replies)
     take_lock(transaction)
@@ -935,8 +942,8 @@ def take_lock(transaction: Transaction) -> None:
     transaction.drop(outcomes)
 
 
-def settle(transaction: Transaction) -> Answers[Any] | None:
-    """Do the post-op of a transaction that `ends_plainly`. A replica that refuses keeps its dirty flag.
+def post_op_unlocked(transaction: Transaction) -> Answers[Any] | None:
+    """Do the post-op of a transaction that `ends_cleanly`. A replica that refuses keeps its dirty flag.
 
     Return None if all replicas succeeded immediately, else their answers.
     """
