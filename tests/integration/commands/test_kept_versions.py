@@ -22,6 +22,7 @@ from volgraph.graph import ROOT_LOC, Call, Translator, fail
 from volgraph.graph.status.tree import NodeStatus, node_as_json, node_from_json
 from volgraph.text import SpecWords
 from volgraph.translators import Afr, Memory, Posix, Unify
+from volgraph.translators.cluster.afr import superblock
 from volgraph.translators.cluster.afr.heal import conflict_copies
 from volgraph.translators.common.cluster import file_of, is_conflict_copy, version_of
 
@@ -148,7 +149,7 @@ async def test_the_folder_is_on_record_before_the_version_has_its_name(tmp_path:
         async def rename(self, call: Call, old: Any, new: Any) -> Any:
             if is_conflict_copy(new.name):
                 found = (await self.child.getxattr(call, ROOT_LOC, None)).values
-                known.append(conflict_copies._unpacked(found.get(KEY, b"")) == [(new.parent, new.name)])
+                known.append(superblock._decode_conflict_copies(found.get(KEY, b"")) == ((new.parent, new.name),))
             return await self.child.rename(call, old, new)
 
     for name in "ab":
@@ -191,7 +192,7 @@ async def test_a_list_that_is_too_long_names_folders_and_all_versions_there_are_
                 await conflict_copies.record_conflict_copies(afr, gfid, [name.encode()])
         for child in afr.children:
             stored = (await child.getxattr(Call(), ROOT_LOC, KEY)).values[KEY]
-            assert len(stored) <= conflict_copies.LIST_BYTES_MAX
+            assert len(stored) <= superblock.CONFLICT_LIST_BYTES_MAX
         assert (await vol.health("m.vol")).tree.versions == 102
         await vol.rmtree("/one")
 
@@ -210,7 +211,7 @@ async def test_a_heal_takes_off_the_list_what_was_removed(disks: Path) -> None:
 
 @pytest.mark.parametrize("raw", [b"", b"short", bytes(16), bytes(17) + b"more", bytes(16) + b"\xffshort"])
 def test_a_list_that_is_damaged_ends_where_it_makes_no_sense(raw: bytes) -> None:
-    assert len(conflict_copies._unpacked(raw)) == (len(raw) >= 17 and not raw[16])
+    assert len(superblock._decode_conflict_copies(raw)) == (len(raw) >= 17 and not raw[16])
 
 
 async def test_a_disk_that_takes_no_list_ends_no_heal(tmp_path: Path, anyio_backend: str) -> None:

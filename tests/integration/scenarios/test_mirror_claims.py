@@ -168,7 +168,7 @@ async def test_a_change_outlives_the_second_server_after_another_program_has_hea
 ) -> None:
     """The program has seen that the first copy was blamed, and must not remember that."""
     monkeypatch.setattr(HealDaemon, "wake", lambda self: None)
-    monkeypatch.setattr(outdated, "ASK_SECONDS", 0.02)
+    monkeypatch.setattr(outdated, "POLL_SECONDS", 0.02)
     one, two = serve("one"), serve("two")
     async with volgraph.open(client_mirror(one, two)) as volume:
         one.kill()

@@ -25,7 +25,7 @@ from volgraph.translators.cluster.afr.heal import entry as entry_heal
 from volgraph.translators.cluster.afr.heal.context import HealContext
 from volgraph.translators.cluster.afr.heal.entry_actions import Places
 from volgraph.translators.cluster.afr.listing import PARKED_PREFIX
-from volgraph.translators.cluster.afr.membership import monitor
+from volgraph.translators.cluster.afr.membership import generations, monitor
 from volgraph.translators.cluster.afr.membership.generations import Generations
 from volgraph.translators.cluster.afr.membership.monitor import MembershipMonitor
 from volgraph.translators.cluster.afr.membership.outdated import LastUse
@@ -312,7 +312,7 @@ async def a_copy_with_a_new_name() -> None:
 
 
 def a_disk_is_never_older_than_it_was() -> AbstractContextManager[object]:
-    return mock.patch.object(Generations, "_knows_better", return_value=False)
+    return mock.patch.object(generations, "proves_rollback", return_value=False)
 
 
 async def a_disk_that_is_restored() -> None:
@@ -327,10 +327,10 @@ async def a_disk_that_is_restored() -> None:
 
 
 def each_copy_keeps_its_place_for_ever() -> AbstractContextManager[object]:
-    def by_the_spec(known: MembershipMonitor, child: int) -> Sequence[str]:
-        return known._afr.copies.keys.generation_numbers
+    def by_the_spec(known: MembershipMonitor, child: int) -> Sequence[int]:
+        return range(len(known._afr.copies.keys.pending))
 
-    return mock.patch.object(MembershipMonitor, "generation_keys_on", by_the_spec)
+    return mock.patch.object(MembershipMonitor, "positions_on", by_the_spec)
 
 
 async def a_copy_that_is_forgotten_beside_a_program() -> None:
@@ -342,7 +342,7 @@ async def a_copy_that_is_forgotten_beside_a_program() -> None:
         async with opened(stores, (1, 2, 3), names) as command:
             await command.take_out("b0")
         for child in (0, 1, 2, 0, 1, 2):
-            afr.known.ask(child)
+            afr.known.probe(child)
         must(afr.copies.up == {0, 1, 2}, "I08", "a good copy is taken for an older state")
 
 

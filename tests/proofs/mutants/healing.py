@@ -21,7 +21,7 @@ from volgraph.translators.cluster.afr.changelog import Changelog, Kind, clear
 from volgraph.translators.cluster.afr.heal import batch, context, entry
 from volgraph.translators.cluster.afr.heal.context import HealContext
 from volgraph.translators.cluster.afr.membership import outdated, reconfigure
-from volgraph.translators.cluster.afr.membership.outdated import Filling
+from volgraph.translators.cluster.afr.membership.outdated import ResyncMarkers
 from volgraph.translators.cluster.afr.read.inspection import look
 from volgraph.translators.storage.memory import Memory, MemoryStore
 
@@ -118,7 +118,7 @@ def a_disk_that_is_being_filled_does_not_say_so() -> AbstractContextManager[obje
     async def unsaid(*args: object, **how: object) -> None:
         pass
 
-    return mock.patch.object(Filling, "begin", unsaid)
+    return mock.patch.object(ResyncMarkers, "begin", unsaid)
 
 
 async def a_half_filled_disk_whose_only_accuser_goes_away() -> None:

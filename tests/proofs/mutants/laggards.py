@@ -29,7 +29,7 @@ def lifts_the_fence_at_once() -> Iterator[None]:
     def left(self: Fencing, answers: Answers[Any]) -> None:
         leave_behind(self, answers)
         self.fences.clear()
-        self._set_online(self._copies.admitted, True)
+        self._update(True)
 
     with mock.patch.object(Fencing, "_fence_stragglers", left):
         yield

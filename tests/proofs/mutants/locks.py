@@ -205,7 +205,7 @@ def waits_for_every_child() -> AbstractContextManager[object]:
     tell = Assembly._notify_parents
 
     def late(self: Assembly, better: bool) -> None:
-        if len(self.known.heard) == len(self.children):
+        if all(member.heard for member in self.copies.members):
             tell(self, better)
 
     return mock.patch.object(Assembly, "_notify_parents", late)

@@ -11,11 +11,12 @@ import anyio
 import pytest
 
 from tests.support.cluster.bench import Bench, Gate, afr_of
-from tests.support.cluster.identity_bench import disks, mirror_of_stores, used
+from tests.support.cluster.identity_bench import disks, mirror_of_stores, rejected, used
 from tests.support.storage.memory_stores import copied
-from volgraph.graph import ROOT_GFID, ROOT_LOC, ChildDown, ChildUp, Graph, State, fail
+from volgraph.graph import ROOT_GFID, ROOT_LOC, ChildDown, ChildUp, Graph, State, Translator, fail
+from volgraph.graph.admin import Diagnosable, find
 from volgraph.translators.cluster.afr import Afr
-from volgraph.translators.cluster.afr.membership.reconfigure import advice
+from volgraph.translators.cluster.afr.membership.state import Reject
 from volgraph.translators.cluster.unify import Unify
 from volgraph.translators.storage.memory import Memory, MemoryStore
 
@@ -23,6 +24,7 @@ pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
 MARK = "trusted.afr.mirror.filling.volgraph-id"
 READ = {
+    "readdir",
     "opendir",
     "lookup",
     "getxattr",
@@ -34,6 +36,13 @@ READ = {
     "readlink",
     "seek",
 }
+
+
+async def advice(afr: Translator) -> list[tuple[str, str]]:
+    """Return the code and the command of each problem that takes I/O to find."""
+    source = find(afr, Diagnosable)
+    assert source is not None
+    return [(each.code, " ".join(each.remedies[0].argv[1:-1])) for each in await source.investigate()]
 
 
 async def full(count: int) -> list[MemoryStore]:
@@ -144,7 +153,7 @@ async def test_a_mirror_stops_when_the_last_whole_copy_goes_and_goes_on_when_it_
     async with mirror_of_stores(await half_filled()) as bench:
         with bench.without(0):
             assert bench.top.state is State.DOWN
-            assert afr_of(bench).known.kept_out == {1}
+            assert afr_of(bench).copies.members.quarantined == {1}
             with pytest.raises(OSError) as caught:
                 await bench.read("d/f")
             assert caught.value.errno == errno.ENOTCONN
@@ -162,7 +171,7 @@ async def test_one_whole_copy_of_three_is_enough_beside_one_that_is_being_filled
             assert await bench.read("d/e/g") == b"whole"
     async with mirror_of_stores(copied(stores), off=[0, 1], quorum_type=quorum) as bench:
         assert bench.top.state is State.DOWN
-        assert afr_of(bench).known.reasons["b2"].startswith("it is not complete: it was being filled from b0 and b1")
+        assert rejected(afr_of(bench)) == {"b2": Reject.INCOMPLETE}
 
 
 async def test_a_new_disk_and_a_stale_copy_are_no_quorum_for_old_bytes() -> None:
@@ -218,20 +227,20 @@ async def test_the_healer_completes_a_copy_by_itself() -> None:
 
 async def test_a_person_is_told_if_the_heal_that_fills_a_copy_was_broken_off() -> None:
     async with mirror_of_stores(await half_filled()) as bench:
-        assert await advice(afr_of(bench)) == "b1 is being filled and not complete: heal goes on"
+        assert await advice(afr_of(bench)) == [("resyncing", "heal")]
         assert (await afr_of(bench).heal()).clean
-        assert await advice(afr_of(bench)) == ""
+        assert await advice(afr_of(bench)) == []
 
 
 async def test_a_person_is_told_if_an_acceptance_was_broken_off() -> None:
     stores = await empty_beside_full()
-    assert await filled_until_killed(stores, "b1", steps=6)
+    assert await filled_until_killed(stores, "b1", steps=2)
     async with mirror_of_stores(stores) as bench:
         assert (await afr_of(bench).heal()).clean
-        assert await advice(afr_of(bench)) == "b1 is being filled and not complete: heal --accept b1 goes on"
+        assert await advice(afr_of(bench)) == [("resyncing", "heal --accept b1")]
         await afr_of(bench).accept("b1")
         assert (await afr_of(bench).heal()).clean
-        assert await advice(afr_of(bench)) == ""
+        assert await advice(afr_of(bench)) == []
         assert bench.images_equal()
 
 
@@ -255,7 +264,7 @@ async def test_applications_neither_see_nor_remove_the_mark() -> None:
 async def test_a_copy_that_is_not_complete_fills_no_other() -> None:
     stores = await half_filled()
     async with mirror_of_stores(stores) as bench:
-        with pytest.raises(OSError, match="no other child is complete, so none can fill b0"):
+        with pytest.raises(OSError, match="no other replica is complete"):
             await afr_of(bench).accept("b0")
 
 
@@ -343,4 +352,4 @@ async def test_a_name_that_is_made_between_two_listings_is_no_difference() -> No
         await bench.write("new", b"new")
         gate.open()
         await anyio.wait_all_tasks_blocked()
-    assert told == [""]
+    assert told == [[]]

@@ -12,7 +12,8 @@ from volgraph.graph import (
     Graph,
 )
 from volgraph.translators.cluster.afr import Afr
-from volgraph.translators.cluster.afr.membership.identity import Identity
+from volgraph.translators.cluster.afr.membership.state import Reject
+from volgraph.translators.cluster.afr.superblock import Identity
 from volgraph.translators.storage.memory import Memory, MemoryStore
 
 KEY = "trusted.afr.mirror.volgraph-id"
@@ -46,7 +47,13 @@ async def used(count: int) -> list[MemoryStore]:
 
 
 def identity(store: MemoryStore, key: str = KEY) -> Identity | None:
-    return Identity.read(store.inodes[ROOT_GFID].xattrs.get(key))
+    value = store.inodes[ROOT_GFID].xattrs.get(key)
+    return Identity.decode(value) if value else None
+
+
+def rejected(afr: Afr) -> dict[str, Reject]:
+    """Return why each rejected replica is, by name."""
+    return {member.name: member.rejection.reason for member in afr.copies.members if member.rejection is not None}
 
 
 async def filled(bench: Bench, name: str) -> None:

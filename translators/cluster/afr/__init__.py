@@ -7,7 +7,7 @@ Modules, in reading order:
     replica_set    state and interfaces shared by all components; read replica selection
     replicas       the online replicas, cached object state, unclean replicas, clock skew
     assembly       construction, child events and operator commands
-    changelog      on-disk pending counters and dirty flags, and all xattr keys
+    changelog      on-disk pending counters and dirty flags, and their keys
     journal        the change journal: missed entries and their pre-images
     superblock     the records on each brick root
     quorum         quorum, blame and heal direction, as pure functions

@@ -33,6 +33,7 @@ from .changelog import Field
 from .heal.conflict_copies import count_conflict_copies
 from .heal.conflicts import backlog_of, entry_conflicts, with_versions
 from .heal.context import lacking
+from .heal.history import history_of, note_undecided
 from .heal.pending import copies_with_counters, is_conflict
 from .heal.throttle import ScrubThrottle, Throttle
 from .heal.trigger import HealTrigger
@@ -40,7 +41,7 @@ from .membership.outdated import last_change
 from .membership.reconfigure import Foreign, ForeignDisk, clear_disk_blame, files, were_never_filled
 from .membership.state import Reject
 from .reconcile.policy import Policy
-from .superblock import history_of, note_undecided
+from .superblock import ResyncMarker
 
 CONCURRENT_LOOKUPS = 64
 PATHS_SHOWN = 3
@@ -145,7 +146,7 @@ class AfrAdmin(SelfHealing, Replicating, Membership, Handover, EagerLocking):
         if not self._started:
             return ()
         copies = self.afr.copies
-        since = {child: at / 1e9 for child, at in copies.went_at.items()}
+        since = {each.index: each.departed_ns / 1e9 for each in copies.members if each.departed_ns is not None}
         return [
             MemberInfo(name, child in copies.up, child not in copies.left_out, since.get(child))
             for child, name in enumerate(copies.names)
@@ -327,16 +328,18 @@ async def _remaining(afr: Assembly, name: str) -> Remaining:
     """
     if name in [child.name for child in afr.copies.children_up()]:
         return Remaining()
-    left = afr.known.admitted - afr.laggards.fenced - {afr.copies.names.index(name)}
-    others = sorted(left or afr.known.unfilled)
+    members = afr.copies.members
+    unfinished = members.rejected_as(Reject.INCOMPLETE)
+    left = members.admitted - afr.laggards.fenced - {afr.copies.names.index(name)}
+    others = sorted(left or unfinished)
     if others and await were_never_filled(afr, others):
         return Remaining(empty=tuple(map(afr.copies.name_of, others)))
     incomplete = dict[str, list[bytes]]()
-    behind = set(filter(afr.known.filling.is_behind, afr.known.unfilled))
-    for child in sorted(afr.known.unfilled - behind):
-        began_ns = afr.known.filling.marks[child].began_ns
+    behind = unfinished - members.resyncing
+    for child in sorted(unfinished - behind):
+        began_ns = (members[child].resync or ResyncMarker()).began_ns
         incomplete[afr.copies.name_of(child)] = await _changed_since(afr.children[child], began_ns)
-    if not afr.behind.may_serve(left):
+    if not members.may_serve(left):
         behind |= left
     incomplete |= {afr.copies.name_of(child): [] for child in sorted(behind)}
     left |= behind
@@ -388,7 +391,11 @@ def _require_own_place(afr: Assembly, name: str) -> None:
     names = [child.name for child in afr.children]
     local = [child.name for child in afr.children if not any(node.remote for node in children_first(child))]
     former = afr.copies.keys.pending[names.index(name)].removeprefix("trusted.afr.")
-    if local == [name] != [former] and not afr.pending_names and afr.known.is_rejected(names.index(name), Reject.BLANK):
+    if (
+        local == [name] != [former]
+        and not afr.pending_names
+        and names.index(name) in afr.copies.members.rejected_as(Reject.BLANK)
+    ):
         raise refusal(
             errno.ENODATA,
             f"{name} is not accepted: it would replace the replica that was called {former}",

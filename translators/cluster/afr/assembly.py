@@ -28,7 +28,6 @@ from volgraph.graph.admin import Diagnosable
 
 from .changelog import DEFAULT_DIRTY_KEY, Field, Keys
 from .heal.daemon import HealDaemon, untold
-from .heal.pending import lacks_only_damaged
 from .heal.throttle import Throttle
 from .listing import ListingCache
 from .locks.forwarded import CallerLocks
@@ -36,23 +35,16 @@ from .locks.open_fds import OpenFiles
 from .locks.posix import ApplicationLocks
 from .membership.clients import DegradedLocks, StaleMarkers, require_known_to_none
 from .membership.fencing import Fencing
-from .membership.generations import Generations
 from .membership.monitor import MembershipMonitor
-from .membership.outdated import (
-    blame_each_other,
-    left_behind,
-    may_blame_unseen_copy,
-    outdated_ignoring_conflicts,
-    remember_blamed_copy,
-    watch,
-)
+from .membership.outdated import ResyncMarkers, watch
 from .membership.reconfigure import accept, older_than, require_removable, take_out
+from .membership.state import State as MemberState
 from .reconcile.policy import Policy
 from .replica_set import ReadChoice, ReplicaSet
 from .replicas import Clocks, Copies, OfflineLog, OutdatedReplicas, UncleanReplicas
 from .report import HealItem, HealReport
 from .scan import JoinedIndices
-from .status import AfrStatus
+from .status import AfrStatus, as_text
 from .txn.dir_write import EntryWriter
 from .txn.eager_lock import OpenTransactions
 from .txn.inode_write import DataWriter
@@ -71,6 +63,7 @@ class Assembly(ReplicaSet):
     content_changes: DataWriter = attrs.field(init=False, repr=False)
     name_changes: EntryWriter = attrs.field(init=False, repr=False)
     known: MembershipMonitor = attrs.field(init=False, repr=False)
+    filling: ResyncMarkers = attrs.field(init=False, repr=False)
     crawler: HealDaemon = attrs.field(init=False, repr=False)
     indices: JoinedIndices = attrs.field(init=False, repr=False)
     absences: OfflineLog = attrs.field(init=False, repr=False)
@@ -90,7 +83,7 @@ class Assembly(ReplicaSet):
         self.told_behind = StaleMarkers(self)
         clock = self.seams.clock
         self.laggards = Fencing(
-            copies, self.laggard_timeout, clock, self.take_part, lambda child: self.known.ask(child)
+            copies, self.laggard_timeout, clock, self.update_members, lambda child: self.known.probe(child)
         )
         self.suspects = UncleanReplicas(copies)
         self.clocks = Clocks(copies, self.suspects, clock)
@@ -103,14 +96,13 @@ class Assembly(ReplicaSet):
         self.application_locks = ApplicationLocks(self, self.files, self.caller_locks)
         self.content_changes = DataWriter(self, self.transactions, self.files, self.application_locks)
         self.name_changes = EntryWriter(self, self.transactions, self.content_changes.prelock_new_file)
-        generation_numbers = Generations(self)
-        self.changed = generation_numbers.changed
-        self.known = MembershipMonitor(self, generation_numbers, self.take_part)
-        self.filling = self.known.filling
+        self.known = MembershipMonitor(self, self.update_members, self._update_down_reason)
+        self.changed = self.known.generations.changed
+        self.filling = ResyncMarkers(self)
         self.healer = self.crawler = HealDaemon(self)
         self.indices = JoinedIndices(self)
         if self.name in [node.name for node in children_first(self)[:-1] if isinstance(node, ReplicaSet)]:
-            raise fail(errno.EINVAL, f"{self.name}: an afr below it has the same name, and would share its locks")
+            raise fail(errno.EINVAL, f"{self.name}: an afr below it has the same name and would share its locks")
 
     def _keys(self) -> Keys:
         pending = tuple(map(Field.PENDING.key, self.pending_names or [child.name for child in self.children]))
@@ -124,7 +116,7 @@ class Assembly(ReplicaSet):
         if cast(type, protocol) is Diagnosable and hasattr(
             self, "indices"
         ):  # there is nothing to report before `start`
-            return cast(P, AfrStatus(self, self.known))
+            return cast(P, self._status)
         return super().implementation(protocol)
 
     # --- child events ------------------------------------------------------------------------------------------------
@@ -144,12 +136,13 @@ class Assembly(ReplicaSet):
         elif isinstance(event, Contention):
             self._contended(event)
         elif isinstance(event, ChildUp):
-            self.known.came(child)
+            self.known.link_up(child)
             self.laggards.back(child)
         elif isinstance(event, ChildDown):
             self.absences.went(child, event.reason)
             self.laggards.cut(child)
-            self.known.went(child)
+            self.suspects.went(child)
+            self.known.link_down(child)
         elif isinstance(event, ChildChanged):
             self.copies.generation += 1
             self.transactions.close_all_soon()  # a brick that reconnected below the child has none of their locks
@@ -165,7 +158,7 @@ class Assembly(ReplicaSet):
         self.laggards.close()
         self.application_locks.close()
         self.transactions.disable_eager_locks()
-        self.known.generation_numbers.close()
+        self.known.generations.close()
 
     def _contended(self, event: Contention) -> None:
         """Handle lock contention: release an eager lock now if it is idle, or else after the current change."""
@@ -174,68 +167,44 @@ class Assembly(ReplicaSet):
         elif not event.name:
             self.transactions.contended(event.gfid, is_dir=event.name is not None)
 
-    def take_part(self, admitted: Collection[int], better: bool) -> None:
-        """Bring exactly the `admitted` replicas online, except those that are fenced or outdated.
+    def update_members(self, better: bool) -> None:
+        """Decide which admitted replicas serve, and carry out the effects of all transitions since the last call.
 
         `better` means that a child connected or reported new state, so operations that failed may now succeed.
         """
-        copies, suspect = self.copies, self.suspects.decisive
-        admitted = self.told_behind.may_serve(admitted, self.known.identities)
-        gone, copies.admitted = copies.admitted - admitted, admitted
-        self.absences.take_part(copies.admitted)
-        for child in sorted((copies.admitted - self.laggards.fenced) ^ copies.up):
-            self._turn(child, child not in copies.up)
-        for child in sorted(gone):
-            copies.departures[child] += 1
-            copies.went_at[child] = self.seams.clock.time_ns()
+        members, was_unclean = self.copies.members, self.suspects.decisive
+        self.told_behind.exchange()
+        members.select_serving(self.laggards.fenced)
+        online, active = members.in_state(MemberState.ONLINE), members.in_state(MemberState.ONLINE, MemberState.FENCED)
+        arrived, departed = online - members.online, members.active - active
+        self.absences.log_returns(active)
+        for child in sorted(online ^ members.online):  # it holds none of the locks of the changes in flight
+            self.copies.generation += 1
+            self.transactions.child_state_changed(child)
+            for change in self.copies.under_way:
+                change.live.discard(child)
+        members.refresh()
+        if arrived:
+            self.crawler.wake()
+            self.known.generations.came_up()
+            if self.behind.being_healed():
+                self.tasks.start_daemon(watch(self))
+        for child in sorted(departed):
+            members[child].departures += 1
+            members[child].departed_ns = self.seams.clock.time_ns()
             self.files.went(child)
             self.application_locks.went(child)
         self.application_locks.wake()
-        self._mark_outdated_replicas()
-        self.doing_without.kept_out = self.known.kept_out
-        self.doing_without.tell()
-        self._notify_parents(better or self.suspects.decisive != suspect)
+        if self.known.checking:
+            self.filling.mark_where_needed()
+            for child in sorted(members.rolled_back & members.quarantined):
+                self.filling.mark_rolled_back(child, self.known.generations.witnesses(child))
+        self.doing_without.update()
+        self._notify_parents(better or self.suspects.decisive != was_unclean)
 
     def _publish_outdated(self) -> None:
-        self.doing_without.tell()
-        self.told_behind.tell()
-
-    def _mark_outdated_replicas(self) -> None:
-        if self.known.checking:
-            for child, have_it in left_behind(self, self.known.blaming).items():
-                if child not in self.known.filling.marks:
-                    self.known.filling.notes.append(self.tasks.start(self._mark_if_outdated(child, have_it)))
-            if blame_each_other(self, self.known.blaming) and not self.known.filling.marks:
-                self.known.filling.notes.append(self.tasks.start(self._mark_both_outdated()))
-            if (
-                self.self_heal_daemon
-                and not self.graph.options.one_shot
-                and may_blame_unseen_copy(self, self.known.blaming)
-            ):
-                self.tasks.start_daemon(remember_blamed_copy(self))
-            for child in sorted(self.known.generation_numbers.rolled_back & self.known.kept_out):
-                self.known.filling.mark_rolled_back(child, self.known.generation_numbers.witnesses(child))
-
-    async def _mark_both_outdated(self) -> None:
-        with suppress(OSError):
-            for child in sorted(await outdated_ignoring_conflicts(self)):
-                await self._mark_if_outdated(child, frozenset(range(len(self.children))) - {child})
-
-    async def _mark_if_outdated(self, child: int, have_it: frozenset[int]) -> None:
-        with suppress(OSError):
-            if await lacks_only_damaged(self, child):
-                return
-        await self.known.filling.mark_outdated(child, have_it)
-
-    def _turn(self, child: int, up: bool) -> None:
-        self.copies.generation += 1
-        self.transactions.child_state_changed(child)
-        self.copies.turned(child, up)
-        if up:
-            self.crawler.wake()
-            self.known.generation_numbers.came_up()
-            if self.behind.being_healed():
-                self.tasks.start_daemon(watch(self))
+        self.doing_without.update()
+        self.told_behind.update()
 
     def _notify_parents(self, better: bool) -> None:
         """Report this node's state to its parents. It is not reported down until every child has reported in."""
@@ -244,21 +213,33 @@ class Assembly(ReplicaSet):
                 self.rise(ChildUp(self))
             elif better:
                 self.rise(ChildChanged(self))
-        elif self.state is State.UP or (self.state is State.UNKNOWN and len(self.known.heard) == len(self.children)):
-            self.rise(ChildDown(self, self.known.why_down()))
+        elif self.state is State.UP or (
+            self.state is State.UNKNOWN and all(each.heard for each in self.copies.members)
+        ):
+            self.rise(ChildDown(self, self._status.down_reason()))
         else:
-            self.known.explain()
+            self._update_down_reason()
+
+    def _update_down_reason(self) -> None:
+        if self.state is not State.UP:
+            self.down_reason = self._status.down_reason()
+        self.graph.node_changed()
+
+    # --- state for the operator --------------------------------------------------------------------------------------
+
+    @property
+    def _status(self) -> AfrStatus:
+        return AfrStatus(self, self.known)
 
     @property
     def kept_out(self) -> Mapping[str, str]:
-        return self.known.advice if hasattr(self, "known") else {}
+        """The rejected replicas, by name, each with the reason and the remedies as text."""
+        return as_text(self._status.rejected()) if hasattr(self, "known") else {}
 
     @property
     def left_out(self) -> Mapping[str, str]:
         """Replicas missing from the spec, by name, each with a warning that it may have newer changes."""
-        names = map(self.copies.name_of, sorted(self.copies.left_out))
-        why = "is not in this spec and may have newer files (is the spec old? get the present one"
-        return {name: f"{why}; lost? heal --forget {name})" for name in names}
+        return as_text(self._status.unconfigured())
 
     @property
     def stale_replicas(self) -> dict[str, list[str]]:
@@ -267,14 +248,13 @@ class Assembly(ReplicaSet):
         return {name_of(child): sorted(map(name_of, self.behind.newer_than(child))) for child in self.behind.children}
 
     def inherit_stale_replicas(self, stale: Mapping[str, Collection[str]]) -> None:
-        """Adopt another client's `stale_replicas`, except where their journal is online or was abandoned."""
+        """Adopt another client's `stale_replicas`, except where a newer replica is online beside the stale one."""
         numbers, up = {child.name: number for number, child in enumerate(self.children)}, self.copies.up
-        forgotten = {child.name for child in self.children if child.state is not State.UP} & self.kept_out.keys()
         for name in stale.keys() & numbers.keys():
-            newer = frozenset(numbers[each] for each in numbers.keys() & stale[name] if each not in forgotten)
+            newer = frozenset(numbers[each] for each in numbers.keys() & stale[name])
             if newer and not (numbers[name] in up and newer & up):
                 self.behind.missed([numbers[name]], newer)
-                self.take_part(self.known.admitted, better=False)
+                self.update_members(better=False)
 
     @property
     def settled(self) -> bool:
@@ -287,12 +267,7 @@ class Assembly(ReplicaSet):
         It gives `up` or `down`, each rejected or fenced replica with the reason, the replicas missing from the spec,
         and the error that ended the last heal.
         """
-        out = {name: f"kept out: {why}" for name, why in self.known.advice.items()}
-        out |= {self.children[child].name: "fenced: it owes an answer" for child in self.laggards.fenced}
-        words = [f"{name} {why}" for name, why in out.items()]
-        words += [f"{name} {why}" for name, why in self.left_out.items()]
-        words += [f"the healer {self.crawler.trouble}"] if self.crawler.trouble else []
-        return ", ".join([self.state.value, *words])
+        return self._status.summary()
 
     # --- disconnect and release --------------------------------------------------------------------------------------
 
@@ -337,16 +312,16 @@ class Assembly(ReplicaSet):
         ENOTEMPTY if the disk belongs to another mirror and `join` is false.
         """
         await self.known.quiet()
-        if len(self.copies.up) > 1 and child_name in self.known.reasons:
+        if len(self.copies.up) > 1 and child_name in self.kept_out:
             with suppress(OSError):  # a failing disk must not block the replacement of another
                 await self.heal(told=told)
         self.crawler.after_accept = []
         numbers = [number for number, child in enumerate(self.children) if child.name == child_name]
-        for other in [other for number in numbers for other in self.known.generation_numbers.discard_former(number)]:
-            self.known.ask(other)
+        for other in [other for number in numbers for other in self.known.generations.discard_former(number)]:
+            self.known.probe(other)
             await self.known.quiet()
-        await accept(self, self.known, child_name, join)
-        self.behind.given_up(numbers[0])
+        await accept(self, self.known, self.filling, child_name, join)
+        self.behind.abandon(numbers[0])
 
     async def older_than(self, child_name: str) -> list[str]:
         """Return the replicas known to lack changes that only this child's former disk has.
@@ -363,14 +338,14 @@ class Assembly(ReplicaSet):
         `reconfigure.take_out` does.
         """
         await self.known.quiet()
-        number = require_removable(self, self.known, copy)
+        number = require_removable(self, copy)
         if number in self.copies.left_out:
-            await require_known_to_none(self, self.known.identities, number)
-        self.behind.given_up(number)
-        self.told_behind.given_up = True
-        self.take_part(self.known.admitted, better=True)  # abandon its unique changes so the others can serve
+            await require_known_to_none(self, self.copies.members.identities, number)
+        self.behind.abandon(number)
+        self.told_behind.withdrawn = True
+        self.update_members(better=True)  # abandon its unique changes so the others can serve
         await self.rest()
-        await take_out(self, self.known, lambda: self.crawler.candidates(False), copy)
+        await take_out(self, self.known, self.filling, lambda: self.crawler.candidates(False), copy)
 
     async def heal(
         self,

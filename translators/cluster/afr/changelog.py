@@ -33,7 +33,7 @@ from __future__ import annotations
 
 import errno
 import struct
-from collections.abc import Collection, Container, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from enum import Enum, IntEnum
 from functools import reduce
 from operator import sub
@@ -54,8 +54,10 @@ from volgraph.translators.common.missed_changes import (
     pack,
     replica_tag,
 )
-from volgraph.translators.storage.changelog import AFR_PREFIX, DIRTY, GENERATION_SUFFIX, ID_SUFFIX, index_of
+from volgraph.translators.storage.changelog import AFR_PREFIX, DIRTY, GENERATION_SUFFIX, index_of
 from volgraph.translators.storage.changelog import ARBITER_MARKER as ARBITER_MARKER
+
+from . import superblock
 
 COUNTERS = struct.Struct(">3I")
 ZEROS = bytes(COUNTERS.size)
@@ -153,7 +155,7 @@ def highest(replicas: Iterable[Xdata | None]) -> dict[str, bytes]:
 
 
 class Field(Enum):
-    """What an xattr of afr holds. Its key is `trusted.afr.`, a name, and this suffix.
+    """What a changelog xattr holds. Its key is `trusted.afr.`, a name, and this suffix.
 
     The name is that of a replica for `PENDING` and `MOVED`, and that of the afr otherwise.
     """
@@ -165,47 +167,18 @@ class Field(Enum):
     NAMES_DIRTY = ".volgraph-names.dirty"
     UNVERIFIED = ".volgraph-unverified.dirty"
     INCOMPLETE = ".volgraph-incomplete"
-    GENERATION = GENERATION_SUFFIX
-    IDENTITY = ID_SUFFIX
-    # Further root keys. They share the identity's suffix so that bricks do not treat them as counters.
-    COMPARED = f".compared{ID_SUFFIX}"
-    COPIES = f".copies{ID_SUFFIX}"
-    FAREWELLS = f".farewells{ID_SUFFIX}"
-    FILLING = f".filling{ID_SUFFIX}"
-    HISTORY = f".history{ID_SUFFIX}"
-    PASSED_WITHOUT = f".without{ID_SUFFIX}"
-    REPLACED = f".replaced{ID_SUFFIX}"
-    SUSPECT = f".suspect{ID_SUFFIX}"
-    USED = f".used{ID_SUFFIX}"
-    VERSIONS = f".versions{ID_SUFFIX}"
-    WANTED = f".wanted{ID_SUFFIX}"
 
     def key(self, name: str) -> str:
         return f"{AFR_PREFIX}{name}{self.value}"
 
 
 DEFAULT_DIRTY_KEY = "trusted.afr.dirty"
-_LONGEST_FIRST = sorted(Field, key=lambda field: -len(field.value))
 
 
-def parse_key(key: str, siblings: Container[str] = ()) -> tuple[str, Field] | None:
-    """Split an xattr key into its name and field. Return None if it does not belong to afr.
-
-    Names may contain dots, so `trusted.afr.a.history.volgraph-id` is the history of mirror `a` if its identity is among
-    the `siblings`, the other keys of the same root. Otherwise it is the identity of mirror `a.history`.
-    """
-    if key == DEFAULT_DIRTY_KEY:
-        return "", Field.DIRTY
-    for field in _LONGEST_FIRST:
-        name = key.removeprefix(AFR_PREFIX).removesuffix(field.value)
-        needs_identity = field is not Field.IDENTITY and field.value.endswith(ID_SUFFIX)
-        if name and key == field.key(name) and (not needs_identity or Field.IDENTITY.key(name) in siblings):
-            return name, field
-    return None
-
-
-def generation_keys(name: str, children: int) -> tuple[str, ...]:
-    return tuple(Field.GENERATION.key(f"{name}.{place}") for place in range(children))
+def is_ambiguous_name(replica: str) -> bool:
+    """Return whether the pending key of a replica with this name could be taken for another key of afr."""
+    key, suffixes = Field.PENDING.key(replica), tuple(field.value for field in Field if field.value)
+    return key == DEFAULT_DIRTY_KEY or replica.endswith(suffixes) or superblock.parse_key(key) is not None
 
 
 Journal = dict[bytes, dict[int, PreImage]]
@@ -272,32 +245,6 @@ class Keys:
     """The afr's name."""
     own_dirty: str = ""
     """The dirty flag of an eagerly locked directory. Only volgraph reads it."""
-    identity: str = ""
-    """On each root: the replica UUIDs."""
-    generation_numbers: tuple[str, ...] = ()
-    """On each root: the generation number of each replica, by its position in the list under `copies`."""
-    solo_runs: str = ""
-    """On each root: the generations that this replica passed while others were offline (solo runs)."""
-    copies: str = ""
-    """On each root: the `pending` keys of all members, including those missing from the spec."""
-    compared: str = ""
-    """On a root: the scrub cursor."""
-    history: str = ""
-    """On each root: when the last heal ended."""
-    versions: str = ""
-    """On each root: where conflict copies were saved."""
-    filling: str = ""
-    """On the root of a replica that is resyncing or otherwise incomplete."""
-    replaced: str = ""
-    """On each root: the UUIDs of replaced disks."""
-    tombstones: str = ""
-    """On each root: tombstones with the last generation of replaced and removed disks."""
-    used: str = ""
-    """On each root: when the replica was last in use."""
-    wanted: str = ""
-    """On each root: the `replicate` rules that were last applied to all files."""
-    suspect: str = ""
-    """On each root: a mirror above has yet to heal what this one may have lost in an unclean shutdown."""
     incomplete: str = ""
     """The flag of a partial copy."""
     unverified: str = ""
@@ -309,7 +256,7 @@ class Keys:
     asked: dict[str, int] = attrs.field(init=False)
     """Lookup xdata that requests all counters. The values are their sizes, as in GlusterFS."""
     own: frozenset[str] = attrs.field(init=False)
-    """All keys reserved by this afr."""
+    """All keys reserved by this afr: those of the changelog and of the superblock."""
     _begun: Sequence[dict[str, bytes]] = attrs.field(init=False)
     """The pre-op xattrop values, by kind of change."""
     _ended: Sequence[dict[str, bytes]] = attrs.field(init=False)
@@ -332,19 +279,6 @@ class Keys:
             dirty=Field.SPARE_DIRTY.key(afr) if dirty in pending else dirty,
             afr=afr,
             own_dirty=Field.NAMES_DIRTY.key(afr),
-            identity=Field.IDENTITY.key(afr),
-            generation_numbers=generation_keys(afr, len(pending)),
-            solo_runs=Field.PASSED_WITHOUT.key(afr),
-            copies=Field.COPIES.key(afr),
-            compared=Field.COMPARED.key(afr),
-            history=Field.HISTORY.key(afr),
-            versions=Field.VERSIONS.key(afr),
-            filling=Field.FILLING.key(afr),
-            replaced=Field.REPLACED.key(afr),
-            tombstones=Field.FAREWELLS.key(afr),
-            used=Field.USED.key(afr),
-            wanted=Field.WANTED.key(afr),
-            suspect=Field.SUSPECT.key(afr),
             incomplete=Field.INCOMPLETE.key(afr),
             unverified=Field.UNVERIFIED.key(afr),
             arbiters=arbiters,
@@ -362,11 +296,7 @@ class Keys:
     @own.default
     def _all_names(self) -> frozenset[str]:
         of_changes = (self.dirty, self.own_dirty, self.incomplete, self.unverified, *self.pending, *self.moved)
-        notes = (self.compared, self.history, self.versions, self.used, self.wanted, self.tombstones, self.suspect)
-        generation_numbers = (*self.generation_numbers, self.solo_runs)
-        return frozenset(
-            (*of_changes, self.identity, self.copies, self.replaced, self.filling, *notes, *generation_numbers)
-        )
+        return frozenset((*of_changes, *superblock.keys(self.afr, positions=range(len(self.pending)))))
 
     @_begun.default
     def _default_pre_ops(self) -> Sequence[dict[str, bytes]]:
@@ -389,6 +319,10 @@ class Keys:
     @_released.default
     def _default_eager_post_op(self) -> dict[str, bytes]:
         return {self.own_dirty: packed(Kind.ENTRY, -1)}
+
+    @property
+    def suspect(self) -> str:
+        return superblock.keys(self.afr, ["unclean"])[0]
 
     def owned(self, name: str) -> bool:
         """Return whether this afr reserves the xattr."""

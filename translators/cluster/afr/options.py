@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from functools import cached_property
@@ -17,7 +16,7 @@ from volgraph.graph.healing import RULE_FORMS
 from volgraph.graph.registry import USE_GLUSTERFS
 from volgraph.translators.common.cluster import fits, pattern_warning
 
-from .changelog import NOBODY, Field, parse_key
+from .changelog import NOBODY, is_ambiguous_name
 from .quorum import Quorum, quorum_of, risks_of
 from .reconcile.policy import Policy
 
@@ -65,10 +64,10 @@ class ReplicaCounts:
         """The replica counts that a file can have."""
         return frozenset((self.children, *(number for _, number in self.rules)))
 
-    def noted(self, copies: Sequence[str]) -> bytes:
-        """Return the value stored on each root once all files conform. Empty if every replica holds every file."""
+    def stamp(self, pending: Sequence[str]) -> tuple[str, ...]:
+        """Return `Superblock.replica_rules` for when all files conform. Empty if every replica holds every file."""
         rules = ",".join(f"{pattern}:{number}" for pattern, number in self.rules)
-        return b"" if self.everywhere else os.fsencode("\0".join([ANY_CASE, rules, *copies]))
+        return () if self.everywhere else (ANY_CASE, rules, *pending)
 
     def of(self, name: bytes) -> int:
         """Return how many replicas should hold the data of a file with this name; all if no pattern matches."""
@@ -296,7 +295,7 @@ class AfrSettings(Translator):
         # All processes on a host see the same local disks, so only remote replicas can be partitioned.
         found = risks_of(self.asked_quorum) if any(node.remote for node in children_first(self)) else []
         for name in self.pending_names or [child.name for child in self.children]:
-            if parse_key(Field.PENDING.key(name)) != (name, Field.PENDING):
+            if is_ambiguous_name(name):
                 found.append(f"the replica name '{name}' ends like a key of afr: choose another name for a new mirror")
         with suppress(ValueError):  # `problems` reports an invalid option
             found += filter(None, (pattern_warning(pattern) for pattern, _ in self.wanted_copies.rules))

@@ -1,10 +1,10 @@
-"""What this client knows about its replicas. All other components of afr build on this state.
+"""The replicas as fops see them. All other components of afr build on this.
 
-- `Copies`: which replicas are online, the quorum, and the cache of each object's good copies. A cached result is valid
-  for one membership epoch.
+- `Copies`: the members, the quorum, and the cache of each object's good copies. A cached result is valid for one
+  membership epoch.
 - `OfflineLog`: logs replicas that go offline and return.
-- `UncleanReplicas`: replicas that may have lost data in an unclean shutdown.
-- `OutdatedReplicas`: replicas that missed changes made by this client.
+- `UncleanReplicas`: how to treat replicas that may have lost data in an unclean shutdown.
+- `OutdatedReplicas`: tracks which replicas missed changes made by this client.
 - `Clocks`: clock skew between replicas.
 """
 
@@ -19,15 +19,16 @@ from typing import Protocol, TypeAlias, TypeVar
 
 import attrs
 
-from volgraph.graph import ROOT_LOC, Call, Gfid, Iatt, Inodes, Outcome, Translator, Xdata, copies_below, fail
+from volgraph.graph import Call, Gfid, Iatt, Inodes, Outcome, Translator, Xdata, copies_below, fail
 from volgraph.graph._attrs import define, field
 from volgraph.graph.helpers import clocks_below
 from volgraph.graph.runtime.seams import Clock
 from volgraph.graph.xdata import SUSPECT_KEY
-from volgraph.translators.common.cluster import synced
 from volgraph.translators.common.missed_changes import PreImage
 
+from . import superblock
 from .changelog import NOBODY, NONE, Counters, Keys, Kind, added, one_miss
+from .membership.state import Members
 from .quorum import Copy, Quorum, combined_error, contents_of, readable, stand_ins, unblamed
 from .report import HealReport
 
@@ -183,18 +184,13 @@ class Copies:
     """The prefix of all this client's lock owners, which distinguishes them from other clients'."""
 
     index: dict[Translator, int] = field(init=False)
-    up: set[int] = field(init=False, factory=set)
-    """The online replicas: connected, admitted and not fenced."""
-    admitted: frozenset[int] = field(init=False, default=frozenset())
-    """The replicas in `up` plus the fenced ones."""
-    unfilled: set[int] = field(init=False, factory=set)
-    """The replicas that are being resynced. They serve only alongside a complete one."""
+    members: Members = field(init=False)
+    up: set[int] = field(init=False)
+    """`members.online`, which only `Members.refresh` changes."""
+    unfilled: set[int] = field(init=False)
+    """`members.resyncing`, likewise."""
     generation: int = field(init=False, default=0)
     """The membership epoch, incremented when a child comes or goes. Cached object state is valid for one epoch."""
-    departures: list[int] = field(init=False)
-    """How often each child has gone down. Each time, it lost all its locks along with the connection."""
-    went_at: dict[int, int] = field(init=False, factory=dict)
-    """When each previously admitted replica went offline, in nanoseconds since the Unix epoch."""
     moment: int = field(init=False, default=0)
     """A sequence number of the changes that a replica missed or may have missed.
 
@@ -227,7 +223,8 @@ class Copies:
 
     def __attrs_post_init__(self) -> None:
         self.index = {child: number for number, child in enumerate(self.children)}
-        self.departures = [0] * len(self.children)
+        self.members = Members(child.name for child in self.children)
+        self.up, self.unfilled = self.members.online, self.members.resyncing
 
     # --- replicas ----------------------------------------------------------------------------------------------------
 
@@ -239,17 +236,20 @@ class Copies:
     def first_up(self) -> Translator:
         """Return the first online child. Raise ENOTCONN if there is none."""
         if not self.up:
-            raise fail(errno.ENOTCONN, f"{self.name}: no child is up")
+            raise fail(errno.ENOTCONN, f"{self.name}: no replica is online")
         return self.children[min(self.up)]
 
-    def turned(self, child: int, up: bool) -> None:
-        """Record that a replica went online or offline."""
-        for change in self.under_way:
-            change.live.discard(child)  # it no longer holds the change's locks
-        if up:
-            self.up.add(child)
-        else:
-            self.up.discard(child)
+    def root(self, child: int, call: Call | None = None) -> superblock.Root:
+        """Return access to a replica's superblock."""
+        return superblock.Root(self.children[child], call or self.own_call(), self.name)
+
+    def online_roots(self) -> list[superblock.Root]:
+        return [self.root(child) for child in sorted(self.up)]
+
+    @property
+    def departures(self) -> list[int]:
+        """A snapshot of `Member.departures`. A replica whose number has changed since has lost its locks and fds."""
+        return [member.departures for member in self.members]
 
     @property
     def left_out(self) -> frozenset[int]:
@@ -350,47 +350,45 @@ log = logging.getLogger("volgraph")
 class OfflineLog:
     def __init__(self, copies: Copies) -> None:
         self._copies = copies
-        self._away: set[int] = set()
-        self._told: set[int] = set()
-        """The offline replicas that have been logged."""
+        self._logged: dict[int, bool] = {}
+        """The replicas whose return is to be logged, each with whether its absence was."""
         self._closed = False
 
     def went(self, child: int, reason: str) -> None:
-        """Record that a child went down, and log it if it was admitted."""
-        if self._closed:
-            return
-        if child in self._copies.admitted:
-            self._tell("has lost", child, reason or "down")
-        self._away.add(child)
+        """Record that a child went down, and log it if it was active."""
+        if not self._closed:
+            self._logged.setdefault(child, False)
+            if child in self._copies.members.active:
+                self._log_offline("went offline", child, reason or "down")
 
     def log_missing(self, kept_out: Collection[str], why: Callable[[str], str]) -> None:
         """Log the replicas that are offline when the mirror is opened. `why` maps a child's name to the reason.
 
         Rejected replicas (`kept_out`) are reported elsewhere, with the command that accepts them.
         """
-        for child in sorted(set(range(len(self._copies.children))) - self._copies.admitted - self._told):
-            if (name := self._copies.name_of(child)) not in kept_out:
-                self._tell("works without", child, why(name))
-            self._away.add(child)
+        members = self._copies.members
+        for member in members:
+            is_unlogged = member.index not in members.active and not self._logged.setdefault(member.index, False)
+            if is_unlogged and member.name not in kept_out:
+                self._log_offline("is offline", member.index, why(member.name))
 
-    def take_part(self, children: Collection[int]) -> None:
-        """Log the return of those among the admitted `children` that were offline."""
-        for child in sorted(self._away.intersection(children)):
-            self._away.discard(child)
-            self._told.discard(child)
-            mirror, copy = self._copies.name, self._copies.name_of(child)
-            facts = {"event": "back", "mirror": mirror, "copy": copy}
-            log.warning("%s has %s back", mirror, copy, extra={"facts": facts})
+    def log_returns(self, active: Collection[int]) -> None:
+        """Log the return of those among the `active` replicas that were offline."""
+        for child in sorted(self._logged.keys() & active):
+            del self._logged[child]
+            mirror, replica = self._copies.name, self._copies.name_of(child)
+            facts = {"event": "back", "mirror": mirror, "copy": replica}
+            log.warning("%s: replica %s is back online", mirror, replica, extra={"facts": facts})
 
     def close(self) -> None:
         """Stop logging departures, because the graph is shutting down."""
         self._closed = True
 
-    def _tell(self, what: str, child: int, reason: str) -> None:
-        mirror, copy = self._copies.name, self._copies.name_of(child)
-        facts = {"event": "lost", "mirror": mirror, "copy": copy, "reason": reason}
-        log.warning("%s %s %s: %s", mirror, what, copy, reason, extra={"facts": facts})
-        self._told.add(child)
+    def _log_offline(self, what: str, child: int, reason: str) -> None:
+        mirror, replica = self._copies.name, self._copies.name_of(child)
+        facts = {"event": "lost", "mirror": mirror, "copy": replica, "reason": reason}
+        log.warning("%s: replica %s %s: %s", mirror, replica, what, reason, extra={"facts": facts})
+        self._logged[child] = True
 
 
 # --- unclean replicas -------------------------------------------------------------------------------------------------
@@ -405,7 +403,7 @@ class OfflineLog:
 #   copies and records blame for what differs.
 # - Unclean replicas may have acknowledged a change without any trusted one. This afr then reports itself as unclean to
 #   an afr above (`decisive`). An afr behind a server cannot know when that one will connect, so it trusts its bricks
-#   once they are equal, and stays unclean to the afr above through a key on their roots (`Keys.suspect`).
+#   once they are equal, and stays unclean to the afr above through a key on their roots (`Superblock.unclean`).
 #
 # The same key is set when the operator abandons a replica that may have acknowledged a change without the remaining
 # ones.
@@ -423,7 +421,9 @@ class UncleanReplicas:
 
     def __init__(self, copies: Copies) -> None:
         self._copies = copies
-        self.children: set[int] = set()
+        self.children = copies.members.unclean
+        (self.key,) = superblock.keys(copies.name, ["unclean"])
+        """The key that a lookup of the root must request for `shown`."""
         self.being_recopied: set[int] = set()
         """The unclean replicas to which the current full heal is copying everything."""
         self.refilled: set[int] = set()
@@ -434,10 +434,9 @@ class UncleanReplicas:
         if suspect == (child in self.children):
             return False
         self._copies.generation += 1
-        if suspect:
-            self.children.add(child)
-        else:
-            self.children.discard(child)
+        self._copies.members[child].unclean = suspect
+        self._copies.members.refresh()
+        if not suspect:
             self.refilled.discard(child)
         return True
 
@@ -458,15 +457,13 @@ class UncleanReplicas:
         return bool(self.children) and copies.quorum.met(set(range(len(copies.children))) - trusted)
 
     async def report_to_mirror_above(self, children: Collection[int]) -> None:
-        """Set `Keys.suspect` on the roots of these children. Raises the error of a child that cannot store it."""
-        copies = self._copies
+        """Set `Superblock.unclean` on the roots of these children. Raises the error of a child that cannot store it."""
         for child in sorted(children):
-            await copies.children[child].setxattr(copies.own_call(), ROOT_LOC, {copies.keys.suspect: b"1"})
-            await synced(copies.children[child])
+            await self._copies.root(child).store(unclean=True, sync=True)
 
     def shown(self, xdata: Xdata | None) -> Xdata | None:
         """Adjust the xdata of a root lookup to report the state of this whole afr, not of the replying child."""
-        if self.decisive or self._copies.keys.suspect in (xdata or {}):
+        if self.decisive or self.key in (xdata or {}):
             return {**(xdata or {}), SUSPECT_KEY: SUSPECT if self.children <= self.refilled else UNRECONCILED}
         if xdata is None or SUSPECT_KEY not in xdata:
             return xdata
@@ -550,85 +547,69 @@ def _blames_all(copy: Copy, others: Collection[int], kinds: Sequence[Kind]) -> b
 #
 # A client that starts with one of two local disks also adopts the blame it finds there (`remember_blamed_copy`).
 
-Debt: TypeAlias = tuple[int, frozenset[int]]
+Need: TypeAlias = tuple[int, frozenset[int]]
 """An outdated replica, and the replicas that have all the changes it missed."""
 
 
 class OutdatedReplicas:
+    """Maintains `Member.needs`."""
+
     def __init__(self, copies: Copies, ends_with_heal: bool, changed: Callable[[], None]) -> None:
-        self._copies = copies
+        self._members = copies.members
         self._changed = changed
         """Called when `children` may have changed."""
         self._remembers = ends_with_heal and not copies.quorum.overlaps
         """False without a self-heal daemon, since this client would not learn that a replica is current again."""
-        self._debts: dict[Debt, int] = {}
-        """The sequence number of the last missed change, for each `Debt`."""
-        self._count = 0
-        self.told: Mapping[int, list[str]] = {}
-        """By replica, the names of the replicas that other clients know to be newer (see `StaleMarkers`)."""
+        self._sequence = 0
         self.is_watched = False
         """Whether the replicas are being polled to detect a heal by another client."""
 
-    def missed(self, away: Collection[int], have_it: frozenset[int]) -> None:
-        """Record a change that the replicas `away` missed and the replicas `have_it` applied."""
+    def missed(self, children: Collection[int], newer: frozenset[int]) -> None:
+        """Record a change that `children` missed and the replicas `newer` applied."""
         if self._remembers:
-            self._count += 1
-            known = len(self._debts)
-            self._debts |= {(child, have_it): self._count for child in away}
-            if len(self._debts) > known:
+            self._sequence += 1
+            outdated = [member for member in self._members if member.index in children]
+            is_news = any(newer not in member.needs for member in outdated)
+            for member in outdated:
+                member.needs[newer] = self._sequence
+            if is_news:
                 self._changed()
 
     @property
-    def children(self) -> set[int]:
+    def children(self) -> frozenset[int]:
         """The outdated replicas."""
-        return {child for child, _ in self._debts}
-
-    def may_serve(self, children: Collection[int]) -> frozenset[int]:
-        """Return those of `children` whose missed changes, if any, are available from another of them."""
-        return frozenset(children) - {child for child, have_it in self._debts if have_it.isdisjoint(children)}
+        return self._members.where(lambda member: member.needs)
 
     def newer_than(self, child: int) -> frozenset[int]:
         """Return the replicas that have the changes that this one missed."""
-        return frozenset(each for behind, have_it in self._debts if behind == child for each in have_it)
+        return NOBODY.union(*self._members[child].needs)
 
-    def missing(self, children: Collection[int]) -> dict[int, list[list[str]]]:
-        """Return those of `children` that cannot serve, each with groups of names. It needs one of each group."""
-        found = dict[int, list[list[str]]]()
-        for child, have_it in self._debts:
-            if child in children and have_it.isdisjoint(children):
-                found.setdefault(child, []).append([*map(self._copies.name_of, sorted(have_it))])
-        for child in self.told.keys() & children:
-            found.setdefault(child, []).append(self.told[child])
-        return found
-
-    def reasons(self, children: Collection[int]) -> Iterator[str]:
-        """Yield messages explaining why some of these replicas cannot serve without others."""
-        for child, needs in self.missing(children).items():
-            for newer in needs:
-                yield f"{self._copies.name_of(child)} misses changes that {' or '.join(newer)} has: bring that back"
-
-    def being_healed(self) -> Mapping[Debt, tuple[int, ...]]:
+    def being_healed(self) -> Mapping[Need, tuple[int, ...]]:
         """Return a snapshot of what a full heal could repair now, to be passed to `healed` afterwards."""
-        up = self._copies.up
-        return {debt: self._mark(debt) for debt in self._debts if debt[0] in up and not debt[1].isdisjoint(up)}
+        up = self._members.online
+        needs = [(child, newer) for child in sorted(up) for newer in self._members[child].needs if newer & up]
+        return {need: self._token(*need) for need in needs}
 
-    def healed(self, before: Mapping[Debt, tuple[int, ...]], report: HealReport) -> None:
+    def healed(self, before: Mapping[Need, tuple[int, ...]], report: HealReport) -> None:
         """Drop what a full heal repaired. A replica that disconnected or missed more meanwhile stays outdated."""
         left = [item.blamed for item in (*report.pending, *report.failed) if not item.damaged]
-        for debt, mark in before.items():
-            name = self._copies.name_of(debt[0])
-            if debt in self._debts and self._mark(debt) == mark and all(who and name not in who for who in left):
-                del self._debts[debt]
+        for (child, newer), token in before.items():
+            member = self._members[child]
+            is_unchanged = newer in member.needs and self._token(child, newer) == token
+            if is_unchanged and all(blamed and member.name not in blamed for blamed in left):
+                del member.needs[newer]
                 self._changed()
 
-    def given_up(self, child: int) -> None:
+    def abandon(self, child: int) -> None:
         """Stop waiting for changes held by a replica that the operator has replaced or removed."""
-        self._debts = {debt: count for debt, count in self._debts.items() if child not in debt[1]}
+        for member in self._members:
+            member.needs = {newer: sequence for newer, sequence in member.needs.items() if child not in newer}
         self._changed()
 
-    def _mark(self, debt: Debt) -> tuple[int, ...]:
-        """Return a token that changes when a replica involved disconnects or another change is missed."""
-        return self._debts[debt], *(self._copies.departures[child] for child in (debt[0], *sorted(debt[1])))
+    def _token(self, child: int, newer: frozenset[int]) -> tuple[int, ...]:
+        """Return a value that changes when a replica involved disconnects or another change is missed."""
+        members = self._members
+        return members[child].needs[newer], *(members[each].departures for each in (child, *sorted(newer)))
 
 
 # --- clock skew -------------------------------------------------------------------------------------------------------

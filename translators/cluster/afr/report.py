@@ -7,6 +7,7 @@ from typing import TypeVar
 
 from volgraph.graph import Iatt
 from volgraph.graph.healing import Conflict, HealItem, HealReport, NameChange, NamedPath, Version
+from volgraph.graph.status import SPEC, Remedy
 
 __all__ = ["Conflict", "HealItem", "HealReport", "NameChange", "NamedPath", "Version"]
 
@@ -39,3 +40,8 @@ def difference(one: str, first: Iatt, two: str, second: Iatt) -> str:
     if first.mode != second.mode and not first.is_symlink:
         return f"its mode is {first.mode & 0o7777:o} on {one}, {second.mode & 0o7777:o} on {two}"
     return ""
+
+
+def heal_command(purpose: str, *options: str) -> Remedy:
+    """Return the remedy of running `volgraph heal` with these options."""
+    return Remedy(purpose, ("volgraph", "heal", *options, SPEC))

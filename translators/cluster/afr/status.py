@@ -7,35 +7,37 @@ abandon the replica that has the files: the harmless one comes first, and a dest
 from __future__ import annotations
 
 import errno
-import time
 from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 
 from volgraph.graph import ROOT_GFID, Loc, State, Translator, children_first, fan_out
 from volgraph.graph._attrs import frozen
 from volgraph.graph.admin import Diagnosable
-from volgraph.graph.status import SPEC, Code, Impact, Problem, Remedy
+from volgraph.graph.status import SPEC, Code, Impact, Problem, Remedy, one_line
+from volgraph.graph.status.text import moment
 
 from .heal.replica_count import NumberOfCopies
 from .membership.clients import not_used_by_all
 from .membership.monitor import MembershipMonitor
 from .membership.outdated import has_missed_something, last_change, last_use
 from .membership.reconfigure import COUNTED_MAX, count_files, files, root_names, unmarked_names, were_never_filled
-from .membership.state import Reject, Rejection
+from .membership.state import Member, Members, Reject, Rejection
+from .membership.state import State as MemberState
 from .replica_set import ReplicaSet
+from .report import heal_command
 from .scan import walk
 
 FACTS = {
-    Reject.BLANK: "its directory is not a known replica (an unmounted or new disk?)",
+    Reject.BLANK: "its directory is not a known replica and may be an unmounted or new disk",
     Reject.FOREIGN: "its disk does not belong to the same mirror as {peer}",
     Reject.OTHER_MIRROR: "its disk belongs to another mirror than the one this process has used",
     Reject.MISPLACED: "it has the disk of {peer}",
-    Reject.CLONE: "it has the same UUID as {peer} (the same disk, or a clone?)",
+    Reject.CLONE: "it has the same UUID as {peer}: it is the same disk or a clone",
     Reject.SAME_BRICK: "it reaches the same disk as {peer}",
     Reject.REMOVED: "its disk was removed from the mirror and may have newer files",
     Reject.SUPERSEDED: "its disk has since been replaced by another",
-    Reject.AMBIGUOUS: "another disk here was the same replica, and it is unknown which is newer",
-    Reject.ROLLED_BACK: "its disk was rolled back (restored from a backup?)",
+    Reject.AMBIGUOUS: "another disk here was the same replica and it is unknown which is newer",
+    Reject.ROLLED_BACK: "its disk was rolled back and may have been restored from a backup",
     Reject.UNREADABLE: "its root cannot be read: {error}",
     Reject.UNWRITABLE: "its UUID cannot be written: {error}",
     Reject.BUG: "a translator has a bug: {error}",
@@ -48,8 +50,9 @@ RELISTINGS = 2
 """How many more times two replicas are listed before their entries count as different."""
 
 
-def heal(purpose: str, *options: str) -> Remedy:
-    return Remedy(purpose, ("volgraph", "heal", *options, SPEC))
+def as_text(problems: Iterable[Problem]) -> dict[str, str]:
+    """Return each problem with its hints on one line, by the name of its node."""
+    return {problem.node: one_line(problem.message, problem.remedies) for problem in problems}
 
 
 def check_again(purpose: str) -> Remedy:
@@ -62,6 +65,14 @@ class AfrStatus(Diagnosable):
 
     afr: ReplicaSet
     monitor: MembershipMonitor
+
+    @property
+    def _members(self) -> Members:
+        return self.afr.copies.members
+
+    @property
+    def _rejections(self) -> dict[int, Rejection]:
+        return {member.index: member.rejection for member in self._members if member.rejection is not None}
 
     def _name(self, child: int) -> str:
         return self.afr.copies.name_of(child)
@@ -84,15 +95,29 @@ class AfrStatus(Diagnosable):
             problems.append(Problem(Code.NEW, afr.name, fact, (check,), Impact.NOTICE))
         return problems
 
+    def summary(self) -> str:
+        """Return the state and the warnings, separated by commas, for `Afr.health`."""
+        afr, words = self.afr, [f"{each.node} kept out: {each.message}" for each in self.rejected()]
+        words += [each.message for each in (*self.fenced(), *self.unconfigured())]
+        words += [f"the healer {afr.healer.trouble}"] if afr.healer.trouble else []
+        return ", ".join([afr.state.value, *words])
+
+    def down_reason(self) -> str:
+        """Return why the afr is not up together with the reasons of its replicas, for errors and logs."""
+        details = "; ".join(f"{each.node}: {each.message}" for each in (*self.rejected(), *self.outdated()))
+        return self.down().message + (f" ({details})" if details else "")
+
     def down(self) -> Problem:
         """Return why the afr is not up. The reasons of its children are separate problems."""
-        afr, monitor = self.afr, self.monitor
-        silent = set(range(len(afr.children))) - monitor.identities.keys() - monitor.rejections.keys()
+        afr, monitor, members = self.afr, self.monitor, self._members
+        unprobed = members.where(lambda each: each.superblock is None and each.rejection is None)
+        heard = members.where(lambda each: each.heard)
         groups = {
-            "offline": silent & monitor.heard,
-            "not replying yet": silent - monitor.heard,
-            "quarantined": set(monitor.rejections),
-            "outdated": set(afr.behind.missing(monitor.identities.keys())),
+            "offline": unprobed & heard,
+            "not replying yet": unprobed - heard,
+            "quarantined": members.in_state(MemberState.REJECTED),
+            "outdated": members.where(self._unmet_needs),
+            "fenced": members.in_state(MemberState.FENCED),
         }
         who = ", ".join(
             f"{self._names(group)} {'is' if len(group) == 1 else 'are'} {what}"
@@ -106,16 +131,16 @@ class AfrStatus(Diagnosable):
         return Problem(code, afr.name, f"{fact}: {who}" if who else fact, impact=Impact.OFFLINE)
 
     def rejected(self) -> Iterator[Problem]:
-        for child, rejection in self.monitor.rejections.items():
+        for child, rejection in self._rejections.items():
             remedies = (*self._reconnect_first(child, rejection), *self._remedies(child, rejection))
             fact = self._fact(child, rejection)
             yield Problem(rejection.reason, self._name(child), fact, remedies, Impact.QUARANTINED)
 
     def _fact(self, child: int, rejection: Rejection) -> str:
         if rejection.reason is Reject.INCOMPLETE:
-            marker = self.monitor.filling.marks.get(child)
+            marker = self._members[child].resync
             sources = " and ".join(marker.sources if marker else ()) or "another replica"
-            is_outdated = marker is not None and marker.is_behind
+            is_outdated = marker is not None and marker.is_outdated
             return f"it lacks changes that {sources} has" if is_outdated else f"its resync from {sources} is unfinished"
         peer = "the other replicas" if rejection.peer is None else self._name(rejection.peer)
         return FACTS[rejection.reason].format(peer=peer, error=rejection.error)
@@ -136,22 +161,22 @@ class AfrStatus(Diagnosable):
                 yield Remedy(f"{first}, to see what {name} needs", ("volgraph", "status", SPEC), urgent=True)
 
     def _remedies(self, child: int, rejection: Rejection) -> Iterator[Remedy]:
-        monitor, name = self.monitor, self._name(child)
+        members, name = self._members, self._name(child)
         peer = "" if rejection.peer is None else self._name(rejection.peer)
-        has_source = bool(monitor.admitted) or any(map(monitor.filling.is_behind, monitor.unfilled))
+        has_source = bool(members.admitted or members.rejected_as(Reject.INCOMPLETE) - members.resyncing)
         lost = frozenset[int]() if has_source else self._lost_witnesses()
         match rejection.reason:
             case Reject.BLANK if has_source or lost:
                 # Accepting an empty mount point would put a replica on the system disk and strand newer files.
                 if self.afr.state is State.UP:
-                    yield heal(f"if the disk of {name} is not mounted, mount it")
+                    yield heal_command(f"if the disk of {name} is not mounted, mount it; then")
                 else:
                     yield Remedy(f"if the disk of {name} is not mounted, mount it")
-                yield heal(f"only if the disk of {name} was replaced, to fill the new one", "--accept", name)
+                yield heal_command(f"only if the disk of {name} was replaced, to fill the new one", "--accept", name)
             case Reject.BLANK:
                 yield Remedy(f"mount the disk of {name}, or bring another replica back online")
             case Reject.FOREIGN:
-                yield check_again("check that each replica has the right disk mounted; for their file counts")
+                yield check_again("check that each replica has the right disk mounted; to compare their file counts")
             case Reject.OTHER_MIRROR:
                 yield Remedy(f"mount the right disk for {name}; if this one is intended, restart the process")
             case Reject.MISPLACED:
@@ -159,57 +184,69 @@ class AfrStatus(Diagnosable):
                     swap = f"swap the directories of {name} and {peer} on their servers, or their addresses in {SPEC}"
                 else:
                     swap = f"swap the disks of {name} and {peer}, or their directories in {SPEC}"
-                yield check_again(swap)
+                yield check_again(f"{swap}; then")
             case Reject.CLONE:
                 yield Remedy(f"if {name} and {peer} reach the same disk, correct {SPEC}")
-                yield heal(f"only if {name} has a disk of its own", "--accept", name)
+                yield heal_command(f"only if {name} has a disk of its own", "--accept", name)
             case Reject.SAME_BRICK:
-                yield check_again(f"correct the host, port or directory of {name} or {peer} in {SPEC}")
+                yield check_again(f"correct the host, port or directory of {name} or {peer} in {SPEC}; then")
             case Reject.REMOVED:
-                yield heal(f"to merge {name} with the others and list conflicts ({RESURRECTS})", "--accept", name)
+                yield heal_command(
+                    f"to merge {name} with the others and list conflicts ({RESURRECTS})", "--accept", name
+                )
             case Reject.SUPERSEDED:
                 yield Remedy(f"put the newer disk in the place of {name}, or update {SPEC} if it is out of date")
                 if has_source or lost:
-                    yield heal(f"only if this disk is to replace the newer one ({RESURRECTS})", "--accept", name)
+                    yield heal_command(
+                        f"only if this disk is to replace the newer one ({RESURRECTS})", "--accept", name
+                    )
             case Reject.AMBIGUOUS:
-                yield check_again("remove the older disk; for the file count of each")
+                yield check_again("remove the older disk; to see which that is")
             case Reject.ROLLED_BACK if lost:
                 yield Remedy(f"bring back the disk of {self._names(lost, 'or')}, which has the newer state")
             case Reject.ROLLED_BACK:
-                yield heal(f"to bring {name} up to date ({RESURRECTS})", "--accept", name)
+                yield heal_command(f"to bring {name} up to date ({RESURRECTS})", "--accept", name)
             case Reject.INCOMPLETE:
-                marker = monitor.filling.marks.get(child)
+                marker = members[child].resync
                 sources = marker.sources if marker else ()
                 yield Remedy(f"bring {' and '.join(sources) or 'another replica'} back online, and heal")
                 if sources:
-                    yield heal(f"only if {' and '.join(sources)} is lost for good", "--forget", sources[0])
+                    yield heal_command(f"only if {' and '.join(sources)} is lost for good", "--forget", sources[0])
             case Reject.UNREADABLE | Reject.UNWRITABLE:
-                yield heal(f"if {name} is to be filled from the other replicas", "--accept", name)
+                yield heal_command(f"if {name} is to be filled from the other replicas", "--accept", name)
             case Reject.BUG:
                 yield Remedy("fix the translator and restart the process; the disk needs no repair")
 
     def _lost_witnesses(self) -> frozenset[int]:
         """Return the replicas that had a newer state than the rolled-back ones, if all of them are rejected too."""
-        generations = self.monitor.generation_numbers
-        newer = frozenset(each for child in generations.rolled_back for each in generations.witnesses(child))
-        return newer if newer <= self.monitor.kept_out else frozenset()
+        members, generations = self._members, self.monitor.generations
+        newer = frozenset(each for child in members.rolled_back for each in generations.witnesses(child))
+        return newer if newer <= members.quarantined else frozenset()
 
     def outdated(self) -> Iterator[Problem]:
         """Yield the replicas that cannot serve because every replica with their missed changes is absent."""
-        for child, needs in self.afr.behind.missing(self.monitor.identities.keys()).items():
-            name = self._name(child)
-            for newer in needs:
+        for member in self._members:
+            name = member.name
+            for newer in self._unmet_needs(member):
                 others = " or ".join(newer)
-                remedies = [check_again(f"bring the disk or server of {others} back online")]
+                remedies = [check_again(f"bring the disk or server of {others} back online; then")]
                 if len(newer) == 1:
                     lost = f"only if {others} is lost for good, along with the changes that only it has"
-                    remedies.append(heal(lost, "--forget", others))
+                    remedies.append(heal_command(lost, "--forget", others))
                 yield Problem("outdated", name, f"it lacks changes that {others} has", (*remedies,), Impact.QUARANTINED)
+
+    def _unmet_needs(self, member: Member) -> list[Sequence[str]]:
+        """Return the groups of replica names from each of which a connected member lacks one."""
+        probed = self._members.identities.keys()
+        if member.index not in probed:
+            return []
+        own = [[*map(self._name, sorted(newer))] for newer in member.needs if newer.isdisjoint(probed)]
+        return [*own, *filter(None, [member.reported_newer])]
 
     def _removed(self) -> Iterator[Problem]:
         for child in filter(self.monitor.is_forgotten, range(len(self.afr.children))):
             name = self._name(child)
-            remedies = Remedy(f"remove {name} from {SPEC}"), heal(f"if {name} is found again", "--accept", name)
+            remedies = Remedy(f"remove {name} from {SPEC}"), heal_command(f"if {name} is found again", "--accept", name)
             yield Problem(Code.FORGOTTEN, name, "it was forgotten", remedies, Impact.QUARANTINED)
 
     def fenced(self) -> Iterator[Problem]:
@@ -219,7 +256,7 @@ class AfrStatus(Diagnosable):
     def unconfigured(self) -> Iterator[Problem]:
         for name in map(self._name, sorted(self.afr.copies.left_out)):
             update = Remedy(f"if {SPEC} is out of date, get the current one")
-            forget = heal(f"only if {name} is lost for good", "--forget", name)
+            forget = heal_command(f"only if {name} is lost for good", "--forget", name)
             fact = f"replica {name} is not in this spec and may have newer files"
             yield Problem(Code.LEFT_OUT, name, fact, (update, forget))
 
@@ -251,11 +288,11 @@ class AfrStatus(Diagnosable):
           them. File counts mean nothing here, since deletions leave the current disk with fewer. The disk with the
           higher generations is right.
         """
-        afr, monitor = self.afr, self.monitor
-        reasons = {child: rejection.reason for child, rejection in monitor.rejections.items()}
+        afr, members = self.afr, self._members
+        reasons = {child: rejection.reason for child, rejection in self._rejections.items()}
         if {Reject.FOREIGN, Reject.AMBIGUOUS}.isdisjoint(reasons.values()):
             return []
-        children = sorted(monitor.identities)
+        children = sorted(members.identities)
         counts = {child: await count_files(afr, child) or 0 for child in children}
         used = {child: (await last_use(afr, child)).time_ns for child in children}
         fact = " and ".join(f"{self._name(child)} has {files(counts[child])}" for child in children)
@@ -271,7 +308,7 @@ class AfrStatus(Diagnosable):
             other, right = sorted(children, key=lambda child: (counts[child], -child))
             if counts[other] and await _share_gfids(afr, other, right):
                 # A new disk inherits the generations of the one it replaces, so its own are higher.
-                passed = {child: sum(monitor.generation_numbers.notes.get(child, ())) for child in children}
+                passed = {child: sum(seen.generations) if (seen := members[child].seen) else 0 for child in children}
                 other, right = sorted((other, right), key=lambda child: (passed[child], used[child]))
                 fact += f"; {self._name(right)} has the later state"
             remedies = [*self._join(other, [right])]
@@ -280,16 +317,16 @@ class AfrStatus(Diagnosable):
     def _join(self, child: int, sources: Collection[int]) -> Iterator[Remedy]:
         name = self._name(child)
         yield Remedy(f"if the disk of {name} is not mounted, mount it")
-        yield heal(
+        yield heal_command(
             f"otherwise, to fill {name} from {self._names(sources)} and keep its files", "--accept", name, "--join"
         )
 
     def _resyncing(self) -> Iterator[Problem]:
         """An index heal completes a resync, unless `accept` was killed before it had recorded all blame."""
-        for child, marker in sorted(self.monitor.filling.marks.items()):
-            if not marker.is_behind:
-                name = self._name(child)
-                resume = heal("to continue", *(() if marker.all_blamed else ("--accept", name)))
+        for member in self._members:
+            if (marker := member.resync) is not None and not marker.is_outdated:
+                name = member.name
+                resume = heal_command("to continue", *(() if marker.all_blamed else ("--accept", name)))
                 yield Problem("resyncing", self.afr.name, f"the resync of replica {name} is unfinished", (resume,))
 
     async def _unrecorded_differences(self) -> list[Problem]:
@@ -309,15 +346,15 @@ class AfrStatus(Diagnosable):
             return []
         if empty := [self._name(child) for child in names if not names[child]]:
             fact = f"is empty, and {self._name(full)} is not"
-            fill = {name: heal(f"to fill {name} from the other replicas", "--accept", name) for name in empty}
+            fill = {name: heal_command(f"to fill {name} from the other replicas", "--accept", name) for name in empty}
             return [Problem("empty", afr.name, f"replica {name} {fact}", (fill[name],)) for name in empty]
         for child, has in names.items():
             if has != names[full] and await _still_differ(afr, child, full, has ^ names[full]):
                 fact = f"replicas {self._names((child, full))} have different directory entries"
-                verify = heal("to compare all files and give each replica what it lacks", "--verify")
+                verify = heal_command("to compare all files and give each replica what it lacks", "--verify")
                 return [Problem("entries-differ", afr.name, fact, (verify,))]
         if not await NumberOfCopies(afr).is_settled():
-            apply = heal("to create the missing copies and then remove the surplus ones")
+            apply = heal_command("to create the missing copies and then remove the surplus ones")
             return [Problem("replica-counts", afr.name, "files may not have the configured number of copies", (apply,))]
         return []
 
@@ -348,15 +385,15 @@ class AfrStatus(Diagnosable):
                     if await has_missed_something(afr, child, await afr.healer.marked() or ()):
                         continue
                     since = await last_change(afr)
-                after = "" if since is None else f" after {time.strftime('%Y-%m-%d %H:%M', time.localtime(since))}"
+                after = "" if since is None else f" after {moment(since)}"
                 fact = f"reads may be stale if {name} was written on its own{after}"
                 yield Problem(Code.MAY_BE_NEWER, name, fact, first)
 
     def _may_have_run_alone(self, child: int) -> bool:
         copies = self.afr.copies
-        if copies.quorum.overlaps or child in copies.left_out or child in copies.went_at:
+        if copies.quorum.overlaps or child in copies.left_out or self._members[child].departures:
             return False
-        return copies.children[child].state is not State.UP or self.monitor.is_rejected(child, Reject.BLANK)
+        return copies.children[child].state is not State.UP or self._members[child].is_rejected(Reject.BLANK)
 
     def _offline_in_shared_replicas(self) -> Iterator[Problem]:
         """Yield the offline parts of a GlusterFS volume that is one replica.
@@ -404,11 +441,11 @@ async def _share_gfids(afr: ReplicaSet, small: int, large: int) -> bool:
 
     Mirrors that were created separately share no gfid, except that of the features/shard directory.
     """
-    from volgraph.translators.features.shard.blocks import DIRECTORY as BLOCKS
+    from volgraph.translators.features.shard import BLOCK_DIRECTORY
 
     asked, call = 0, afr.copies.own_call()
     async for directory in walk([afr.children[small]], call):
-        directory.entries[:] = [entry for entry in directory.entries if entry.gfid != BLOCKS]
+        directory.entries[:] = [entry for entry in directory.entries if entry.gfid != BLOCK_DIRECTORY]
         for iatt in directory.objects:
             asked += 1
             with suppress(OSError):  # not found

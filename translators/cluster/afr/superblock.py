@@ -1,128 +1,159 @@
-"""The records that afr stores in xattrs of each brick root.
+"""The superblock: the records that afr stores in xattrs of each replica's root.
 
-The records are the tombstones, the UUIDs of replaced disks, the solo runs, the member list, the heal history and the
-scrub cursor. A missing or malformed value decodes as empty. `Keys` names the xattrs. The replica UUIDs, generation
-numbers and resync marker, which are also on the root, belong to `membership`.
+`FIELDS` lists them all. No other module names, encodes or decodes a root key. A missing or malformed value decodes as
+absent, so a damaged root never prevents a mirror from opening.
+
+The key of a field is `trusted.afr.<afr>` followed by its suffix. All suffixes end in `.volgraph-id` or
+`.volgraph-milestone`, so that bricks do not mistake the values for changelog counters.
 """
 
 from __future__ import annotations
 
+import os
+import re
 import struct
-from collections.abc import Collection, Iterable, Mapping, Sequence
-from contextlib import suppress
-from typing import TypeVar
+from collections import Counter
+from collections.abc import Callable, Collection, Container, Iterable, Mapping, Sequence
+from typing import Any, TypeAlias, TypeVar
 
-import attrs
+from volgraph.graph import ROOT_LOC, Call, Gfid, Translator, XattropKind, Xdata
+from volgraph.graph._attrs import field, frozen
+from volgraph.translators.common.cluster import synced
+from volgraph.translators.storage.changelog import AFR_PREFIX, GENERATION_SUFFIX, ID_SUFFIX
+from volgraph.translators.storage.changelog import ID_BYTES as ID_BYTES
 
-from volgraph.graph import ROOT_LOC, Call, Gfid, Translator
-from volgraph.graph._attrs import define, field, frozen
+T = TypeVar("T")
 
-from .membership.identity import ID_BYTES, NO_ID, Identities, Identity
-from .membership.state import Reject
-from .replica_set import ReplicaSet
-
-# --- tombstones of removed and replaced replicas ----------------------------------------------------------------------
-# A tombstone maps a replica UUID to the last generation seen from it. If such a disk returns, its files are normally
-# treated as earlier states of the volume and overwritten. But the surviving replica may itself have been restored from
-# a backup, in which case the disk has writes that the volume never saw. A generation higher than the tombstone's
-# reveals this.
-
-TOMBSTONES_MAX = 8
-"""The maximum number of tombstones. The oldest are dropped first."""
-_ID_BYTES = 8
-_TOMBSTONE = struct.Struct(f">{_ID_BYTES}sQ")
-"""The prefix of a replica UUID, and its generation."""
+NO_ID = bytes(ID_BYTES)
+"""The placeholder for a missing UUID."""
+PREFIX_BYTES = 8
+"""Tombstones and solo runs store only this much of a UUID, since xattr space is limited."""
+GFID_BYTES = 16
+SEPARATOR = b"\0"
+NUMBER = struct.Struct(">Q")
 
 
-Tombstones = Mapping[bytes, int]
-"""Generations by UUID prefix, newest last."""
-BYTES_MAX = TOMBSTONES_MAX * _TOMBSTONE.size
+def _chunks(value: bytes, size: int) -> list[bytes]:
+    """Split a value into items of one size. Return none if it does not divide evenly."""
+    return [] if len(value) % size else [value[at : at + size] for at in range(0, len(value), size)]
 
 
-def decode_tombstones(value: object) -> Tombstones:
-    """Decode the tombstones. A missing or malformed value decodes as empty."""
-    if not isinstance(value, (bytes, bytearray, memoryview)) or len(value) % _TOMBSTONE.size:
-        return {}
-    return dict(_TOMBSTONE.iter_unpack(value))
+def _decode_number(value: bytes) -> int:
+    return int.from_bytes(value, "big") if len(value) == NUMBER.size else 0
 
 
-def last_seen(tombstones: Tombstones, disk: bytes) -> int | None:
-    """Return the generation in the tombstone for this UUID, or None if there is no tombstone."""
-    return tombstones.get(disk[:_ID_BYTES])
+def _decode_names(value: bytes) -> tuple[str, ...]:
+    return tuple(name.decode("utf-8", "surrogateescape") for name in value.split(SEPARATOR))
 
 
-def may_have_unseen_writes(tombstones: Tombstones, disk: bytes, number: int, predecessors: Collection[bytes]) -> bool:
-    """Return whether a disk that returns with generation `number` may have writes that the volume never saw.
+def _encode_names(names: Iterable[str]) -> bytes:
+    return SEPARATOR.join(name.encode("utf-8", "surrogateescape") for name in names)
 
-    That is so if its generation is higher than its tombstone's, or if the other replicas do not know the disk at all.
-    Older releases wrote no tombstones, so the result is false if the roots have none.
+
+# --- identity ---------------------------------------------------------------------------------------------------------
+
+
+@frozen
+class Identity:
+    """A replica's own UUID and those of all members. `own` is `NO_ID` on the first child during initialization."""
+
+    own: bytes
+    everyone: tuple[bytes, ...]
+
+    @classmethod
+    def decode(cls, value: bytes) -> Identity:
+        """A malformed value fits no position. It does not decode as absent, or the disk could be initialized again."""
+        ids = _chunks(value, ID_BYTES) or [NO_ID]
+        return cls(ids[0], tuple(ids[1:]))
+
+    def encode(self) -> bytes:
+        return self.own + b"".join(self.everyone)
+
+    def at(self, child: int) -> bytes:
+        """Return the UUID listed at this position, or `NO_ID`."""
+        return self.everyone[child] if child < len(self.everyone) else NO_ID
+
+    def fits(self, child: int) -> bool:
+        """Return whether this identity lists its own UUID at this position."""
+        return self.own != NO_ID and self.at(child) == self.own
+
+    def lists_mutually(self, child: int, other: Identity, place: int) -> bool:
+        """Return whether this identity fits `child`, `other` fits `place`, and each lists the other."""
+        return self.fits(child) and other.fits(place) and self.at(place) == other.own and other.at(child) == self.own
+
+
+# --- member list ------------------------------------------------------------------------------------------------------
+# Each root stores the pending keys of all members, in the order of their UUIDs. A spec may reorder, extend or shorten
+# that list.
+#
+# A replica missing from the spec misses every change, like an offline one, so the replicas in use must blame it. For
+# example, someone takes one disk of a mirror on a trip and both disks are used separately. If neither blamed the other,
+# both would look good afterwards although they differ.
+
+
+def known_keys(children: Sequence[str], stored: Iterable[Sequence[str]]) -> tuple[str, ...]:
+    """Return the pending keys to use for a spec's children.
+
+    A child that the spec renames keeps its old key, because its blame is stored there and would otherwise be lost.
+    `stored` holds the member lists of all roots read so far. If they name the children differently, one is from another
+    mirror's disk, and the spec's names are used.
     """
-    last = last_seen(tombstones, disk)
-    return number > last if last is not None else bool(tombstones) and disk not in predecessors
+    found = {_named_as_in(members, children) for members in stored if members}
+    return found.pop() if len(found) == 1 else tuple(children)
 
 
-async def on_roots(afr: ReplicaSet, children: Collection[int]) -> Tombstones:
-    found, key = dict[bytes, int](), afr.copies.keys.tombstones
-    for child in sorted(children):
-        with suppress(OSError):
-            found |= decode_tombstones(
-                (await afr.children[child].getxattr(afr.copies.own_call(), ROOT_LOC, key)).values.get(key)
-            )
-    return found
+def _named_as_in(members: Sequence[str], children: Sequence[str]) -> tuple[str, ...]:
+    renamed = {place for place, key in enumerate(members) if key not in children}
+    return tuple(
+        members[number] if number in renamed and key not in members else key for number, key in enumerate(children)
+    )
 
 
-def with_tombstones(afr: ReplicaSet, tombstones: Tombstones, leaving: Mapping[bytes, int]) -> dict[str, bytes]:
-    """Return the root xattr with tombstones added for `leaving`, a map from UUID to generation."""
-    news = {disk[:_ID_BYTES]: number for disk, number in leaving.items() if disk != NO_ID}
-    kept = [*tombstones.items(), *(each for each in news.items() if each[0] not in tombstones)][-TOMBSTONES_MAX:]
-    return {afr.copies.keys.tombstones: b"".join(_TOMBSTONE.pack(*each) for each in kept)} if kept else {}
+@frozen
+class MemberOrder:
+    """The positions of a spec's replicas in a stored member list. Empty if the two match exactly."""
 
+    positions: tuple[int, ...] = ()
+    """The position of each child of the spec, followed by those of the replicas missing from the spec."""
+    unconfigured: tuple[str, ...] = ()
+    """The pending keys of the replicas missing from the spec."""
 
-# --- UUIDs of replaced disks ------------------------------------------------------------------------------------------
-# Two disks are known to belong together by the member lists of their time. Once every replica of a mirror has been
-# replaced, the original disks share no UUID with the current ones. Without this list, an original disk that reappears
-# would look like that of another mirror, and its old files might be taken for the right ones.
+    @classmethod
+    def of(cls, children: Sequence[str], members: Sequence[str]) -> MemberOrder:
+        """Match the keys of a spec's children against a member list.
 
-PREDECESSORS_MAX = 32
-"""The maximum number of UUIDs, limited by xattr space. The oldest are dropped first."""
+        A child whose key is in the list has that position. Any other child is either:
 
-Predecessors = Mapping[int, tuple[bytes, ...]]
-"""By child, the UUIDs of replaced disks, newest last."""
+        - a renamed replica, if the member at the same position is not in the spec; or
+        - a new replica, which is placed after the end of the list.
+        """
+        if not members:
+            return cls()
+        missing = [place for place, key in enumerate(members) if key not in children]
+        order, new = list[int](), len(members)
+        for number, key in enumerate(children):
+            if key in members:
+                order.append(members.index(key))
+            elif number in missing:
+                order.append(number)
+                missing.remove(number)
+            else:
+                order.append(new)
+                new += 1
+        if order == list(range(len(members))):
+            return cls()
+        return cls((*order, *missing), tuple(members[place] for place in missing))
 
+    def in_spec_order(self, identity: Identity | None) -> Identity | None:
+        if identity is None or not self.positions:
+            return identity
+        return Identity(identity.own, tuple(map(identity.at, self.positions)))
 
-def decode_predecessors(value: object) -> tuple[bytes, ...]:
-    """Decode the list. A missing or malformed value decodes as empty."""
-    if not isinstance(value, (bytes, bytearray, memoryview)) or len(value) % ID_BYTES:
-        return ()
-    ids = [bytes(value[at : at + ID_BYTES]) for at in range(0, len(value), ID_BYTES)]
-    return tuple(each for each in ids if each != NO_ID)
-
-
-def encode_predecessors(known: Iterable[tuple[bytes, ...]], replaced: bytes, here: Collection[bytes]) -> bytes:
-    """Encode the list for each root after adding `replaced`, which may be `NO_ID`.
-
-    `known` are the lists of the remaining replicas. `here` are the current UUIDs, which are left out.
-    """
-    ids = dict.fromkeys(each for ids in (*known, (replaced,)) for each in ids if each != NO_ID and each not in here)
-    return b"".join(tuple(ids)[-PREDECESSORS_MAX:]) or NO_ID
-
-
-def replaced_before(
-    identities: Identities, predecessors: Predecessors, earlier: Mapping[bytes, tuple[bytes, ...]] | None = None
-) -> dict[int, Reject]:
-    """Return the children that another replica lists as replaced, each with the reason.
-
-    `earlier` holds, by UUID, the lists of replicas that may now be offline. Two disks that list each other are not
-    returned: the mirror continued on each separately, and only the operator can decide.
-    """
-    own = {child: identity.own for child, identity in identities.items() if identity is not None}
-    told = {**(earlier or {}), **{own[child]: predecessors.get(child, ()) for child in own}}
-    return {
-        child: Reject.SUPERSEDED
-        for child in own
-        for witness, its in told.items()
-        if own[child] in its and witness not in predecessors.get(child, ())
-    }
+    def in_stored_order(self, each: Sequence[T]) -> tuple[T, ...]:
+        """Reorder per-replica values from spec order."""
+        if not self.positions:
+            return tuple(each)
+        return tuple(each[number] for number in sorted(range(len(each)), key=self.positions.__getitem__))
 
 
 # --- solo runs --------------------------------------------------------------------------------------------------------
@@ -135,150 +166,149 @@ def replaced_before(
 #
 # Every run ever written remains true, so clients need no lock: at worst one shortens another's run.
 
-_RUN = struct.Struct(f">{_ID_BYTES}sQQ")
-"""The other disk's UUID prefix, and the first and last generation passed without it."""
-BYTES_EACH = _RUN.size
-NONE = bytes(_RUN.size)
-"""The value that clears all runs."""
-
-Runs = Mapping[bytes, tuple[int, int]]
-"""The first and last generation of each run, by UUID prefix."""
+SoloRuns: TypeAlias = Mapping[bytes, tuple[int, int]]
+"""The first and last generation of each run, by the UUID prefix of the offline replica."""
+_RUN = struct.Struct(f">{PREFIX_BYTES}sQQ")
 
 
-def decode_solo_runs(value: object) -> Runs:
-    """Decode the runs. A missing or malformed value decodes as empty."""
-    if not isinstance(value, (bytes, bytearray, memoryview)) or len(value) % _RUN.size:
-        return {}
-    return {disk: (first, last) for disk, first, last in _RUN.iter_unpack(value) if first}
-
-
-def in_solo_run(runs: Runs, disk: bytes, milestone: int) -> bool:
+def in_solo_run(runs: SoloRuns, disk: bytes, generation: int) -> bool:
     """Return whether this generation was passed without the disk that has this UUID."""
-    first, last = runs.get(disk[:_ID_BYTES], (1, 0))
-    return first <= milestone <= last
+    first, last = runs.get(disk[:PREFIX_BYTES], (1, 0))
+    return first <= generation <= last
 
 
-def extend_solo_runs(runs: Runs, away: Collection[bytes], milestone: int) -> bytes:
-    """Return the encoded runs after a generation that the disks with the UUIDs `away` missed."""
-    value = b""
-    for disk in away:
-        first = runs[disk[:_ID_BYTES]][0] if in_solo_run(runs, disk, milestone - 1) else milestone
-        value += _RUN.pack(disk, first, milestone)
-    return value
+def extend_solo_runs(runs: SoloRuns, offline: Collection[bytes], generation: int) -> SoloRuns:
+    """Return the runs after a generation that the disks with the UUIDs `offline` missed."""
+    prefixes = [disk[:PREFIX_BYTES] for disk in offline]
+    return {
+        disk: (runs[disk][0] if in_solo_run(runs, disk, generation - 1) else generation, generation)
+        for disk in prefixes
+    }
 
 
-# --- member list ------------------------------------------------------------------------------------------------------
-# Mapping between a spec's children and the stored member list, which a spec may reorder, extend or shorten.
-#
-# A replica missing from the spec misses every change, like an offline one, so the replicas in use must blame it. For
-# example, someone takes one disk of a mirror on a trip and both disks are used separately. If neither blamed the other,
-# both would look good afterwards although they differ.
-#
-# Each root therefore stores the pending keys of all members, in the order of their UUIDs.
-
-T = TypeVar("T")
-
-SEPARATOR = b"\0"
+def _decode_runs(value: bytes) -> SoloRuns:
+    return {disk: (first, last) for disk, first, last in map(_RUN.unpack, _chunks(value, _RUN.size)) if first}
 
 
-def encode_members(keys: Sequence[str]) -> bytes:
-    """Encode the list of pending keys for a root."""
-    return SEPARATOR.join(key.encode("utf-8", "surrogateescape") for key in keys)
+def _encode_runs(runs: SoloRuns) -> bytes:
+    return b"".join(_RUN.pack(disk, *run) for disk, run in runs.items()) or bytes(_RUN.size)
 
 
-def unpacked(stored: object) -> list[str]:
-    """Decode the list of pending keys. A missing or malformed value decodes as empty."""
-    if not isinstance(stored, (bytes, bytearray, memoryview)) or not stored:
-        return []
-    return [key.decode("utf-8", "surrogateescape") for key in bytes(stored).split(SEPARATOR)]
+# --- predecessors -----------------------------------------------------------------------------------------------------
+# Two disks are known to belong together by the UUID lists of their time. Once every replica of a mirror has been
+# replaced, the original disks share no UUID with the current ones. Without a list of replaced disks, an original one
+# that reappears would look like that of another mirror, and its old files might be taken for the right ones.
+
+PREDECESSORS_MAX = 32
+"""The maximum number of UUIDs, limited by xattr space. The oldest are dropped first."""
 
 
-def known_keys(children: Sequence[str], stored: Iterable[object]) -> tuple[str, ...]:
-    """Return the pending keys to use for a spec's children.
+def add_predecessor(known: Iterable[Sequence[bytes]], replaced: bytes, current: Container[bytes]) -> tuple[bytes, ...]:
+    """Merge the `known` lists and append `replaced`, which may be `NO_ID`. The `current` UUIDs are left out."""
+    ids = dict.fromkeys(each for ids in (*known, (replaced,)) for each in ids if each != NO_ID and each not in current)
+    return tuple(ids)[-PREDECESSORS_MAX:]
 
-    A child that the spec renames keeps its old key, because its blame is stored there and would otherwise be lost.
-    `stored` holds the lists of all roots read so far. If they name the children differently, one is from another
-    mirror's disk, and the spec's names are used.
+
+def _decode_predecessors(value: bytes) -> tuple[bytes, ...]:
+    return tuple(each for each in _chunks(value, ID_BYTES) if each != NO_ID)
+
+
+def _encode_predecessors(ids: Iterable[bytes]) -> bytes:
+    return b"".join(ids) or NO_ID
+
+
+# --- tombstones -------------------------------------------------------------------------------------------------------
+# A tombstone maps the UUID of a removed or replaced replica to the last generation seen from it. If such a disk
+# returns, its files are normally treated as earlier states of the volume and overwritten. But the surviving replica may
+# itself have been restored from a backup, in which case the disk has writes that the volume never saw. A generation
+# higher than the tombstone's reveals this.
+
+Tombstones: TypeAlias = Mapping[bytes, int]
+"""Generations by UUID prefix, newest last."""
+TOMBSTONES_MAX = 8
+"""The maximum number of tombstones. The oldest are dropped first."""
+_TOMBSTONE = struct.Struct(f">{PREFIX_BYTES}sQ")
+
+
+def add_tombstones(tombstones: Tombstones, leaving: Mapping[bytes, int]) -> Tombstones:
+    """Add tombstones for `leaving`, a map from UUID to generation. An existing tombstone is not changed."""
+    new = {disk[:PREFIX_BYTES]: number for disk, number in leaving.items() if disk != NO_ID}
+    return dict([*tombstones.items(), *(each for each in new.items() if each[0] not in tombstones)][-TOMBSTONES_MAX:])
+
+
+def may_have_unseen_writes(tombstones: Tombstones, disk: bytes, number: int, predecessors: Container[bytes]) -> bool:
+    """Return whether a disk that returns with generation `number` may have writes that the volume never saw.
+
+    That is so if its generation is higher than its tombstone's, or if the other replicas do not know the disk at all.
+    Older releases wrote no tombstones, so the result is false if the roots have none.
     """
-    found = {_named_as_in(everyone, children) for each in stored if (everyone := unpacked(each))}
-    return found.pop() if len(found) == 1 else tuple(children)
+    last = tombstones.get(disk[:PREFIX_BYTES])
+    return number > last if last is not None else bool(tombstones) and disk not in predecessors
 
 
-def _named_as_in(everyone: Sequence[str], children: Sequence[str]) -> tuple[str, ...]:
-    renamed = {place for place, key in enumerate(everyone) if key not in children}
-    return tuple(
-        everyone[number] if number in renamed and key not in everyone else key for number, key in enumerate(children)
-    )
+def _decode_tombstones(value: bytes) -> Tombstones:
+    return dict(map(_TOMBSTONE.unpack, _chunks(value, _TOMBSTONE.size)))
+
+
+def _encode_tombstones(tombstones: Tombstones) -> bytes:
+    return b"".join(_TOMBSTONE.pack(*each) for each in tombstones.items())
+
+
+# --- resync marker ----------------------------------------------------------------------------------------------------
+
+_ALL_BLAMED, _OUTDATED = b"all", b"behind"
 
 
 @frozen
-class Places:
-    """The positions of a spec's replicas in the stored member list. Empty if the two match exactly.
+class ResyncMarker:
+    """Marks a replica that must not serve without a complete one (see `membership.outdated`)."""
 
-    `order` gives the position of each child of the spec, followed by those of the replicas missing from the spec.
-    `others` holds the pending keys of the missing replicas.
+    sources: tuple[str, ...] = ()
+    """The names of the replicas from which it is resynced."""
+    began_ns: int = 0
+    """When the resync began, by the replica's clock. Objects finished by a heal have the source's older times.
+
+    On a rolled-back disk that is not yet accepted, this is instead the root's ctime before the marker was set.
     """
+    all_blamed: bool = False
+    """Whether the others blame this replica for everything it may lack, so that an index heal completes it.
 
-    order: tuple[int, ...] = ()
-    others: tuple[str, ...] = ()
+    Otherwise the whole tree must be compared.
+    """
+    is_outdated: bool = False
+    """Whether the replica is only outdated: it was complete and has since missed changes."""
 
     @classmethod
-    def of(cls, children: Sequence[str], stored: object) -> Places:
-        """Match the keys of a spec's children against the list `stored` on a root.
+    def decode(cls, value: bytes) -> ResyncMarker:
+        """A malformed value is still a marker, so that damage cannot make an incomplete replica look complete."""
+        kind, _, rest = value.partition(SEPARATOR)
+        began, has_sources, sources = rest.partition(SEPARATOR)
+        return cls(
+            _decode_names(sources) if has_sources else (),
+            int(began) if began.isdigit() and len(began) < 20 else 0,
+            kind in (_ALL_BLAMED, _OUTDATED),
+            kind == _OUTDATED,
+        )
 
-        A child whose key is in the list has that position. Any other child is either:
+    def encode(self) -> bytes:
+        kind = _OUTDATED if self.is_outdated else _ALL_BLAMED if self.all_blamed else b""
+        return kind + SEPARATOR + _encode_names((str(self.began_ns), *self.sources))
 
-        - a renamed replica, if the member at the same position is not in the spec; or
-        - a new replica, which is placed after the end of the list.
-        """
-        everyone = unpacked(stored)
-        if not everyone:
-            return cls()
-        left_out = [place for place, key in enumerate(everyone) if key not in children]
-        order, new = list[int](), len(everyone)
-        for number, key in enumerate(children):
-            if key in everyone:
-                order.append(everyone.index(key))
-            elif number in left_out:
-                order.append(number)
-                left_out.remove(number)
-            else:
-                order.append(new)
-                new += 1
-        if order == list(range(len(everyone))):
-            return cls()
-        return cls((*order, *left_out), tuple(everyone[place] for place in left_out))
-
-    def seen(self, identity: Identity | None) -> Identity | None:
-        """Convert an identity from stored order to spec order."""
-        if identity is None or not self.order:
-            return identity
-        return Identity(identity.own, tuple(identity.at(place) for place in self.order))
-
-    def stored(self, identity: Identity) -> Identity:
-        """Convert an identity from spec order to stored order."""
-        return Identity(identity.own, tuple(self.sorted(identity.everyone)))
-
-    def sorted(self, each: Sequence[T]) -> Sequence[T]:
-        """Reorder per-replica values from spec order to stored order."""
-        if not self.order:
-            return each
-        return [each[number] for number in sorted(range(len(each)), key=lambda number: self.order[number])]
+    def needs_only(self, name: str) -> bool:
+        """Return whether the replica is outdated and `name` is its only source."""
+        return self.is_outdated and self.sources == (name,)
 
 
 # --- heal history -----------------------------------------------------------------------------------------------------
-# When the last volume-wide heal and the last scrub ended, and which conflicts the scrub left. Each replica stores this,
-# so that any process can report it.
 
-TIMES = struct.Struct(">QQ")
-GFID_BYTES = 16
 UNDECIDED_MAX = 50
-"""Maximum number of objects listed, since xattr space is limited."""
+"""The maximum number of objects listed, since xattr space is limited."""
+_TIMES = struct.Struct(">QQ")
 
 
 @frozen
 class History:
-    """The heal history. Times are in seconds since the epoch, and 0 means never."""
+    """When the last volume-wide heal and the last scrub ended, in seconds since the epoch. 0 means never."""
 
     healed_at: int = 0
     compared_at: int = 0
@@ -286,94 +316,214 @@ class History:
     """Objects without counters whose attributes or symlink targets differed. They may be equal by now."""
 
     @classmethod
-    def read(cls, value: object) -> History:
-        """Decode a stored value. A missing or malformed one yields an empty history."""
-        if not isinstance(value, (bytes, bytearray, memoryview)) or not value or len(value) % GFID_BYTES:
+    def decode(cls, value: bytes) -> History:
+        if not (chunks := _chunks(value, GFID_BYTES)):
             return cls()
-        raw = bytes(value)
-        gfids = (Gfid(raw[at : at + GFID_BYTES]) for at in range(TIMES.size, len(raw), GFID_BYTES))
-        healed_at, compared_at = TIMES.unpack(raw[: TIMES.size])
-        return cls(healed_at, compared_at, tuple(gfids))
+        healed_at, compared_at = _TIMES.unpack(chunks[0])
+        return cls(healed_at, compared_at, tuple(map(Gfid, chunks[1:])))
 
-    @property
-    def packed(self) -> bytes:
-        return TIMES.pack(self.healed_at, self.compared_at) + b"".join(self.undecided[:UNDECIDED_MAX])
+    def encode(self) -> bytes:
+        return _TIMES.pack(self.healed_at, self.compared_at) + b"".join(self.undecided[:UNDECIDED_MAX])
 
 
-async def history_of(afr: ReplicaSet) -> History:
-    """Return the merged history of the online replicas, each of which may have missed updates."""
-    found, key = [History()], afr.copies.keys.history
-    for child in afr.copies.children_up():
-        with suppress(OSError):  # the xattr is not set
-            found.append(History.read((await child.getxattr(afr.copies.own_call(), ROOT_LOC, key)).values[key]))
-    latest = max(found, key=lambda each: (each.compared_at, len(each.undecided)))
-    return History(max(each.healed_at for each in found), latest.compared_at, latest.undecided)
+# --- conflict copies --------------------------------------------------------------------------------------------------
+# Each item is stored as the directory's gfid, the length of the name, and the name.
+
+ConflictCopy: TypeAlias = tuple[Gfid, bytes]
+"""A directory, and the name of a conflict copy in it."""
+EVERY = b""
+"""A wildcard name for all conflict copies in a directory, which then has to be listed in full."""
+CONFLICT_LIST_BYTES_MAX = 1024
 
 
-async def heal_ended(afr: ReplicaSet, compared: bool, undecided: Collection[Gfid]) -> None:
-    """Record that a volume-wide heal has just ended. `undecided` is used only if all files were `compared`."""
-    now, before = afr.seams.clock.time_ns() // 10**9, await history_of(afr)
-    await _write(afr, History(now, now, tuple(undecided)) if compared else attrs.evolve(before, healed_at=now))
+def _encode_conflict_copies(copies: Iterable[ConflictCopy]) -> bytes:
+    """While the list is too long, collapse the directory with the most names to `EVERY`; then drop the oldest items."""
+    left = list(copies)
+    while len(raw := b"".join(gfid + bytes([len(name)]) + name for gfid, name in left)) > CONFLICT_LIST_BYTES_MAX:
+        if names := Counter(directory for directory, name in left if name != EVERY):
+            ((largest, _),) = names.most_common(1)
+            left = [(largest, EVERY), *(each for each in left if each[0] != largest)]
+        else:
+            left.pop()
+    return raw
 
 
-async def note_undecided(afr: ReplicaSet, found: Collection[Gfid]) -> None:
-    """Add the conflicts left by a heal that did not compare everything."""
-    before = await history_of(afr)
-    if new := sorted(set(found).difference(before.undecided)):
-        await _write(afr, attrs.evolve(before, undecided=(*new, *before.undecided)))
+def _decode_conflict_copies(value: bytes) -> tuple[ConflictCopy, ...]:
+    found, at = list[ConflictCopy](), 0
+    while at + GFID_BYTES < len(value):
+        name = at + GFID_BYTES + 1
+        end = name + value[name - 1]
+        if end <= len(value):
+            found.append((Gfid(value[at : at + GFID_BYTES]), value[name:end]))
+        at = end
+    return tuple(found)
 
 
-async def _write(afr: ReplicaSet, history: History) -> None:
-    value = history.packed
-    for child in afr.copies.children_up():
-        with suppress(OSError):  # a full or read-only disk misses the update
-            await child.setxattr(afr.copies.own_call(), ROOT_LOC, {afr.copies.keys.history: value})
+# --- the superblock and its fields ------------------------------------------------------------------------------------
 
 
-# --- scrub cursor -----------------------------------------------------------------------------------------------------
-# A scrub may take days and be interrupted. The next one resumes at the cursor and then wraps around, so every file is
-# eventually compared even if no scrub ever finishes.
+@frozen
+class Superblock:
+    """The decoded root keys of one replica. A field that is absent, or was not requested, has its default."""
 
-NOTED_SECONDS = 10.0
-"""The minimum interval between two writes of the cursor."""
+    identity: Identity | None = None
+    members: tuple[str, ...] = ()
+    """The pending keys of all members, including those missing from the spec, in the order of `identity`."""
+    generations: Mapping[int, int] = field(factory=dict)
+    """By position in `members`: this replica's own generation number, and those it has recorded for the others."""
+    solo_runs: SoloRuns = field(factory=dict)
+    predecessors: tuple[bytes, ...] = ()
+    """The UUIDs of replaced disks, newest last."""
+    tombstones: Tombstones = field(factory=dict)
+    resync: ResyncMarker | None = None
+    last_used_ns: int = 0
+    """When the replica was last in use, by its own clock."""
+    unclean: bool = False
+    """Whether a mirror above has yet to heal what this one may have lost in an unclean shutdown."""
+    history: History = field(factory=History)
+    scrub_cursor: bytes = b""
+    """The gfid that an interrupted scrub reached."""
+    conflict_copies: tuple[ConflictCopy, ...] = ()
+    """Where conflict copies were saved, newest first."""
+    replica_rules: tuple[str, ...] = ()
+    """The `replicate` rules that were last applied to all files (see `ReplicaCounts.stamp`)."""
+
+    def has_retired(self, disk: bytes) -> bool:
+        """Return whether this replica knows that the disk with this UUID was replaced or removed."""
+        return disk in self.predecessors or disk[:PREFIX_BYTES] in self.tombstones
 
 
-@define(eq=False)
-class Progress:
-    """The scrub cursor, stored in an xattr of the root on the first online child."""
+@frozen
+class Field:
+    """How one attribute of `Superblock` is stored."""
 
-    _afr: ReplicaSet
-    _call: Call
-    _noted_at: float = field(init=False)
+    name: str
+    suffix: str
+    decode: Callable[[bytes], Any]
+    """It gets a non-empty value and never raises."""
+    encode: Callable[[Any], bytes]
+    probed: bool = False
+    """Whether admission depends on it, so that the probe of a child requests it."""
 
-    def __attrs_post_init__(self) -> None:
-        self._noted_at = self._afr.seams.clock.monotonic()
+    def key(self, afr: str) -> str:
+        return f"{AFR_PREFIX}{afr}{self.suffix}"
 
-    async def in_turn(self, gfids: Iterable[Gfid]) -> list[Gfid]:
-        """Sort the objects, starting with those that the last scrub did not reach."""
-        order, last = sorted(gfids), b""
-        with suppress(OSError):  # no scrub was interrupted
-            last = (await self._node.getxattr(self._call, ROOT_LOC, self._key)).values[self._key]
-        rest = [gfid for gfid in order if gfid > last]
-        return rest + order[: len(order) - len(rest)]
 
-    async def reached(self, gfid: Gfid) -> None:
-        """Move the cursor to this object, unless it was written recently."""
-        now = self._afr.seams.clock.monotonic()
-        if now - self._noted_at >= NOTED_SECONDS:
-            self._noted_at = now
-            with suppress(OSError):
-                await self._node.setxattr(self._call, ROOT_LOC, {self._key: gfid})
+def _decode_rules(value: bytes) -> tuple[str, ...]:
+    return tuple(os.fsdecode(value).split("\0"))
 
-    async def ended(self) -> None:
-        """Remove the cursor at the end of a scrub."""
-        with suppress(OSError):
-            await self._node.removexattr(self._call, ROOT_LOC, self._key)
 
-    @property
-    def _node(self) -> Translator:
-        return self._afr.copies.first_up()
+IDENTITY = Field("identity", ID_SUFFIX, Identity.decode, Identity.encode, probed=True)
+GENERATIONS = Field("generations", GENERATION_SUFFIX, _decode_number, NUMBER.pack, probed=True)
+"""The only field with several keys: one for each position, as in `trusted.afr.<afr>.0.volgraph-milestone`."""
+FIELDS = (
+    IDENTITY,
+    Field("members", f".copies{ID_SUFFIX}", _decode_names, _encode_names, probed=True),
+    GENERATIONS,
+    Field("solo_runs", f".without{ID_SUFFIX}", _decode_runs, _encode_runs, probed=True),
+    Field("predecessors", f".replaced{ID_SUFFIX}", _decode_predecessors, _encode_predecessors, probed=True),
+    Field("tombstones", f".farewells{ID_SUFFIX}", _decode_tombstones, _encode_tombstones, probed=True),
+    Field("resync", f".filling{ID_SUFFIX}", ResyncMarker.decode, ResyncMarker.encode, probed=True),
+    Field("last_used_ns", f".used{ID_SUFFIX}", _decode_number, NUMBER.pack),
+    Field("unclean", f".suspect{ID_SUFFIX}", bool, lambda _: b"1"),
+    Field("history", f".history{ID_SUFFIX}", History.decode, History.encode),
+    Field("scrub_cursor", f".compared{ID_SUFFIX}", bytes, bytes),
+    Field("conflict_copies", f".versions{ID_SUFFIX}", _decode_conflict_copies, _encode_conflict_copies),
+    Field("replica_rules", f".wanted{ID_SUFFIX}", _decode_rules, lambda rules: os.fsencode("\0".join(rules))),
+)
+PROBED = tuple(each.name for each in FIELDS if each.probed)
+_BY_NAME = {each.name: each for each in FIELDS}
+_LONGEST_FIRST = sorted(FIELDS, key=lambda each: -len(each.suffix))
+_GENERATION_KEY = re.compile(rf"{re.escape(AFR_PREFIX)}(.+)\.(0|[1-9][0-9]{{0,5}}){re.escape(GENERATION_SUFFIX)}", re.S)
 
-    @property
-    def _key(self) -> str:
-        return self._afr.copies.keys.compared
+
+def keys(afr: str, names: Iterable[str] = _BY_NAME, positions: Iterable[int] = ()) -> list[str]:
+    """Return the xattr keys of the named fields, by default all. `generations` has one for each of `positions`."""
+    found = list[str]()
+    for each in map(_BY_NAME.__getitem__, names):
+        found += [each.key(f"{afr}.{position}") for position in positions] if each is GENERATIONS else [each.key(afr)]
+    return found
+
+
+def request(afr: str, names: Iterable[str], positions: Iterable[int] = ()) -> dict[str, int]:
+    """Return the xdata with which a lookup of the root requests these fields."""
+    return dict.fromkeys(keys(afr, names, positions), 1)
+
+
+def parse_key(key: str, siblings: Container[str] = ()) -> tuple[str, Field] | None:
+    """Split a root key into its name and field. Return None if it is not a root key of an afr.
+
+    Names may contain dots, so `trusted.afr.a.history.volgraph-id` is the history of mirror `a` if its identity is among
+    the `siblings`, the other keys of the same root. Otherwise it is the identity of mirror `a.history`.
+    """
+    for each in _LONGEST_FIRST:
+        name = key.removeprefix(AFR_PREFIX).removesuffix(each.suffix)
+        if name and key == each.key(name) and (each in (IDENTITY, GENERATIONS) or IDENTITY.key(name) in siblings):
+            return name, each
+    return None
+
+
+def decode(afr: str, xattrs: Xdata | None) -> Superblock:
+    """Decode the superblock of the named afr from the xattrs of a root."""
+    values = _values(xattrs)
+    fields = {each.name: each.decode(values[key]) for each in FIELDS if (key := each.key(afr)) in values}
+    matches = [found for key in values if (found := _GENERATION_KEY.fullmatch(key)) and found[1] == afr]
+    fields[GENERATIONS.name] = {int(found[2]): GENERATIONS.decode(values[found[0]]) for found in matches}
+    return Superblock(**fields)
+
+
+def encode(afr: str, **fields: Any) -> dict[str, bytes]:
+    """Return the xattrs for these values of `Superblock` attributes. A brick stores them in the given order."""
+    xattrs = dict[str, bytes]()
+    for name, value in fields.items():
+        each = _BY_NAME[name]
+        values = value if each is GENERATIONS else {0: value}
+        xattrs.update(zip(keys(afr, [name], values), map(each.encode, values.values()), strict=True))
+    return xattrs
+
+
+def identities(xattrs: Xdata | None, afr: str = "") -> dict[str, Identity]:
+    """Return all identities on a root by mirror name: a brick may be in several mirrors, nested or in succession.
+
+    The keys of the mirror `afr` are recognized even without its identity, which a new disk gets last.
+    """
+    values = _values(xattrs)
+    siblings = {*values, IDENTITY.key(afr)}
+    parsed = [(parse_key(key, siblings), value) for key, value in values.items()]
+    return {key[0]: Identity.decode(value) for key, value in parsed if key is not None and key[1] is IDENTITY}
+
+
+def _values(xattrs: Xdata | None) -> dict[str, bytes]:
+    items = (xattrs or {}).items()
+    return {key: bytes(value) for key, value in items if isinstance(value, (bytes, bytearray, memoryview)) and value}
+
+
+@frozen
+class Root:
+    """Access to the superblock on one child. Errors of the child propagate."""
+
+    node: Translator
+    call: Call
+    afr: str
+
+    async def load(self, *names: str, positions: Iterable[int] = ()) -> Superblock:
+        """Read the named fields with one lookup. `positions` selects the `generations`."""
+        reply = await self.node.lookup(self.call.with_xdata(request(self.afr, names, positions)), ROOT_LOC)
+        return decode(self.afr, reply.xdata)
+
+    async def store(self, *, sync: bool = False, flags: int = 0, **fields: Any) -> None:
+        """Write these fields with one setxattr, and with `sync` make them durable."""
+        await self.node.setxattr(self.call, ROOT_LOC, encode(self.afr, **fields), flags)
+        if sync:
+            await synced(self.node)
+
+    async def erase(self, name: str, position: int = 0) -> None:
+        """Remove a field, or one of the `generations`. Raise ENODATA if it is absent."""
+        (key,) = keys(self.afr, [name], [position])
+        await self.node.removexattr(self.call, ROOT_LOC, key)
+
+    async def update_generations(self, kind: XattropKind, numbers: Mapping[int, int]) -> Mapping[int, int]:
+        """Apply an atomic xattrop to generation numbers, by position, and return the numbers in its reply."""
+        reply = await self.node.xattrop(self.call, ROOT_LOC, kind, encode(self.afr, generations=numbers))
+        found = decode(self.afr, reply.values).generations
+        return {position: found.get(position, 0) for position in numbers}

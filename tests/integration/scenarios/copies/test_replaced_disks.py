@@ -18,9 +18,6 @@ from volgraph import Health, VolumeSync
 from volgraph.admin import accept
 from volgraph.graph import Graph
 from volgraph.graph.status.diagnosis import absences
-from volgraph.translators.cluster.afr.membership.identity import ID_BYTES, Identity
-from volgraph.translators.cluster.afr.membership.state import Reject
-from volgraph.translators.cluster.afr.superblock import replaced_before
 
 REPLACED = "trusted.afr.mirror.replaced.volgraph-id"
 
@@ -123,14 +120,6 @@ def test_no_version_is_lost_whichever_disk_is_accepted(
     command(accepted, a, b)
     found = healed(a, b)
     assert {found["photo"], found[f"photo.conflict-{accepted}"]} == {b"old", newest}
-
-
-def test_two_disks_that_each_remember_the_other_as_replaced_are_left_to_a_person() -> None:
-    """The mirror went on with each of them alone. Neither is an old one."""
-    one, other, new, newer = (bytes((number,)) * ID_BYTES for number in range(1, 5))
-    here = {0: Identity(one, (one, new)), 1: Identity(other, (newer, other))}
-    assert replaced_before(here, {0: (other,), 1: ()}) == {1: Reject.SUPERSEDED}
-    assert replaced_before(here, {0: (other,), 1: (one,)}) == {}
 
 
 # --- a person has accepted a mount point, as if the disk had been replaced -------------------------------------------

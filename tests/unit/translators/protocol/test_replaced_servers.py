@@ -74,7 +74,7 @@ async def test_a_new_server_is_not_accepted_while_a_program_uses_the_old_one(mon
         await overlooked.write_bytes("/f", b"one")
         async with program(a, new) as admin, program(a, new):
             with monkeypatch.context() as patch, pytest.raises(OSError, match="still use the old disk of b") as caught:
-                patch.setattr(clients, "AGAIN_SECONDS", 0.01)
+                patch.setattr(clients, "RETRY_SECONDS", 0.01)
                 await admin.heal(accept="b")
             assert caught.value.errno == errno.EBUSY
             await overlooked.write_bytes("/f", b"two")

@@ -12,6 +12,7 @@
 - `resync`: the full heal after a power loss, and nested split-brain.
 - `replica_count`: per-file replica counts and arbiters.
 - `pending`: the backlog that `status` reports.
+- `history`: the heal history and the scrub cursor.
 - `throttle`: rate limiting, progress and pipelining.
 
 The rules that decide between differing replicas are in the package `reconcile`.

@@ -23,9 +23,9 @@ from volgraph.translators.storage.changelog import AFR_PREFIX, XATTROP, index_of
 
 from ..changelog import ZEROS, Keys, Update, highest, is_dirty_key
 from ..journal import journal_from_above
-from ..membership.identity import Identity
 from ..replica_set import ReplicaSet
 from ..report import difference
+from ..superblock import Identity
 from .context import HealContext
 
 BLOCK_BYTES = 1 << 20
@@ -193,8 +193,8 @@ def difference_of_xattrs(keys: Keys, one: str, first: Xdata, two: str, second: X
 
 def _siblings(key: str, one: Mapping[str, bytes], two: Mapping[str, bytes]) -> bool:
     """Return whether two replicas have different UUIDs within the same replica set."""
-    first, second = Identity.read(one[key]), Identity.read(two.get(key))
-    return first is not None and second is not None and first.own != second.own and first.everyone == second.everyone
+    first, second = Identity.decode(one[key]), Identity.decode(two.get(key, b""))
+    return first.own != second.own and first.everyone == second.everyone
 
 
 # --- unreadable copies ------------------------------------------------------------------------------------------------

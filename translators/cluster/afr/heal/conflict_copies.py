@@ -13,10 +13,8 @@ import errno
 import os
 import stat
 import time
-from collections import Counter
-from collections.abc import AsyncIterator, Collection, Iterable, Mapping
+from collections.abc import AsyncIterator, Collection, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
-from typing import TypeAlias
 
 import anyio.lowlevel
 
@@ -31,6 +29,7 @@ from ..locks.held import held
 from ..locks.internal import InodeLock
 from ..replica_set import ReplicaSet
 from ..report import on_replicas
+from ..superblock import EVERY, ConflictCopy
 from .compare import BLOCK_BYTES, PATH_MAX, own_xattrs
 from .context import HealContext
 
@@ -39,21 +38,12 @@ from .context import HealContext
 # leaves one unlisted. Every heal that comes across it adds it again, so that a new disk gets the list too. Any client
 # may remove a conflict copy without updating the list, so readers check which of the names still exist.
 
-GFID_BYTES = 16
-LIST_BYTES_MAX = 1024
-"""The size limit of the list, since xattr space is limited."""
-EVERY = b""
-"""A wildcard name for all conflict copies in a directory, which then has to be listed in full."""
-
-Place: TypeAlias = tuple[Gfid, bytes]
-"""A directory, and the name of a conflict copy in it."""
-
 
 async def record_conflict_copies(afr: ReplicaSet, directory: Gfid, names: Iterable[bytes]) -> None:
     """Add conflict copies to the list on every online replica."""
-    from volgraph.translators.features.shard.blocks import DIRECTORY as BLOCKS
+    from volgraph.translators.features.shard import BLOCK_DIRECTORY
 
-    if directory == BLOCKS:  # users never see these entries
+    if directory == BLOCK_DIRECTORY:  # users never see these entries
         return
     places = [(directory, name) for name in names]
     if not all(_has(each, places) for each in await _lists(afr)):
@@ -76,44 +66,44 @@ async def count_conflict_copies(afr: ReplicaSet) -> int:
     return sum([await _count(afr, place) for place in await _places(afr)])
 
 
-async def _change(afr: ReplicaSet, new: Iterable[Place] = (), forget: bool = False) -> None:
+async def _change(afr: ReplicaSet, new: Iterable[ConflictCopy] = (), forget: bool = False) -> None:
     """Rewrite the list, under a lock so that another healer cannot overwrite it with an older one."""
     call, lock = afr.copies.own_call(), InodeLock.for_metadata(ROOT_LOC)
     async with held(afr, sorted(afr.copies.up), call, lock, f"{afr.name}:versions", wait=True):
         known = await _places(afr)
         known = await _still_there(afr, known) if forget else known
-        value = _packed(dict.fromkeys((*new, *known)))
-        for child in afr.copies.children_up():
+        copies = tuple(dict.fromkeys((*new, *known)))
+        for root in afr.copies.online_roots():
             with suppress(OSError):  # a full disk misses the update
-                await child.setxattr(call, ROOT_LOC, {afr.copies.keys.versions: value})
+                await root.store(conflict_copies=copies)
 
 
-async def _places(afr: ReplicaSet) -> list[Place]:
+async def _places(afr: ReplicaSet) -> list[ConflictCopy]:
     """Return the union of all lists, since a replica that was offline may have missed additions."""
     found = dict.fromkeys(place for each in await _lists(afr) for place in each)
     return [place for place in found if place[1] == EVERY or (place[0], EVERY) not in found]
 
 
-async def _lists(afr: ReplicaSet) -> list[list[Place]]:
-    """Return the list of each online replica."""
-    found, key = [], afr.copies.keys.versions
-    for child in afr.copies.children_up():
-        raw = b""
-        with suppress(OSError):  # the xattr is not set
-            raw = bytes((await child.getxattr(afr.copies.own_call(), ROOT_LOC, key)).values[key])
-        found.append(_unpacked(raw))
+async def _lists(afr: ReplicaSet) -> list[Sequence[ConflictCopy]]:
+    """Return the list of each online replica. One that cannot be read counts as empty."""
+    found = list[Sequence[ConflictCopy]]()
+    for root in afr.copies.online_roots():
+        try:
+            found.append((await root.load("conflict_copies")).conflict_copies)
+        except OSError:
+            found.append(())
     return found
 
 
-def _has(known: Collection[Place], places: Iterable[Place]) -> bool:
+def _has(known: Collection[ConflictCopy], places: Iterable[ConflictCopy]) -> bool:
     return all(place in known or (place[0], EVERY) in known for place in places)
 
 
-async def _still_there(afr: ReplicaSet, places: Iterable[Place]) -> list[Place]:
+async def _still_there(afr: ReplicaSet, places: Iterable[ConflictCopy]) -> list[ConflictCopy]:
     return [place for place in places if await _count(afr, place)]
 
 
-async def _count(afr: ReplicaSet, place: Place) -> int:
+async def _count(afr: ReplicaSet, place: ConflictCopy) -> int:
     """Count the conflict copies at `place`, on the first replica that has the name or the directory."""
     for child in afr.copies.children_up():
         with suppress(OSError):
@@ -121,44 +111,12 @@ async def _count(afr: ReplicaSet, place: Place) -> int:
     return 0
 
 
-async def _count_on(afr: ReplicaSet, child: Translator, place: Place) -> int:
+async def _count_on(afr: ReplicaSet, child: Translator, place: ConflictCopy) -> int:
     directory, name = place
     if name == EVERY:
         return sum(is_conflict_copy(entry.name) for entry in await entries_of(child, afr.copies.own_call(), directory))
     await child.lookup(afr.copies.own_call(), Loc(parent=directory, name=name))
     return 1
-
-
-# --- on-disk format of an item: directory gfid, name length, name -----------------------------------------------------
-
-
-def _packed(places: Iterable[Place]) -> bytes:
-    """Encode the list, newest first.
-
-    While it is too long, the directory with the most names is collapsed to `EVERY`. After that, the oldest items are
-    dropped.
-    """
-    left = list(places)
-    while len(raw := b"".join(directory + bytes([len(name)]) + name for directory, name in left)) > LIST_BYTES_MAX:
-        names = Counter(directory for directory, name in left if name != EVERY)
-        if names:
-            ((largest, _),) = names.most_common(1)
-            left = [(largest, EVERY), *(place for place in left if place[0] != largest)]
-        else:
-            left.pop()
-    return raw
-
-
-def _unpacked(raw: bytes) -> list[Place]:
-    """Decode the list, ignoring truncated or malformed data."""
-    found, at = list[Place](), 0
-    while at + GFID_BYTES < len(raw):
-        name = at + GFID_BYTES + 1
-        end = name + raw[name - 1]
-        if end <= len(raw):
-            found.append((Gfid(raw[at : at + GFID_BYTES]), raw[name:end]))
-        at = end
-    return found
 
 
 # --- saving conflict copies -------------------------------------------------------------------------------------------
@@ -346,8 +304,6 @@ CANNOT_BE_KEPT = (
 
 async def has_more_blocks(healing: HealContext, child: int, gfid: Gfid) -> bool:
     """Return whether the sharded file is longer than what this replica stores under its gfid."""
-    from volgraph.translators.features.shard.sizes import ASKED, SIZE_KEY, Size  # lazy: rarely needed
+    from volgraph.translators.features import shard  # lazy: rarely needed
 
-    found = await healing.child(child).lookup(healing.call.with_xdata(ASKED), Loc(gfid))
-    size = (found.xdata or {}).get(SIZE_KEY)
-    return isinstance(size, bytes) and Size.unpacked(size, gfid).length > found.iatt.size
+    return await shard.has_more_blocks(healing.child(child), healing.call, gfid)

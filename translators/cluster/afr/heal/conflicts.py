@@ -28,8 +28,8 @@ from ..read.inspection import copies_of, look
 from ..reconcile.votes import competing
 from ..report import NOWHERE_WHOLE, difference
 from ..scan import walk
-from ..superblock import history_of
 from .compare import Seen, device, difference_of_xattrs, has_all, targets
+from .history import history_of
 from .pending import LOOKED_AT_MAX, copies_with_counters, count
 
 DESCENDANTS_MAX = 10_000

@@ -47,7 +47,6 @@ from ..replica_set import ReplicaSet
 from ..replicas import QUICK_BYTES_MAX
 from ..report import replica_errors
 from ..scan import INDICES, MISSED, UNDER_CHANGE, GfidLocator, index_of, path_of_directory, walk
-from ..superblock import Progress, heal_ended
 from .batch import BATCH_SECONDS, BYTES_MAX, can_batch_heal, heal_batch
 from .conflict_copies import prune_conflict_copies
 from .context import (
@@ -68,6 +67,7 @@ from .context import (
 )
 from .data import STAYS_SECONDS, keep_edits, run_shielded
 from .entry import heal_one_entry, settle_in_doubt
+from .history import ScrubCursor, heal_ended
 from .inode import forget_moved_out_files, heal_object
 from .pending import copies_with_counters, is_conflict
 from .renames import (
@@ -708,7 +708,7 @@ class HealDaemon:
 
     async def _run_passes(self, run: HealSweep, waiting: set[Gfid]) -> None:
         """Heal these objects and any found along the way. Retry the rest while a pass makes progress."""
-        comparison = Progress(self.afr, self.afr.copies.own_call()) if run.thorough and len(waiting) > 1 else None
+        comparison = ScrubCursor(self.afr, self.afr.copies.own_call()) if run.thorough and len(waiting) > 1 else None
         order = sorted(waiting) if comparison is None else await comparison.in_turn(waiting)
         for _ in range(PASSES_MAX):
             await self._pass_once(run, order, comparison)
@@ -727,7 +727,7 @@ class HealDaemon:
         if comparison is not None:
             await comparison.ended()
 
-    async def _pass_once(self, run: HealSweep, order: Iterable[Gfid], comparison: Progress | None) -> None:
+    async def _pass_once(self, run: HealSweep, order: Iterable[Gfid], comparison: ScrubCursor | None) -> None:
         run.unhealed, run.mended, run.with_two_places, run.met_other_healer = set(), False, set(), False
         generation = self.afr.copies.generation
         turns = HealQueue(self.afr, run, dict.fromkeys(order))

@@ -18,7 +18,7 @@ from __future__ import annotations
 import os
 from collections.abc import AsyncIterator, Collection, Mapping
 
-from volgraph.graph import ROOT_LOC, Fd, Gfid, Loc, Translator
+from volgraph.graph import Fd, Gfid, Loc, Translator
 from volgraph.graph._attrs import define
 
 from ..changelog import Changelog, Kind, Update
@@ -97,7 +97,7 @@ async def only_arbiters_have(healing: HealContext, gfid: Gfid) -> bool:
 
 # --- adding and removing copies ---------------------------------------------------------------------------------------
 
-CHANGING = b"changing"
+CHANGING = ("changing",)
 
 
 @define
@@ -120,15 +120,13 @@ class NumberOfCopies:
         self._afr = afr
 
     @property
-    def _asked(self) -> bytes:
-        return self._afr.wanted_copies.noted(self._afr.copies.keys.pending)
+    def _asked(self) -> tuple[str, ...]:
+        return self._afr.wanted_copies.stamp(self._afr.copies.keys.pending)
 
     async def is_settled(self) -> bool:
         """Return whether the last heal left every file with the replica count that is configured now."""
-        afr, key = self._afr, self._afr.copies.keys.wanted
-        for child in afr.copies.children_up():
-            found = await child.lookup(afr.copies.own_call().with_xdata({key: 1}), ROOT_LOC)
-            if (found.xdata or {}).get(key, b"") != self._asked:
+        for root in self._afr.copies.online_roots():
+            if (await root.load("replica_rules")).replica_rules != self._asked:
                 return False
         return True
 
@@ -140,9 +138,9 @@ class NumberOfCopies:
         """Invalidate that record before the first file changes. It would be wrong if the option were reverted."""
         await self._note(CHANGING)
 
-    async def _note(self, value: bytes) -> None:
-        for child in self._afr.copies.children_up():
-            await child.setxattr(self._afr.copies.own_call(), ROOT_LOC, {self._afr.copies.keys.wanted: value})
+    async def _note(self, rules: tuple[str, ...]) -> None:
+        for root in self._afr.copies.online_roots():
+            await root.store(replica_rules=rules)
 
     async def wrong(self) -> Mapping[Gfid, Holding]:
         """Return the files with too many or too few copies.

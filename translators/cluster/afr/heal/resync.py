@@ -111,7 +111,7 @@ async def trusted_from_above(afr: ReplicaSet, call: Call, values: Mapping[str, b
         raise fail(errno.EIO, f"{afr.name}: some of what was lost is not healed yet")
     for child in sorted(suspects.children):
         await _trust(afr, child)
-    for outcome in await afr.laggards.fan_out(Translator.removexattr, call, ROOT_LOC, afr.copies.keys.suspect):
+    for outcome in await afr.laggards.fan_out(Translator.removexattr, call, ROOT_LOC, suspects.key):
         if outcome.error is not None and outcome.errno != errno.ENODATA:
             raise outcome.error
     return Acknowledged()

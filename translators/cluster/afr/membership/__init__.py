@@ -2,11 +2,12 @@
 
 Modules:
 
-    identity       replica UUIDs and the admission decision, as pure functions
-    monitor        probes each child's root and applies that decision
+    state          the record and the state machine of each replica; start here
+    admission      the rules that decide which disks belong, as pure functions
+    monitor        probes each child's superblock and applies that decision
     generations    generation numbers, which detect rolled-back replicas
     outdated       the resync marker, and the files on a disk with an earlier state
     clients        coordination with other clients of the same servers
     fencing        fencing of stragglers
-    reconfigure    accepting and removing replicas; operator hints
+    reconfigure    accepting and removing replicas
 """

@@ -15,21 +15,24 @@ import errno
 import fcntl
 import logging
 import os
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from volgraph.graph import ROOT_LOC, Answers, Call, Flock, LockType, State, Translator, children_first, fail
+from volgraph.graph import ROOT_LOC, Answers, Call, Flock, LockType, Translator, children_first
 from volgraph.graph._attrs import define, field
 from volgraph.graph.net.asyncio import Sockets
 from volgraph.graph.runtime.syscalls import folder_of, runtime_dir
-from volgraph.graph.translator import FIRST_RELEASE
+from volgraph.graph.status import Code, Remedy, one_line, refusal
+from volgraph.graph.status.diagnosis import diagnose
 from volgraph.graph.xdata import CLIENTS_KEY, KNOWING_KEY, NOT_KNOWING_KEY
 from volgraph.translators.storage.base import DOMAIN_PREFIX
 
+from ..changelog import NOBODY
 from ..locks.internal import InodeLock
 from ..replica_set import ReplicaSet
-from .identity import NO_ID, Identity
+from ..report import heal_command
+from ..superblock import NO_ID, Identity
 
 # --- replica registration ---------------------------------------------------------------------------------------------
 # Registration protects two operations from clients whose specs list different replicas:
@@ -42,12 +45,12 @@ from .identity import NO_ID, Identity
 log = logging.getLogger("volgraph.afr")
 
 
-def questions(afr: ReplicaSet, child: int, identity: Identity | None) -> Iterator[str]:
+def registration_keys(afr: ReplicaSet, child: int, identity: Identity | None) -> Iterator[str]:
     """Yield the getxattr keys that register this client's replicas with the server of a child."""
     if identity is not None and any(node.remote for node in children_first(afr.children[child])):
-        for copy in range(len(afr.children)):
-            if identity.at(copy) == NO_ID:
-                yield _question(afr, copy)  # on its own, the only form that older servers understand
+        for replica in range(len(afr.children)):
+            if identity.at(replica) == NO_ID:
+                yield _not_knowing_key(afr, replica)  # on its own, the only form that older servers understand
         yield NOT_KNOWING_KEY + " ".join(afr.copies.keys.pending[: len(afr.children)])
 
 
@@ -55,54 +58,53 @@ async def require_known_to_all(afr: ReplicaSet, others: Collection[int], new: in
     """Raise EBUSY if another client uses one of `others` and has not registered the `new` replica."""
     for number in sorted(others):
         node, name = afr.children[number], afr.copies.name_of(new)
-        count = await _number(afr, node, _question(afr, new))
+        count = await _number(afr, node, _not_knowing_key(afr, new))
         if count is None:  # an older server
             count = await _number(afr, node, CLIENTS_KEY)
         if count:  # None for a local disk, which has one owner process that all others go through
-            programs = "another program uses" if count == 1 else f"{count} other programs use"
-            raise fail(
-                errno.EBUSY,
-                f"{programs} {node.name} and may not know {name}: end all programs that were started with a spec "
-                f"without {name}, on all machines, and type this again",
-            )
+            clients = "another client uses" if count == 1 else f"{count} other clients use"
+            stop = Remedy(f"on all hosts, stop the clients whose spec lacks {name}, and try again")
+            raise refusal(errno.EBUSY, f"{clients} {node.name} and may not know replica {name}", stop)
 
 
 def warn_of_first_release(afr: ReplicaSet, others: Collection[int]) -> None:
     """Before adding or replacing a replica, warn about first-release servers, which do not track client specs."""
-    unseen = "it cannot tell whether a program has the old spec. End all such, then: heal --verify"
+    verify = heal_command("stop all clients that have the old spec; then", "--verify")
     for node in (afr.children[number] for number in sorted(others)):
-        if any(FIRST_RELEASE in getattr(each, "health", "") for each in children_first(node)):
-            log.warning("%s: %s is %s: %s", afr.name, node.name, FIRST_RELEASE, unseen)
+        if any(problem.code == Code.OLD_SERVER for each in children_first(node) for problem in diagnose(each)):
+            fact = f"the server of {node.name} runs the first release and cannot detect clients with the old spec"
+            log.warning("%s: %s", afr.name, one_line(fact, [verify]))
 
 
-async def require_known_to_none(afr: ReplicaSet, others: Collection[int], copy: int) -> None:
+async def require_known_to_none(afr: ReplicaSet, others: Collection[int], replica: int) -> None:
     """Raise EBUSY if another client has a replica in its spec that this spec omits."""
     for number in sorted(others):
-        name = afr.copies.name_of(copy)
-        if await others_that_know(afr, number, copy):
-            raise fail(
+        name = afr.copies.name_of(replica)
+        if await others_that_know(afr, number, replica):
+            raise refusal(
                 errno.EBUSY,
-                f"{name} is in use: another program has it in its spec. This spec may be old: get the present one. If "
-                f"{name} is to go, first end all programs that were started with a spec that has it",
+                f"replica {name} is in use: another client has it in its spec",
+                Remedy("if this spec is out of date, get the current one"),
+                Remedy(f"to remove {name}, first stop all clients whose spec has it"),
             )
 
 
-async def others_that_know(afr: ReplicaSet, child: int, copy: int) -> int:
+async def others_that_know(afr: ReplicaSet, child: int, replica: int) -> int:
     """Return how many other clients use the child and have the replica in their specs."""
-    return await _number(afr, afr.children[child], KNOWING_KEY + afr.copies.keys.pending[copy]) or 0
+    return await _number(afr, afr.children[child], KNOWING_KEY + afr.copies.keys.pending[replica]) or 0
 
 
-def _question(afr: ReplicaSet, copy: int) -> str:
-    return NOT_KNOWING_KEY + afr.copies.keys.pending[copy]
+def _not_knowing_key(afr: ReplicaSet, replica: int) -> str:
+    return NOT_KNOWING_KEY + afr.copies.keys.pending[replica]
 
 
 async def _number(afr: ReplicaSet, node: Translator, key: str) -> int | None:
     """Read a count from a server. Return None if no server answers this key."""
     try:
-        told = bytes((await node.getxattr(afr.copies.own_call(), ROOT_LOC, key)).values.get(key, b""))
+        value = bytes((await node.getxattr(afr.copies.own_call(), ROOT_LOC, key)).values.get(key, b""))
     except OSError:
         return None
-    return int(told[:9]) if told.isdigit() else None
+    return int(value[:9]) if value.isdigit() else None
 
 
 # --- degraded-client locks --------------------------------------------------------------------------------------------
@@ -116,39 +118,35 @@ async def _number(afr: ReplicaSet, node: Translator, key: str) -> int | None:
 # nobody; `status` only counts them. They end with the client and leave nothing on disk.
 
 SHARED = InodeLock(ROOT_LOC, Flock(LockType.READ))
-ASKED_MAX = 10
-AGAIN_SECONDS = 0.3
+ATTEMPTS = 10
+RETRY_SECONDS = 0.3
 
 
 @define(eq=False)
 class DegradedLocks:
     afr: ReplicaSet
-    kept_out: set[int] = field(init=False, factory=set)
-    _away: set[int] = field(init=False, factory=set)
-    """The replicas that went down and have not come back online."""
-    _locked: dict[int, set[int]] = field(init=False, factory=dict)
+    _locked: dict[int, frozenset[int]] = field(init=False, factory=dict)
     """By server, the replicas for which a lock was taken there."""
-    _told: Collection[int] = field(init=False, default=())
+    _servers: Collection[int] = field(init=False, default=())
     """The servers that were online at the last update. Any other server may have lost its locks."""
     _call: Call | None = field(init=False, default=None)
 
-    def tell(self) -> None:
+    def update(self) -> None:
         """Update the locks, without waiting. Call when a replica comes, goes, becomes outdated or is known healed."""
         afr = self.afr
-        self._away |= {number for number, child in enumerate(afr.children) if child.state is State.DOWN}
-        self._away -= afr.copies.up
-        unused, servers = self._away | afr.behind.children | self.kept_out, _servers(afr)
-        if any(self._locked.get(server, set()) - unused for server in servers):
+        members, servers = afr.copies.members, _servers(afr)
+        unused = members.quarantined | members.where(lambda member: member.absent or member.needs)
+        if any(self._locked.get(server, NOBODY) - unused for server in servers):
             self._invalidate_cache()
         for server in servers:
-            locked = self._locked.get(server, set())
-            kept = locked & unused if server in self._told else set()
-            for copy in sorted(locked - kept):
-                SHARED.give(Answers(), [afr.children[server]], self._own_call(), _domain(afr, copy))
-            for copy in sorted(unused - kept):
-                SHARED.take(Answers(), [afr.children[server]], self._own_call(), _domain(afr, copy), wait=False)
+            locked = self._locked.get(server, NOBODY)
+            kept = locked & unused if server in self._servers else NOBODY
+            for replica in sorted(locked - kept):
+                SHARED.give(Answers(), [afr.children[server]], self._own_call(), _domain(afr, replica))
+            for replica in sorted(unused - kept):
+                SHARED.take(Answers(), [afr.children[server]], self._own_call(), _domain(afr, replica), wait=False)
             self._locked[server] = unused
-        self._told = servers
+        self._servers = servers
 
     def _invalidate_cache(self) -> None:
         """Invalidate the cached good copies of all objects.
@@ -169,11 +167,11 @@ async def not_used_by_all(afr: ReplicaSet) -> tuple[str, ...]:
     """Return the names of the replicas that are online here but that some running client is not using."""
     if not _servers(afr):
         return ()
-    keys = {copy: DOMAIN_PREFIX + _domain(afr, copy) for copy in sorted(afr.copies.up)}
+    keys = {replica: DOMAIN_PREFIX + _domain(afr, replica) for replica in sorted(afr.copies.up)}
     asking = afr.copies.own_call().with_xdata(dict.fromkeys(keys.values(), 0))
     outcomes = await afr.laggards.fan_out(Translator.lookup, asking, ROOT_LOC)
     counts = [outcome.value.xdata or {} for outcome in outcomes if outcome.value is not None]
-    return tuple(afr.copies.name_of(copy) for copy, key in keys.items() if any(each.get(key) for each in counts))
+    return tuple(afr.copies.name_of(replica) for replica, key in keys.items() if any(each.get(key) for each in counts))
 
 
 async def require_used_by_none(afr: ReplicaSet, child: int) -> None:
@@ -183,15 +181,16 @@ async def require_used_by_none(afr: ReplicaSet, child: int) -> None:
     missed by the new one. It is recognized by knowing the replica without holding a degraded-client lock for it. A
     client that has just started takes that lock shortly, so the check is retried.
     """
-    for _ in range(ASKED_MAX):
+    for _ in range(ATTEMPTS):
         if not any([await _others_using(afr, server, child) for server in _servers(afr)]):
             return
-        await afr.seams.clock.sleep(AGAIN_SECONDS)
+        await afr.seams.clock.sleep(RETRY_SECONDS)
     name = afr.copies.name_of(child)
-    raise fail(
+    raise refusal(
         errno.EBUSY,
-        f"another program may still use the old disk of {name}: stop the old server, or end all programs that were "
-        "started with its address or are stopped (Ctrl-Z), on all machines; then type this again",
+        f"another client may still use the old disk of {name}",
+        Remedy("stop the old server, and try again"),
+        Remedy("or, on all hosts, stop the clients that have its address or are suspended (Ctrl-Z)"),
     )
 
 
@@ -210,8 +209,8 @@ def _servers(afr: ReplicaSet) -> list[int]:
     return [each for each in sorted(afr.copies.up) if any(node.remote for node in children_first(afr.children[each]))]
 
 
-def _domain(afr: ReplicaSet, copy: int) -> str:
-    return f"{afr.copies.keys.pending[copy]}.volgraph-unused"
+def _domain(afr: ReplicaSet, replica: int) -> str:
+    return f"{afr.copies.keys.pending[replica]}.volgraph-unused"
 
 
 # --- host-local stale markers -----------------------------------------------------------------------------------------
@@ -230,104 +229,100 @@ def _domain(afr: ReplicaSet, copy: int) -> str:
 
 ENDING = ".behind"
 EARLY_ENDING = ".early" + ENDING
-Identities = Mapping[int, Identity | None]
 
 
 @define(eq=False)
 class StaleMarkers:
     afr: ReplicaSet
-    given_up: bool = False
+    withdrawn: bool = False
     """Whether the operator has abandoned the newer replica through this client, or the client is shutting down."""
-    _disks: dict[int, Identity] = field(init=False, factory=dict)
+    _disks: dict[int, bytes] = field(init=False, factory=dict)
     """Each child's UUID as listed by the replicas, since it may have been offline since this client started."""
-    _refused: frozenset[int] = field(init=False, default=frozenset())
     _own: dict[tuple[int, frozenset[int], str], tuple[Path, int]] = field(init=False, factory=dict)
     """This client's marker files and the descriptors that lock them, by child, newer replicas and suffix."""
 
-    def may_serve(self, admitted: Collection[int], identities: Identities) -> frozenset[int]:
-        """Return the admitted children that may serve, given what this and other clients know to be outdated."""
-        serving = self.afr.behind.may_serve(admitted)
-        shared = isinstance(self.afr.seams.network, Sockets)  # simulated disks may have the UUIDs of other disks
-        if not shared or not any(node.remote for node in children_first(self.afr)):
-            return serving
-        for child in admitted:
-            if (identity := identities.get(child)) is not None:
-                self._disks |= {other: Identity(own, ()) for other, own in enumerate(identity.everyone) if own != NO_ID}
-        self._refused = frozenset(admitted) - serving
-        self.tell()
-        told = dict[int, list[str]]()
-        if serving and len(serving) < len(self.afr.children) and not self.given_up:
-            told = {child: why for child in serving if (why := self._why_not(child, serving, identities.get(child)))}
-        self.afr.behind.told = told
-        return serving - told.keys()
+    def exchange(self) -> None:
+        """Update this client's markers, and set `Member.reported_newer` from those of other clients."""
+        afr, members = self.afr, self.afr.copies.members
+        shared = isinstance(afr.seams.network, Sockets)  # simulated disks may have the UUIDs of other disks
+        if not shared or not any(node.remote for node in children_first(afr)):
+            return
+        for identity in filter(None, (members[child].identity for child in sorted(members.admitted))):
+            self._disks |= {other: disk for other, disk in enumerate(identity.everyone) if disk != NO_ID}
+        self.update()
+        serving = members.may_serve(members.admitted)
+        at_risk = serving if len(serving) < len(members) and not self.withdrawn else NOBODY
+        for member in members:
+            member.reported_newer = self._newer(member.identity, serving) if member.index in at_risk else ()
 
     def close(self) -> None:
-        self.given_up = True
-        self.tell()
+        self.withdrawn = True
+        self.update()
 
-    def tell(self) -> None:
+    def update(self) -> None:
         """Update this client's markers. Call when a replica becomes outdated or is known to be healed."""
-        behind, keys = self.afr.behind, self.afr.copies.keys.pending
-        children = () if self.given_up else behind.children & self._disks.keys()
-        wanted = {
-            (child, behind.newer_than(child), ENDING if child in self._refused else EARLY_ENDING) for child in children
-        }
+        behind, members, keys = self.afr.behind, self.afr.copies.members, self.afr.copies.keys.pending
+        refused = members.admitted - members.may_serve(members.admitted)
+        children = () if self.withdrawn else behind.children & self._disks.keys()
+        wanted = {(child, behind.newer_than(child), ENDING if child in refused else EARLY_ENDING) for child in children}
         for child, newer, ending in wanted - self._own.keys():
             with suppress(OSError):  # without the directory, each client knows only of its own changes
-                self._own[child, newer, ending] = _noted(self._disks[child], [keys[other] for other in newer], ending)
+                self._own[child, newer, ending] = _create_marker(
+                    self._disks[child], [keys[other] for other in newer], ending
+                )
         for outdated in self._own.keys() - wanted:
-            note, lock = self._own.pop(outdated)
+            marker, lock = self._own.pop(outdated)
             with suppress(OSError):
-                note.unlink()
+                marker.unlink()
             os.close(lock)
 
-    def _why_not(self, child: int, serving: Collection[int], identity: Identity | None) -> list[str]:
-        """Return the names of the newer replicas if another client's marker forbids using this child."""
+    def _newer(self, identity: Identity | None, serving: Collection[int]) -> tuple[str, ...]:
+        """Return the names of the newer replicas if another client's marker forbids using this disk without them."""
         here = {self.afr.copies.keys.pending[each] for each in serving}
-        for newer in _notes(identity) if identity is not None else ():
+        for newer in _read_markers(identity.own) if identity is not None else ():
             if here.isdisjoint(newer):
-                return sorted(key.removeprefix("trusted.afr.") for key in newer)
-        return []
+                return tuple(sorted(key.removeprefix("trusted.afr.") for key in newer))
+        return ()
 
 
-def _noted(disk: Identity, newer: Collection[str], ending: str = ENDING) -> tuple[Path, int]:
+def _create_marker(disk: bytes, newer: Collection[str], ending: str = ENDING) -> tuple[Path, int]:
     """Create and lock a marker. `newer` holds the pending keys of the replicas that have the missed changes.
 
     The marker gets its final name only once it is written and locked. Other clients would delete an unlocked one and
     take an empty one for complete.
     """
-    note = Path(runtime_dir(), f"{disk.own.hex()}.{os.getpid()}-{os.urandom(4).hex()}{ending}")
-    begun = note.with_suffix(".begun")
+    marker = Path(runtime_dir(), f"{disk.hex()}.{os.getpid()}-{os.urandom(4).hex()}{ending}")
+    begun = marker.with_suffix(".begun")
     file = os.open(begun, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     try:
         fcntl.flock(file, fcntl.LOCK_EX)
         with open(file, "wb", closefd=False) as writing:
             writing.write("\n".join(newer).encode("utf-8", "surrogateescape"))
-        begun.rename(note)
+        begun.rename(marker)
     except OSError:
         os.close(file)
         begun.unlink(missing_ok=True)
         raise
-    return note, file
+    return marker, file
 
 
-def _notes(disk: Identity) -> Iterator[list[str]]:
+def _read_markers(disk: bytes) -> Iterator[list[str]]:
     """Yield the contents of running clients' markers for a disk, and delete those of exited clients."""
-    for note in Path(folder_of(os.geteuid())).glob(f"{disk.own.hex()}.*{ENDING}"):
-        with suppress(OSError), note.open("rb") as file:
+    for marker in Path(folder_of(os.geteuid())).glob(f"{disk.hex()}.*{ENDING}"):
+        with suppress(OSError), marker.open("rb") as file:
             if os.fstat(file.fileno()).st_uid != os.geteuid():
                 continue
             try:
                 fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
-                note.unlink()
+                marker.unlink()
             except BlockingIOError:
-                if not note.name.endswith(EARLY_ENDING) or _writer_runs(note):
+                if not marker.name.endswith(EARLY_ENDING) or _writer_runs(marker):
                     yield file.read().decode("utf-8", "surrogateescape").split("\n")
 
 
-def _writer_runs(note: Path) -> bool:
+def _writer_runs(marker: Path) -> bool:
     """Return False if the marker's writer is stopped, or has exited and left the lock to a forked process."""
-    pid = note.name.split(".")[1].partition("-")[0]
+    pid = marker.name.split(".")[1].partition("-")[0]
     with suppress(OSError):
         return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b") ")[2][:1] not in (b"T", b"t", b"Z")
     return False

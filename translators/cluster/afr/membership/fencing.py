@@ -54,7 +54,7 @@ log = logging.getLogger("volgraph.afr")
 
 POLL_SECONDS = 0.01
 
-_patient: ContextVar[Fencing | None] = ContextVar("patient", default=None)
+_suspended: ContextVar[Fencing | None] = ContextVar("suspended", default=None)
 """The afr whose children the current task waits for without a timeout."""
 
 
@@ -79,7 +79,7 @@ Unlock: TypeAlias = tuple[Lock, Call, str]
 class Fence:
     """The state of one fenced replica."""
 
-    owed: int = 0
+    outstanding: int = 0
     """The number of outstanding replies."""
     unlocks: list[Unlock] = field(factory=list)
     """Unlocks to send once all replies have arrived."""
@@ -97,16 +97,16 @@ class Fencing:
         copies: Copies,
         timeout: float,
         clock: Clock,
-        take_part: Callable[[Collection[int], bool], None],
-        ask_identity: Callable[[int], None],
+        update: Callable[[bool], None],
+        probe: Callable[[int], None],
     ) -> None:
         self._copies = copies
         self.timeout = timeout
         """The value of `laggard-timeout`; 0 means wait indefinitely."""
         self._clock = clock
-        self._set_online = take_part
-        """Called when a fence starts or ends."""
-        self._ask_identity = ask_identity
+        self._update = update
+        """Called when a fence starts (with False) or ends (with True), to update the members' states."""
+        self._probe = probe
         self.fences: dict[int, Fence] = {}
         self._fenced_good: dict[Gfid, frozenset[int]] = {}
         """The good replicas of each object whose known good copies are all fenced."""
@@ -138,15 +138,15 @@ class Fencing:
         Heals run in this context. Otherwise a replica that is further away than the timeout could never be healed. A
         blocking lock request is still withdrawn after the timeout, because another client's fence may keep that lock.
         """
-        token = _patient.set(self)
+        token = _suspended.set(self)
         try:
             yield
         finally:
-            _patient.reset(token)
+            _suspended.reset(token)
 
     @property
     def fencing_suspended(self) -> bool:
-        return _patient.get() is self
+        return _suspended.get() is self
 
     async def until_unfenced(self, seconds: float) -> None:
         """Wait until no replica is fenced, but at most `seconds`."""
@@ -255,36 +255,36 @@ class Fencing:
         copies = self._copies
         for outcome, answer in answers.give_up():
             child, name = copies.index[outcome.child], outcome.child.name
-            outcome.error = fail(errno.ENOTCONN, f"{name} is {self.timeout:g} s behind the others")
+            outcome.error = fail(errno.ENOTCONN, f"replica {name} did not reply within {self.timeout:g} s of a quorum")
             if child not in self.fences:
-                log.info("%s: %s is %g s behind the others: fenced", copies.name, name, self.timeout)
+                log.info("%s: replica %s is fenced: no reply for %g s after a quorum", copies.name, name, self.timeout)
                 self.fences[child] = Fence()
             self._expect(child, self.fences[child], answer)
         for gfid in copies.inodes:
             good = copies.last_readable(gfid)
             if good and good <= self.fenced:
                 self._fenced_good[gfid] = good
-        self._set_online(copies.admitted, False)
+        self._update(False)
         for news in list(self._waiting):
             news.resolve(None)
 
     def _expect(self, child: int, fence: Fence, answer: ReplyFuture[Any]) -> None:
         """Keep the fence until this reply arrives."""
-        fence.owed += 1
+        fence.outstanding += 1
         answer.when_settled(partial(self._answered, child, fence))
 
     def _answered(self, child: int, fence: Fence) -> None:
-        fence.owed -= 1
+        fence.outstanding -= 1
         self._proceed(child, fence)
 
     def _proceed(self, child: int, fence: Fence) -> None:
         """Send the deferred unlocks once all replies have arrived, and end the fence once those have completed."""
-        if fence.owed or self._closed or self.fences.get(child) is not fence:
+        if fence.outstanding or self._closed or self.fences.get(child) is not fence:
             return
         unlocks, fence.unlocks = fence.unlocks, []
         for unlock in unlocks:
             self._unlock(child, fence, unlock)
-        if not fence.owed and not (fence.returned and self._down(child)):
+        if not fence.outstanding and not (fence.returned and self._down(child)):
             self._end_fence(child)
 
     def _unlock(self, child: int, fence: Fence, unlock: Unlock) -> None:
@@ -308,13 +308,15 @@ class Fencing:
 
     def _end_fence(self, child: int) -> None:
         """Let a replica with no outstanding replies or locks serve again, if it is up."""
-        log.info("%s: %s has caught up", self._copies.name, self._copies.children[child].name)
+        log.info(
+            "%s: replica %s has caught up and is no longer fenced", self._copies.name, self._copies.children[child].name
+        )
         for fd in self.fences.pop(child).released:
             self._copies.children[child].release(fd)
         self._forget_good_copies(child)
-        self._set_online(self._copies.admitted, True)
+        self._update(True)
         if not self._down(child):
-            self._ask_identity(child)
+            self._probe(child)
 
     def _forget_good_copies(self, child: int) -> None:
         """Drop the `_fenced_good` entries of a replica that is no longer fenced and can be inspected again."""

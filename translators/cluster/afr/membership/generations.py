@@ -9,8 +9,8 @@ offline replica returns (see `came_up`):
 1. The number on the replica's own root is incremented and the time of use is stored with it. Both are synced.
 2. The other replicas record the new number on their roots.
 
-The key is `trusted.afr.<afr>.<position>.volgraph-milestone`, where the position is the replica's index in the stored
-member list. When a replica is removed, later ones move up one position and keep their numbers.
+Each number is stored under the position of its replica in the member list. When a replica is removed, later ones move
+up one position and keep their numbers.
 
 A replica that reports 41 where another has recorded 57 has been rolled back. A replica's number does not advance while
 all others are offline, because nobody could record it and a restored disk would catch up. One that catches up alongside
@@ -28,23 +28,18 @@ from __future__ import annotations
 
 import errno
 import math
-import struct
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from typing import Protocol
 
-from volgraph.graph import ROOT_LOC, Call, XattropKind, Xdata, fail
-from volgraph.graph._attrs import frozen
+from volgraph.graph import Call, XattropKind, children_first, fail
 from volgraph.translators.common.cluster import INTERNAL_PID, synced
 
-from .. import superblock
 from ..journal import keeps_journal
 from ..replica_set import ReplicaSet
-from .identity import NO_ID, Identity
-from .outdated import time_of_use
+from ..superblock import NO_ID, Identity, Superblock, extend_solo_runs, in_solo_run
+from .state import Member, Sighting
 
-NUMBER = struct.Struct(">Q")
-ONE_MORE = NUMBER.pack(1)
 FIRST_SECONDS = 2.0
 """The minimum delay from a change to the next generation. A shorter-lived client advances only once, at exit."""
 BACK_SECONDS = 1.0
@@ -53,99 +48,57 @@ PAUSE_SECONDS = 600.0
 """The minimum interval between two generations triggered by changes."""
 
 
-def _number(value: object) -> int:
-    """Decode a generation number. A missing or malformed value decodes as 0."""
-    readable = isinstance(value, (bytes, bytearray, memoryview)) and len(value) == NUMBER.size
-    return int.from_bytes(value, "big") if readable else 0  # type: ignore[arg-type]
+def proves_rollback(witness: int, theirs: Sighting, child: int, own: Sighting) -> bool:
+    """Return whether the witness has recorded a generation that the child has not reached, or reached without it.
+
+    A replica of another volume is not a valid witness, nor is one that the child knows was replaced or removed. But the
+    child need not know the witness, since its backup may date from the witness's predecessor.
+    """
+    recorded, disk = theirs.generations[child], theirs.identity.own
+    if recorded <= own.generations[child] and not in_solo_run(own.superblock.solo_runs, disk, recorded):
+        return False
+    are_placed = theirs.identity.fits(witness) and own.identity.fits(child)
+    if not are_placed or theirs.identity.at(child) != own.identity.own:
+        return False
+    listed = own.identity.at(witness)
+    return listed == disk or (listed != NO_ID and not own.superblock.has_retired(disk))
 
 
-@frozen
-class Word:
-    """The root state that one child last reported."""
-
-    identity: Identity
-    generation_numbers: tuple[int, ...]
-    """By replica: the child's own generation, and those it has recorded for the others."""
-    moment: int
-    """When it replied, as a value of `Generations.moment`."""
-    predecessors: tuple[bytes, ...]
-    tombstones: superblock.Tombstones
-    solo_runs: superblock.Runs
-
-    def has_lost(self, child: int, witness: Word) -> bool:
-        """Return whether the witness recorded a generation that this child has not reached, or reached without it."""
-        noted = witness.generation_numbers[child]
-        is_too_high = noted > self.generation_numbers[child]
-        return is_too_high or superblock.in_solo_run(self.solo_runs, witness.identity.own, noted)
-
-    def has_retired(self, disk: bytes) -> bool:
-        """Return whether this child knows that the disk with this UUID was replaced or removed."""
-        return disk in self.predecessors or superblock.last_seen(self.tombstones, disk) is not None
-
-
-class Known(Protocol):
+class Monitor(Protocol):
     """The interface of `MembershipMonitor` that `Generations` uses."""
 
     @property
     def checking(self) -> bool: ...
-    def ask(self, child: int) -> None: ...
-    def members(self, child: int) -> list[int]: ...
-    def generation_keys_on(self, child: int) -> Sequence[str]: ...
+    def probe(self, child: int) -> None: ...
+    def members_on(self, child: int) -> list[int]: ...
+    def positions_on(self, child: int) -> Sequence[int]: ...
     async def read_member_lists(self) -> None: ...
     async def write_member_lists(self) -> None: ...
 
 
 class Generations:
-    """Advances the replicas' generation numbers and detects rolled-back replicas."""
+    """Advances the replicas' generation numbers, and maintains `Member.seen`, `former` and `rolled_back`."""
 
-    def __init__(self, afr: ReplicaSet) -> None:
-        self._afr = afr
-        self.known: Known
-        """Set by `MembershipMonitor`."""
-        self.rolled_back: set[int] = set()
-        """The rolled-back replicas, according to their last replies."""
-        self.moment = 0
-        """The sequence number of the last reply."""
-        self._answers: dict[int, Word] = {}
-        """Each child's last reply. It is kept when the child goes down, since what it recorded remains true."""
-        self._former: dict[int, Word] = {}
-        """The last reply of each child's previous disk. It still counts: a server may have started without its disk."""
-        self.away: set[int] = set()
-        """The children that went down and have not come back online."""
+    def __init__(self, afr: ReplicaSet, monitor: Monitor) -> None:
+        self._afr, self._members, self._monitor = afr, afr.copies.members, monitor
+        self.replies = 0
+        """The number of probe replies so far, which orders probes and replies."""
         self._due = False
         """Whether an advance is scheduled."""
         self._not_before = -math.inf
         """When the minimum interval after the last advance ends."""
         self._closing = False
-        self.seen_uuid = False
-        """Whether any replica has reported its own UUID, even if it is now offline. If so, the first use is over."""
-        self._has_generations: dict[int, bool] = {}
+        self._supported: dict[int, bool] = {}
         """Whether each child supports generation numbers."""
 
     # --- rollback detection ------------------------------------------------------------------------------------------
 
     @property
-    def asked(self) -> dict[str, int]:
-        """The xdata with which a root lookup requests generation numbers, tombstones and solo runs."""
-        keys = self._afr.copies.keys
-        return (
-            dict.fromkeys(keys.generation_numbers, NUMBER.size)
-            | {keys.tombstones: superblock.BYTES_MAX}
-            | self._runs_asked
-        )
+    def _sightings(self) -> dict[int, Sighting]:
+        return {member.index: member.seen for member in self._members if member.seen is not None}
 
-    @property
-    def _runs_asked(self) -> dict[str, int]:
-        keys = self._afr.copies.keys
-        return {keys.solo_runs: superblock.BYTES_EACH * len(keys.generation_numbers)}
-
-    @property
-    def notes(self) -> dict[int, tuple[int, ...]]:
-        """By child, its own generation and those it has recorded for the others."""
-        return {child: word.generation_numbers for child, word in self._answers.items()}
-
-    def learn(self, child: int, identity: Identity | None, xdata: Xdata, asked: int) -> set[int]:
-        """Record a child's reply to a probe sent at moment `asked`. Return the children to probe again.
+    def learn(self, member: Member, root: Superblock, sent_at: int) -> set[int]:
+        """Record the reply to a probe that was sent after `sent_at` replies. Return the children to probe again.
 
         If another replica has recorded a higher generation for the child:
 
@@ -153,87 +106,62 @@ class Generations:
         - If it became known later, the child may have advanced after replying. It is probed again and judged by the new
           reply.
         """
-        self.moment += 1
-        self._keep_former(child, identity)
-        if identity is None:
-            self._answers.pop(child, None)
-            self.rolled_back.discard(child)
+        self.replies += 1
+        child = member.index
+        self._keep_former(member, root.identity)
+        if root.identity is None:
+            member.seen, member.rolled_back = None, False
             return set()
-        self.seen_uuid = self.seen_uuid or identity.own != NO_ID
-        generation_numbers = tuple(_number(xdata.get(key)) for key in self.known.generation_keys_on(child))
-        keys = self._afr.copies.keys
-        gone = (
-            superblock.decode_predecessors(xdata.get(keys.replaced)),
-            superblock.decode_tombstones(xdata.get(keys.tombstones)),
-        )
-        runs = superblock.decode_solo_runs(xdata.get(keys.solo_runs))
-        self._answers[child] = Word(identity, generation_numbers, self.moment, *gone, runs)
-        word = self._answers[child]
-        again = {other for other in self._answers if self._knows_better(child, word, other)} - self.rolled_back
-        noted = [word.moment for _, word in self._newer_records(child)]
-        if not noted:
-            self.rolled_back.discard(child)
-        elif min(noted) <= asked:
-            self.rolled_back.add(child)
-        elif child not in self.rolled_back:
+        numbers = tuple(root.generations.get(position, 0) for position in self._monitor.positions_on(child))
+        seen = member.seen = Sighting(root.identity, numbers, root, self.replies)
+        again = {other for other, its in self._sightings.items() if proves_rollback(child, seen, other, its)}
+        again -= self._members.rolled_back
+        proofs = [each.sequence for _, each in self._proofs(child)]
+        if not proofs:
+            member.rolled_back = False
+        elif min(proofs) <= sent_at:
+            member.rolled_back = True
+        elif not member.rolled_back:
             again.add(child)
         return again
 
-    def _keep_former(self, child: int, identity: Identity | None) -> None:
-        """Keep a disk's last reply if its child now has another disk or none. It counts until the disk returns."""
-        own, last = None if identity is None else identity.own, self._answers.get(child)
-        if child in self._former and self._former[child].identity.own == own:
-            del self._former[child]
-        elif last is not None and last.identity.own != own and self._is_listed(child, last):
-            self._former[child] = last
+    def _keep_former(self, member: Member, identity: Identity | None) -> None:
+        """Keep a disk's last reply if its child now has another disk or none. It counts until the disk returns.
 
-    def _is_listed(self, child: int, word: Word) -> bool:
-        """Return whether another replica lists the disk that sent this reply. A foreign disk must not displace it."""
-        others = [each for other, each in self._answers.items() if other != child]
-        return any(each.identity.at(child) == word.identity.own for each in others)
+        Only a disk that a peer lists is kept, so that a foreign one cannot displace it.
+        """
+        own, last = None if identity is None else identity.own, member.seen
+        if member.former is not None and member.former.identity.own == own:
+            member.former = None
+        elif last is not None and last.identity.own != own:
+            peers = [each for other, each in self._sightings.items() if other != member.index]
+            if any(peer.identity.at(member.index) == last.identity.own for peer in peers):
+                member.former = last
 
     def discard_former(self, child: int) -> Collection[int]:
         """Discard a child's former disk, which the operator has declared lost. Return the children to probe again."""
-        return sorted(self.rolled_back) if self._former.pop(child, None) else ()
+        former, self._members[child].former = self._members[child].former, None
+        return sorted(self._members.rolled_back) if former else ()
 
-    def _newer_records(self, child: int) -> list[tuple[int, Word]]:
+    def _proofs(self, child: int) -> list[tuple[int, Sighting]]:
         """Return the (replica, reply) pairs that record a generation which this child has lost."""
-        words = (*self._answers.items(), *self._former.items()) if child in self._answers else ()
-        return [(witness, word) for witness, word in words if self._knows_better(witness, word, child)]
-
-    def _knows_better(self, witness: int, one: Word, child: int) -> bool:
-        """Return whether the witness has recorded a generation that the child has lost.
-
-        A replica of another volume is not a valid witness, nor is one that the child knows was replaced or removed. But
-        the child need not know the witness, since its backup may date from the witness's predecessor.
-        """
-        other = self._answers[child]
-        if not other.has_lost(child, one) or one.identity.at(child) != other.identity.own:
-            return False
-        if not one.identity.fits(witness) or not other.identity.fits(child):
-            return False
-        listed = other.identity.at(witness)
-        return listed == one.identity.own or (listed != NO_ID and not other.has_retired(one.identity.own))
+        own = self._members[child].seen
+        replies = [(member.index, each) for member in self._members for each in (member.seen, member.former) if each]
+        return [(witness, each) for witness, each in replies if own and proves_rollback(witness, each, child, own)]
 
     def witnesses(self, child: int) -> list[int]:
         """Return the replicas, online or not, that recorded a generation which this one has lost."""
-        return sorted({witness for witness, _ in self._newer_records(child)})
-
-    def is_given_up(self, child: int, others: Collection[int]) -> bool:
-        """Return whether one of `others` has replaced or removed this disk, and not also the reverse."""
-        word, words = self._answers.get(child), [self._answers[each] for each in others if each in self._answers]
-        return word is not None and any(
-            other.has_retired(word.identity.own) and not word.has_retired(other.identity.own) for other in words
-        )
+        return sorted({witness for witness, _ in self._proofs(child)})
 
     def own_number(self, child: int) -> int:
-        return self._answers[child].generation_numbers[child] if child in self._answers else 0
+        seen = self._members[child].seen
+        return 0 if seen is None else seen.generations[child]
 
-    def noted(self, child: int) -> int:
+    def recorded(self, child: int) -> int:
         """Return the highest generation that other replicas have recorded for this one."""
-        return max((word.generation_numbers[child] for each, word in self._answers.items() if each != child), default=0)
+        return max((each.generations[child] for other, each in self._sightings.items() if other != child), default=0)
 
-    def present(self, child: int, keeps_id: bool) -> dict[int, bytes]:
+    def for_accepted(self, child: int, keeps_id: bool) -> dict[int, int]:
         """Return the generation numbers, by replica, to store on the root of a child that is being accepted.
 
         Its own number must not be lower than any recorded for it. The others' numbers come from their own roots,
@@ -242,12 +170,11 @@ class Generations:
         With `keeps_id`, the numbers it has recorded for the others are not raised. They passed their latest generations
         without it, so they would appear rolled back if it recorded those.
         """
-        numbers = {other: word.generation_numbers[other] for other, word in self._answers.items()}
+        numbers = {other: each.generations[other] for other, each in self._sightings.items()}
         if keeps_id:
-            notes = self.notes.get(child)
-            numbers = {other: min(number, notes[other] if notes else 0) for other, number in numbers.items()}
-        numbers[child] = max(word.generation_numbers[child] for word in self._answers.values())
-        return {other: NUMBER.pack(number) for other, number in numbers.items()}
+            own = self._members[child].seen
+            numbers = {other: min(number, own.generations[other] if own else 0) for other, number in numbers.items()}
+        return numbers | {child: max(self.own_number(child), self.recorded(child))}
 
     # --- advancing ---------------------------------------------------------------------------------------------------
 
@@ -257,12 +184,24 @@ class Generations:
         After an idle period the advance is prompt, because until it happens a backup from any time in that period would
         pass for the current disk.
         """
-        if self._due or not self.known.checking:
+        if self._due or not self._monitor.checking:
             return
         now = self._afr.seams.clock.monotonic()
         seconds = max(FIRST_SECONDS, self._not_before - now)
         self._not_before = now + seconds + PAUSE_SECONDS
         self._schedule_advance(seconds)
+
+    def came_up(self) -> None:
+        """Schedule an advance if an offline replica has returned and another one is online to record it.
+
+        An operator who upgrades a server takes a snapshot first and may roll back minutes later. Without an advance in
+        between, the snapshot would pass for the current disk.
+        """
+        online = [self._members[child] for child in self._members.online]
+        if len(online) > 1 and any(member.generation_due for member in online) and self._monitor.checking:
+            for member in online:
+                member.generation_due = False
+            self._schedule_advance(BACK_SECONDS)
 
     def close(self) -> None:
         """Start any pending advance now. The graph waits for it before it stops."""
@@ -281,79 +220,70 @@ class Generations:
         await self._afr.seams.clock.sleep(seconds)
         with suppress(OSError):  # ENOTCONN: an asyncio application has cancelled all its tasks
             await self._afr.tasks.start(self._advance_once())
-        for child in sorted(self._afr.copies.up):  # an old disk may have been swapped in while this client runs
-            self.known.ask(child)
-
-    def came_up(self) -> None:
-        """Schedule an advance if an offline replica has returned and another one is online to record it.
-
-        An operator who upgrades a server takes a snapshot first and may roll back minutes later. Without an advance in
-        between, the snapshot would pass for the current disk.
-        """
-        up = self._afr.copies.up
-        if len(up) > 1 and self.away & up and self.known.checking:
-            self.away -= up
-            self._schedule_advance(BACK_SECONDS)
+        for child in sorted(self._members.online):  # an old disk may have been swapped in while this client runs
+            self._monitor.probe(child)
 
     async def _advance_once(self) -> None:
         """Advance the generation once. Every recorded number remains true if the process is killed partway."""
         self._due = False
         afr, passed = self._afr, dict[int, int]()
-        await self.known.read_member_lists()
-        await self.known.write_member_lists()
+        await self._monitor.read_member_lists()
+        await self._monitor.write_member_lists()
         up = sorted(afr.copies.up)
         children = [child for child in up if await self._supports_generations(child)]
-        is_alone = len(afr.copies.up) == 1 and len(self.known.members(min(afr.copies.up))) > 1
-        step = NUMBER.pack(0) if is_alone else ONE_MORE
+        is_alone = len(afr.copies.up) == 1 and len(self._monitor.members_on(min(afr.copies.up))) > 1
+        step = 0 if is_alone else 1
         for child, number in [(child, afr.tasks.start(self._next(child, step, up))) for child in children]:
             with suppress(OSError):  # the number may not be durable, so the others must not record it
                 passed[child] = await number
-        for noted in [afr.tasks.start(self._note(child, passed)) for child in children]:
+        for recording in [afr.tasks.start(self._record(child, passed)) for child in children]:
             with suppress(OSError):
-                await noted
+                await recording
 
     async def _supports_generations(self, child: int) -> bool:
         """Return False for a GlusterFS brick, which would list its root as needing a heal forever."""
-        if child not in self._has_generations:
-            self._has_generations[child] = await keeps_journal(self._afr.children[child], Call(pid=INTERNAL_PID))
-        return self._has_generations[child]
+        if child not in self._supported:
+            self._supported[child] = await keeps_journal(self._afr.children[child], Call(pid=INTERNAL_PID))
+        return self._supported[child]
 
-    async def _next(self, child: int, step: bytes, up: Collection[int]) -> int:
+    async def _next(self, child: int, step: int, up: Collection[int]) -> int:
         """Add `step` to a child's own generation, and return the number once it is durable.
 
         Only the replicas in `up` will record it. Raise ESTALE if the disk was restored underneath this client, since it
         must not catch up.
         """
-        node, key, call = self._afr.children[child], self.known.generation_keys_on(child)[child], Call(pid=INTERNAL_PID)
-        keys, before, away = self._afr.copies.keys, self.own_number(child), self._offline_ids(child, up)
-        root = (await node.lookup(call.with_xdata({key: NUMBER.size, **self._runs_asked}), ROOT_LOC)).xdata or {}
-        if _number(root.get(key)) < before:
+        root, position = self._afr.copies.root(child, Call(pid=INTERNAL_PID)), self._monitor.positions_on(child)[child]
+        before, offline = self.own_number(child), self._offline_ids(child, up)
+        stored = await root.load("generations", "solo_runs", positions=[position])
+        if stored.generations.get(position, 0) < before:
             raise fail(errno.ESTALE)
-        reply = await node.xattrop(call, ROOT_LOC, XattropKind.ADD_ARRAY64, {key: step})
-        number = _number(reply.values.get(key))
-        if child not in self._afr.copies.unfilled:
-            await node.setxattr(call, ROOT_LOC, {keys.used: await time_of_use(self._afr, child)})
-        await synced(node)
-        if away and step == ONE_MORE:  # after the sync, so that a power loss cannot leave a run without its number
-            runs = superblock.extend_solo_runs(superblock.decode_solo_runs(root.get(keys.solo_runs)), away, number)
+        number = (await root.update_generations(XattropKind.ADD_ARRAY64, {position: step}))[position]
+        if child not in self._members.resyncing:
+            await root.store(last_used_ns=await self._time_on(child))
+        await synced(root.node)
+        if offline and step:  # after the sync, so that a power loss cannot leave a run without its number
             with suppress(OSError):
-                await node.setxattr(call, ROOT_LOC, {keys.solo_runs: runs})
+                await root.store(solo_runs=extend_solo_runs(stored.solo_runs, offline, number))
         return number
+
+    async def _time_on(self, child: int) -> int:
+        """Return the current time by the replica's clock. A local disk uses ours."""
+        afr = self._afr
+        is_remote = any(node.remote for node in children_first(afr.children[child]))
+        return max(0, await afr.clocks.time_on(child) if is_remote else afr.seams.clock.time_ns())
 
     def _offline_ids(self, child: int, up: Collection[int]) -> list[bytes]:
         """Return the UUIDs in the child's member list whose replicas are not in `up`."""
-        word = self._answers.get(child)
-        return [word.identity.at(copy) for copy in self.known.members(child) if copy not in up] if word else []
+        seen = self._members[child].seen
+        return [seen.identity.at(each) for each in self._monitor.members_on(child) if each not in up] if seen else []
 
-    async def _note(self, witness: int, passed: Mapping[int, int]) -> None:
+    async def _record(self, witness: int, passed: Mapping[int, int]) -> None:
         """Record the other replicas' new generations on a child's root.
 
         If a higher number was already stored, another client was faster and its number is written back.
         """
-        node, keys = self._afr.children[witness], self.known.generation_keys_on(witness)
-        news = {keys[child]: number for child, number in passed.items() if child != witness}
+        root, positions = self._afr.copies.root(witness, Call(pid=INTERNAL_PID)), self._monitor.positions_on(witness)
+        news = {positions[child]: number for child, number in passed.items() if child != witness}
         while news:
-            values = {key: NUMBER.pack(number) for key, number in news.items()}
-            reply = await node.xattrop(Call(pid=INTERNAL_PID), ROOT_LOC, XattropKind.GET_AND_SET, values)
-            before = {key: _number(reply.values.get(key)) for key in news}
-            news = {key: before[key] for key in news if before[key] > news[key]}
+            before = await root.update_generations(XattropKind.GET_AND_SET, news)
+            news = {position: before[position] for position in news if before[position] > news[position]}

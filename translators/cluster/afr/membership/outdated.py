@@ -9,12 +9,10 @@ from __future__ import annotations
 
 import errno
 import os
-import struct
 from collections.abc import Awaitable, Collection, Mapping, Sequence
 from contextlib import aclosing, suppress
-from typing import TypeAlias
 
-from volgraph.graph import ROOT_GFID, ROOT_LOC, Gfid, Iatt, Loc, Translator, Xdata, children_first
+from volgraph.graph import ROOT_GFID, ROOT_LOC, Gfid, Iatt, Loc, Translator, children_first
 from volgraph.graph._attrs import define, field, frozen
 from volgraph.graph.errors import ReplicasDiffer
 from volgraph.graph.xdata import HANDLE_TIME_KEY
@@ -28,9 +26,11 @@ from volgraph.translators.common.missed_changes import (
     PreImage,
 )
 
+from .. import superblock
 from ..changelog import Changelog, Kind, Update
 from ..heal.context import MANY, lacking
-from ..heal.pending import LOOKED_AT_MAX, copies_with_counters, is_conflict
+from ..heal.history import history_of
+from ..heal.pending import LOOKED_AT_MAX, copies_with_counters, is_conflict, lacks_only_damaged
 from ..journal import first_journal_page, forget, read_journal
 from ..listing import list_directory
 from ..quorum import direction
@@ -40,7 +40,7 @@ from ..reconcile.votes import disagree
 from ..replica_set import ReplicaSet
 from ..report import HealReport
 from ..scan import probe, walk
-from ..superblock import history_of
+from ..superblock import ResyncMarker
 
 # --- detection of outdated local replicas -----------------------------------------------------------------------------
 # If the other replicas went offline before a returning replica is healed, a newly started client would take it for
@@ -52,35 +52,31 @@ from ..superblock import history_of
 # which one is outdated. Split-brain does not count: no heal resolves it, and it must not make the other files
 # unavailable.
 
-Blaming: TypeAlias = Mapping[int, bool]
-"""Whether each child's root reports any object that needs a heal on another replica."""
 
-
-def left_behind(afr: ReplicaSet, blaming: Blaming) -> Mapping[int, frozenset[int]]:
+def find_outdated(afr: ReplicaSet) -> Mapping[int, frozenset[int]]:
     """Return the online replicas that are outdated, each with the replicas that have its missed changes."""
     if not _uses_markers(afr):
         return {}
-    up = afr.copies.up
-    found = {child: have_it & up for child, have_it in afr.behind.being_healed()}
+    up, members = afr.copies.up, afr.copies.members
+    found = {child: newer & up for child, newer in afr.behind.being_healed()}
     if len(afr.copies.names) == len(up) == 2:
         one, other = sorted(up)
-        if blaming.get(one) != blaming.get(other):
-            behind, whole = (other, one) if blaming.get(one) else (one, other)
-            found.setdefault(behind, frozenset([whole]))
+        if members[one].blames_peers != members[other].blames_peers:
+            outdated, current = (other, one) if members[one].blames_peers else (one, other)
+            found.setdefault(outdated, frozenset([current]))
     return found
 
 
-def blame_each_other(afr: ReplicaSet, blaming: Blaming) -> bool:
+def blame_each_other(afr: ReplicaSet) -> bool:
     """Return whether both replicas of a pair are online and may both be outdated."""
-    up = afr.copies.up
-    return len(afr.copies.names) == len(up) == 2 and all(map(blaming.get, up)) and _uses_markers(afr)
+    return len(afr.copies.names) == len(afr.copies.up) == 2 and _all_blame_peers(afr) and _uses_markers(afr)
 
 
-def may_blame_unseen_copy(afr: ReplicaSet, blaming: Blaming) -> bool:
+def may_blame_unseen_copy(afr: ReplicaSet) -> bool:
     """Return whether one replica of a pair is online with pending heals and this client never saw the other."""
     copies = afr.copies
     is_alone = len(copies.names) == 2 and len(copies.up) == 1 and not any(copies.departures)
-    return is_alone and all(map(blaming.get, copies.up)) and _uses_markers(afr)
+    return is_alone and _all_blame_peers(afr) and _uses_markers(afr)
 
 
 async def remember_blamed_copy(afr: ReplicaSet) -> None:
@@ -95,6 +91,10 @@ async def remember_blamed_copy(afr: ReplicaSet) -> None:
                 if away := lacking(copies) - afr.copies.up - copies.keys():
                     afr.behind.missed(away, frozenset(copies))
                     return
+
+
+def _all_blame_peers(afr: ReplicaSet) -> bool:
+    return all(afr.copies.members[child].blames_peers for child in afr.copies.up)
 
 
 def _uses_markers(afr: ReplicaSet) -> bool:
@@ -140,8 +140,8 @@ async def _outdated_in_directory(afr: ReplicaSet, directory: Gfid) -> set[int]:
 # --- resync marker ----------------------------------------------------------------------------------------------------
 # After the operator accepts a new, emptied or restored disk, it lacks entries and has empty or partial files until it
 # is resynced. Only the other replicas blame it for this, so without them it would look like a complete replica whose
-# files had been removed. Its own root is therefore marked, under `trusted.afr.<afr>.filling.volgraph-id`. A marked
-# replica serves only alongside a complete one.
+# files had been removed. Its own root is therefore marked (`Superblock.resync`). A marked replica
+# serves only alongside a complete one.
 #
 # 1. The marker is set and synced before the first entry is created on the replica.
 # 2. It is removed once a heal leaves nothing to do on the replica.
@@ -153,174 +153,89 @@ async def _outdated_in_directory(afr: ReplicaSet, directory: Gfid) -> set[int]:
 # healed. A rolled-back disk is marked as soon as a client detects it, since only the other replicas show that it is
 # old.
 
-NOT_COMPLETE = "it is not complete"
-"""The prefix of the reason for a replica that cannot serve without a complete one."""
-SEPARATOR = b"\0"
-ALL_BLAMED = b"all"
-"""The marker's first field if the others blame this replica for everything it may lack."""
-BEHIND = b"behind"
-"""The marker's first field if the replica was complete and has since missed changes."""
 
-
-@frozen
-class ResyncMarker:
-    """The decoded resync marker of one root."""
-
-    sources: tuple[str, ...] = ()
-    """The names of the replicas from which it is resynced."""
-    began_ns: int = 0
-    """When the resync began, by the replica's clock. Objects finished by a heal have the source's older times.
-
-    On a rolled-back disk that is not yet accepted, this is instead the root's ctime before the marker was set.
-    """
-    all_blamed: bool = False
-    """Whether the others blame this replica for everything it may lack, so that an index heal completes it.
-
-    Otherwise the whole tree must be compared.
-    """
-    is_behind: bool = False
-    """Whether the replica is only outdated: it was complete and has since missed changes."""
-
-    @classmethod
-    def read(cls, value: object) -> ResyncMarker | None:
-        """Decode a marker. Return None if there is none."""
-        if not isinstance(value, (bytes, bytearray, memoryview)) or not value:
-            return None
-        word, _, rest = bytes(value).partition(SEPARATOR)
-        began, *names = rest.split(SEPARATOR)
-        sources = tuple(name.decode("utf-8", "surrogateescape") for name in names)
-        return cls(
-            sources,
-            int(began) if began.isdigit() and len(began) < 20 else 0,
-            word in (ALL_BLAMED, BEHIND),
-            word == BEHIND,
-        )
-
-    def is_behind_only(self, name: str) -> bool:
-        """Return whether the replica is outdated and `name` is its only source."""
-        return self.is_behind and self.sources == (name,)
-
-    @property
-    def packed(self) -> bytes:
-        names = [name.encode("utf-8", "surrogateescape") for name in self.sources]
-        word = BEHIND if self.is_behind else ALL_BLAMED if self.all_blamed else b""
-        return SEPARATOR.join((word, b"%d" % self.began_ns, *names))
-
-    @property
-    def why(self) -> str:
-        """Why the replica cannot serve alone, with a hint. It must have no comma, since callers join with commas."""
-        names = " and ".join(self.sources) or "another copy"
-        lost = f"if {names} is lost for good: heal --forget {self.sources[0] if self.sources else 'COPY'}"
-        what = f"it misses changes that {names} has" if self.is_behind else f"it was being filled from {names}"
-        return f"{NOT_COMPLETE}: {what} (bring back {names} and heal; {lost})"
-
-
-class Filling:
-    """Tracks the resync markers that the replicas last reported, and sets and clears them."""
+class ResyncMarkers:
+    """Sets and clears the resync markers, and keeps `Member.resync` in step."""
 
     def __init__(self, afr: ReplicaSet) -> None:
-        self._afr = afr
-        self.marks: dict[int, ResyncMarker] = {}
-        self.notes: list[Awaitable[None]] = []
+        self._afr, self._members = afr, afr.copies.members
+        self.writes: list[Awaitable[None]] = []
         """Marker writes that may be in flight. A heal awaits them, or it could finish first and leave a marker set."""
         self._being_marked: set[int] = set()
 
-    @property
-    def key(self) -> str:
-        return self._afr.copies.keys.filling
+    def mark_where_needed(self) -> None:
+        """Start marking the replicas that are outdated. Call after the members' states have changed."""
+        afr, members = self._afr, self._members
+        for child, newer in find_outdated(afr).items():
+            if members[child].resync is None:
+                self.writes.append(afr.tasks.start(self._mark_unless_only_damaged(child, newer)))
+        if blame_each_other(afr) and not any(member.resync for member in members):
+            self.writes.append(afr.tasks.start(self._mark_both_outdated()))
+        if afr.self_heal_daemon and not afr.graph.options.one_shot and may_blame_unseen_copy(afr):
+            afr.tasks.start_daemon(remember_blamed_copy(afr))
 
-    def learn(self, child: int, xdata: Xdata) -> bool:
-        """Update from the reply to a root lookup. Return whether a marker appeared or disappeared."""
-        return self._know(child, ResyncMarker.read(xdata.get(self.key)))
+    async def _mark_both_outdated(self) -> None:
+        with suppress(OSError):
+            for child in sorted(await outdated_ignoring_conflicts(self._afr)):
+                await self._mark_unless_only_damaged(child, frozenset(range(len(self._members))) - {child})
 
-    def _know(self, child: int, mark: ResyncMarker | None) -> bool:
-        news = (mark is None) == (child in self.marks)
-        if mark is None:
-            self.marks.pop(child, None)
-            self._afr.copies.unfilled.discard(child)
-        else:
-            self.marks[child] = mark
-            if not mark.is_behind:
-                self._afr.copies.unfilled.add(child)
-        return news
-
-    @property
-    def mutually_outdated(self) -> frozenset[int]:
-        """The marked replicas, if they are outdated only relative to each other.
-
-        They must be admitted, or no heal could ever clear their markers.
-        """
-        names = {self._afr.copies.name_of(child) for child in self.marks}
-        are_so = all(mark.is_behind and mark.sources and names.issuperset(mark.sources) for mark in self.marks.values())
-        return frozenset(self.marks if are_so else ())
-
-    @property
-    def advice(self) -> str:
-        """A hint naming each resyncing replica and the command that continues its resync, or "" if there is none.
-
-        An index heal is enough, unless the accepting process was killed before it had recorded all the blame.
-        """
-        words = []
-        for child, mark in sorted(self.marks.items()):
-            if mark.is_behind:
-                continue
-            name = self._afr.copies.name_of(child)
-            command = "heal" if mark.all_blamed else f"heal --accept {name}"
-            words.append(f"{name} is being filled and not complete: {command} goes on")
-        return "; ".join(words)
+    async def _mark_unless_only_damaged(self, child: int, newer: frozenset[int]) -> None:
+        with suppress(OSError):
+            if await lacks_only_damaged(self._afr, child):
+                return
+        await self.mark_outdated(child, newer)
 
     async def begin(self, child: int, sources: Collection[int], all_blamed: bool) -> None:
         """Durably mark a replica before its resync starts."""
-        await self._noted()
-        names = tuple(self._afr.copies.name_of(source) for source in sorted(sources))
-        known = self.marks.get(child)
-        began = known.began_ns if known is not None and not known.is_behind else await self._afr.clocks.time_on(child)
-        await self._mark(child, ResyncMarker(names, began, all_blamed))
+        await self._written()
+        known = self._members[child].resync
+        began = known.began_ns if known is not None and not known.is_outdated else await self._afr.clocks.time_on(child)
+        await self._mark(child, ResyncMarker(self._names(sources), began, all_blamed))
 
     async def mark_outdated(self, child: int, sources: Collection[int]) -> None:
         """Mark a replica as outdated. If it cannot store the marker, it is used as before."""
-        names = tuple(self._afr.copies.name_of(source) for source in sorted(sources))
         with suppress(OSError):
-            await self._mark(child, ResyncMarker(names, all_blamed=True, is_behind=True))
+            await self._mark(child, ResyncMarker(self._names(sources), all_blamed=True, is_outdated=True))
             if await nothing_is_pending(self._afr):  # another client healed everything meanwhile
                 await self.end([child])
 
     def mark_rolled_back(self, child: int, sources: Sequence[int]) -> None:
         """Mark a rolled-back replica in the background."""
-        if sources and child not in self.marks and child not in self._being_marked:
+        if sources and self._members[child].resync is None and child not in self._being_marked:
             self._being_marked.add(child)
-            self.notes.append(self._afr.tasks.start(self._mark_rolled_back(child, sources)))
+            self.writes.append(self._afr.tasks.start(self._mark_rolled_back(child, sources)))
 
     async def _mark_rolled_back(self, child: int, sources: Sequence[int]) -> None:
         """Set the marker on a rolled-back replica, unless it has one: another client may have just accepted it.
 
         A replica that cannot store the marker is rejected only while the others are present.
         """
-        names = tuple(map(self._afr.copies.name_of, sources))
         try:
             with suppress(OSError):
                 root = (await self._afr.children[child].lookup(self._afr.copies.own_call(), ROOT_LOC)).iatt
-                mark = ResyncMarker(names, max(0, root.ctime_ns), all_blamed=True, is_behind=True)
-                await self._mark(child, mark, os.XATTR_CREATE)
+                marker = ResyncMarker(self._names(sources), max(0, root.ctime_ns), all_blamed=True, is_outdated=True)
+                await self._mark(child, marker, os.XATTR_CREATE)
         finally:
             self._being_marked.discard(child)
 
-    async def _mark(self, child: int, mark: ResyncMarker, flags: int = 0) -> None:
-        node = self._afr.children[child]
-        await node.setxattr(self._afr.copies.own_call(), ROOT_LOC, {self.key: mark.packed}, flags)
-        await synced(node)
-        self._know(child, mark)
+    def _names(self, children: Collection[int]) -> tuple[str, ...]:
+        return tuple(map(self._afr.copies.name_of, sorted(children)))
+
+    async def _mark(self, child: int, marker: ResyncMarker, flags: int = 0) -> None:
+        await self._afr.copies.root(child).store(resync=marker, flags=flags, sync=True)
+        self._record(child, marker)
+
+    def _record(self, child: int, marker: ResyncMarker | None) -> None:
+        self._members[child].resync = marker
+        self._members.refresh()
 
     def under_way(self) -> Mapping[int, tuple[int, ResyncMarker | None]]:
         """Return each online replica's departure count and marker before a heal, for `end_if_resynced`."""
-        return {child: (self._afr.copies.departures[child], self.marks.get(child)) for child in self._afr.copies.up}
+        return {child: (self._members[child].departures, self._members[child].resync) for child in self._members.online}
 
     async def clear_outdated(self) -> None:
         """Clear the markers of outdated replicas. Call when another client has healed everything that was pending."""
-        await self.end([child for child in sorted(self._afr.copies.up) if self.is_behind(child)])
-
-    def is_behind(self, child: int) -> bool:
-        return child in self.marks and self.marks[child].is_behind
+        await self.end([child for child in sorted(self._members.online) if self._members[child].marked_outdated])
 
     async def end_if_resynced(
         self, under_way: Mapping[int, tuple[int, ResyncMarker | None]], report: HealReport, compared: bool
@@ -329,29 +244,26 @@ class Filling:
 
         `compared` means that the heal compared the whole tree, not only the indexed objects.
         """
-        await self._noted()
-        for child, (departures, mark) in under_way.items():
+        await self._written()
+        for child, (departures, marker) in under_way.items():
             is_whole = self._lacks_nothing(child, report) or await self._lacks_only_split_brain(child, report)
-            if self._afr.copies.departures[child] != departures or not is_whole:
+            if self._members[child].departures != departures or not is_whole:
                 continue
-            mark = self.marks.get(child) if mark is not None else await self._read_outdated_marker(child)
-            if mark is None or not (compared or mark.all_blamed):
+            marker = self._members[child].resync if marker is not None else await self._read_outdated_marker(child)
+            if marker is None or not (compared or marker.all_blamed):
                 continue
-            if mark.is_behind or not report.split_brain:  # each replica records a file's split-brain itself
+            if marker.is_outdated or not report.split_brain:  # each replica records a file's split-brain itself
                 await self.end([child])
 
-    async def _noted(self) -> None:
-        while self.notes:
-            await self.notes.pop()
+    async def _written(self) -> None:
+        while self.writes:
+            await self.writes.pop()
 
     async def _read_outdated_marker(self, child: int) -> ResyncMarker | None:
         """Read the replica's outdated marker, which another client may have set in the meantime."""
-        call = self._afr.copies.own_call().with_xdata({self.key: 1})
         with suppress(OSError):
-            mark = ResyncMarker.read(
-                ((await self._afr.children[child].lookup(call, ROOT_LOC)).xdata or {}).get(self.key)
-            )
-            return mark if mark is not None and mark.is_behind else None
+            marker = (await self._afr.copies.root(child).load("resync")).resync
+            return marker if marker is not None and marker.is_outdated else None
         return None
 
     def _lacks_nothing(self, child: int, report: HealReport) -> bool:
@@ -366,20 +278,20 @@ class Filling:
 
     async def _lacks_only_split_brain(self, child: int, report: HealReport) -> bool:
         """Return whether an outdated replica lacks only entries that are in split-brain."""
-        may_be = self.is_behind(child) and report.split_brain and not report.failed and len(self._afr.copies.up) == 2
-        return bool(may_be) and child not in await outdated_ignoring_conflicts(self._afr)
+        only_conflicts = bool(report.split_brain) and not report.failed
+        may_be = only_conflicts and self._members[child].marked_outdated and len(self._members.online) == 2
+        return may_be and child not in await outdated_ignoring_conflicts(self._afr)
 
     async def end(self, children: Sequence[int]) -> None:
         """Sync each replica and then remove its marker. If a power loss restores it, a heal removes it again."""
         for child in children:
-            node = self._afr.children[child]
-            await synced(node)
+            await synced(self._afr.children[child])
             try:
-                await node.removexattr(self._afr.copies.own_call(), ROOT_LOC, self.key)
+                await self._afr.copies.root(child).erase("resync")
             except OSError as error:
                 if error.errno != errno.ENODATA:  # ENODATA: another client healed the replica first
                     raise
-            self._know(child, None)
+            self._record(child, None)
 
 
 # --- files on a disk with an earlier state ----------------------------------------------------------------------------
@@ -399,16 +311,8 @@ class Filling:
 # Most applications save a file by renaming a new one over it, so many names on such a disk refer to a different object
 # than in the volume. The same rule applies to those.
 
-AT_ONCE = 500
+BATCH_ENTRIES = 500
 """The number of entries journaled per message."""
-
-TIME = struct.Struct(">Q")
-
-
-async def time_of_use(afr: ReplicaSet, child: int) -> bytes:
-    """Return the encoded current time by the replica's clock, for its root. A local disk uses our clock."""
-    is_remote = any(node.remote for node in children_first(afr.children[child]))
-    return TIME.pack(max(0, await afr.clocks.time_on(child) if is_remote else afr.seams.clock.time_ns()))
 
 
 @frozen
@@ -438,14 +342,12 @@ class LastUse:
 
 
 async def last_use(afr: ReplicaSet, child: int) -> LastUse:
-    node, call, key = afr.children[child], afr.copies.own_call(), afr.copies.keys.used
-    value = b""
+    time_ns = 0
     with suppress(OSError):
-        value = (await node.getxattr(call, ROOT_LOC, key)).values[key]
-    if len(value) != TIME.size:
+        time_ns = (await afr.copies.root(child).load("last_used_ns")).last_used_ns
+    if not time_ns:
         return LastUse()
-    (time_ns,) = TIME.unpack(value)
-    at_the_top = await list_directory(node, call, ROOT_GFID)
+    at_the_top = await list_directory(afr.children[child], afr.copies.own_call(), ROOT_GFID)
     if any(iatt.ctime_ns <= time_ns for _, iatt in at_the_top):
         return LastUse(time_ns, has_own_ctimes=True)
     return LastUse(time_ns, touched=await _touched(afr, child, time_ns))
@@ -496,10 +398,12 @@ async def _handle_time(afr: ReplicaSet, child: int, file: Iatt) -> int:
 
 async def _root_as_restored(afr: ReplicaSet, child: int) -> Iatt:
     """Return the root's attributes, with its ctime from before it was marked as rolled back."""
-    key = afr.copies.keys.filling
-    root = await afr.children[child].lookup(afr.copies.own_call().with_xdata({key: 1}), ROOT_LOC)
-    mark = ResyncMarker.read((root.xdata or {}).get(key))
-    return root.iatt.replaced(ctime_ns=mark.began_ns) if mark and mark.is_behind and mark.began_ns else root.iatt
+    call = afr.copies.own_call().with_xdata(superblock.request(afr.name, ["resync"]))
+    root = await afr.children[child].lookup(call, ROOT_LOC)
+    marker = superblock.decode(afr.name, root.xdata).resync
+    if marker is None or not marker.is_outdated or not marker.began_ns:
+        return root.iatt
+    return root.iatt.replaced(ctime_ns=marker.began_ns)
 
 
 @define(eq=False)
@@ -583,8 +487,10 @@ class OlderDisk:
             for name, iatt in sorted(old.items())
             if name in now and iatt.gfid != now[name].gfid and self._is_earlier(iatt, now[name])
         ]
-        for start in range(0, len(replaced), AT_ONCE):
-            update = self.afr.copies.keys.blame([self.child], [Kind.ENTRY], dict(replaced[start : start + AT_ONCE]))
+        for start in range(0, len(replaced), BATCH_ENTRIES):
+            update = self.afr.copies.keys.blame(
+                [self.child], [Kind.ENTRY], dict(replaced[start : start + BATCH_ENTRIES])
+            )
             for witness in sorted(self.witnesses):
                 await update.store(self.afr.children[witness], self.afr.copies.own_call(), Loc(directory))
 
@@ -604,8 +510,8 @@ class OlderDisk:
                 and await self.afr.clocks.is_still(witness, there[entry.name], entry.stood)
             ]
             blame = self.afr.copies.keys.blame([witness], [Kind.ENTRY])
-            for start in range(0, len(missed), AT_ONCE):
-                update = blame | Update(entries=missed[start : start + AT_ONCE])
+            for start in range(0, len(missed), BATCH_ENTRIES):
+                update = blame | Update(entries=missed[start : start + BATCH_ENTRIES])
                 await update.store(node, self.afr.copies.own_call(), Loc(directory))
 
     async def _files(self, child: int, directory: Gfid) -> dict[bytes, Iatt]:
@@ -650,7 +556,7 @@ async def has_missed_something(afr: ReplicaSet, child: int, marked: Collection[G
 # went offline, calls would fail and locks would be lost even though a complete replica is available. So the replicas
 # are polled every second until none has changelog counters set.
 
-ASK_SECONDS = 1.0
+POLL_SECONDS = 1.0
 
 
 async def watch(afr: ReplicaSet) -> None:
@@ -659,7 +565,7 @@ async def watch(afr: ReplicaSet) -> None:
         return
     afr.behind.is_watched = True
     while afr.behind.being_healed():
-        await afr.seams.clock.sleep(ASK_SECONDS)
+        await afr.seams.clock.sleep(POLL_SECONDS)
         behind = afr.behind.being_healed()
         # The counters of a change in flight may not be on disk yet.
         if not afr.copies.under_way and not afr.transactions.any_open and await nothing_is_pending(afr):

@@ -1,4 +1,4 @@
-"""Membership changes by the operator: accepting and removing replicas, and the hints that suggest them.
+"""Membership changes by the operator: accepting and removing replicas.
 
 The operator accepts a child whose disk is empty, wrong or unreliable: the other replicas blame it for everything, so
 that a full heal resyncs it. The operator removes a replica whose disk is dead or has been repurposed.
@@ -10,24 +10,26 @@ killed partway, the command must be run again.
 from __future__ import annotations
 
 import errno
-from collections.abc import Awaitable, Callable, Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import suppress
+from typing import Any
 
 import anyio.lowlevel
 
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Gfid, Iatt, Loc, Translator, fail, fan_out
 from volgraph.graph._attrs import frozen
+from volgraph.graph.admin import Remote, find
 from volgraph.graph.helpers import NO_FILES
 from volgraph.graph.helpers import entries_of as list_entries
-from volgraph.graph.translator import MAKE_WRITABLE
+from volgraph.graph.status import SPEC, Code, Problem, Remedy, refusal
+from volgraph.graph.status.diagnosis import causes, diagnose
 from volgraph.translators.common.cluster import synced
 from volgraph.translators.common.missed_changes import NOTHING
 from volgraph.translators.storage.changelog import AFR_PREFIX
 
 from .. import superblock
-from ..changelog import CONTENTS, Changelog, Field, Kind, Update, clear, generation_keys, parse_key
+from ..changelog import CONTENTS, Changelog, Kind, Update, clear
 from ..heal.compare import compare_bytes
-from ..heal.replica_count import NumberOfCopies
 from ..journal import blame_contents, forget
 from ..listing import GLUSTERFS_OWN
 from ..locks.held import held
@@ -36,36 +38,16 @@ from ..quorum import contents_of, naming_full_replica
 from ..read.inspection import ABSENT
 from ..replica_set import ReplicaSet
 from ..replicas import Copies
-from ..report import difference
+from ..report import difference, heal_command
 from ..scan import find_on, probe, walk, walk_objects
-from ..superblock import encode_members, encode_predecessors, unpacked
-from ..superblock import encode_members as packed_keys
+from ..superblock import NO_ID, Identity, Tombstones
+from .admission import agreeing, is_on_no_list, was_removed
 from .clients import require_known_to_all, require_used_by_none, warn_of_first_release
-from .generations import NUMBER
-from .identity import (
-    FOREIGN_REASONS,
-    NO_ID,
-    SAME_COPY,
-    Identity,
-    agreeing,
-    is_on_no_list,
-    swap,
-    was_forgotten,
-)
 from .monitor import MembershipMonitor
-from .outdated import OlderDisk, last_use
-from .state import Reject
+from .outdated import OlderDisk, ResyncMarkers, last_use
+from .state import Reject, State
 
-# --- operator hints for empty and differing replicas ------------------------------------------------------------------
-# afr does not heal these conditions automatically:
-#
-# - All online replicas are empty and one is offline. It may have all the files, and nobody would look for them there.
-# - The replicas have different entries without any pending counter. This happens when directories that were already in
-#   use are mirrored, or when a process was killed while accepting a replica.
-# - The configured replica counts have changed.
-
-RELISTINGS = 2
-"""How many more times two replicas are listed before their entries count as different."""
+# --- empty replicas ---------------------------------------------------------------------------------------------------
 
 
 async def has_files(afr: ReplicaSet, child: int) -> bool:
@@ -87,70 +69,12 @@ async def unmarked_names(afr: ReplicaSet, child: int) -> set[bytes] | None:
     return await root_names(afr, child)
 
 
-async def _drop_mount_points(afr: ReplicaSet, names: dict[str, set[bytes]]) -> None:
-    """Remove mount points from each replica's names, up to the first real difference. No heal would copy them."""
-    common = set.intersection(*names.values()) if names else set()
-    for replica, there in names.items():
-        child = afr.children[afr.copies.names.index(replica)]
-        for name in sorted(there - common):
-            (found,) = await fan_out(
-                [child], Translator.lookup, afr.copies.own_call(), Loc(parent=ROOT_GFID, name=name)
-            )
-            if found.errno != errno.EXDEV:
-                break
-            there.remove(name)
-
-
-async def _still_differ(afr: ReplicaSet, one: str, other: str, differing: set[bytes]) -> bool:
-    """Return whether one of these names differs in every listing. Clients may change entries between listings."""
-    children = [afr.copies.names.index(name) for name in (one, other)]
-    for _ in range(RELISTINGS):
-        differing &= await root_names(afr, children[0]) ^ await root_names(afr, children[1])
-    return bool(differing)
-
-
 async def were_never_filled(afr: ReplicaSet, children: Collection[int]) -> bool:
     """Return whether these replicas are empty with no sign that they were emptied through the volume.
 
     Always false for a GlusterFS volume, which legitimately starts with empty bricks.
     """
     return not afr.pending_names and not any([await unmarked_names(afr, child) != set() for child in children])
-
-
-MAY_HAVE_ALL = "may have the files"
-
-
-def only_empty_ones(here: Collection[str], away: Collection[str]) -> str:
-    """Return the warning for replicas that are offline (`away`) while all online ones are empty."""
-    return f"{' and '.join(here)} {'is' if len(here) == 1 else 'are'} empty, and {' or '.join(away)} {MAY_HAVE_ALL}"
-
-
-async def advice(afr: ReplicaSet) -> str:
-    """Return a hint with the command that completes the replicas or applies the current replica counts.
-
-    Return "" if there is nothing to do, or if counters on a root show that a heal is due anyway. A child's `OSError`
-    propagates.
-    """
-    if unfilled := afr.filling.advice:
-        return unfilled
-    names = dict[str, set[bytes]]()
-    for child in sorted(afr.copies.up):  # sequentially, so that a cancelled caller leaves no calls in flight
-        found = await unmarked_names(afr, child)
-        if found is None:
-            return ""
-        names[afr.copies.name_of(child)] = found
-    await _drop_mount_points(afr, names)
-    full = next((name for name in names if names[name]), "")
-    if not full and not afr.pending_names and (away := [name for name in afr.copies.names if name not in names]):
-        return only_empty_ones(names, away)
-    if empty := [name for name in names if full and not names[name]]:
-        return "; ".join(f"{name} is empty and {full} is not: heal --accept {name} fills it" for name in empty)
-    for name, has in names.items():
-        if full and has != names[full] and await _still_differ(afr, name, full, has ^ names[full]):
-            return f"{name} and {full} have different names: heal --verify gives each what it lacks"
-    if full and not await NumberOfCopies(afr).is_settled():
-        return "files may have other numbers of copies than are wanted now: heal copies and removes what differs"
-    return ""
 
 
 # --- foreign disks ----------------------------------------------------------------------------------------------------
@@ -186,7 +110,7 @@ class Foreign:
     source_files: int
 
     def __str__(self) -> str:
-        copies = f" (copies {', '.join(self.copies)})" if self.copies else ""
+        copies = f" (replicas {', '.join(self.copies)})" if self.copies else ""
         whose = f"another mirror, {self.mirror}{copies}" if self.mirror else f"another place in {self.pool}"
         return f"the disk belongs to {whose}, and has {files(self.files)}"
 
@@ -221,32 +145,25 @@ async def foreign(afr: ReplicaSet, child: int, others: Collection[int]) -> Forei
     if count is None:
         return None
     name = strange[0] if strange else ""
-    xattrs = await _xattrs(afr.children[child], afr)
-    copies = tuple(key.removeprefix(AFR_PREFIX) for key in unpacked(xattrs.get(Field.COPIES.key(name))))
+    copies = tuple(key.removeprefix(AFR_PREFIX) for key in superblock.decode(name, await _xattrs(afr, child)).members)
     source_files, source = max([(await count_files(afr, other) or 0, afr.children[other].name) for other in others])
     return Foreign(name, pool, pool_id, copies, count, source, source_files)
 
 
-async def _xattrs(node: Translator, afr: ReplicaSet) -> Mapping[str, bytes]:
-    reply = await node.lookup(afr.copies.own_call().with_xdata({"list-xattr": 1}), ROOT_LOC)
+async def _xattrs(afr: ReplicaSet, child: int) -> Mapping[str, bytes]:
+    reply = await afr.children[child].lookup(afr.copies.own_call().with_xdata({"list-xattr": 1}), ROOT_LOC)
     return {key: value for key, value in (reply.xdata or {}).items() if isinstance(value, bytes)}
 
 
 async def _ids(afr: ReplicaSet, child: int) -> dict[str, Identity]:
-    """Return the identities on a child's root, by mirror name.
-
-    There are several if the child has been in several mirrors, nested or in succession.
-    """
-    xattrs = await _xattrs(afr.children[child], afr)
-    siblings = {*xattrs, afr.copies.keys.identity}  # a new disk gets this mirror's other keys before its identity
-    parsed = [(parse_key(key, siblings), value) for key, value in xattrs.items()]
-    found = {key[0]: Identity.read(value) for key, value in parsed if key is not None and key[1] is Field.IDENTITY}
-    return {name: ids for name, ids in found.items() if ids is not None and ids.everyone}
+    """Return the well-formed identities on a child's root, by mirror name."""
+    found = superblock.identities(await _xattrs(afr, child), afr.name)
+    return {name: identity for name, identity in found.items() if identity.everyone}
 
 
 async def _pools(afr: ReplicaSet, child: int) -> dict[str, str]:
     """Return the ids that cluster/unify volumes have given the disk, by volume name."""
-    found = await _xattrs(afr.children[child], afr)
+    found = await _xattrs(afr, child)
     return {key.removeprefix(POOL_PREFIX): id.hex() for key, id in found.items() if key.startswith(POOL_PREFIX)}
 
 
@@ -347,7 +264,9 @@ async def same_brick(afr: ReplicaSet, child: int) -> str:
     return ""
 
 
-async def accept(afr: ReplicaSet, known: MembershipMonitor, name: str, join: bool = False) -> None:
+async def accept(
+    afr: ReplicaSet, monitor: MembershipMonitor, markers: ResyncMarkers, name: str, join: bool = False
+) -> None:
     """Schedule a resync of a child from the other replicas.
 
     If the process is killed partway, the command must be run again. Until a heal completes the resync, the child serves
@@ -361,111 +280,142 @@ async def accept(afr: ReplicaSet, known: MembershipMonitor, name: str, join: boo
       last to the child itself, so it cannot be admitted before all of this is stored.
     - A disk of another mirror is refused with ENOTEMPTY, unless `join` asks to merge its files.
     """
-    child = next((number for number, node in enumerate(afr.children) if node.name == name), None)
+    members = afr.copies.members
+    child = next((member.index for member in members if member.name == name), None)
     if child is None:
         raise fail(errno.EINVAL, f"{afr.name} has no child '{name}'")
-    others = _resync_sources(afr, known, child)
-    await _require_acceptable(afr, known, child, others, join)
+    others = _resync_sources(afr, child)
+    await _require_acceptable(afr, child, others, join)
     lock, domain = InodeLock.for_metadata(ROOT_LOC), f"{afr.name}:accept"
     async with held(afr, sorted(others), afr.copies.own_call(), lock, domain, wait=True):
         await _assign_gfids(afr, others)
-        if child in afr.copies.up:
-            if child not in afr.copies.unfilled and await has_files(afr, child):
+        if child in members.online:
+            if child not in members.resyncing and await has_files(afr, child):
                 return
-            if known.checking:
-                await known.filling.begin(child, others, all_blamed=False)
+            if monitor.checking:
+                await markers.begin(child, others, all_blamed=False)
             await blame_everything(afr, child, others)
-            if known.checking:
-                await known.filling.begin(child, others, all_blamed=True)
+            if monitor.checking:
+                await markers.begin(child, others, all_blamed=True)
             return
-        if any(identity is not None and identity.at(child) != NO_ID for identity in known.identities.values()):
+        if _has_position(afr, child):
             await report_possible_loss(afr, others, on={*others, child})
-        await _abandon_former_disk(known, name, others)
-        await _admit_rejected(afr, known, child, others)
-    for place in (*sorted(others), child):
-        known.ask(place)
+        # By accepting a new disk the operator declares the previous one lost, and what only it could have healed.
+        await _clear_markers(monitor, markers, others & _needing_only(afr, name))
+        await _admit_rejected(afr, monitor, markers, child, others)
+    for each in (*sorted(others), child):
+        monitor.probe(each)
 
 
-async def _require_acceptable(
-    afr: ReplicaSet, known: MembershipMonitor, child: int, others: frozenset[int], join: bool
-) -> None:
+def _has_position(afr: ReplicaSet, child: int) -> bool:
+    """Return whether a root lists a disk for this child, so that accepting it replaces a replica and adds none."""
+    return any(member.identity is not None and member.identity.at(child) != NO_ID for member in afr.copies.members)
+
+
+def _needing_only(afr: ReplicaSet, name: str) -> frozenset[int]:
+    return afr.copies.members.where(lambda member: member.resync and member.resync.needs_only(name))
+
+
+async def _clear_markers(monitor: MembershipMonitor, markers: ResyncMarkers, children: Collection[int]) -> None:
+    """Declare these replicas complete, and wait until admission has seen that."""
+    await markers.end(sorted(children))
+    for child in sorted(children):
+        monitor.probe(child)
+    await monitor.quiet()
+
+
+async def _require_acceptable(afr: ReplicaSet, child: int, others: frozenset[int], join: bool) -> None:
     """Raise an error if the child must not be accepted.
 
     EINVAL: it reaches the same brick as another child. ENOTEMPTY: the disk belongs to another mirror. EBUSY: another
     client would keep writing without this disk.
     """
-    name = afr.children[child].name
+    member = afr.copies.members[child]
     if twin := await same_brick(afr, child):
-        raise fail(
-            errno.EINVAL, f"{name} reaches the same disk as {twin}: correct its host, port or subvolume in the spec"
-        )
-    belongs_here = child in afr.copies.up or known.is_rejected(child, Reject.SUPERSEDED)
+        correct = Remedy(f"correct its host, port or subvolume in {SPEC}")
+        raise refusal(errno.EINVAL, f"{member.name} reaches the same disk as {twin}", correct)
+    belongs_here = member.state is State.ONLINE or member.is_rejected(Reject.SUPERSEDED)
     if not belongs_here and not join and (disk := await foreign(afr, child, others)) is not None:
-        raise ForeignDisk(name, disk)
-    if not any(identity is not None and identity.at(child) != NO_ID for identity in known.identities.values()):
+        raise ForeignDisk(member.name, disk)
+    if not _has_position(afr, child):
         await require_known_to_all(afr, others, child)
-    elif child in known.kept_out:
+    elif child in afr.copies.members.quarantined:
         await require_used_by_none(afr, child)
     else:
         return
     warn_of_first_release(afr, others)
 
 
-async def _admit_rejected(afr: ReplicaSet, known: MembershipMonitor, child: int, others: frozenset[int]) -> None:
+async def _admit_rejected(
+    afr: ReplicaSet, monitor: MembershipMonitor, markers: ResyncMarkers, child: int, others: frozenset[int]
+) -> None:
     """Accept a rejected child: blame it, mark it as resyncing, and write the member lists."""
-    went_back, older = child in known.generation_numbers.rolled_back, None
-    if forgotten := was_forgotten(child, known.identities):
+    members, member = afr.copies.members, afr.copies.members[child]
+    rolled_back, older = member.rolled_back, None
+    if removed := was_removed(child, members.identities):
         await flag_possible_conflicts(afr, child, others)
-    has_left = forgotten or known.is_rejected(child, Reject.SUPERSEDED)
-    left = await superblock.on_roots(afr, others)
-    own_id, number = (known.identities[child] or Identity(NO_ID, ())).own, known.generation_numbers.own_number(child)
-    replaced = {each for other in others for each in known.predecessors.get(other, ())}
-    if went_back or (has_left and not superblock.may_have_unseen_writes(left, own_id, number, replaced)):
+    is_retired = removed or member.is_rejected(Reject.SUPERSEDED)
+    tombstones = await _tombstones(afr, others)
+    own_id, number = member.identity.own if member.identity else NO_ID, monitor.generations.own_number(child)
+    replaced = {each for other in others for each in members[other].predecessors}
+    if rolled_back or (is_retired and not superblock.may_have_unseen_writes(tombstones, own_id, number, replaced)):
         older = OlderDisk(afr, child, others, await last_use(afr, child))
-    await blame_everything(afr, child, others, drop_its_blame=not forgotten, older=older)
-    await known.filling.begin(child, others, all_blamed=True)
-    await _write_lists(afr, known, child, others, went_back, left, {own_id: number} if forgotten else {})
+    await blame_everything(afr, child, others, drop_its_blame=not removed, older=older)
+    await markers.begin(child, others, all_blamed=True)
+    await _write_lists(afr, monitor, child, others, rolled_back, tombstones, {own_id: number} if removed else {})
+
+
+async def _tombstones(afr: ReplicaSet, children: Collection[int]) -> Tombstones:
+    """Return the union of the tombstones on these roots."""
+    found = dict[bytes, int]()
+    for child in sorted(children):
+        with suppress(OSError):
+            found |= (await afr.copies.root(child).load("tombstones")).tombstones
+    return found
+
+
+def _with_tombstones(tombstones: Tombstones, leaving: Mapping[bytes, int]) -> dict[str, Any]:
+    """Return the superblock field to store, or none if there is no tombstone."""
+    return {"tombstones": merged} if (merged := superblock.add_tombstones(tombstones, leaving)) else {}
 
 
 async def _write_lists(
     afr: ReplicaSet,
-    known: MembershipMonitor,
+    monitor: MembershipMonitor,
     child: int,
     others: frozenset[int],
-    went_back: bool,
-    left: superblock.Tombstones,
+    rolled_back: bool,
+    tombstones: Tombstones,
     former: Mapping[bytes, int],
 ) -> None:
     """Add the child to the member lists on every root, its own last.
 
-    `left` holds the existing tombstones. `former` holds the UUID and generation that the child had if it was removed.
+    `former` holds the UUID and generation that the child had if it was removed.
     """
-    identity, members = known.identities[min(others)], known.members(min(others))
-    assert identity is not None
-    if child not in members:
-        members.append(child)
-    ids, before = {copy: identity.at(copy) for copy in members}, identity.at(child)
-    if not went_back:  # a rolled-back disk keeps its UUID, so a later rollback is recognized too
-        ids[child] = known.new_id(child)
-    predecessors = encode_predecessors(
-        [known.predecessors.get(other, ()) for other in sorted(others)], before, ids.values()
-    )
-    copies = packed_keys([afr.copies.keys.pending[copy] for copy in members])
-    generation_numbers = dict(zip(members, generation_keys(afr.name, len(members)), strict=True))
-    numbers = known.generation_numbers.present(child, keeps_id=ids[child] == before)
-    passed = {generation_numbers[copy]: number for copy, number in numbers.items() if copy in ids}
-    passed[afr.copies.keys.solo_runs] = superblock.NONE
-    leaving = {} if went_back else {**former, before: known.generation_numbers.noted(child)}
-    for place in (*sorted(others), child):
-        values = {
-            **superblock.with_tombstones(afr, left, leaving),
-            afr.copies.keys.identity: Identity(ids[place], tuple(ids.values())).packed,
-            afr.copies.keys.copies: copies,
-            afr.copies.keys.replaced: predecessors,
-            **(passed if place == child else {}),
-        }
-        await afr.children[place].setxattr(afr.copies.own_call(), ROOT_LOC, values)
-        await synced(afr.children[place])
+    members, generations = afr.copies.members, monitor.generations
+    identity, listed = members[min(others)].identity, monitor.members_on(min(others))
+    if identity is None:
+        raise fail(errno.ENOTCONN, f"replica {members[min(others)].name} went offline")
+    if child not in listed:
+        listed.append(child)
+    ids, before = {replica: identity.at(replica) for replica in listed}, identity.at(child)
+    if not rolled_back:  # a rolled-back disk keeps its UUID, so a later rollback is recognized too
+        ids[child] = monitor.new_id(child)
+    known = [members[other].predecessors for other in sorted(others)]
+    predecessors = superblock.add_predecessor(known, before, ids.values())
+    numbers = generations.for_accepted(child, keeps_id=ids[child] == before)
+    numbers = {listed.index(replica): number for replica, number in numbers.items() if replica in ids}
+    own_fields: dict[str, Any] = {"generations": numbers, "solo_runs": {}}
+    leaving = {} if rolled_back else {**former, before: generations.recorded(child)}
+    for each in (*sorted(others), child):
+        await afr.copies.root(each).store(
+            **_with_tombstones(tombstones, leaving),
+            identity=Identity(ids[each], tuple(ids.values())),
+            members=[afr.copies.keys.pending[replica] for replica in listed],
+            predecessors=predecessors,
+            **(own_fields if each == child else {}),
+            sync=True,
+        )
 
 
 async def report_possible_loss(afr: ReplicaSet, remaining: Collection[int], on: Collection[int]) -> None:
@@ -477,69 +427,56 @@ async def report_possible_loss(afr: ReplicaSet, remaining: Collection[int], on: 
         await afr.suspects.report_to_mirror_above(on)
 
 
-async def _abandon_former_disk(known: MembershipMonitor, name: str, others: Collection[int]) -> None:
-    """Clear the outdated marker of replicas that only the replaced disk could have healed.
-
-    By accepting a new disk, the operator declares the previous one lost.
-    """
-    marks = known.filling.marks
-    behind = [other for other in sorted(others) if other in marks and marks[other].is_behind_only(name)]
-    await known.filling.end(behind)
-    for other in behind:
-        known.ask(other)
-    await known.quiet()
-
-
-def older_than(afr: ReplicaSet, known: MembershipMonitor, name: str) -> list[str]:
+def older_than(afr: ReplicaSet, monitor: MembershipMonitor, name: str) -> list[str]:
     """Return the replicas that cannot serve because they lack changes that only the former disk of `name` has."""
-    if name not in known.reasons or afr.copies.up or len(known.identities) < len(afr.children):
+    members = afr.copies.members
+    rejected = members.where(lambda member: member.name == name and member.state is State.REJECTED)
+    if not rejected or members.online or len(members.identities) < len(members):
         return []
-    generation_numbers, name_of = known.generation_numbers, afr.copies.name_of
-    marked = {child for child, mark in known.filling.marks.items() if mark.is_behind_only(name)}
-    restored = {
-        child for child in generation_numbers.rolled_back if name in map(name_of, generation_numbers.witnesses(child))
-    }
-    refused = (known.admitted - afr.behind.may_serve(known.admitted)) | afr.behind.told.keys()
-    return [name_of(child) for child in sorted(marked | restored | refused) if name_of(child) != name]
+    restored = {child for child in members.rolled_back if rejected.intersection(monitor.generations.witnesses(child))}
+    older = _needing_only(afr, name) | restored | members.in_state(State.STANDBY)
+    return [members[child].name for child in sorted(older - rejected)]
 
 
-def _resync_sources(afr: ReplicaSet, known: MembershipMonitor, child: int) -> frozenset[int]:
+def _resync_sources(afr: ReplicaSet, child: int) -> frozenset[int]:
     """Return the members from which `child` can be resynced.
 
     All other replicas must have replied, since each may hold changes that the rest missed; otherwise raise ENOTCONN.
     Raise EINVAL if no other child is a complete member.
     """
-    identities, name = known.identities, afr.children[child].name
-    silent = [node.name for number, node in enumerate(afr.children) if number not in identities]
-    if name in silent:
-        node = afr.children[child]
-        raise fail(errno.ENOTCONN, f"{name} cannot be filled: {node.down_reason or 'no answer yet'}{_first(node)}")
-    lists = {
-        number: identity
-        for number, identity in identities.items()
-        if number not in known.generation_numbers.rolled_back
-    }
-    if silent := [each for each in silent if not is_on_no_list(afr.copies.names.index(each), lists)]:
-        once = f"once {', '.join(silent)} can be asked, which may have newer files"
-        lost = f"only if {silent[0]} is lost for good: heal --forget {silent[0]}"
-        way_back = afr.children[afr.copies.names.index(silent[0])].way_back
-        first = f"{way_back}; " if MAKE_WRITABLE in way_back else ""  # the disk is present and has its files
-        raise fail(errno.ENOTCONN, f"{afr.name}: {name} can be accepted {once} ({first}{lost})")
-    out = {child, *known.generation_numbers.rolled_back}
-    candidates = {number: identity for number, identity in identities.items() if number not in out}
-    others = agreeing(candidates, afr.copies.up)
+    members, node = afr.copies.members, afr.children[child]
+    name, identities = node.name, members.identities
+    if child not in identities:
+        first = _remedies(_problems_of(node))
+        raise refusal(errno.ENOTCONN, f"{name} cannot be filled: {node.down_reason or 'no reply yet'}", *first)
+    current = {each: identity for each, identity in identities.items() if not members[each].rolled_back}
+    silent = [each for each in members if each.index not in identities and not is_on_no_list(each.index, current)]
+    if silent:
+        problems = _problems_of(afr.children[silent[0].index])  # a read-only disk is present and has its files
+        raise refusal(
+            errno.ENOTCONN,
+            f"{afr.name}: {name} cannot be accepted without {', '.join(each.name for each in silent)}, which may have "
+            "newer files",
+            *_remedies(each for each in problems if each.code == Code.READ_ONLY),
+            heal_command(f"only if {silent[0].name} is lost for good", "--forget", silent[0].name),
+        )
+    others = agreeing({each: identity for each, identity in current.items() if each != child}, members.online)
     if not others:
-        step = swap(afr.children[child], known.reasons.get(name, ""))
-        why = f"no other child is known here, so none can fill {name}"
-        raise fail(errno.EINVAL, f"{afr.name}: {why}{step and f' ({step})'}")
-    if others <= afr.copies.unfilled:
-        raise fail(errno.EINVAL, f"{afr.name}: no other child is complete, so none can fill {name}")
+        swaps = [each for each in diagnose(afr) if (each.node, each.code) == (name, Reject.MISPLACED)]
+        fact = f"{afr.name}: {name} cannot be filled, because no other child is a known replica"
+        raise refusal(errno.EINVAL, fact, *_remedies(swaps))
+    if others <= members.resyncing:
+        raise fail(errno.EINVAL, f"{afr.name}: {name} cannot be filled, because no other replica is complete")
     return others
 
 
-def _first(node: Translator) -> str:
-    """Return a hint on what the operator must do before the child can be resynced, or ""."""
-    return f": {node.way_back} first" if node.way_back else ""
+def _remedies(problems: Iterable[Problem]) -> list[Remedy]:
+    return [remedy for problem in problems for remedy in problem.remedies]
+
+
+def _problems_of(node: Translator) -> list[Problem]:
+    """Return why a child is offline or failing."""
+    return causes(node) or diagnose(node)
 
 
 async def _assign_gfids(afr: ReplicaSet, witnesses: Collection[int]) -> None:
@@ -637,7 +574,7 @@ async def _store_if_present(update: Update, node: Translator, call: Call, loc: L
 # and are used as they are.
 
 
-def require_removable(afr: ReplicaSet, known: MembershipMonitor, name: str) -> int:
+def require_removable(afr: ReplicaSet, name: str) -> int:
     """Return the index of the named replica, or raise an error if it may not be removed.
 
     Call this before abandoning anything. Otherwise an outdated replica would serve stale files even though the command
@@ -647,92 +584,97 @@ def require_removable(afr: ReplicaSet, known: MembershipMonitor, name: str) -> i
     EPERM: it is a brick of a GlusterFS cluster.
     """
     if name not in afr.copies.names:
-        raise fail(errno.EINVAL, f"{afr.name} has no copy '{name}': it has {', '.join(afr.copies.names)}")
-    copy = afr.copies.names.index(name)
-    if copy < len(afr.children) and (command := getattr(afr.children[copy], "replaced_by_glusterd", "")):
-        why = "glusterd would start it again, and its old files would count as good"
-        raise fail(errno.EPERM, f"{name} cannot be forgotten: {why}. If its disk is lost, type on a server: {command}")
-    if copy in afr.copies.up:
-        first = "leave it out of the spec, start all programs that use the mirror again, and then type this"
-        raise fail(errno.EBUSY, f"{name} is up and takes part: {first}")
-    present = known.admitted | known.kept_out  # the counters on a rejected child do not count
-    away = [child.name for number, child in enumerate(afr.children) if number not in present | {copy}]
-    if away:
-        once = (
-            f"once {', '.join(away)} can be reached, to drop the blame there; what is dead too, leave out of the spec"
+        raise fail(errno.EINVAL, f"{afr.name} has no replica '{name}': it has {', '.join(afr.copies.names)}")
+    replica, members = afr.copies.names.index(name), afr.copies.members
+    remote = find(afr.children[replica], Remote) if replica < len(members) else None
+    if remote is not None and remote.replace_command:
+        fact = f"{name} cannot be forgotten: glusterd would start it again, and its old files would count as good"
+        raise refusal(
+            errno.EPERM, fact, Remedy("if its disk is lost, on a server of the cluster", (*remote.replace_command,))
         )
-        raise fail(errno.ENOTCONN, f"{name} can be forgotten {once}")
-    return copy
+    if replica in members.online:
+        first = Remedy(f"remove it from {SPEC}, restart all clients of the mirror, and try again")
+        raise refusal(errno.EBUSY, f"replica {name} is online and in use", first)
+    present = members.admitted | members.quarantined  # the counters on a rejected child do not count
+    if offline := [member.name for member in members if member.index not in present | {replica}]:
+        fact = f"{name} cannot be forgotten without {', '.join(offline)}, where its pending counters must be cleared"
+        raise refusal(errno.ENOTCONN, fact, Remedy(f"bring those replicas online, or remove dead ones from {SPEC}"))
+    return replica
 
 
 async def take_out(
-    afr: ReplicaSet, known: MembershipMonitor, marked: Callable[[], Awaitable[Collection[Gfid]]], name: str
+    afr: ReplicaSet,
+    monitor: MembershipMonitor,
+    markers: ResyncMarkers,
+    marked: Callable[[], Awaitable[Collection[Gfid]]],
+    name: str,
 ) -> None:
     """Remove the named replica. `marked` returns all objects that have changelog counters.
 
     Raise the errors of `require_removable`, and ENOTCONN if no other replica is available.
     """
-    copy = require_removable(afr, known, name)
-    remaining = afr.copies.up or known.unfilled
+    replica, members = require_removable(afr, name), afr.copies.members
+    remaining = members.online or members.rejected_as(Reject.INCOMPLETE)
     await report_possible_loss(afr, remaining, on=remaining)
-    if known.unfilled == frozenset(range(len(afr.copies.names))) - {copy}:
-        await known.filling.end(sorted(known.unfilled))
-        for child in sorted(known.unfilled):
-            known.ask(child)
-        await known.quiet()
-    others = sorted(afr.copies.up or known.unfilled)
+    if (incomplete := members.rejected_as(Reject.INCOMPLETE)) == frozenset(range(len(afr.copies.names))) - {replica}:
+        await _clear_markers(monitor, markers, incomplete)
+    others = sorted(members.online or members.rejected_as(Reject.INCOMPLETE))
     if not others:
-        raise fail(errno.ENOTCONN, f"{afr.name}: {known.why_down()}")
+        raise refusal(
+            errno.ENOTCONN, f"{afr.name}: {afr.down_reason or 'no other replica is online'}", *_remedies(diagnose(afr))
+        )
     call, lock = afr.copies.own_call(), InodeLock.for_metadata(ROOT_LOC)
     async with held(afr, others, call, lock, f"{afr.name}:accept", wait=True):
         for gfid in sorted(await marked()):
             await anyio.lowlevel.checkpoint()  # yield to other tasks even if all bricks reply immediately
-            await _drop_blame(afr, copy, gfid)
-        await _remove_from_lists(afr, known, copy, others)
+            await _drop_blame(afr, replica, gfid)
+        await _remove_from_lists(afr, monitor, replica, others)
 
 
-async def _drop_blame(afr: ReplicaSet, copy: int, gfid: Gfid) -> None:
+async def _drop_blame(afr: ReplicaSet, replica: int, gfid: Gfid) -> None:
     """Clear all blame of the replica on one object. The brick then also drops the matching journal entries."""
     keys, call = afr.copies.keys, afr.copies.own_call()
     for node in afr.copies.children_up():
         if (found := await find_on(node, call.with_xdata(keys.asked | keys.move_request), Loc(gfid))) is not None:
             record, moves = Changelog.read(keys, found.xdata), Changelog.of_moves(keys, found.xdata)
-            if update := clear({keys.pending[copy]: record.pending[copy], keys.moved[copy]: moves.pending[copy]}):
+            if update := clear(
+                {keys.pending[replica]: record.pending[replica], keys.moved[replica]: moves.pending[replica]}
+            ):
                 await update.store(node, call, Loc(gfid))
 
 
-async def _remove_from_lists(afr: ReplicaSet, known: MembershipMonitor, copy: int, others: Collection[int]) -> None:
+async def _remove_from_lists(
+    afr: ReplicaSet, monitor: MembershipMonitor, replica: int, others: Collection[int]
+) -> None:
     """Remove the replica from the UUID and key lists on all roots.
 
     Later replicas move up one position and keep their generation numbers. Another client may have the mirror open, and
     would mistake lower numbers for a rollback.
     """
-    call, gone = afr.copies.own_call(), await superblock.on_roots(afr, others)
+    tombstones = await _tombstones(afr, others)
     for child in others:
-        identity = known.identities[child]
+        identity = afr.copies.members[child].identity
         if identity is None:
             continue
-        node, before = afr.children[child], known.generation_keys_on(child)
-        left = [each for each in known.members(child) if each != copy]
-        after = dict(zip(left, generation_keys(afr.name, len(left)), strict=True))
-        found = (await node.lookup(call.with_xdata(dict.fromkeys(before, NUMBER.size)), ROOT_LOC)).xdata or {}
-        values = {
-            **superblock.with_tombstones(afr, gone, {identity.at(copy): known.generation_numbers.noted(copy)}),
-            afr.copies.keys.identity: Identity(identity.own, tuple(map(identity.at, left))).packed,
-            afr.copies.keys.copies: encode_members([afr.copies.keys.pending[each] for each in left]),
-        }
-        values |= {
-            key: bytes(found.get(before[each], NUMBER.pack(0)))
-            for each, key in after.items()
-            if key != before[each] and found.keys() & {key, before[each]}
-        }
-        await node.setxattr(call, ROOT_LOC, values)
-        for key in set(before).difference(after.values()) & found.keys():
+        root, before = afr.copies.root(child), monitor.positions_on(child)
+        left = [each for each in monitor.members_on(child) if each != replica]
+        numbers = (await root.load("generations", positions=before)).generations
+        await root.store(
+            **_with_tombstones(tombstones, {identity.at(replica): monitor.generations.recorded(replica)}),
+            identity=Identity(identity.own, tuple(map(identity.at, left))),
+            members=[afr.copies.keys.pending[each] for each in left],
+            generations={
+                position: numbers.get(before[each], 0)
+                for position, each in enumerate(left)
+                if position != before[each] and numbers.keys() & {position, before[each]}
+            },
+        )
+        for position in sorted(numbers.keys() - range(len(left))):
             with suppress(OSError):  # another client may have removed it first
-                await node.removexattr(call, ROOT_LOC, key)
-        await synced(node)
+                await root.erase("generations", position)
+        await synced(root.node)
     for child in others:
-        known.ask(child)
+        monitor.probe(child)
 
 
 async def clear_disk_blame(copies: Copies, disk: Translator) -> None:
@@ -743,64 +685,3 @@ async def clear_disk_blame(copies: Copies, disk: Translator) -> None:
             update = clear(dict(zip(keys.pending, Changelog.read(keys, entry.xdata).pending, strict=True)))
             if update and entry.iatt is not None and not entry.iatt.is_dir:
                 await update.store(disk, call, Loc(entry.iatt.gfid))
-
-
-# --- operator hints for disks that do not belong together -------------------------------------------------------------
-# Only the operator knows which disk is right, so this reports the facts and the command that keeps all files. There are
-# two cases:
-#
-# - The mirror was used while its disks were unmounted, so the empty mount points became a new mirror. Once one disk is
-#   mounted, it has all the files and the other mount point has almost none. The disk with more files is right.
-# - An old disk was reinserted, and its successors no longer list it among the replaced disks. It has files in common
-#   with them. File counts mean nothing here, since deletions leave the current disk with fewer. The disk with the
-#   higher generations is right.
-
-
-async def which_to_keep(afr: ReplicaSet, known: MembershipMonitor) -> str:
-    """Return a hint with each replica's file count and how to keep all files, or "" if they belong together."""
-    reasons = known.reasons.values()
-    if not any(why.startswith((*FOREIGN_REASONS, SAME_COPY)) for why in reasons):
-        return ""
-    name_of, children = afr.copies.name_of, sorted(known.identities)
-    counts = {child: await count_files(afr, child) or 0 for child in children}
-    words = " and ".join(f"{name_of(child)} has {files(counts[child])}" for child in children)
-    used = {child: (await last_use(afr, child)).time_ns for child in children}
-    latest = max(children, key=lambda child: used[child])
-    if SAME_COPY in reasons:
-        return f"{words}; {name_of(latest)} was used last: take the older disk away"
-    if afr.copies.up:  # these keep serving, and files unique to another disk are merged in
-        strangers = [name for name, why in known.reasons.items() if why.startswith(FOREIGN_REASONS)]
-        fills = [_filling(name, " and ".join(map(name_of, sorted(afr.copies.up)))) for name in strangers]
-        return f"{words}: {'; '.join(fills)}"
-    if len(children) != 2:
-        return f"{words}: mount the missing disks"
-    other, right = sorted(children, key=lambda child: (counts[child], -child))
-    if counts[other] and await _share_gfids(afr, other, right):
-        # A new disk inherits the generations of the one it replaces, so its own are higher.
-        passed = {child: sum(known.generation_numbers.notes.get(child, ())) for child in children}
-        other, right = sorted((other, right), key=lambda child: (passed[child], used[child]))
-        words += f"; {name_of(right)} has the later state"
-    return f"{words}: {_filling(name_of(other), name_of(right))}"
-
-
-def _filling(name: str, source: str) -> str:
-    return f"if its disk is not mounted, mount it; else heal --accept {name} --join fills {name} from {source}"
-
-
-async def _share_gfids(afr: ReplicaSet, small: int, large: int) -> bool:
-    """Return whether any object on the smaller disk also exists on the larger one, by gfid.
-
-    Mirrors that were created separately share no gfid, except that of the features/shard directory.
-    """
-    from volgraph.translators.features.shard.blocks import DIRECTORY as BLOCKS
-
-    asked, call = 0, afr.copies.own_call()
-    async for directory in walk([afr.children[small]], call):
-        directory.entries = [entry for entry in directory.entries if entry.iatt and entry.iatt.gfid != BLOCKS]
-        for iatt in directory.objects:
-            with suppress(OSError):  # not found
-                await afr.children[large].lookup(call, Loc(iatt.gfid))
-                return True
-        if (asked := asked + len(directory.entries)) >= COUNTED_MAX:
-            break
-    return False

@@ -11,10 +11,11 @@ import anyio
 import pytest
 
 from tests.support.cluster.bench import Switch, afr_of
-from tests.support.cluster.identity_bench import filled, identity, mirror_of_stores, used
+from tests.support.cluster.identity_bench import filled, identity, mirror_of_stores, rejected, used
 from volgraph.graph import Graph, fail
 from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.cluster.afr.membership import monitor
+from volgraph.translators.cluster.afr.membership.state import Reject
 from volgraph.translators.storage.memory import Memory, MemoryStore
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
@@ -90,7 +91,7 @@ async def test_other_clients_hear_of_an_acceptance(monkeypatch: pytest.MonkeyPat
         with anyio.fail_after(5):
             while afr_of(other).copies.up != {0, 1}:
                 await other.graph.next_change()
-        assert afr_of(other).known.reasons == {}
+        assert rejected(afr_of(other)) == {}
 
 
 async def test_a_child_is_accepted_only_when_all_others_can_be_asked() -> None:
@@ -133,12 +134,12 @@ async def test_a_child_that_reaches_the_disk_of_another_one_is_not_accepted() ->
     afr = Afr("mirror", [Switch("b0", (one,)), Switch("b1", (one,)), Switch("b2", (three,))], self_heal_daemon=False)
     async with Graph(afr) as graph:
         await graph.heard_from_all(5)
-        assert afr.known.reasons == {"b1": "it has the id of b0: is it the same disk or a clone of it?"}
+        assert rejected(afr) == {"b1": Reject.CLONE}
         with pytest.raises(OSError, match="b1 reaches the same disk as b0") as caught:
             await afr.accept("b1")
         assert caught.value.errno == errno.EINVAL
     assert stores[0].inodes.keys() == stores[2].inodes.keys()
     stores[1] = copy.deepcopy(stores[0])
     async with mirror_of_stores(stores) as bench:
-        assert "b1" in afr_of(bench).known.reasons
+        assert "b1" in rejected(afr_of(bench))
         await filled(bench, "b1")

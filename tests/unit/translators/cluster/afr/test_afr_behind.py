@@ -28,7 +28,7 @@ async def test_the_older_copy_alone_is_not_read_and_the_error_names_the_other_on
         with pytest.raises(OSError) as refused:
             await bench.read("doc")
         assert refused.value.errno == errno.ENOTCONN
-        assert "b1 misses changes that b0 has: bring that back" in bench.top.down_reason
+        assert "b1: it lacks changes that b0 has" in bench.top.down_reason
 
         bench.switches[0].turn(True)
         assert await bench.read("doc") == b"new"

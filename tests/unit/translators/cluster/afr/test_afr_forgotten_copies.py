@@ -7,8 +7,9 @@ import errno
 import pytest
 
 from tests.support.cluster.bench import afr_of
-from tests.support.cluster.identity_bench import filled, mirror_of_stores, used
+from tests.support.cluster.identity_bench import filled, mirror_of_stores, rejected, used
 from volgraph.graph import State
+from volgraph.translators.cluster.afr.membership.state import Reject
 from volgraph.translators.cluster.afr.reconcile.policy import Policy
 from volgraph.translators.storage.memory import MemoryStore
 
@@ -40,7 +41,7 @@ async def test_what_a_forgotten_copy_knew_better_is_a_conflict_and_never_overwri
     async with mirror_of_stores(stores) as bench:
         afr = afr_of(bench)
         assert afr.state is State.DOWN
-        assert afr.known.reasons["b0"] == "it was forgotten and may have newer files"
+        assert rejected(afr)["b0"] is Reject.REMOVED
         await afr.accept("b0")
         report = await afr.heal(full=True)
 

@@ -11,7 +11,7 @@ import anyio
 import pytest
 
 from tests.support.cluster.bench import Bench, Switch, afr_of
-from tests.support.cluster.identity_bench import disks
+from tests.support.cluster.identity_bench import disks, rejected
 from tests.support.cluster.lock_play import in_virtual_time
 from volgraph.graph import Graph, State
 from volgraph.translators.cluster.afr import Afr
@@ -56,7 +56,7 @@ async def test_the_program_goes_on_when_one_more_copy_dies(gone: int) -> None:
         bench.switches[1].turn(False)
         await bench.write("f", b"after")
         assert afr_of(bench).copies.up == {0, 2}
-        assert not afr_of(bench).known.reasons
+        assert not rejected(afr_of(bench))
         bench.switches[1].turn(True)
         assert afr_of(bench).copies.up == {0, 1, 2}
         assert not afr_of(bench).left_out, "nobody is told to forget it again"
@@ -98,7 +98,7 @@ async def test_a_copy_that_was_forgotten_and_accepted_again_has_the_last_place(g
         bench.switches[gone].turn(True)
         await bench.write("g", b"g")
     async with opened(stores, range(COUNT)) as bench:
-        assert afr_of(bench).copies.up == set(range(COUNT)), afr_of(bench).known.reasons
+        assert afr_of(bench).copies.up == set(range(COUNT)), rejected(afr_of(bench))
         assert await bench.read("f") == b"today"
 
 

@@ -13,9 +13,9 @@ import pytest
 import volgraph
 from tests.support.cluster.bench import Bench, afr_of, healed, mirror
 from volgraph import VolumeSync
-from volgraph.graph import ROOT_LOC, Call, Written, fail
+from volgraph.graph import Call, Written, fail
 from volgraph.translators import Afr, Posix
-from volgraph.translators.cluster.afr.superblock import Progress
+from volgraph.translators.cluster.afr.heal.history import ScrubCursor
 
 pytestmark = pytest.mark.anyio
 
@@ -136,10 +136,10 @@ async def test_a_comparison_goes_on_where_the_last_one_was_broken_off() -> None:
             await bench.write(f"f{number}", b"text")
         gfids = sorted([(await bench.find(f"f{number}")).gfid for number in range(4)])
         afr = afr_of(bench)
-        await afr.children[0].setxattr(Call(), ROOT_LOC, {afr.copies.keys.compared: gfids[1]})
-        assert (await Progress(afr, Call()).in_turn(gfids)) == [*gfids[2:], *gfids[:2]]
+        await afr.copies.root(0).store(scrub_cursor=gfids[1])
+        assert (await ScrubCursor(afr, Call()).in_turn(gfids)) == [*gfids[2:], *gfids[:2]]
         assert (await afr.heal(full=True)).clean
-        assert (await Progress(afr, Call()).in_turn(gfids)) == gfids
+        assert (await ScrubCursor(afr, Call()).in_turn(gfids)) == gfids
 
 
 async def test_whoever_writes_is_not_kept_waiting_while_copies_are_compared() -> None:

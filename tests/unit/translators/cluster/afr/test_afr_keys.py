@@ -10,17 +10,18 @@ from tests.support.cluster.bench import Switch
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Loc, XattropKind
 from volgraph.testing import run, simulated
 from volgraph.translators import Afr, Memory
-from volgraph.translators.cluster.afr.changelog import Field, Kind, packed, parse_key
+from volgraph.translators.cluster.afr.changelog import Kind, packed
+from volgraph.translators.cluster.afr.superblock import FIELDS, IDENTITY, keys, parse_key
 
 
-@pytest.mark.parametrize("field", Field)
+@pytest.mark.parametrize("field", FIELDS, ids=lambda field: field.name)
 @pytest.mark.parametrize("name", ["m", "history", "a.b"])
 def test_a_key_is_parsed_into_its_name_and_field(name, field):
-    assert parse_key(field.key(name), [Field.IDENTITY.key(name)]) == (name, field)
+    assert parse_key(field.key(name), [IDENTITY.key(name)]) == (name, field)
 
 
 def test_a_root_key_without_its_mirror_is_the_identity_of_another():
-    assert parse_key("trusted.afr.a.history.volgraph-id") == ("a.history", Field.IDENTITY)
+    assert parse_key("trusted.afr.a.history.volgraph-id") == ("a.history", IDENTITY)
     assert parse_key("user.history.volgraph-id") is None
 
 
@@ -79,13 +80,11 @@ def test_stored_blame_against_a_replica_named_dirty_still_counts(renamed):
 
 
 def test_a_replica_name_that_ends_like_a_key_is_warned_of():
-    assert [len(Afr("m", [Memory("a"), Memory(name)]).warnings()) for name in ("b", "dirty", "b.dirty")] == [0, 1, 1]
+    names = "b", "dirty", "b.dirty", "b.volgraph-id"
+    assert [len(Afr("m", [Memory("a"), Memory(name)]).warnings()) for name in names] == [0, 1, 1, 1]
 
 
-ROOT_FIELDS = [field for field in Field if field.value.endswith(Field.IDENTITY.value)]
-
-
-@pytest.mark.parametrize("key", [*(field.key("m") for field in ROOT_FIELDS), Field.GENERATION.key("m.0")])
+@pytest.mark.parametrize("key", keys("m", positions=[0]))
 def test_a_malformed_value_on_one_root_leaves_the_volume_usable(key):
     rng = random.Random(key)
     values = [b"x", b"\0", b"9" * 5000, b"all\0" + b"9" * 5000, *(rng.randbytes(size) for size in (7, 8, 16, 24, 48))]

@@ -14,7 +14,7 @@ import pytest
 
 import volgraph
 from tests.support.cluster.bench import Gate, Switch, afr_of
-from tests.support.cluster.identity_bench import KEY, NAMES, disks, filled, identity, mirror_of_stores, used
+from tests.support.cluster.identity_bench import KEY, disks, filled, identity, mirror_of_stores, rejected, used
 from volgraph.graph import (
     ROOT_GFID,
     ROOT_LOC,
@@ -29,24 +29,16 @@ from volgraph.graph import (
     fail,
     link,
 )
+from volgraph.graph.status.diagnosis import diagnose
 from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.cluster.afr.membership import monitor
-from volgraph.translators.cluster.afr.membership.identity import (
-    NO_ID,
-    REPLACED,
-    Admission,
-    Identity,
-    admit,
-    replaced,
-)
 from volgraph.translators.cluster.afr.membership.state import Reject
+from volgraph.translators.cluster.afr.superblock import NO_ID
 from volgraph.translators.cluster.unify import Unify
 from volgraph.translators.storage.memory import Memory, MemoryStore
 from volgraph.volspec import parse
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
-
-MOUNT_FIRST = "mount its disk; only if it was replaced"
 
 # --- first use -------------------------------------------------------------------------------------------------------
 
@@ -69,7 +61,8 @@ async def test_first_use_waits_for_every_child_and_names_the_missing_one() -> No
     stores = disks(2)
     async with mirror_of_stores(stores, off=[1]) as bench:
         assert bench.top.state is State.DOWN
-        assert bench.top.down_reason == "no copy here is known yet, and a new mirror needs every child: b1 down"
+        assert [problem.code for problem in diagnose(bench.top)] == ["uninitialized"]
+        assert "b1" in bench.top.down_reason
         with pytest.raises(OSError) as caught:
             await bench.write("f", b"x")
         assert caught.value.errno == errno.ENOTCONN
@@ -110,10 +103,7 @@ async def test_empty_mount_points_are_no_new_mirror_for_a_client_that_has_used_t
     async with mirror_of_stores([first, empty[1]]) as bench:
         assert afr_of(bench).copies.up == {0}
         bench.switches[0].turn(False)
-        assert bench.top.down_reason == (
-            "below quorum: b0 down; b1 is kept out: it is not known here: a new disk or an empty mount point?"
-            " (mount its disk or bring another copy back)"
-        )
+        assert rejected(afr_of(bench)) == {"b1": Reject.BLANK}
         bench.bricks[0].store = empty[0]
         bench.switches[0].turn(True)
         assert (bench.top.state, [identity(store) for store in empty]) == (State.DOWN, [None, None])
@@ -185,9 +175,9 @@ async def test_an_empty_mount_point_stays_out_and_deletes_nothing(empty: int, ot
         afr = afr_of(bench)
         assert bench.top.state is State.UP
         assert afr.copies.up == {1 - empty}
-        why = "it is not known here: a new disk or an empty mount point?"
-        assert afr.known.reasons == {f"b{empty}": why}
-        assert afr.health == f"up, b{empty} kept out: {why} ({MOUNT_FIRST}: heal --accept b{empty})"
+        assert rejected(afr) == {f"b{empty}": Reject.BLANK}
+        assert afr.health.startswith(f"up, b{empty} kept out: ")
+        assert f"heal --accept b{empty}" in afr.kept_out[f"b{empty}"]
         await bench.write("d/g", b"goes on")
         report = await afr.heal(full=True)
         assert not report.healed
@@ -207,9 +197,7 @@ async def test_an_empty_mount_point_does_not_count_for_the_quorum() -> None:
     stores[0], stores[2] = disks(2)
     async with mirror_of_stores(stores) as bench:
         assert bench.top.state is State.DOWN
-        reason = "it is not known here: a new disk or an empty mount point?"
-        told = [f"{name} is kept out: {reason} ({MOUNT_FIRST}: heal --accept {name})" for name in ("b0", "b2")]
-        assert bench.top.down_reason == f"below quorum: {'; '.join(told)}"
+        assert rejected(afr_of(bench)) == {"b0": Reject.BLANK, "b2": Reject.BLANK}
 
 
 async def test_swapped_bricks_stay_out() -> None:
@@ -217,9 +205,9 @@ async def test_swapped_bricks_stay_out() -> None:
     stores[1], stores[2] = stores[2], stores[1]
     async with mirror_of_stores(stores, quorum_type="none") as bench:
         assert afr_of(bench).copies.up == {0}
-        assert afr_of(bench).known.reasons == {
-            "b1": "it is the copy that belongs at the place of b2",
-            "b2": "it is the copy that belongs at the place of b1",
+        assert rejected(afr_of(bench)) == {
+            "b1": Reject.MISPLACED,
+            "b2": Reject.MISPLACED,
         }
         with pytest.raises(OSError) as caught:
             await bench.write("d/f", b"x")
@@ -244,7 +232,7 @@ async def test_a_brick_of_another_volume_stays_out(place: int) -> None:
     before = others[place].image()
     async with mirror_of_stores(stores) as bench:
         assert afr_of(bench).copies.up == {0, 1, 2} - {place}
-        assert "does not belong together" in afr_of(bench).known.reasons[f"b{place}"]
+        assert rejected(afr_of(bench)) == {f"b{place}": Reject.FOREIGN}
         await bench.write("d/f", b"new")
         await afr_of(bench).heal(full=True)
         assert others[place].image() == before
@@ -254,7 +242,7 @@ async def test_a_brick_of_another_volume_is_not_taken_for_a_copy_that_belongs_at
     """To swap the directories would not help."""
     stores, others = await used(2), await used(2)
     async with mirror_of_stores([stores[0], others[0]]) as bench:
-        assert afr_of(bench).known.reasons["b1"] == "it belongs to other copies than these"
+        assert rejected(afr_of(bench))["b1"] is Reject.FOREIGN
 
 
 async def test_a_brick_of_another_volume_does_not_take_the_place_of_one_that_serves() -> None:
@@ -344,7 +332,7 @@ async def test_a_root_that_cannot_be_looked_up_is_asked_again(monkeypatch: pytes
     top = Afr("mirror", switches)
     async with Graph(top) as graph:
         assert top.copies.up == {0}
-        assert "its root cannot be looked up" in top.known.reasons["b1"]
+        assert rejected(top) == {"b1": Reject.UNREADABLE}
         switches[1].refuse = lambda name, args: None
         with anyio.fail_after(5):
             while top.copies.up != {0, 1}:
@@ -359,9 +347,9 @@ async def test_a_copy_that_is_away_is_down_and_not_kept_out_whatever_other_progr
         async with mirror_of_stores(stores) as other:
             await other.write("d/f", b"newer")
         bench.switches[2].turn(False)
-        assert bench.top.down_reason == "below quorum: b0, b2 down"
+        assert bench.top.down_reason == "no quorum: b0 and b2 are offline"
         bench.switches[2].turn(True)
-        assert afr_of(bench).known.advice == {}
+        assert afr_of(bench).kept_out == {}
         bench.switches[0].turn(True)
         assert afr_of(bench).copies.up == {0, 1, 2}
 
@@ -421,7 +409,7 @@ async def test_swapped_pairs_and_a_replaced_disk_below_are_found_at_their_own_le
     async with Graph(top) as graph:
         await graph.heard_from_all(5)
         assert top.state is State.DOWN
-        assert "belongs at the place of" in top.down_reason
+        assert rejected(top) == {"left": Reject.MISPLACED, "right": Reject.MISPLACED}
     left = pair("left", [stores[0], MemoryStore()])
     top = Afr("top", [left, pair("right", stores[2:])])
     async with Graph(top) as graph:
@@ -482,9 +470,6 @@ async def test_healing_attributes_leaves_ids_alone() -> None:
 
 # --- the verdict -----------------------------------------------------------------------------------------------------
 
-IDS = tuple(bytes([letter]) * 16 for letter in b"xyz")
-OTHERS = tuple(bytes([letter]) * 16 for letter in b"uvw")
-
 
 @pytest.mark.parametrize("forgotten", ["b0", "b1"])
 async def test_a_copy_that_was_forgotten_stays_out_though_the_spec_still_names_it(forgotten: str) -> None:
@@ -496,7 +481,7 @@ async def test_a_copy_that_was_forgotten_stays_out_though_the_spec_still_names_i
 
     async with mirror_of_stores(stores) as bench:
         assert afr_of(bench).copies.up == {1 - place}
-        assert forgotten in afr_of(bench).known.reasons
+        assert forgotten in rejected(afr_of(bench))
         assert await bench.read("f") == b"newer"
 
 
@@ -508,40 +493,10 @@ async def test_disks_of_different_mirrors_are_not_used_until_a_person_accepts_on
     async with Graph(top) as graph:
         await graph.heard_from_all(5)
         assert top.state is State.DOWN
-        assert top.known.reasons.keys() == {"b0", "b1"}
+        assert rejected(top).keys() == {"b0", "b1"}
         await top.accept("b1", join=True)
         assert await graph.up(5)
         assert top.copies.up == {0, 1}
-
-
-def test_no_combination_of_ids_admits_children_of_different_volumes() -> None:
-    """Three children with every combination of answers, and of silence."""
-    choices = [None, *(Identity(own, ids) for ids in (IDS, OTHERS) for own in (*ids, NO_ID)), Identity(NO_ID, ())]
-    silent = object()
-    for said in itertools.product([silent, *choices], repeat=3):
-        known: dict[int, Any] = {child: each for child, each in enumerate(said) if each is not silent}
-        admission = admit(NAMES, known, (), IDS)
-        for child in admission.admitted:
-            assert known[child].everyone[child] == known[child].own != NO_ID
-        assert len({known[child].everyone for child in admission.admitted}) <= 1
-        if admission.write is not None:
-            assert len(known) == 3
-            assert not admission.admitted
-            others = [each for each in known.values() if each is not None]
-            assert all(each.everyone == admission.write[1].everyone for each in others)
-
-
-def test_a_child_with_a_malformed_id_stays_out() -> None:
-    for value in (b"short", b"x" * 16, b"x" * 40, NO_ID):
-        said = {0: Identity(IDS[0], IDS[:2]), 1: Identity.read(value)}
-        assert admit(NAMES[:2], said, (), ()).admitted == {0}
-    assert Identity.read(b"") is Identity.read(None) is Identity.read(7) is None
-
-
-def test_an_identity_is_read_as_it_was_written() -> None:
-    assert Identity.read(Identity(IDS[1], IDS).packed) == Identity(IDS[1], IDS)
-    assert Identity(IDS[1], IDS).packed == b"".join((IDS[1], *IDS))
-    assert admit(NAMES[:2], {}, (), IDS[:2]) == Admission(frozenset(), first_use=True)
 
 
 # --- a disk and its successor ----------------------------------------------------------------------------------------
@@ -561,7 +516,7 @@ async def test_an_old_disk_in_place_of_a_dead_one_is_filled_from_its_successor()
     _, old, new = await drawer()
     async with mirror_of_stores([old, new], quorum_type="none") as bench:
         assert afr_of(bench).copies.up == {1}
-        assert "heal --accept b0" in afr_of(bench).known.advice["b0"]
+        assert "heal --accept b0" in afr_of(bench).kept_out["b0"]
         assert await bench.read("d/f") == b"new"
         await afr_of(bench).accept("b0")
         assert (await afr_of(bench).heal(full=True)).clean
@@ -574,8 +529,7 @@ async def test_an_old_disk_at_its_place_does_not_serve_beside_its_successor() ->
     _, old, new = await drawer()
     async with mirror_of_stores([new, old], quorum_type="none") as bench:
         assert not afr_of(bench).copies.up
-        assert afr_of(bench).known.reasons["b1"] == REPLACED
-        assert "swap the directories of b0 and b1" in afr_of(bench).known.advice["b0"]
+        assert rejected(afr_of(bench)) == {"b0": Reject.MISPLACED, "b1": Reject.SUPERSEDED}
 
 
 async def test_the_other_copies_tell_which_disk_is_the_successor() -> None:
@@ -606,12 +560,16 @@ async def test_an_old_disk_that_comes_back_does_not_serve_a_client_that_has_not_
             gate.open()
 
         assert afr_of(bench).copies.up == {0, 2}
-        assert afr_of(bench).known.kept_out == {1}
+        assert afr_of(bench).copies.members.quarantined == {1}
 
 
-def test_of_two_disks_that_were_one_copy_neither_serves_if_nothing_tells_which_is_newer() -> None:
-    a, b, c = IDS
-    both = {0: Identity(b, (a, b)), 1: Identity(c, (a, c))}
-    assert replaced(both, {0: (5, 1), 1: (5, 1)}) == {0: Reject.AMBIGUOUS, 1: Reject.AMBIGUOUS}
-    assert replaced(both, {0: (5, 9), 1: (6, 1)}) == {0: Reject.SUPERSEDED}
-    assert not replaced({0: Identity(b, (a, b)), 1: Identity(c, (IDS[1], c))}, {}), "copies of different mirrors"
+async def test_the_disk_of_another_mirror_does_not_take_over_when_the_last_replica_goes_offline() -> None:
+    ours, theirs = await used(2), await used(2)
+    async with mirror_of_stores(ours) as bench:
+        bench.switches[1].turn(False)
+        bench.bricks[1].store = theirs[1]
+        bench.switches[1].turn(True)
+        assert rejected(afr_of(bench)) == {"b1": Reject.FOREIGN}
+        bench.switches[0].turn(False)
+        assert rejected(afr_of(bench)) == {"b1": Reject.OTHER_MIRROR}
+        assert bench.top.state is State.DOWN

@@ -105,7 +105,7 @@ async def test_a_child_that_hangs_in_any_phase_keeps_nobody(work: Work, fop: str
 
         assert set(afr.laggards.fenced) == {1}
         assert 1 not in afr.copies.up
-        assert afr.health == "up, b1 fenced: it owes an answer"
+        assert afr.health.startswith("up, replica b1 is fenced")
         if fop in MISSED or (fop.endswith("xattrop") and work is not write):
             assert all("trusted.afr.b1" in marks for number, marks in enumerate(bench.marks()) if number != 1), (
                 "blamed before the caller is answered"
@@ -212,7 +212,7 @@ async def test_status_says_who_is_fenced() -> None:
         before = status_of(bench.top, {}, {})
         gate.open()
 
-        assert (before.state, before.health) == ("up", ("b2 fenced: it owes an answer",))
+        assert (before.state, [problem.code for problem in before.problems]) == ("up", ["fenced"])
         assert status_of(bench.top, {}, {}).health == ()
 
 

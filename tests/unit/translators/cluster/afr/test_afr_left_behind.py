@@ -11,7 +11,7 @@ from tests.support.cluster.identity_bench import disks, mirror_of_stores
 from tests.support.mirrors import disk_mirror
 from volgraph.graph import Graph
 from volgraph.translators import Afr
-from volgraph.translators.cluster.afr.membership.outdated import ResyncMarker
+from volgraph.translators.cluster.afr.superblock import ResyncMarker
 
 pytestmark = pytest.mark.anyio
 
@@ -39,7 +39,7 @@ async def test_after_a_program_has_seen_both_the_older_one_is_not_read_alone(fol
     async with volgraph.open(without_healer(folder)) as volume:
         await volume.listdir("/")
     (folder / "a").rename(folder / "away")
-    with pytest.raises(OSError, match="b is kept out: it is not complete: it misses changes that a has"):
+    with pytest.raises(OSError, match="b: it lacks changes that a has"):
         async with volgraph.open(without_healer(folder)) as volume:
             await volume.read_bytes("/f")
     (folder / "away").rename(folder / "a")
@@ -51,8 +51,8 @@ async def test_a_heal_ends_that_also_if_it_began_before_another_program_noted_it
     async with volgraph.open(without_healer(folder)) as volume:
         (afr,) = volume.graph.find(Afr)
         await volume.heal()
-        await afr.known.filling._mark(1, ResyncMarker(("a",), all_blamed=True, is_behind=True))
-        afr.known.filling.marks.clear()  # as if another program had written it
+        await afr.filling._mark(1, ResyncMarker(("a",), all_blamed=True, is_outdated=True))
+        afr.copies.members[1].resync = None  # as if another program had written it
         await volume.heal()
     (folder / "a").rename(folder / "away")
     async with volgraph.open(without_healer(folder)) as volume:
@@ -91,9 +91,9 @@ async def test_a_heal_that_is_faster_than_the_note_leaves_none() -> None:
 
         async def note_late() -> None:
             await held.wait()
-            await afr.known.filling._mark(1, ResyncMarker(("b0",), all_blamed=True, is_behind=True))
+            await afr.filling._mark(1, ResyncMarker(("b0",), all_blamed=True, is_outdated=True))
 
-        afr.known.filling.notes.append(afr.tasks.start(note_late()))
+        afr.filling.writes.append(afr.tasks.start(note_late()))
         async with anyio.create_task_group() as group:
             group.start_soon(afr.heal)
             await anyio.wait_all_tasks_blocked()
@@ -106,8 +106,8 @@ async def test_a_program_that_notes_it_after_the_heal_of_another_one_takes_it_ba
     async with volgraph.open(without_healer(folder)) as volume:
         (afr,) = volume.graph.find(Afr)
         await volume.heal()
-        await afr.known.filling.mark_outdated(1, [0])
-        assert not afr.known.filling.marks
+        await afr.filling.mark_outdated(1, [0])
+        assert not any(member.resync for member in afr.copies.members)
 
 
 async def test_a_disk_that_is_not_accepted_changes_nothing(folder: Path) -> None:
@@ -126,7 +126,7 @@ async def test_a_disk_that_is_not_accepted_changes_nothing(folder: Path) -> None
         with pytest.raises(OSError, match="another mirror"):
             await afr.accept("a")
     (folder / "a").rename(folder / "other" / "a")
-    with pytest.raises(OSError, match="b is kept out: it is not complete"):
+    with pytest.raises(OSError, match="b: it lacks changes that a has"):
         async with volgraph.open(without_healer(folder)):
             pass
 
@@ -134,8 +134,8 @@ async def test_a_disk_that_is_not_accepted_changes_nothing(folder: Path) -> None
 async def test_two_copies_that_each_miss_changes_of_the_other_work_together(folder: Path) -> None:
     async with volgraph.open(afr := without_healer(folder)):
         for child in (0, 1):
-            await afr.known.filling.mark_outdated(child, [1 - child])
+            await afr.filling.mark_outdated(child, [1 - child])
     async with volgraph.open(afr := without_healer(folder)) as volume:
         assert await volume.read_bytes("/f") == b"new"
         assert (await volume.heal()).clean
-        assert not afr.known.filling.marks
+        assert not any(member.resync for member in afr.copies.members)

@@ -12,7 +12,7 @@ import anyio
 import pytest
 
 from tests.support.cluster.bench import Bench, Gate, Switch, afr_of
-from tests.support.cluster.identity_bench import disks, filled, mirror_of_stores, used
+from tests.support.cluster.identity_bench import disks, filled, mirror_of_stores, rejected, used
 from tests.support.cluster.lock_play import in_virtual_time
 from volgraph.admin import accept
 from volgraph.daemon.schedule import start_heal_triggers
@@ -32,6 +32,7 @@ from volgraph.testing.runtime.loop import BACKENDS, run
 from volgraph.testing.runtime.network import SimNetwork
 from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.cluster.afr.membership.generations import BACK_SECONDS, FIRST_SECONDS, PAUSE_SECONDS
+from volgraph.translators.cluster.afr.membership.state import Reject
 from volgraph.translators.cluster.unify import Unify
 from volgraph.translators.protocol.client.client import Client
 from volgraph.translators.protocol.server.server import Server
@@ -39,7 +40,7 @@ from volgraph.translators.storage.memory import Memory, MemoryStore
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
-WHY = "it is an older state of itself: restored from a backup?"
+WHY = Reject.ROLLED_BACK
 
 
 def key(place: int, name: str = "mirror") -> str:
@@ -73,7 +74,7 @@ async def test_a_copy_that_was_restored_is_neither_read_nor_written_until_it_is_
     async with mirror_of_stores(stores, self_heal_daemon=True) as bench:
         afr = afr_of(bench)
         assert afr.copies.up == set(range(count)) - {place}
-        assert afr.known.reasons == {f"b{place}": WHY}
+        assert rejected(afr) == {f"b{place}": WHY}
         assert await bench.read("d/f") == b"today"
         before = backup.image()
         await bench.write("d/f", b"precious")
@@ -91,8 +92,7 @@ async def test_two_of_three_copies_from_one_old_backup_are_no_majority() -> None
     stores[1:] = backups
     async with mirror_of_stores(stores) as bench:
         assert bench.top.state is State.DOWN
-        told = [f"{name} is kept out: {WHY} (if it is to be filled: heal --accept {name})" for name in ("b1", "b2")]
-        assert bench.top.down_reason == f"below quorum: {'; '.join(told)}"
+        assert rejected(afr_of(bench)) == {"b1": WHY, "b2": WHY}
         await afr_of(bench).accept("b1")
         assert afr_of(bench).copies.up == {0, 1}
         assert await bench.read("d/f") == b"precious"
@@ -104,7 +104,7 @@ async def test_no_child_can_be_filled_from_a_restored_copy() -> None:
     backup = deepcopy(stores[1])
     await written(stores, b"today")
     async with mirror_of_stores([stores[0], backup]) as bench:
-        with pytest.raises(OSError, match="none can fill b0") as caught:
+        with pytest.raises(OSError, match="b0 cannot be filled") as caught:
             await afr_of(bench).accept("b0")
         assert caught.value.errno == errno.EINVAL
         assert not any(bench.marks())
@@ -126,7 +126,7 @@ async def test_a_copy_that_is_restored_while_a_program_runs_is_found_when_it_com
     async with mirror_of_stores(stores) as bench:
         with bench.without(1):
             bench.bricks[1].store = backup
-        assert afr_of(bench).known.reasons == {"b1": WHY}
+        assert rejected(afr_of(bench)) == {"b1": WHY}
         assert await bench.read("d/f") == b"today"
         bench.switches[0].turn(False)
         assert bench.top.state is State.DOWN, "what the first copy has noted was true, and stays so"
@@ -144,7 +144,7 @@ async def test_a_copy_that_is_rolled_back_soon_after_it_came_back_is_found() -> 
         await bench.write("d/f", b"today")
         with bench.without(1):
             bench.bricks[1].store = snapshot
-        assert afr_of(bench).known.reasons == {"b1": WHY}
+        assert rejected(afr_of(bench)) == {"b1": WHY}
         assert await bench.read("d/f") == b"today"
 
 
@@ -160,7 +160,7 @@ async def test_an_old_copy_that_comes_and_goes_alone_does_not_catch_up() -> None
                 pass
             await anyio.sleep(2 * BACK_SECONDS)
     async with mirror_of_stores([stores[0], backup]) as bench:
-        assert afr_of(bench).known.reasons == {"b1": WHY}
+        assert rejected(afr_of(bench)) == {"b1": WHY}
 
 
 async def test_an_old_copy_that_is_written_alone_does_not_catch_up() -> None:
@@ -171,7 +171,7 @@ async def test_an_old_copy_that_is_written_alone_does_not_catch_up() -> None:
         async with mirror_of_stores([stores[0], backup], off=[0]) as bench:
             await bench.write(name, b"alone")
     async with mirror_of_stores([stores[0], backup]) as bench:
-        assert afr_of(bench).known.reasons == {"b1": WHY}
+        assert rejected(afr_of(bench)) == {"b1": WHY}
         await afr_of(bench).accept("b1")
         assert (await afr_of(bench).heal(full=True)).clean
         assert [await bench.read(path) for path in ("d/f", "x")] == [b"today", b"alone"]
@@ -195,12 +195,12 @@ async def test_an_old_copy_does_not_catch_up_beside_a_third_that_was_away(
         async with mirror_of_stores(stores, off=[0]) as bench:
             await afr_of(bench).heal()
     async with mirror_of_stores(stores) as bench:
-        assert afr_of(bench).known.reasons == {"b0": WHY}
+        assert rejected(afr_of(bench)) == {"b0": WHY}
         await afr_of(bench).heal()
         await afr_of(bench).accept("b0")
         assert (await afr_of(bench).heal(full=True)).clean
     async with mirror_of_stores(stores) as bench:
-        assert not afr_of(bench).known.reasons
+        assert not rejected(afr_of(bench))
         assert [await bench.read(path) for path in ("d/f", "other")] == [b"today", b"%d" % (generation_numbers - 1)]
         assert bench.images_equal()
 
@@ -210,7 +210,7 @@ async def test_copies_that_are_away_by_turns_are_no_older_states() -> None:
     for pair in itertools.product([(), (0,), (1,), (2,)], repeat=2):
         for off in pair:
             async with mirror_of_stores(stores, off) as bench:
-                assert not afr_of(bench).known.reasons, pair
+                assert not rejected(afr_of(bench)), pair
                 await afr_of(bench).heal()
                 await bench.write("d/f", b"new")
 
@@ -226,7 +226,7 @@ async def test_the_others_are_no_older_states_beside_a_copy_that_was_accepted_ju
         await afr_of(bench).accept("b0")
         killed = deepcopy(stores)
     async with mirror_of_stores(killed) as bench:
-        assert not afr_of(bench).known.generation_numbers.rolled_back
+        assert not afr_of(bench).copies.members.rolled_back
 
 
 @pytest.mark.parametrize("way_out", ["accept", "forget", "replace"])
@@ -239,7 +239,7 @@ async def test_a_restored_copy_that_was_found_out_is_not_used_alone(way_out: str
         pass
     async with mirror_of_stores(stores, off=[0]) as bench:
         assert bench.top.state is State.DOWN
-        assert "it misses changes that b0 has" in bench.top.down_reason
+        assert rejected(afr_of(bench))["b1"] is Reject.INCOMPLETE
         if way_out == "forget":
             await afr_of(bench).take_out("b0")
     if way_out != "forget":
@@ -264,7 +264,7 @@ async def test_a_backup_from_before_the_other_disk_was_replaced_is_the_one_that_
     await replace_first(stores)
     await written(stores, b"today")
     async with mirror_of_stores([stores[0], backup]) as bench:
-        assert afr_of(bench).known.reasons == {"b1": WHY}
+        assert rejected(afr_of(bench)) == {"b1": WHY}
         await afr_of(bench).accept("b1")
         assert (await afr_of(bench).heal(full=True)).clean
         assert await bench.read("d/f") == b"today"
@@ -328,7 +328,7 @@ async def test_a_forgotten_disk_keeps_no_copy_out_that_has_come_after_its_time()
     await replace_first(stores)
     stores[2] = disks(1)[0]
     async with mirror_of_stores(stores) as bench:
-        assert afr_of(bench).known.reasons.keys() == {"b1", "b2"}
+        assert rejected(afr_of(bench)).keys() == {"b1", "b2"}
         await afr_of(bench).accept("b2")
         await filled(bench, "b1")
 
@@ -342,7 +342,7 @@ async def test_a_program_that_has_seen_the_newer_copy_marks_the_restored_one_wit
         with bench.without(1):
             bench.bricks[1].store = backup
     async with mirror_of_stores([stores[0], backup], off=[0]) as bench:
-        assert "it misses changes that b0 has" in bench.top.down_reason
+        assert rejected(afr_of(bench))["b1"] is Reject.INCOMPLETE
 
 
 async def test_a_restored_copy_is_accepted_once_a_dead_one_is_forgotten() -> None:
@@ -365,7 +365,7 @@ async def test_a_disk_that_is_restored_in_place_does_not_catch_up_at_the_end_of_
         stores[1].inodes[ROOT_GFID].xattrs.update(old)
         await bench.write("x", b"x")
     async with mirror_of_stores(stores) as bench:
-        assert afr_of(bench).known.reasons == {"b1": WHY}
+        assert rejected(afr_of(bench)) == {"b1": WHY}
 
 
 @pytest.mark.both_loops
@@ -378,7 +378,7 @@ async def test_a_program_that_keeps_a_mirror_finds_a_disk_that_is_restored_in_pl
         start_heal_triggers(bench.graph)
         stores[1].inodes[ROOT_GFID].xattrs.update(old)
         await anyio.sleep(10)
-        assert afr_of(bench).known.reasons == {"b1": WHY}
+        assert rejected(afr_of(bench)) == {"b1": WHY}
 
 
 @pytest.mark.parametrize("way_out", ["the disk is back", "it is given up"])
@@ -400,7 +400,7 @@ async def test_what_a_disk_has_noted_counts_while_another_one_is_in_its_place(th
                 bench.bricks[0].store = stores[0]
             assert await bench.read("d/f") == b"today"
         elif there == "an empty disk":
-            with pytest.raises(OSError, match="b1 would be used without changes that only the former disk of b0"):
+            with pytest.raises(OSError, match="b1 would lack changes that only the former disk of b0"):
                 await accept(bench.graph, "b0", anyway=False)
             await accept(bench.graph, "b0", anyway=True)
             await afr.known.quiet()
@@ -415,7 +415,7 @@ async def test_a_running_program_does_not_go_on_with_the_disks_of_another_mirror
                 for brick, store in zip(bench.bricks, stores, strict=True):
                     brick.store = store
             assert bench.top.state is state
-            assert ("another mirror than the one that this program" in bench.top.down_reason) or state is State.UP
+            assert Reject.OTHER_MIRROR in rejected(afr_of(bench)).values() or state is State.UP
 
 
 def test_a_backup_from_a_quiet_time_is_found_soon_after_the_next_change() -> None:
@@ -433,7 +433,7 @@ async def restored_after_a_quiet_time() -> None:
         await anyio.sleep(5)
         with bench.without(1):
             bench.bricks[1].store = snapshot
-        assert afr_of(bench).known.reasons == {"b1": WHY}
+        assert rejected(afr_of(bench)) == {"b1": WHY}
 
 
 @pytest.mark.both_loops
@@ -455,9 +455,9 @@ async def test_a_copy_behind_a_server_that_is_restored_while_a_program_runs_is_f
         await changed(top(), Seams(network=network.at("client")))
     async with Graph(afr := top(), Seams(network=network.at("client"))) as graph, served(backup):
         with anyio.fail_after(5):
-            while not afr.known.reasons:
+            while not rejected(afr):
                 await graph.next_change()
-        assert afr.known.reasons == {"far": WHY}
+        assert rejected(afr) == {"far": WHY}
 
 
 async def test_a_backup_from_before_a_heal_is_found() -> None:
@@ -469,7 +469,7 @@ async def test_a_backup_from_before_a_heal_is_found() -> None:
         assert (await afr_of(bench).heal()).clean
         assert not any(bench.marks())
     async with mirror_of_stores([stores[0], backup]) as bench:
-        assert afr_of(bench).known.reasons == {"b1": WHY}
+        assert rejected(afr_of(bench)) == {"b1": WHY}
 
 
 async def test_a_backup_without_milestones_is_found() -> None:
@@ -481,7 +481,7 @@ async def test_a_backup_without_milestones_is_found() -> None:
         assert afr_of(bench).copies.up == {0, 1}
         await bench.write("d/f", b"today")
     async with mirror_of_stores([stores[0], backup]) as bench:
-        assert afr_of(bench).known.reasons == {"b1": WHY}
+        assert rejected(afr_of(bench)) == {"b1": WHY}
 
 
 def forget(store: MemoryStore) -> None:
@@ -527,7 +527,7 @@ async def test_a_disk_that_is_restored_below_a_running_program_is_found_at_the_n
         stores[1].inodes[ROOT_GFID].xattrs.update(old)
         await bench.write("d/f", b"x")
         await anyio.sleep(FIRST_SECONDS + 5)
-        assert afr_of(bench).known.reasons == {"b1": WHY}
+        assert rejected(afr_of(bench)) == {"b1": WHY}
 
 
 async def test_a_program_that_only_reads_passes_no_milestone() -> None:
@@ -572,7 +572,7 @@ async def test_no_copy_is_kept_out_after_a_program_was_killed_at_a_milestone(don
         bench.bricks[1].crash("synced")
     async with mirror_of_stores(stores) as bench:
         assert afr_of(bench).copies.up == {0, 1, 2}
-        assert afr_of(bench).known.reasons == {}
+        assert rejected(afr_of(bench)) == {}
 
 
 async def test_other_copies_note_a_milestone_only_when_it_is_on_its_own_disk() -> None:
@@ -595,7 +595,7 @@ async def test_a_copy_is_asked_again_if_another_copy_has_noted_a_newer_milestone
         assert afr_of(bench).copies.up == {0, 1}
         gate.open()
         assert afr_of(bench).copies.up == {0, 1}
-        assert afr_of(bench).known.reasons == {}
+        assert rejected(afr_of(bench)) == {}
 
 
 @pytest.mark.parametrize("late", [0, 1])
@@ -624,7 +624,7 @@ async def test_of_two_clients_that_pass_milestones_at_once_the_higher_number_sta
         await slow.write("d/f", b"precious")
         afr = afr_of(slow)
         gate = Gate(slow.switches[0], "fsyncdir")
-        async with gate.holding(afr.known.generation_numbers._advance_once):
+        async with gate.holding(afr.known.generations._advance_once):
             await written(stores, b"precious")
             assert numbers(stores[1]) == [3, 3]
             gate.open()
@@ -649,7 +649,7 @@ async def test_milestones_noted_by_a_copy_of_another_volume_do_not_count() -> No
         await written(others, b"theirs")
     async with mirror_of_stores([others[0], *stores[1:]]) as bench:
         assert afr_of(bench).copies.up == {1, 2}
-        assert "does not belong together" in afr_of(bench).known.reasons["b0"]
+        assert rejected(afr_of(bench))["b0"] is Reject.FOREIGN
 
 
 async def test_healing_attributes_and_applications_leave_milestones_alone() -> None:
@@ -692,8 +692,8 @@ async def test_in_a_tree_the_lowest_afr_with_a_newer_copy_finds_the_restored_one
             await graph.heard_from_all(5)
             left = top.children[0]
             assert isinstance(left, Afr)
-            assert left.known.reasons == ({"m0": WHY} if left_out else {})
-            assert top.known.reasons == reasons
+            assert rejected(left) == ({"m0": WHY} if left_out else {})
+            assert rejected(top) == reasons
 
 
 async def test_a_unify_that_was_restored_is_kept_out_of_the_mirror_above() -> None:
@@ -711,4 +711,4 @@ async def test_a_unify_that_was_restored_is_kept_out_of_the_mirror_above() -> No
     afr = top([*stores[:2], *backups])
     async with Graph(afr) as graph:
         await graph.heard_from_all(5)
-        assert afr.known.reasons == {"r": WHY}
+        assert rejected(afr) == {"r": WHY}

@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from tests.support.cluster.bench import QUIET, Bench, Switch, afr_of
-from tests.support.cluster.identity_bench import mirror_of_stores
+from tests.support.cluster.identity_bench import mirror_of_stores, rejected
 from tests.support.cluster.power_loss import lose_power, pin
 from volgraph.graph import ROOT_GFID, Call, Fd, Gfid, Graph, Loc
 from volgraph.graph.xdata import SUSPECT_KEY
@@ -33,7 +33,7 @@ async def test_bricks_that_lose_power_right_after_their_first_use_are_known_stil
         lose_power(bench, *losers)
 
         assert afr_of(bench).copies.up == {0, 1}
-        assert not afr_of(bench).known.reasons
+        assert not rejected(afr_of(bench))
 
 
 async def test_a_child_that_was_accepted_is_known_after_a_loss_of_power() -> None:

@@ -1,13 +1,15 @@
 """The bytes of each root key. Released versions read and write the same ones, so they must never change."""
 
+import random
+
+import attrs
+import pytest
+
 from volgraph.graph import Gfid
 from volgraph.translators.cluster.afr import superblock
 from volgraph.translators.cluster.afr.changelog import Keys
-from volgraph.translators.cluster.afr.heal.conflict_copies import _packed
-from volgraph.translators.cluster.afr.membership.generations import NUMBER
-from volgraph.translators.cluster.afr.membership.identity import Identity
-from volgraph.translators.cluster.afr.membership.outdated import TIME, ResyncMarker
 from volgraph.translators.cluster.afr.options import ReplicaCounts
+from volgraph.translators.cluster.afr.superblock import FIELDS, NO_ID, History, Identity, ResyncMarker, Superblock
 
 A, B, C = (letter * 16 for letter in (b"a", b"b", b"c"))
 PENDING = ("trusted.afr.x", "trusted.afr.y")
@@ -30,29 +32,60 @@ GOLDEN = {
 }
 
 
+DECODED = Superblock(
+    identity=Identity(B, (A, B)),
+    members=PENDING,
+    generations={0: 258, 1: 7},
+    solo_runs=superblock.extend_solo_runs({A[:8]: (5, 6)}, [A], 7),
+    predecessors=superblock.add_predecessor([(A,)], C, [A, B]),
+    tombstones=superblock.add_tombstones({}, {C: 3}),
+    resync=ResyncMarker(("x", "z"), 1234, all_blamed=True),
+    last_used_ns=1234,
+    unclean=True,
+    history=History(2, 1, (Gfid(A),)),
+    scrub_cursor=C,
+    conflict_copies=((Gfid(A), b"name"), (Gfid(B), b"")),
+    replica_rules=ReplicaCounts.parse("*.pdf:2,*:1", 2).stamp(PENDING),
+)
+
+
 def test_each_field_is_stored_as_it_always_was() -> None:
-    keys = Keys.of("m", PENDING, "trusted.afr.dirty")
-    assert {
-        keys.identity: Identity(B, (A, B)).packed,
-        keys.copies: superblock.encode_members(PENDING),
-        keys.generation_numbers[0]: NUMBER.pack(258),
-        keys.generation_numbers[1]: NUMBER.pack(7),
-        keys.solo_runs: superblock.extend_solo_runs({A[:8]: (5, 6)}, [A], 7),
-        keys.replaced: superblock.encode_predecessors([(A,)], C, [A, B]),
-        keys.tombstones: superblock._TOMBSTONE.pack(C, 3),
-        keys.filling: ResyncMarker(("x", "z"), 1234, all_blamed=True).packed,
-        keys.used: TIME.pack(1234),
-        keys.suspect: b"1",
-        keys.history: superblock.History(2, 1, (Gfid(A),)).packed,
-        keys.compared: Gfid(C),
-        keys.versions: _packed([(Gfid(A), b"name"), (Gfid(B), b"")]),
-        keys.wanted: ReplicaCounts.parse("*.pdf:2,*:1", 2).noted(PENDING),
-    } == GOLDEN
+    assert superblock.encode("m", **attrs.asdict(DECODED, recurse=False)) == GOLDEN
+    assert superblock.decode("m", GOLDEN) == DECODED
 
 
-def test_the_other_forms_are_stored_as_they_always_were() -> None:
-    assert ResyncMarker().packed == b"\x000"
-    assert ResyncMarker(("x",), 0, all_blamed=True, is_behind=True).packed == b"behind\x000\0x"
-    assert bytes(24) == superblock.NONE
-    assert superblock.encode_predecessors([], bytes(16), []) == bytes(16)
-    assert ReplicaCounts.parse("", 2).noted(PENDING) == b""
+@pytest.mark.parametrize(
+    ("name", "value", "stored"),
+    [
+        ("resync", ResyncMarker(), b"\x000"),
+        ("resync", ResyncMarker(("x",), 0, all_blamed=True, is_outdated=True), b"behind\x000\0x"),
+        ("solo_runs", {}, bytes(24)),
+        ("predecessors", (), bytes(16)),
+        ("replica_rules", ReplicaCounts.parse("", 2).stamp(PENDING), b""),
+    ],
+)
+def test_the_other_forms_are_stored_as_they_always_were(name: str, value: object, stored: bytes) -> None:
+    xattrs = superblock.encode("m", **{name: value})
+    assert [*xattrs.values()] == [stored]
+    assert getattr(superblock.decode("m", xattrs), name) == value
+
+
+def test_every_root_key_is_reserved() -> None:
+    assert [field.name for field in FIELDS] == [field.name for field in attrs.fields(Superblock)]
+    assert Keys.of("m", PENDING, "trusted.afr.dirty").own >= GOLDEN.keys()
+
+
+@pytest.mark.parametrize("other", ["n", "m.0", "mm"])
+def test_the_keys_of_another_mirror_are_ignored(other: str) -> None:
+    assert superblock.decode(other, GOLDEN) == Superblock()
+    assert superblock.identities(GOLDEN, other) == {"m": DECODED.identity}
+
+
+def test_no_value_makes_decoding_fail() -> None:
+    assert superblock.decode("m", dict.fromkeys(GOLDEN, 7)) == Superblock()
+    assert superblock.decode("m", dict.fromkeys(GOLDEN, b"")) == Superblock()
+    for size in range(1, 70):
+        damaged = superblock.decode("m", dict.fromkeys(GOLDEN, random.Random(size).randbytes(size)))
+        assert damaged.resync is not None, "a damaged marker must still keep the replica from serving alone"
+        assert damaged.identity is not None, "a damaged identity must not look like a new disk"
+        assert size % 16 == 0 or damaged.identity == Identity(NO_ID, ())

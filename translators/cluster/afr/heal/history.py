@@ -1,0 +1,90 @@
+"""The heal history and the scrub cursor. Both are in the superblock, so that any process can read them."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from contextlib import suppress
+
+import attrs
+
+from volgraph.graph import Call, Gfid
+from volgraph.graph._attrs import define, field
+
+from ..replica_set import ReplicaSet
+from ..superblock import History, Root
+
+# --- heal history -----------------------------------------------------------------------------------------------------
+
+
+async def history_of(afr: ReplicaSet) -> History:
+    """Return the merged history of the online replicas, each of which may have missed updates."""
+    found = [History()]
+    for root in afr.copies.online_roots():
+        with suppress(OSError):
+            found.append((await root.load("history")).history)
+    latest = max(found, key=lambda each: (each.compared_at, len(each.undecided)))
+    return History(max(each.healed_at for each in found), latest.compared_at, latest.undecided)
+
+
+async def heal_ended(afr: ReplicaSet, compared: bool, undecided: Collection[Gfid]) -> None:
+    """Record that a volume-wide heal has just ended. `undecided` is used only if all files were `compared`."""
+    now, before = afr.seams.clock.time_ns() // 10**9, await history_of(afr)
+    await _store(afr, History(now, now, tuple(undecided)) if compared else attrs.evolve(before, healed_at=now))
+
+
+async def note_undecided(afr: ReplicaSet, found: Collection[Gfid]) -> None:
+    """Add the conflicts left by a heal that did not compare everything."""
+    before = await history_of(afr)
+    if new := sorted(set(found).difference(before.undecided)):
+        await _store(afr, attrs.evolve(before, undecided=(*new, *before.undecided)))
+
+
+async def _store(afr: ReplicaSet, history: History) -> None:
+    for root in afr.copies.online_roots():
+        with suppress(OSError):  # a full or read-only disk misses the update
+            await root.store(history=history)
+
+
+# --- scrub cursor -----------------------------------------------------------------------------------------------------
+# A scrub may take days and be interrupted. The next one resumes at the cursor and then wraps around, so every file is
+# eventually compared even if no scrub ever finishes.
+
+CURSOR_SECONDS = 10.0
+"""The minimum interval between two writes of the cursor."""
+
+
+@define(eq=False)
+class ScrubCursor:
+    """The scrub cursor, stored on the first online child."""
+
+    _afr: ReplicaSet
+    _call: Call
+    _stored_at: float = field(init=False)
+
+    def __attrs_post_init__(self) -> None:
+        self._stored_at = self._afr.seams.clock.monotonic()
+
+    async def in_turn(self, gfids: Iterable[Gfid]) -> list[Gfid]:
+        """Sort the objects, starting with those that the last scrub did not reach."""
+        order, last = sorted(gfids), b""
+        with suppress(OSError):
+            last = (await self._root.load("scrub_cursor")).scrub_cursor
+        rest = [gfid for gfid in order if gfid > last]
+        return rest + order[: len(order) - len(rest)]
+
+    async def reached(self, gfid: Gfid) -> None:
+        """Move the cursor to this object, unless it was written recently."""
+        now = self._afr.seams.clock.monotonic()
+        if now - self._stored_at >= CURSOR_SECONDS:
+            self._stored_at = now
+            with suppress(OSError):
+                await self._root.store(scrub_cursor=gfid)
+
+    async def ended(self) -> None:
+        """Remove the cursor at the end of a scrub."""
+        with suppress(OSError):
+            await self._root.erase("scrub_cursor")
+
+    @property
+    def _root(self) -> Root:
+        return Root(self._afr.copies.first_up(), self._call, self._afr.name)
