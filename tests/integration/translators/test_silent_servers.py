@@ -11,7 +11,7 @@ import pytest
 from tests.support.waiting import HANG_SECONDS
 from volgraph.graph import Graph
 from volgraph.translators import Client
-from volgraph.translators.protocol.client.handshake import NOTED_SECONDS, is_silent, note
+from volgraph.translators.protocol.client.handshake import NOTED_SECONDS, is_silent, note_silence
 
 FAR = """volume far
   type protocol/client
@@ -39,5 +39,5 @@ async def test_the_next_command_waits_one_second_for_a_minute(tmp_path: Path) ->
             (noted,) = Path(f"/tmp/volgraph-{os.geteuid()}").glob(f"127.0.0.1:{port}.silent")
             os.utime(noted, (0, noted.stat().st_mtime - NOTED_SECONDS))
             assert not is_silent(far)
-            note(far, silent=False)
+            note_silence(far, silent=False)
             assert not noted.exists()

@@ -7,7 +7,6 @@ import logging
 import math
 import os
 import re
-import shlex
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, ClassVar, Concatenate, ParamSpec, TypeVar
 
@@ -525,10 +524,6 @@ class Client(Translator, Remote, Diagnosable):
             if volume
             else ()
         )
-
-    @property
-    def replaced_by_glusterd(self) -> str:
-        return shlex.join(self.replace_command)
 
     @property
     def served_volume(self) -> tuple[str, str]:

@@ -18,8 +18,7 @@ import anyio
 
 from volgraph.graph import Buffer, Call, Fd, Outcome, ProtocolError, ReplyFuture, Translator, fail
 from volgraph.graph._attrs import define, frozen
-from volgraph.graph.fanout import Step
-from volgraph.graph.features import PathQuery
+from volgraph.graph.features import PathQuery, Step
 from volgraph.graph.net.base import Connection
 from volgraph.graph.options import OptionType, address, integer
 from volgraph.graph.status import Code

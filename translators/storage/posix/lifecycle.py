@@ -438,7 +438,7 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable):
         On the worker thread this may finish after the timeout. The health check then brings the brick up, or `stop`
         releases it.
         """
-        disk, shares = self._real_disk, self.graph.has_door
+        disk, shares = self._real_disk, self.graph.options.control_socket
         claimed, self._claimed = self._claimed, None
         try:
             alone, new_gfid = not self._in_cluster(), self.seams.new_gfid

@@ -61,7 +61,7 @@ class Owner:
     """Whether the crash recovery sweep has finished or was not needed."""
     reads: bool = False
     """Whether this owner is read-only. If so, it does not even write the owner file."""
-    has_door: bool = False
+    shares: bool = False
     """Whether other processes may use the brick through this one once its volume is up."""
 
     @classmethod
@@ -147,7 +147,7 @@ class Owner:
     def _write(self, clean: bool) -> None:
         command = " ".join([*map(_program, sys.argv[:1]), *redacted(sys.argv[1:])])[:_COMMAND_MAX].replace("\n", " ")
         marks = f"clean {clean:d}\nsuspect {self.suspect:d}\nswept {self.swept:d}\n"
-        where = f"host {os.uname().nodename}\ndoor {self.has_door:d}\n"
+        where = f"host {os.uname().nodename}\ndoor {self.shares:d}\n"
         since = f"boot {self.disk.boot_id()}\nmounting {self.disk.mounting_id(self.fd)}\n"
         text = f"pid {os.getpid()}\ncommand {command}\n{where}{since}{marks}"
         data = text.encode(errors="surrogateescape")

@@ -135,12 +135,12 @@ def open_brick(
     new_gfid: Callable[[], Gfid],
     or_read: bool = False,
     claimed: Owner | None = None,
-    has_door: bool = False,
+    shares: bool = False,
 ) -> Brick:
     """Open a brick, initializing the directory on first use.
 
     With `or_read`, a brick that cannot be written is opened read-only and unchanged. `claimed` is the brick's lock, if
-    it is already held. For `has_door`, see `Owner`.
+    it is already held. For `shares`, see `Owner`.
 
     Besides `FileNotFoundError`, `NotADirectoryError` and EROFS, this raises:
 
@@ -151,7 +151,7 @@ def open_brick(
     - ENODEV if the brick would be new and its disk is not mounted, or is mounted at the wrong place.
     """
     try:
-        return _open(disk, directory, metadata, volume_id, new_gfid, claimed, has_door)
+        return _open(disk, directory, metadata, volume_id, new_gfid, claimed, shares)
     except OSError as error:
         if not or_read or error.errno not in (errno.EROFS, errno.EACCES):
             raise
@@ -172,7 +172,7 @@ def _open(
     volume_id: str | None,
     new_gfid: Callable[[], Gfid],
     claimed: Owner | None,
-    has_door: bool,
+    shares: bool,
 ) -> Brick:
     with ExitStack() as undo:
         if claimed is not None:
@@ -193,7 +193,7 @@ def _open(
         disk = disk_for_owner(disk, fd)
         owner = claimed or Owner.take(disk, fd, directory)
         undo.callback(owner.abandon)
-        owner.has_door = has_door
+        owner.shares = shares
         mode = _metadata_mode(disk, directory, root_fd, fd, metadata)
         _make_layout(disk, fd)
         if splits_hard_links(disk, directory) and _has_lower_handles(disk, fd):
