@@ -90,7 +90,7 @@ MASKED_BY: Mapping[str, Collection[str]] = {
         *("setattr", "fsetattr", "setxattr", "fsetxattr"),
     ),
     "noop_flush": ("flush",),
-    "local_locks": FOPS,
+    "local_locks": ("inodelk", "finodelk"),
     "compound": FOPS,
 }
 """For each fast path, the fops that it skips or whose behaviour it relies on."""

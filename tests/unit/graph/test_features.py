@@ -55,18 +55,19 @@ def test_a_cluster_inherits_nothing():
 
 
 @pytest.mark.parametrize(
-    ("fop", "kept"),
+    ("fop", "lost"),
     [
-        ("lookup", {"inline_contents", "noop_flush"}),
-        ("writev", {"resolve", "batched_resolve", "checked_lookup", "checked_create", "checked_rename", "noop_flush"}),
-        ("statfs", MASKED_BY.keys() - {"local_locks", "compound"}),
-        ("relay", set()),
-        ("wrap_fops", set()),
+        ("lookup", {"resolve", "batched_resolve", "checked_lookup", "checked_create", "checked_rename", "compound"}),
+        ("writev", {"inline_contents", "compound"}),
+        ("finodelk", {"local_locks", "compound"}),
+        ("statfs", {"compound"}),
+        ("relay", MASKED_BY.keys()),
+        ("wrap_fops", MASKED_BY.keys()),
     ],
 )
-def test_wrappers_and_subclasses_lose_what_would_bypass_their_fops(fop, kept):
+def test_wrappers_and_subclasses_lose_what_would_bypass_their_fops(fop, lost):
     for node in (overriding(Translator, fop)("wrapper", [Leaf("leaf")]), overriding(Leaf, fop)("subclass")):
-        assert offered(node) == kept
+        assert offered(node) == MASKED_BY.keys() - lost
         assert features_of(node).only() == Features(**FACTS)
 
 
