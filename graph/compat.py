@@ -124,6 +124,16 @@ class RetiredHooks:
     bytes_at_once = _RetiredFlag()
     listed_at_once = _RetiredFlag()
 
+    @property
+    def kept_out(self) -> Mapping[str, str]:
+        """The quarantined children by name, each with the reason. `Diagnosable` replaces this."""
+        return {}
+
+    @property
+    def way_back(self) -> str:
+        """The remedy for a node that is down. `Diagnosable` replaces this."""
+        return ""
+
     def glance(self: Any, call: Call, loc: Loc, path: bytes) -> Iatt | None:
         resolver = _enabled_features(self).resolve
         if resolver is None:

@@ -44,15 +44,6 @@ EVERYTHING = frozenset(Capability)
 
 # --- translators ------------------------------------------------------------------------------------------------------
 
-IN_SPEC = "in the spec"
-"""The phrase by which a `way_back` refers to the spec. The command line substitutes the spec's name."""
-ELSEWHERE = f"if it is elsewhere now, correct its directory {IN_SPEC}"
-"""The end of a `way_back` for a disk that may have moved, or may simply come back."""
-FIRST_RELEASE = "served by the first release of volgraph"
-"""Appears in the `health` of a client whose server runs the first release."""
-MAKE_WRITABLE = "make its disk writable: mount -o remount,rw "
-"""The start of the `way_back` of a read-only disk. The mount point follows."""
-
 
 class State(Enum):
     """The state that a node last reported to its parents."""
@@ -242,11 +233,6 @@ class Translator(Fops, RetiredHooks):
         return False
 
     @property
-    def kept_out(self) -> Mapping[str, str]:
-        """The children that are up but quarantined, by name, each with the reason and the remedy."""
-        return {}
-
-    @property
     def graph(self) -> GraphServices:
         if self._graph is None:
             raise RuntimeError(f"{self.name} is not part of a graph yet")
@@ -317,11 +303,6 @@ class Translator(Fops, RetiredHooks):
     def served_volume(self) -> tuple[str, str] | None:
         """The server and the remote volume that this node represents, or None."""
         return None
-
-    @property
-    def way_back(self) -> str:
-        """The remedy for a node that is down, such as `start the server on nas`, or "" if none is known."""
-        return ""
 
     def rise(self, event: Event) -> None:
         """Send an event to the parents. `ChildUp` and `ChildDown` also set this node's `state`."""

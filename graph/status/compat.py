@@ -6,6 +6,7 @@ Their text becomes problems with the code `UNKNOWN`. It is shown as it is, and n
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from typing import Any
 
 from ..translator import State, Translator
 from .problems import FLAGS, Code, Impact, Problem, Remedy
@@ -15,15 +16,22 @@ POOL_TYPES = ("cluster/unify", "Unify")
 
 
 def problems_from_hooks(node: Translator) -> Iterator[Problem]:
-    """Yield the problems that a node reports through `way_back`, `kept_out` and `health`."""
-    health = getattr(node, "health", "")
-    if node.state is State.UP and isinstance(health, str) and health:
+    """Yield the problems that a plugin reports through `way_back`, `kept_out` and `health`."""
+    way_back, health = _hook(node, "way_back") or "", _hook(node, "health")
+    if node.state is State.UP and isinstance(health, str):
         warnings = [warning.strip() for warning in health.split(",")[1:]]  # the first item is the state
-        yield from problems_from_text(node.name, None, node.way_back, warnings)
-    elif node.state is not State.UP and node.way_back:
-        yield from problems_from_text(node.name, node.down_reason, node.way_back)
-    for child, reason in node.kept_out.items():
+        yield from problems_from_text(node.name, None, way_back, warnings)
+    elif node.state is not State.UP and way_back:
+        yield from problems_from_text(node.name, node.down_reason, way_back)
+    for child, reason in (_hook(node, "kept_out") or {}).items():
         yield from problems_from_text(child, kept_out=reason)
+
+
+def _hook(node: Translator, name: str) -> Any:
+    """Return a retired attribute if a plugin defines it. Those of the built-in types only repeat their problems."""
+    owner = next((cls for cls in type(node).__mro__ if name in vars(cls)), None)
+    is_plugins = name in vars(node) or (owner is not None and not owner.__module__.startswith("volgraph."))
+    return getattr(node, name, None) if is_plugins else None
 
 
 def problems_from_text(

@@ -14,7 +14,7 @@ from ..helpers import NO_FILES, entries_of
 from ..translator import State, Translator, implementation_of
 from ..types import ROOT_GFID, Call
 from .compat import problems_from_hooks
-from .problems import Code, Impact, Problem, Remedy
+from .problems import STALE_READS, Code, Impact, Problem, Remedy
 from .text import SpecWords, refusal
 
 PROBE_SECONDS = 5.0
@@ -27,7 +27,7 @@ def diagnose(node: Translator) -> list[Problem]:
     If the node is not up, the result includes an `OFFLINE` problem with the reason.
     """
     source = implementation_of(node, Diagnosable)
-    problems = list(problems_from_hooks(node) if source is None else source.diagnose())
+    problems = [*(() if source is None else source.diagnose()), *problems_from_hooks(node)]
     if node.state is not State.UP and not any(_explains(problem, node) for problem in problems):
         problems.insert(0, Problem(Code.UNKNOWN, node.name, down_reason(node), impact=Impact.OFFLINE))
     return problems
@@ -82,9 +82,9 @@ async def needs_decision(nodes: Sequence[Translator]) -> list[Problem]:
         async with anyio.create_task_group() as tasks:
             for node in find_all(nodes, Diagnosable):
                 tasks.start_soon(ask, node)
-    passing = (Code.MAY_BE_NEWER, Code.NOT_IN_USE)  # these end when a replica or a client reconnects
+    transient = (Code.MAY_BE_NEWER, Code.NOT_IN_USE)  # these end when a replica or a client reconnects
     problems = (problem for node in nodes for problem in found.get(node, ()))
-    return [problem for problem in problems if problem.code not in passing and problem.impact is not Impact.NOTICE]
+    return [problem for problem in problems if problem.code not in transient and problem.impact is not Impact.NOTICE]
 
 
 # --- when a volume is opened ------------------------------------------------------------------------------------------
@@ -103,7 +103,7 @@ async def absences(nodes: Sequence[Translator]) -> list[Problem]:
             found += filter(None, [_absence(cluster, child, [each for each in reported if each.node == child.name])])
         found += [problem for problem in reported if problem.code == Code.LEFT_OUT]
     for cluster in running if found else ():
-        found += [problem for problem in await investigate(cluster) if problem.code == Code.MAY_BE_NEWER]
+        found += [problem for problem in await investigate(cluster) if problem.code in STALE_READS]
     for attached in find_all(nodes, Attached).values():
         found += await attached.absences()
     return found

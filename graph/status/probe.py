@@ -23,7 +23,7 @@ from ..translator import State, Translator, implementation_of
 from ..types import ROOT_LOC, Call
 from ..xdata import STATUS_KEY, SUSPECT_KEY
 from . import diagnosis
-from .problems import FLAGS, Code, Impact, Problem
+from .problems import FLAGS, STALE_READS, Code, Impact, Problem
 from .text import advice, missed, one_line
 from .tree import NodeStatus, node_from_json
 
@@ -165,9 +165,17 @@ def _problems_by_node(nodes: Sequence[Translator], probes: Mapping[str, Probe]) 
         found[node.name] += _unchecked(node)
         for problem in (*diagnosis.diagnose(node), *(probes[node.name].problems if node.name in probes else ())):
             known = found[problem.node if problem.node in found else node.name]
-            if not any(each == problem or each.code == problem.code == Code.SUSPECT for each in known):
+            if not any(
+                each == problem or (each.code == problem.code and each.code in FLAGS and each.impact is problem.impact)
+                for each in known
+            ):
                 known.append(problem)
     return found
+
+
+def _is_same(one: Problem, other: Problem) -> bool:
+    """Return whether two problems are equal, or the same flag, which both a brick and its probe may report."""
+    return one == other or (one.code in FLAGS and (one.code, one.impact) == (other.code, other.impact))
 
 
 def _unchecked(node: Translator) -> list[Problem]:
@@ -183,14 +191,13 @@ def with_problems(node: NodeStatus, problems: Iterable[Problem]) -> NodeStatus:
     """Return a status with these problems, and with the text fields that derive from them."""
     kept = [each for each in problems if not (each.code == Code.NOT_IN_USE and node.misses)]  # it needs a heal first
     node = attrs.evolve(node, problems=tuple(kept))
-    warnings = [each for each in node.problems_of(Impact.DEGRADED) if each.code != Code.MAY_BE_NEWER]
+    warnings = [each for each in node.problems_of(Impact.DEGRADED) if each.code not in STALE_READS]
     health = [str(each.code) if each.code in FLAGS else one_line(each.message, each.remedies) for each in warnings]
     blocking = [*node.problems_of(Impact.OFFLINE), *(each for each in warnings if each.code == Code.READ_ONLY)]
     return attrs.evolve(
         node,
         health=tuple(filter(None, (*health, missed(node.misses)))),
-        may_be_newer=node.may_be_newer
-        or any(each.code == Code.MAY_BE_NEWER and each.node == node.name for each in kept),
+        may_be_newer=node.may_be_newer or any(each.code in STALE_READS and each.node == node.name for each in kept),
         way_back="; ".join(map(advice, diagnosis.remedies_in(blocking))),
         kept_out="; ".join(one_line(each.message, each.remedies) for each in node.problems_of(Impact.QUARANTINED)),
     )

@@ -55,6 +55,8 @@ class Code(StrEnum):
     """A cluster has a member that the spec does not name."""
     MAY_BE_NEWER = "may-be-newer"
     """An inactive replica may have changes that the active ones cannot know about."""
+    MAY_HAVE_FILES = "may-have-files"
+    """Every active replica is empty, and an inactive one may have the volume's files."""
     NOT_IN_USE = "not-in-use"
     """A replica is back, and some running client does not use it yet."""
     UNKNOWN = "unknown"
@@ -80,6 +82,8 @@ class Code(StrEnum):
 
 FLAGS = (Code.SUSPECT, Code.FULL, Code.READ_ONLY)
 """The problems of a brick that `NodeStatus.health` lists by their code. Every release spells them alike."""
+STALE_READS = (Code.MAY_BE_NEWER, Code.MAY_HAVE_FILES)
+"""The problems by which a mirror that is up may serve stale data. Opening the volume warns of them."""
 
 
 @frozen

@@ -19,7 +19,7 @@ from volgraph.graph.healing import HealProgress
 from volgraph.graph.render import Strokes
 from volgraph.graph.status import SPEC, Code, Impact, Problem, Remedy, SpecWords
 from volgraph.graph.status.diagnosis import remedies_in
-from volgraph.graph.status.problems import FLAGS
+from volgraph.graph.status.problems import FLAGS, STALE_READS
 from volgraph.graph.status.text import counted, duration, hint, human, lines, moment
 from volgraph.graph.status.tree import (
     Fields,
@@ -309,7 +309,7 @@ def _member(cluster: NodeStatus, child: NodeStatus, volume_is_up: bool) -> Itera
         yield offline(cluster, child)
     elif child.is_up and cluster.progress is None:
         yield from _stale(cluster, child)
-    if child.may_be_newer and cluster.is_up and not child.has(Code.MAY_BE_NEWER):  # from an older peer
+    if child.may_be_newer and cluster.is_up and not any(map(child.has, STALE_READS)):  # from an older peer
         since = "" if cluster.last_change is None else f" after {moment(cluster.last_change)}"
         yield Problem(
             Code.MAY_BE_NEWER, child.name, f"reads may be stale if {child.name} was written on its own{since}"

@@ -457,7 +457,7 @@ class Attributes:
         size, _ = abi.GETXATTR.unpack_from(body)
         name = os.fsdecode(abi.name_of(body, abi.GETXATTR.size))
         if name == status.KEY and node is self.session.nodes.root:
-            return await status.told(self.session.graph, self.session.spec, size)
+            return await status.packed_health(self.session.graph, self.session.spec, size)
         if not _is_shown(name):
             # After EOPNOTSUPP, `ls -l` stops asking other files for `security.selinux`.
             raise fail(errno.EOPNOTSUPP if name.startswith(KERNELS_KEYS) else errno.ENODATA, name)

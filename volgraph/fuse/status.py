@@ -91,7 +91,7 @@ REPLY_SECONDS = 15.0
 """Timeout for the query. The mount process itself gives up on a hung node after 5 seconds."""
 
 
-async def told(graph: Graph, spec: SpecWords, size: int) -> bytes:
+async def packed_health(graph: Graph, spec: SpecWords, size: int) -> bytes:
     """Return the health as compressed JSON.
 
     Raise ERANGE immediately if the caller's buffer could not hold the largest reply. The caller then retries.

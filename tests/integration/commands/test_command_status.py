@@ -359,7 +359,8 @@ def test_a_copy_that_is_empty_beside_a_full_one_says_so_also_when_it_is_alone(
     (tmp_path / "a").rename(tmp_path / "away")
 
     alone = health(run)
-    assert findings(alone) == [("offline", "a"), ("may-be-newer", "a")]
+    assert findings(alone) == [("offline", "a"), ("may-have-files", "a")]
+    assert run("heal", "m.vol")[0] == 1
     run("cat", "m.vol:/beach.jpg")
     assert alone.findings[1].message in caplog.text
 

@@ -72,7 +72,7 @@ async def test_a_refused_command_gives_nothing_up() -> None:
         await bench.write("f", b"new")
         bench.switches[0].turn(False)
         bench.switches[1].turn(True)
-        with pytest.raises(OSError, match="b0 can be forgotten once b2 can be reached"):
+        with pytest.raises(OSError, match="without b2"):
             await afr_of(bench).take_out("b0")
         with pytest.raises(OSError):
             await bench.read("f")

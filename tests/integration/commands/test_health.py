@@ -592,3 +592,14 @@ async def test_the_released_hooks_of_a_plugin_are_shown_and_never_parsed(anyio_b
     assert (c.reason, c.way_back, commands(health)) == ("no power", "plug it in", [])
     assert findings(health) == [("unknown", "b"), ("offline", "c"), ("unknown", "twin"), ("unchecked", "twin")]
     assert all(text in str(health) for text in ("twin: it is tired", "it is odd", "no power", "plug it in"))
+
+
+@pytest.mark.anyio
+async def test_a_subclass_of_a_built_in_type_adds_to_its_problems_by_a_released_hook(anyio_backend: str) -> None:
+    class Tired(Afr):
+        health = "up, it is tired"
+
+    async with volgraph.open(Tired("mirror", [Memory("a"), Memory("b")], self_heal_daemon=False)) as vol:
+        health = await vol.health("m.vol")
+
+    assert (findings(health), health.tree.health) == ([("unknown", "mirror")], ("it is tired",))

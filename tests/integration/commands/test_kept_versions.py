@@ -28,7 +28,7 @@ from volgraph.translators.common.cluster import file_of, is_conflict_copy, versi
 
 pytestmark = pytest.mark.anyio
 KEY = "trusted.afr.mirror.versions.volgraph-id"
-WAITS = "1 other version of a file waits for your decision"
+WAITS = "1 conflict copy awaits review"
 
 
 def over(folder: Path, *names: str) -> Afr:
@@ -249,7 +249,7 @@ def test_of_a_mirror_of_mirrors_both_levels_count_the_same_file() -> None:
     other = attrs.evolve(tree, versions=2)
 
     assert judge(tree, SpecWords("m.vol")).sentence == f"healthy; {WAITS}"
-    assert judge(other, SpecWords("m.vol")).sentence == "healthy; 2 other versions of files wait for your decision"
+    assert judge(other, SpecWords("m.vol")).sentence == "healthy; 2 conflict copies await review"
 
 
 @pytest.mark.parametrize(

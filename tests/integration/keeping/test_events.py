@@ -78,7 +78,11 @@ def test_a_copy_that_goes_comes_back_and_is_healed_is_three_events(told: Told) -
         for each in (keeper, here.user):
             each.b.turn(True)
 
-    assert told(act) == ["mirror has lost b: switched off", "mirror has b back", "mirror has healed /f on b"]
+    assert told(act) == [
+        "mirror: replica b went offline: switched off",
+        "mirror: replica b is back online",
+        "mirror has healed /f on b",
+    ]
 
 
 def test_of_many_files_three_are_named_and_removed_ones_are_counted(told: Told) -> None:
@@ -241,7 +245,7 @@ async def test_a_lost_disk_is_one_line_though_its_brick_tells_it_too(
             b.go_down("gone")
         logging.getLogger("volgraph.posix").warning("a is down: gone, too")
     lines = [line.partition("WARNING ")[2] for line in capsys.readouterr().err.splitlines()]
-    assert lines == ["mirror has lost b: gone", "a is down: gone, too"]
+    assert lines == ["mirror: replica b went offline: gone", "a is down: gone, too"]
 
 
 def test_a_copy_that_waits_for_a_person_is_told_with_the_command(

@@ -125,7 +125,7 @@ async def test_programs_read_the_same() -> None:
 
         assert (status, headers["Content-Type"]) == (200, "application/json")
         assert (health["verdict"], health["children"][1]["state"]) == ("degraded", "down")
-        assert health["events"][0]["text"] == "photos has lost b: switched off"
+        assert health["events"][0]["text"] == "photos: replica b went offline: switched off"
         _, metrics, _ = await here.ask("/metrics")
         assert 'volgraph_up{node="b",type="' in metrics
         assert 'volgraph_verdict{verdict="degraded"} 1\n' in metrics

@@ -378,7 +378,7 @@ class AfrStatus(Diagnosable):
             first = (Remedy(f"bring {name} back online first"),)
             if are_empty:
                 here = f"{self._names(copies.up)} {'is' if len(copies.up) == 1 else 'are'}"
-                yield Problem(Code.MAY_BE_NEWER, name, f"{here} empty, and {name} may have the files", first)
+                yield Problem(Code.MAY_HAVE_FILES, name, f"{here} empty, and {name} may have the files", first)
             elif self._may_have_run_alone(child):
                 since = None
                 with suppress(OSError):

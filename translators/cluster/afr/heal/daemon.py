@@ -703,7 +703,8 @@ class HealDaemon:
             await clear_move_counters(self.afr, self.afr.copies.own_call(), moved, heal_the_rest)
         except OSError as error:
             run.outcome |= {
-                each: (Result.FAILED, HealItem(each, reason=str(error), errors=replica_errors(error))) for each in moved
+                each: (Result.FAILED, HealItem(each, reason=_failure(error), errors=replica_errors(error)))
+                for each in moved
             }
 
     async def _run_passes(self, run: HealSweep, waiting: set[Gfid]) -> None:
@@ -798,7 +799,7 @@ class HealDaemon:
             result, reason, damaged = Result.FAILED, error.reason, error.copies
             code = HealCode.DAMAGED
         except OSError as error:
-            result, reason, errors = Result.FAILED, str(error), replica_errors(error)
+            result, reason, errors = Result.FAILED, _failure(error), replica_errors(error)
         except Exception as fault:
             run.fault = self._faults.tell(fault, run.path_of(gfid) or gfid)
             result, reason = Result.FAILED, run.fault
@@ -1058,7 +1059,7 @@ class HealDaemon:
             try:
                 removed = await remove_surplus(self.afr, gfid, number)
             except (HealDeferred, OSError) as error:
-                item.reason, item.errors = str(error), replica_errors(error)
+                item.reason, item.errors = _failure(error), replica_errors(error)
                 (report.pending if isinstance(error, HealDeferred) else report.failed).append(item)
                 continue
             if removed:  # otherwise the replicas merely disagreed about the arbiters
@@ -1177,3 +1178,8 @@ def _report(outcomes: Iterable[tuple[Result, HealItem]]) -> HealReport:
     for result, item in outcomes:
         items[result].append(item)
     return report
+
+
+def _failure(error: Exception) -> str:
+    """Word an error as the reason of a report item. The errno is in `HealItem.errors`."""
+    return str(error).removeprefix(f"[Errno {getattr(error, 'errno', None)}] ")

@@ -75,9 +75,7 @@ async def test_a_disk_that_is_full_is_named_as_full() -> None:
         bench.switches[1].refuse = lambda name, args: fail(errno.ENOSPC) if name == "writev" else None
         report = await afr_of(bench).heal()
 
-        assert [item.reason for item in report.failed] == [
-            f"[Errno {errno.ENOSPC}] not healed on b1: {os.strerror(errno.ENOSPC)}"
-        ]
+        assert [item.reason for item in report.failed] == [f"not healed on b1: {os.strerror(errno.ENOSPC)}"]
 
 
 async def test_a_disk_that_takes_only_a_part_is_asked_why(monkeypatch: pytest.MonkeyPatch) -> None:
