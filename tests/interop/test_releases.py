@@ -529,6 +529,6 @@ def test_accepting_a_server_warns_about_servers_of_the_first_release(releases, n
             servers = {"a": a, "b": b, name: new}
             output = succeed(run, "heal", "--accept", name, served_mirror(tmp_path, *servers.values())) + caplog.text
 
-    assert "a is served by the first release of volgraph: it cannot tell whether a program has the old spec" in output
+    assert "the server of a runs the first release and cannot detect clients with the old spec" in output
     assert "b is served" not in output
     assert_same_files(files_on_bricks(tmp_path, ["new"]), expanded(OLD_FILES))

@@ -37,7 +37,7 @@ async def test_the_log_has_one_line_for_each_change(caplog: pytest.LogCaptureFix
                 b.turn(False)
                 await vol.write_bytes("/f", b"x")
                 b.turn(True)
-    assert caplog.messages == ["mirror has lost b: switched off", "mirror has b back"] * 2
+    assert caplog.messages == ["mirror: replica b went offline: switched off", "mirror: replica b is back online"] * 2
 
 
 async def test_enotconn_names_the_nodes_that_are_down() -> None:

@@ -119,8 +119,8 @@ def check(folder: Path, rounds: int) -> None:
             keep.send_signal(signal.SIGTERM)
             assert keep.wait(HANG_SECONDS) == 0
             keep.stdout.close()
-    told = [re.sub(": .*", "", text) for text in log.events("") if not re.search("healed|removed", text)]
-    assert told == ["mirror has lost b", "mirror has b back"] * rounds
+    told = [re.sub("offline: .*", "offline", text) for text in log.events("") if not re.search("healed|removed", text)]
+    assert told == ["mirror: replica b went offline", "mirror: replica b is back online"] * rounds
 
 
 def test_a_server_that_comes_and_goes_is_healed_and_each_event_is_told_once(tmp_path: Path) -> None:

@@ -84,10 +84,10 @@ class Mounted:
 
     def lose_b(self) -> None:
         """Move the brick b away, and wait until the mount has noticed."""
-        self._move("b", "lost", "has lost b")
+        self._move("b", "lost", "replica b went offline")
 
     def restore_b(self) -> None:
-        self._move("lost", "b", "has b back")
+        self._move("lost", "b", "replica b is back online")
 
     def _move(self, old: str, new: str, message: str) -> None:
         before = self.log.count(message)

@@ -113,9 +113,7 @@ class Assembly(ReplicaSet):
         self.transactions.stop()
 
     def implementation(self, protocol: type[P]) -> P | None:
-        if cast(type, protocol) is Diagnosable and hasattr(
-            self, "indices"
-        ):  # there is nothing to report before `start`
+        if cast(type, protocol) is Diagnosable and hasattr(self, "indices"):  # `start` has created the components
             return cast(P, self._status)
         return super().implementation(protocol)
 

@@ -194,7 +194,7 @@ def test_a_disk_that_was_emptied_in_place_is_no_whole_copy(left: str, a: Path, b
     synced(a, b, x=b"old", **{".hidden": b"old"})
     for each in [each for each in b.iterdir() if each.name != left]:
         shutil.rmtree(each) if each.is_dir() else each.unlink()
-    with away(a), pytest.raises(OSError, match="a new mirror needs every child"), open_disk_mirror(a, b) as vol:
+    with away(a), pytest.raises(OSError, match="a new mirror needs all replicas"), open_disk_mirror(a, b) as vol:
         vol.listdir("/")
     with open_disk_mirror(a, b) as vol:
         assert vol.read_bytes("/x") == b"old"

@@ -12,7 +12,7 @@ from tests.support.commands import Run
 from tests.support.mirrors import disk_mirror
 from tests.support.scenarios.histories import SAVING, Save, away, common, files, healed, open_disk_mirror, synced
 from tests.support.scenarios.serving import Served, mirror_of
-from tests.support.status import health_of
+from tests.support.status import findings, health_of
 from tests.support.waiting import HANG_SECONDS
 from volgraph import Health, VolumeSync
 from volgraph.admin import accept
@@ -56,7 +56,7 @@ def test_it_is_kept_out_and_the_volume_goes_on_with_the_disk_of_today(a: Path, b
     put_back(first_b, b)
     with open_disk_mirror(a, b) as vol:
         assert vol.read_bytes("/photo") == b"NEW"
-        assert "another disk has taken its place since" in vol.status().health[0]
+        assert ("superseded", "b") in findings(vol.health())
         assert vol.heal(accept="b").clean
     assert common(a, b)["photo"] == b"NEW"
     assert not [name for name in files(a) if "conflict" in name]
@@ -102,7 +102,7 @@ def test_status_takes_the_disk_of_today_for_the_right_one_though_it_has_fewer_fi
     no_id_of_the_past(a)
     health = command("status", a, b)
     assert health is not None
-    assert "a has 1 file and b has 3 files; a has the later state: " in health.sentence
+    assert "a has 1 file and b has 3 files; a has the later state" in health.sentence
     assert [each.line for each in health.commands] == ["volgraph heal --accept b --join SPEC"]
 
 

@@ -12,6 +12,7 @@ import pytest
 
 from tests.support.scenarios.file_clock import advance_file_clock
 from tests.support.scenarios.histories import SAVING, Save, away, common, files, open_disk_mirror, synced
+from tests.support.status import findings
 from volgraph.admin import accept, forget
 from volgraph.translators.cluster.afr.membership import outdated
 from volgraph.translators.common.baseline import QUIESCENT_NS
@@ -73,7 +74,7 @@ def test_one_backup_can_be_restored_again_and_again(a: Path, b: Path) -> None:
             vol.write_bytes("/x", data)
         restored(backup, b)
         with open_disk_mirror(a, b) as vol:
-            assert "an older state of itself" in vol.status().health[0]
+            assert ("rolled-back", "b") in findings(vol.health())
             assert vol.heal(accept="b").clean
         assert common(a, b) == {"x": data}
 
@@ -103,8 +104,7 @@ def test_an_old_disk_leaves_nothing_beside_files_that_were_saved_anew_since(a: P
     edited.write_bytes(b"by a person")
     os.utime(edited, (time.time() + 60, time.time() + 60))
     with open_disk_mirror(a, b) as vol:
-        (why,) = vol.status().health
-        assert ("an older state of itself" if returns == "as a backup" else "put that disk back or") in why
+        assert findings(vol.health()) == [("rolled-back" if returns == "as a backup" else "superseded", "b")]
         assert vol.heal(accept="b").clean
     found = common(a, b)
     assert found.pop("d/x") == (b"second" if returns == "as a backup" else b"third")

@@ -74,7 +74,7 @@ def test_a_new_copy_is_not_accepted_while_a_program_runs_that_does_not_know_it(b
             async with client(network, "ab", "old program") as old:
                 await old.write_bytes("/f", b"one")
                 async with client(network, "abc") as new:
-                    with pytest.raises(OSError, match="another program uses a and may not know c: end all") as caught:
+                    with pytest.raises(OSError, match="another client uses a and may not know replica c") as caught:
                         await new.heal(accept="c")
                     assert caught.value.errno == errno.EBUSY
                 await old.write_bytes("/f", b"two")
@@ -94,9 +94,7 @@ def test_a_copy_that_an_old_spec_leaves_out_is_not_forgotten_while_a_program_use
             async with client(network, "abc") as present:
                 await present.write_bytes("/f", b"one")
                 async with client(network, "ab", "laptop") as old:
-                    with pytest.raises(
-                        OSError, match=r"c is in use: .* spec may be old: get the present one"
-                    ) as caught:
+                    with pytest.raises(OSError, match=r"replica c is in use") as caught:
                         await forget(old.graph, "c")
                     assert caught.value.errno == errno.EBUSY
                 await present.write_bytes("/f", b"two")
@@ -226,7 +224,7 @@ def test_a_program_with_the_old_spec_keeps_a_replaced_server_out_that_comes_back
             reach(network, "b")
             await anyio.sleep(60)
             if hears:
-                with pytest.raises(OSError, match="b is kept out: another disk has taken its place"):
+                with pytest.raises(OSError, match="b: its disk has since been replaced"):
                     await vol.read_bytes("/f")
             reach(network, "ab")
             await anyio.sleep(60)

@@ -212,7 +212,7 @@ async def test_status_says_who_is_fenced() -> None:
         before = status_of(bench.top, {}, {})
         gate.open()
 
-        assert (before.state, [problem.code for problem in before.problems]) == ("up", ["fenced"])
+        assert (before.state, before.health) == ("up", ("replica b2 is fenced: a reply is overdue",))
         assert status_of(bench.top, {}, {}).health == ()
 
 
