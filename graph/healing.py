@@ -62,15 +62,17 @@ class Conflict:
     """A split-brain: versions of which none is known to be right.
 
     `name` is an entry of the directory that the item refers to. It is empty if the conflict concerns the object itself.
+    `metadata` is true if the versions differ only in owner, mode or other attributes.
     """
 
     reason: str
     versions: tuple[Version, ...] = ()
     name: bytes = b""
+    metadata: bool = False
 
     @classmethod
-    def between(cls, reason: str, copies: Mapping[str, Iatt], name: bytes = b"") -> Conflict:
-        return cls(reason, tuple(Version.of(copy, iatt) for copy, iatt in copies.items()), name)
+    def between(cls, reason: str, copies: Mapping[str, Iatt], name: bytes = b"", metadata: bool = False) -> Conflict:
+        return cls(reason, tuple(Version.of(copy, iatt) for copy, iatt in copies.items()), name, metadata)
 
 
 @frozen

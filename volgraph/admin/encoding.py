@@ -36,7 +36,8 @@ def _item_as_json(item: HealItem, with_codes: bool) -> Any:
         for each in item.conflicts
     ]
     names = [[[each.copy, os.fsdecode(each.path)] for each in part] for part in (item.removed, item.came_back)]
-    codes = [{"code": item.code, "errors": item.errors, "damaged": item.damaged}] if with_codes else []
+    metadata = [number for number, each in enumerate(item.conflicts) if each.metadata]
+    codes = [{"code": item.code, "errors": item.errors, "damaged": item.damaged, "metadata": metadata}] * with_codes
     return [item.gfid.hex(), item.blamed, item.sources, item.reason, path, conflicts, *names, *codes]
 
 
@@ -56,6 +57,7 @@ def _item_from_json(value: Any) -> HealItem:
         tuple(NameChange(str(replica), os.fsencode(name)) for replica, name in part) for part in rest[:2] or ((), ())
     )
     codes = rest[2] if rest[2:] else {}
+    metadata = codes.get("metadata", ())
     return HealItem(
         Gfid(bytes.fromhex(gfid)),
         tuple(map(str, blamed)),
@@ -63,8 +65,8 @@ def _item_from_json(value: Any) -> HealItem:
         str(reason),
         None if path is None else NamedPath(os.fsencode(path)),
         tuple(
-            Conflict(str(why), tuple(Version(*version) for version in versions), os.fsencode(name))
-            for why, name, versions in conflicts
+            Conflict(str(why), tuple(Version(*each) for each in versions), os.fsencode(name), number in metadata)
+            for number, (why, name, versions) in enumerate(conflicts)
         ),
         removed,
         came_back,

@@ -6,11 +6,13 @@ import argparse
 import logging
 from typing import Any
 
+from volgraph.graph.status import SPEC, Remedy
+from volgraph.graph.status.text import hints
 from volgraph.volspec.errors import printable
 
 from ..admin import admin_of, without_self_heal
 from ..opening import entered
-from ..text import SpecWords, quoted
+from ..text import SpecWords
 from .common import add_command, add_spec_options, linked, require_spec_first, run, spec_options_of
 
 
@@ -25,10 +27,10 @@ def register(commands: Any) -> None:
     parser.add_argument("copy", metavar="COPY", help="the replica's name in the spec, as `volgraph status` shows it")
     parser.add_argument("--undo", action="store_true", help="use the replica again, if its disk was not unplugged")
     add_spec_options(parser)
-    parser.set_defaults(run=lambda args: run(take_out, args))
+    parser.set_defaults(run=lambda args: run(eject, args))
 
 
-async def take_out(args: argparse.Namespace) -> int:
+async def eject(args: argparse.Namespace) -> int:
     require_spec_first("eject", args.spec, args.copy)
     async with entered(without_self_heal(await linked(args, args.spec)), args.wait, brief=True) as graph:
         admin = admin_of(graph)
@@ -40,13 +42,13 @@ async def take_out(args: argparse.Namespace) -> int:
     if args.undo:
         print(printable(f"{args.copy} is in use again"))
         return 0
-    first = f", after: umount {' '.join(map(quoted, points))}" if points else ""
-    print(printable(f"{args.copy} may be unplugged now{first}"))
+    remedies = [Remedy("before you unplug it", ("umount", *points))] if points else []
     if admin.is_remote:
-        undo = SpecWords(args.spec, spec_options_of(args)).command("eject", "--undo")
-        print(
-            f"It comes back by itself when the disk is mounted again. If the disk stays in: {undo} {quoted(args.copy)}"
+        remedies.append(Remedy("it is used again when its disk is next mounted"))
+        remedies.append(
+            Remedy("to use it again without unplugging it", ("volgraph", "eject", "--undo", SPEC, args.copy))
         )
     else:
-        print("Do that before the next command: it uses the disk again while that is mounted")
+        remedies.append(Remedy("unplug it before the next command, which uses the disk again if it is still mounted"))
+    print(printable(f"{args.copy} is ejected"), *hints(remedies, SpecWords(args.spec, spec_options_of(args))), sep="\n")
     return 0

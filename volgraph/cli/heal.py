@@ -7,23 +7,23 @@ import errno
 import json
 import math
 import os
-import re
 import stat
 import sys
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import anyio
 
 from volgraph.graph import Graph, State
-from volgraph.graph.admin import Remaining
+from volgraph.graph.admin import Finding, Remaining
 from volgraph.graph.errors import ReplicasDiffer
-from volgraph.graph.healing import HealCode, HealItem, HealReport
+from volgraph.graph.healing import HealItem, HealReport
+from volgraph.graph.status import SPEC, Remedy, refusal, remedies_of
 from volgraph.graph.status.diagnosis import not_up
-from volgraph.graph.status.text import lines
+from volgraph.graph.status.text import hints, lines, with_remedies
 from volgraph.graph.status.tree import nodes_of
 from volgraph.graph.walk import fill_paths
 from volgraph.volspec.errors import printable
@@ -55,8 +55,10 @@ from .common import (
     suggesting_similar_path,
     warn_if_new,
 )
+from .common import report as report_problem
 from .files import when
 from .heal_output import (
+    FREE_SPACE,
     HealedLines,
     PeriodicProgress,
     ProgressLine,
@@ -66,20 +68,19 @@ from .heal_output import (
     is_left,
     lines_of,
     missing_lines,
+    obstacles,
     quarantine_lines,
     report_as_json,
+    run_heal,
 )
-
-if TYPE_CHECKING:
-    from volgraph.graph.admin import Finding
 
 # --- --forget: permanently remove a mirror's replica or a unify's disk ------------------------------------------------
 
 
-async def latest(graph: Graph) -> str:
-    """Describe the newest change on the available replicas, since the missing one may have newer data."""
+async def _stale_warning(graph: Graph) -> str:
+    """Say how recent the available replicas are, since the missing one may have newer data. Return "" if unknown."""
     newest = await latest_change(graph)
-    return f"the latest change on the copies that are here is of {when(newest // 10**9)}" if newest else ""
+    return f"the available replicas were last changed at {when(newest // 10**9)}" if newest else ""
 
 
 async def heal_forget(args: argparse.Namespace, where: VolumePath) -> int:
@@ -88,53 +89,53 @@ async def heal_forget(args: argparse.Namespace, where: VolumePath) -> int:
     Without `--anyway`, raise ENODATA if the remaining replicas are known to lack something, since this may be the only
     complete one.
     """
-    if args.info or args.verify or args.resolve is not None or args.accept:
-        raise UsageError("heal --forget does nothing else: type the other options without it")
-    in_spec, spec = without_self_heal(await linked(args, where.spec)), SpecWords(where.spec, spec_options_of(args))
-    of_unify = args.forget in children_of_unifies(in_spec) or not children_of_mirrors(in_spec)
+    name, spec = args.forget, SpecWords(where.spec, spec_options_of(args))
+    in_spec = without_self_heal(await linked(args, where.spec))
+    replicas = children_of_mirrors(in_spec)
     async with entered(in_spec, args.wait, brief=True) as graph:
-        left = await admin_of(graph).forget(args.forget, args.anyway)
-        is_in_spec = args.forget in children_of_mirrors(in_spec)
-        known = await latest(graph)
+        left = await admin_of(graph).forget(name, args.anyway)
+        last_change = await _stale_warning(graph)
     if not left.is_whole and not args.anyway:
-        _list(left)
-        raise _refused(args.forget, left, spec)
-    if of_unify:
-        print(printable(f"{args.forget} is forgotten: now leave it out of {where.spec}"))
-        lists = f"{spec.command('heal')} then lists them, with the command that removes each"
-        print(printable(f"If it had files, their names stay. {lists}"))
+        _list_incomplete(left)
+        raise _refused(name, left)
+    remove = Remedy(f"remove {name} from {SPEC}")
+    print(printable(f"{name} is forgotten"))
+    if name in children_of_unifies(in_spec) or not replicas:
+        _print_hints(spec, remove, run_heal("if it had files, their entries remain; to list them"))
         return 0
-    then = (
-        f"now leave it out of {where.spec}, or it will be kept out"
-        if is_in_spec
-        else "the other copies no longer record what it misses"
+    print(printable(f"warning: {name} may have newer files{f': {last_change}' if last_change else ''}"))
+    for replica in left.empty:
+        print(printable(f"warning: {replica} is empty, and is used as it is"))
+    for replica in left.incomplete:
+        print(printable(f"warning: {replica} is used as it is: entries may be missing, and files may be old"))
+    _list_incomplete(left)
+    _print_hints(
+        spec,
+        *[remove] * (name in replicas),
+        *[run_heal("if only a part of a file is left, to see how to use it", "--info")] * any(left.incomplete.values()),
+        run_heal("if the disk is found again, to list what differs", "--accept", name),
     )
-    print(printable(f"{args.forget} is forgotten: {then}"))
-    newer = f"it may have newer files{f': {known}' if known else ''}"
-    print(printable(f"If the disk is found again, {newer}. heal --accept {args.forget} then lists what differs"))
-    for copy in left.empty:
-        print(printable(f"{copy} is empty, and is used as it is"))
-    for copy in left.incomplete:
-        print(printable(f"{copy} is used as it is: names may be missing, and files be old"))
-    _list(left)
-    if any(left.incomplete.values()):
-        print("It may be that only a part of a file is left: heal --info shows how to use it")
     return 0
 
 
-def _list(left: Remaining) -> None:
+def _print_hints(spec: SpecWords, *remedies: Remedy) -> None:
+    for line in hints(remedies, spec):
+        print(line)
+
+
+def _list_incomplete(left: Remaining) -> None:
     for path in sorted({path for paths in left.incomplete.values() for path in paths}):
         print(printable(f"{'incomplete':11}  {os.fsdecode(path)}"))
 
 
-def _refused(name: str, left: Remaining, spec: SpecWords) -> OSError:
-    copies, what = (left.empty, "empty") if left.empty else (tuple(left.incomplete), "not complete")
-    fills = spec.command("heal", *(("--accept", copies[0]) if left.empty else ()))
-    return OSError(
+def _refused(name: str, left: Remaining) -> OSError:
+    others, state = (left.empty, "empty") if left.empty else (tuple(left.incomplete), "incomplete")
+    return refusal(
         errno.ENODATA,
-        f"{name} is not forgotten, as it may have the only whole files:"
-        f" {' and '.join(copies)} {'is' if len(copies) == 1 else 'are'} {what}. Bring {name} back, and type: {fills}."
-        f" Only if {name} is lost for good: {spec.command('heal', '--forget', name, '--anyway')}",
+        f"{name} is not forgotten: it may be the only complete replica,"
+        f" as {' and '.join(others)} {'is' if len(others) == 1 else 'are'} {state}",
+        run_heal(f"bring {name} back; then", *(("--accept", others[0]) if left.empty else ())),
+        run_heal(f"only if {name} is lost for good", "--forget", name, "--anyway"),
     )
 
 
@@ -173,7 +174,7 @@ async def list_conflict_copies(args: argparse.Namespace, where: VolumePath) -> i
     words = SpecWords(where.spec, spec_options_of(args))
     print(f"{len(found):,} {'discarded' if args.discard else 'kept'}")
     if found and not args.discard:
-        print(*_advice(found, risks.values(), file, own_name, where, words), sep="\n")
+        _print_hints(words, *_advice(found, risks.values(), file, own_name, where))
     for line in found_lines([each for each in strays if count_conflict_copies_among([each])], words):
         print(line)  # a unify lists its mirrors' conflict copies only after its next heal
     return 0
@@ -185,8 +186,7 @@ def _advice(
     file: str,
     own_name: str,
     where: VolumePath,
-    words: SpecWords,
-) -> Iterator[str]:
+) -> Iterator[Remedy]:
     """Yield the commands that restore or remove conflict copies.
 
     `file` is the original of the first one. `own_name` is an unused name for the first directory, which is more than a
@@ -195,16 +195,15 @@ def _advice(
     directories = [path for path, st in found if stat.S_ISDIR(st.st_mode)]
     files = [path for path, st in found if not stat.S_ISDIR(st.st_mode)]
     if files:
-        take = words.command("mv", path=files[0], after=f"{where.spec}:{file}")
-        yield f"To take one in place of its file: {take}"
+        yield Remedy("to use one in place of its file", ("volgraph", "mv", f"{SPEC}:{files[0]}", f"{SPEC}:{file}"))
     if directories:
-        keep = words.command("mv", path=directories[0], after=f"{where.spec}:{own_name}")
-        yield f"A directory may have files that are nowhere else. To keep it, give it a name of its own: {keep}"
-    yield f"To remove one: {words.command('rm', *['-r'] * (not files), path=(files or directories)[0])}"
-    remove_all = words.command("heal", "--versions", "--discard", path=where.path if where.path != "/" else "")
+        rename = ("volgraph", "mv", f"{SPEC}:{directories[0]}", f"{SPEC}:{own_name}")
+        yield Remedy("a directory may have files that exist nowhere else; to keep it", rename)
+    yield Remedy("to remove one", ("volgraph", "rm", *["-r"] * (not files), f"{SPEC}:{(files or directories)[0]}"))
     counts = Counter(risk.of_many for risk in risks)
     at_risk = "".join(f", {count:,} of them {what}" for what, count in counts.items())
-    yield f"To remove them all{at_risk}{', directories too' * bool(directories)}: {remove_all}"
+    purpose = f"to remove them all{at_risk}{', directories too' * bool(directories)}"
+    yield run_heal(purpose, "--versions", "--discard", path=where.path)
 
 
 async def _free_name_for(volume: Volume, directory: str) -> str:
@@ -413,28 +412,25 @@ def _add_decisions(parser: argparse.ArgumentParser) -> None:
 
 
 def _refuse_conflicting_options(args: argparse.Namespace, where: VolumePath) -> None:
-    others = (args.info, args.verify, args.resolve is not None, args.accept, args.forget, args.adopt, args.keep)
+    changes = (args.verify, args.resolve is not None, args.accept)
+    others = (args.info, *changes, args.forget, args.adopt, args.keep)
     for option, is_set in (("--versions", args.versions), ("--lost", args.lost)):
         if is_set and (any(others) or args.format == "json" or args.versions is args.lost):
-            raise UsageError(f"heal {option} does nothing else: type it alone, or with --discard")
+            raise UsageError(f"heal {option} can be combined only with --discard")
     if args.versions or args.lost:
         return
-    if args.info and (args.verify or args.resolve is not None or args.discard or args.accept):
-        raise UsageError("heal --info changes nothing: leave it out, or the other options")
+    if args.info and any((*changes, args.discard, args.adopt, args.keep)):
+        raise UsageError("heal --info cannot be combined with options that change the volume")
     if args.discard and args.resolve is None:
-        raise UsageError(
-            "heal --discard: say with --resolve which version counts, or what else to remove: --versions or --lost"
-        )
-    if args.info and (args.adopt or args.keep):
-        raise UsageError("heal --info changes nothing: leave it out, or the other options")
+        raise UsageError("heal --discard needs --resolve, --versions or --lost")
     if args.keep and where.path in ("", "/"):
-        raise UsageError("heal --keep: say of which file, as SPEC:/path")
+        raise UsageError("heal --keep needs a file", "name it as SPEC:/path")
     if args.join and not args.accept:
-        raise UsageError("heal --join: say with --accept which disk's files are to be joined")
+        raise UsageError("heal --join needs --accept")
     if args.anyway and not (args.forget or args.accept):
-        raise UsageError("heal --anyway: say with --forget or --accept which copy is lost for good")
-    if args.forget and args.format == "json":
-        raise UsageError("heal --forget has no --format json: leave one of them out")
+        raise UsageError("heal --anyway needs --forget or --accept")
+    if args.forget and (args.info or any(changes) or args.format == "json"):
+        raise UsageError("heal --forget can be combined only with --anyway")
 
 
 async def heal(args: argparse.Namespace) -> int:
@@ -448,7 +444,7 @@ async def heal(args: argparse.Namespace) -> int:
         return await heal_forget(args, where)
     words = SpecWords(where.spec, spec_options_of(args))
     # Accept before opening the volume, which may be down until the replica is accepted.
-    before, old = await _accepted(args, where, words) if args.accept else (None, ())
+    before, old = await _accepted(args, where) if args.accept else (None, ())
     adopted = await _namespaces_built(args, where) if args.adopt else []
     limit = SHOWN if (args.accept or sys.stdout.isatty()) and not args.list else math.inf
     healed = HealedLines(limit)
@@ -478,7 +474,7 @@ async def heal(args: argparse.Namespace) -> int:
         tree = await volume.admin.current()
         out = [node for node in nodes_of(tree) if node.is_up and node.is_quarantined]
         missing = missing_children(tree)
-        away = [child.name for parent, child in missing if parent.is_mirror]
+        offline = [child.name for parent, child in missing if parent.is_mirror]
         if (missing or not report.clean) and any(node.remote for node in volume.graph.nodes):
             tree = await volume.admin.status()  # includes the volumes behind servers
     all_seen = all(parent.is_mirror for parent, _ in missing)  # only a mirror has an offline child's files elsewhere
@@ -493,9 +489,10 @@ async def heal(args: argparse.Namespace) -> int:
     for line in lines_of(report, words, healed=False, limit=limit, all_names=args.list, pending=waiting):
         print(line)
     if not args.info and (count := count_conflict_copies_among(report.healed)):
-        print(f"{count:,} kept beside as another version. To list all such: {words.command('heal', '--versions')}")
-    for line in _what_helps(report, away, words, "heal again" if args.resolve is None else "type this again"):
-        print(printable(line))
+        print(f"{count:,} saved as {'a conflict copy' if count == 1 else 'conflict copies'}")
+        _print_hints(words, run_heal("to list all conflict copies", "--versions"))
+    for line in lines(*obstacles(report, offline), spec=words):
+        print(line)
     for line in missing_lines(missing, words):
         print(line)
     for line in hint_lines(remedies_on_servers(tree), words):
@@ -509,9 +506,7 @@ async def heal(args: argparse.Namespace) -> int:
     return status
 
 
-async def _accepted(
-    args: argparse.Namespace, where: VolumePath, words: SpecWords
-) -> tuple[HealReport, Sequence[OldDiskEntries]]:
+async def _accepted(args: argparse.Namespace, where: VolumePath) -> tuple[HealReport, Sequence[OldDiskEntries]]:
     """Accept a replica. Return what that healed, and the entries that only its disk had beforehand."""
     async with entered(without_self_heal(await linked(args, where.spec)), args.wait, brief=True) as graph:
         try:
@@ -519,12 +514,13 @@ async def _accepted(
                 old = await entries_only_on(graph, args.accept)
                 return await admin_of(graph).accept(args.accept, args.join, args.anyway), old
         except OSError as error:
-            if error.errno == errno.ENOTCONN and "--forget" in str(error) and (known := await latest(graph)):
-                error.filename = f"{error.filename}; {known}"
-            elif error.errno == errno.ENOTCONN and not re.search("cannot be filled|can be accepted", str(error)):
-                error.add_note("when it is back, type this command again")  # it went offline midway
-            if error.errno in (errno.ENOSPC, errno.EDQUOT):
-                error.add_note(f"make some room there first, such as by {words.command('rm', path='/PATH')}")
+            remedies = remedies_of(error)
+            if any("--forget" in each.argv for each in remedies) and (last_change := await _stale_warning(graph)):
+                error.strerror = f"{error.strerror}; {last_change}"
+            elif error.errno == errno.ENOTCONN and not remedies:  # a replica went offline midway
+                with_remedies(error, [Remedy("when it is back, repeat this command")])
+            elif error.errno in (errno.ENOSPC, errno.EDQUOT):
+                with_remedies(error, [FREE_SPACE, *remedies])
             raise
 
 
@@ -538,49 +534,6 @@ async def _namespaces_built(args: argparse.Namespace, where: VolumePath) -> list
     return [each for each in found if each.kind in ("adopted", "empty")]
 
 
-def _what_helps(report: HealReport, away: Sequence[str], words: SpecWords, go_on: str = "heal again") -> Iterator[str]:
-    """Yield advice on fixing the disks before the next heal. `go_on` is the step to take after freeing space."""
-    if report.split_brain and away:
-        yield f"before you decide, bring back {', '.join(away)}: a copy that is away may have the right version"
-    if unwritable := _replicas_with_errno(report, errno.EROFS):
-        yield f"{', '.join(unwritable)} cannot be written: {words.command('status')} says what helps; then heal again"
-    if any(item.code is HealCode.DAMAGED for item in report.failed):
-        yield f"unmount the damaged disk, repair it with fsck, mount it again, and then: {words.command('heal')}"
-    if failing := _replicas_with_eio(report):
-        yield (
-            f"the disk of {', '.join(failing)} is failing (dmesg tells more): replace it once the other copies have all"
-            " files. A file that no copy can read: restore it from a backup, or rescue it from the disk with ddrescue"
-        )
-    if crowded := _replicas_with_errno(report, errno.E2BIG):
-        yield (
-            f"the extended attributes of a file exceed the limit of the file system of {', '.join(crowded)}: remove"
-            " the largest (getfattr -d -m - lists them), then heal again"
-        )
-    if full := _replicas_with_errno(report, errno.ENOSPC, errno.EDQUOT):
-        room = words.command("rm", path="/PATH")
-        yield f"{', '.join(full)} has no room: make some first, such as by {room}; then {go_on}"
-
-
-def _replicas_with_eio(report: HealReport) -> list[str]:
-    """Return the replicas whose disks failed with EIO while reading or writing file data."""
-    said = re.compile(rf"\b(?:not read|not healed|;) on (\S+): {re.escape(os.strerror(errno.EIO))}")
-    return sorted({copy for item in report.failed for copy in said.findall(item.reason)})
-
-
-def _replicas_with_errno(report: HealReport, *codes: int) -> list[str]:
-    """Return the replicas on which the heal hit one of these errnos."""
-    found = set[str]()
-    for item in (*report.failed, *report.pending):
-        for text in map(os.strerror, codes):
-            if text in item.reason:
-                copies = {*item.blamed, *item.sources}
-                told = {
-                    copy for copy in copies if f"{copy}: {text}" in item.reason or f"{text}: {copy!r}" in item.reason
-                }
-                found |= told or set(item.blamed)
-    return sorted(found)
-
-
 @contextmanager
 def _with_resume_hint(args: argparse.Namespace) -> Iterator[None]:
     """If filling a replica is interrupted, print that it is incomplete and how to resume."""
@@ -588,8 +541,9 @@ def _with_resume_hint(args: argparse.Namespace) -> Iterator[None]:
         yield
     except anyio.get_cancelled_exc_class():
         if args.accept:
-            text = f"{args.accept} is being filled and not complete: heal --accept {args.accept} goes on"
-            print(printable(f"volgraph: {text}"), file=sys.stderr)
+            resume = run_heal("to resume", "--accept", args.accept)
+            spec = SpecWords(path_or_root(args.spec).spec, spec_options_of(args))
+            report_problem(f"interrupted: {args.accept} is still incomplete", [spec.resolve(resume)])
         raise
 
 
@@ -603,7 +557,7 @@ async def _healed(args: argparse.Namespace, volume: Volume, where: VolumePath, h
                 healed.show(item)
 
     how = {"resolve": args.resolve, "verify": args.verify or args.accept is not None, "discard": args.discard}
-    with _progress_shown(volume, f"{where}: {'comparing all copies' if args.verify else 'healing'}") as line:
+    with _progress_shown(volume, f"{where}: {'comparing all replicas' if args.verify else 'healing'}") as line:
         return await volume.heal(where, **how, progress=step, rate=args.rate)
 
 
@@ -612,14 +566,14 @@ def _progress_shown(volume: Volume, title: str) -> Iterator[ProgressLine]:
     """Show a heal's progress, speed and time left: live on a terminal, otherwise once a minute."""
     over = False
 
-    async def look(line: ProgressLine) -> None:
+    async def poll(line: ProgressLine) -> None:
         while not over:
             line.progressed(progress_of(volume.status()))
             await anyio.sleep(PROGRESS_SECONDS)
 
     with at_work(title, PeriodicProgress(title, time.monotonic).say) as say:
         line = ProgressLine(say, time.monotonic)
-        volume.graph.tasks.start_daemon(look(line))
+        volume.graph.tasks.start_daemon(poll(line))
         try:
             yield line
         finally:

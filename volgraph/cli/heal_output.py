@@ -5,6 +5,7 @@ The text has one line per object, or per finding of a `cluster/unify`, and the c
 
 from __future__ import annotations
 
+import errno
 import math
 import os
 import sys
@@ -17,10 +18,10 @@ from typing import TYPE_CHECKING, Any
 import attrs
 
 from volgraph.graph._attrs import define, field, frozen
-from volgraph.graph.healing import HealProgress
-from volgraph.graph.status import Impact, Problem, Remedy, one_line
+from volgraph.graph.healing import Conflict, HealCode, HealItem, HealProgress, HealReport, NameChange, Version
+from volgraph.graph.status import SPEC, Code, Impact, Problem, Remedy, one_line
 from volgraph.graph.status.diagnosis import remedies_in
-from volgraph.graph.status.text import duration, hints
+from volgraph.graph.status.text import duration, hint, hints
 from volgraph.volspec.errors import printable
 
 from ..admin.health import offline
@@ -31,7 +32,10 @@ from .files import when
 if TYPE_CHECKING:
     from volgraph.graph.admin import Finding
     from volgraph.graph.status.tree import NodeStatus
-    from volgraph.translators.cluster.afr.report import Conflict, HealItem, HealReport, NameChange, Version
+
+
+def run_heal(purpose: str, *options: str, path: str = "/") -> Remedy:
+    return Remedy(purpose, ("volgraph", "heal", *options, SPEC if path == "/" else f"{SPEC}:{path}"))
 
 
 def lines_of(
@@ -85,6 +89,47 @@ def quarantine_lines(nodes: Iterable[NodeStatus], spec: SpecWords) -> Iterator[s
 
 def hint_lines(remedies: Iterable[Remedy], spec: SpecWords) -> list[str]:
     return [f"{'':11}  {line}" for line in hints(remedies, spec)]
+
+
+FREE_SPACE = Remedy("to free some space", ("volgraph", "rm", f"{SPEC}:/PATH"))
+REPEAT = Remedy("then repeat this command")
+
+
+def obstacles(report: HealReport, offline: Sequence[str]) -> Iterator[Problem]:
+    """Yield what the operator has to fix before the next heal. `offline` are the replicas that are offline."""
+    if report.split_brain and offline:
+        fact = f"warning: {', '.join(offline)} is offline, and may have the right version"
+        yield Problem(Code.MAY_BE_NEWER, offline[0], fact, (Remedy("bring it back before you resolve a conflict"),))
+    if names := _failed_with(report, errno.EROFS):
+        status = Remedy("to see how to make it writable", ("volgraph", "status", SPEC))
+        yield Problem(Code.READ_ONLY, names, f"{names} is read-only", (status, REPEAT))
+    if damaged := [item for item in report.failed if item.code is HealCode.DAMAGED]:
+        names = ", ".join(sorted({name for item in damaged for name in item.damaged}))
+        repair = run_heal("unmount the disk, repair it with fsck and mount it again; then")
+        yield Problem("damaged", names, f"the file system of {names} is damaged", (repair,))
+    if names := ", ".join(
+        sorted({name for item in report.failed for name, code in item.errors if name and code == errno.EIO})
+    ):
+        replace = Remedy("replace it once the other replicas have all files; dmesg has details")
+        rescue = Remedy("if no replica can read a file, restore it from a backup or rescue it with ddrescue")
+        yield Problem("failing", names, f"the disk of {names} is failing", (replace, rescue))
+    if names := _failed_with(report, errno.E2BIG):
+        fact = f"the extended attributes of a file are too large for the file system of {names}"
+        yield Problem(
+            "xattrs-too-large", names, fact, (Remedy("remove the largest; getfattr -d -m - lists them"), REPEAT)
+        )
+    if names := _failed_with(report, errno.ENOSPC, errno.EDQUOT):
+        yield Problem(Code.FULL, names, f"{names} is full", (FREE_SPACE, REPEAT))
+
+
+def _failed_with(report: HealReport, *codes: int) -> str:
+    """List the replicas on which the heal met one of these errnos. If one is not known, take the blamed replicas."""
+    found = set[str]()
+    for item in (*report.failed, *report.pending):
+        for name, code in item.errors:
+            if code in codes:
+                found.update([name] if name else item.blamed)
+    return ", ".join(sorted(found))
 
 
 def _name_lines(title: str, word: str, names: Sequence[tuple[HealItem, NameChange]], limit: float) -> Iterator[str]:
@@ -153,10 +198,6 @@ class ConflictAt:
     conflict: Conflict
 
     @property
-    def of_attributes(self) -> bool:
-        return self.conflict.reason.startswith(tuple(PLURAL_REASONS))
-
-    @property
     def kind(self) -> tuple[str, str]:
         """The grouping key: directory and reason."""
         return os.path.dirname(self.path), self.conflict.reason
@@ -164,14 +205,10 @@ class ConflictAt:
 
 MANY = 5
 """More conflicts of one kind than this are printed and resolved as a group. Attribute conflicts always are."""
-PLURAL_REASONS = {"it belongs to ": "belong to ", "its mode is ": "have the mode "}
-"""Maps the start of an attribute conflict's reason from its singular form to its plural form."""
 
 
 def _conflicts(items: Iterable[HealItem]) -> Iterator[ConflictAt]:
     """Yield one conflict per path, even if both the entry and the object it names are in conflict."""
-    from volgraph.translators.cluster.afr.report import Conflict
-
     seen = set[str]()
     for item in items:
         for each in item.conflicts or (Conflict(item.reason),):
@@ -183,12 +220,12 @@ def _conflicts(items: Iterable[HealItem]) -> Iterator[ConflictAt]:
 
 def _conflict_lines(conflicts: Sequence[ConflictAt], spec: SpecWords, limit: float, all_names: bool) -> Iterator[str]:
     """Yield a line per conflict, then a line per version with the command that keeps it."""
-    example = ""
+    example: tuple[str, ...] = ()
     counts = Counter(each.kind for each in conflicts)
     below = Counter(os.fspath(above) for each in conflicts for above in PurePosixPath(each.path).parents)
 
     def group_of(each: ConflictAt) -> tuple[str, str]:
-        return each.kind if each.of_attributes or counts[each.kind] > MANY else (each.path, "")
+        return each.kind if each.conflict.metadata or counts[each.kind] > MANY else (each.path, "")
 
     for (path, _), found in groupby(sorted(conflicts, key=group_of), group_of):
         group = list(found)
@@ -206,19 +243,20 @@ def _conflict_lines(conflicts: Sequence[ConflictAt], spec: SpecWords, limit: flo
         for copy, text in about.items():
             command = spec.command("heal", "--resolve", f"source={copy}", path=path)
             yield f"    {printable(f'{copy:{widths[0]}}  {text:>{widths[1]}}').rstrip()}  {command}"
-            if not group[0].of_attributes:
+            if not group[0].conflict.metadata:
                 whole = ["-r"] if any(each.kind == "directory" for each in conflict.versions) else []
-                example = example or spec.command("cp", *whole, "--copy", copy, path=group[0].path)
-        if len(group) > 1 and (all_names or not group[0].of_attributes):
+                example = example or ("volgraph", "cp", *whole, "--copy", copy, f"{SPEC}:{group[0].path}", "HERE")
+        if len(group) > 1 and (all_names or not group[0].conflict.metadata):
             shown = sorted(each.path for each in group)
             yield from (printable(f"    {each}") for number, each in enumerate(shown) if number < limit)
             if len(shown) > limit:
-                yield f"    To see {len(shown) - int(limit):,} more: {spec.command('heal', '--info', '--list')}"
+                more = run_heal(f"to see {len(shown) - int(limit):,} more", "--info", "--list")
+                yield f"    {hint(more, spec)}"
         others = below[path] - (len(group) if len(group) > 1 else 0)
         if others:
-            yield printable(f"    Each of these commands also decides the other conflicts below {path}: {others:,}")
+            yield printable(f"    warning: each of these commands also resolves {others:,} more below {path}")
     if example:
-        yield f"To read a version first: {example} HERE"
+        yield hint(Remedy("to read a version first", example), spec)
 
 
 def _about(version: Version) -> str:
@@ -227,13 +265,10 @@ def _about(version: Version) -> str:
 
 
 def _of_many(group: Sequence[ConflictAt]) -> str:
-    """Describe a group of conflicts, such as `files belong to 1000:1000 on a, to 0:0 on b`."""
-    if not group[0].of_attributes:
-        return f"names ({group[0].conflict.reason}); heal --info with the path of one shows its versions"
-    kinds = {version.kind for each in group for version in each.conflict.versions}
-    reason = group[0].conflict.reason
-    start = next(start for start in PLURAL_REASONS if reason.startswith(start))
-    return f"{'files' if kinds == {'file'} else 'names'} {PLURAL_REASONS[start]}{reason.removeprefix(start)}"
+    """Describe a group of conflicts, such as `files (its mode is 600 on a, 644 on b)`."""
+    kinds, first = {version.kind for each in group for version in each.conflict.versions}, group[0].conflict
+    versions = "" if first.metadata else "; heal --info with the path of one shows its versions"
+    return f"{'files' if kinds == {'file'} else 'entries'} ({first.reason}){versions}"
 
 
 # --- --format json ----------------------------------------------------------------------------------------------------
@@ -304,11 +339,11 @@ class PeriodicProgress:
     def __init__(self, title: str, now: Callable[[], float]) -> None:
         self._title = title
         self._now = now
-        self._said_at = now()
+        self._printed_at = now()
 
     def say(self, text: str) -> None:
-        if self._now() - self._said_at >= LINE_SECONDS:
-            self._said_at = self._now()
+        if self._now() - self._printed_at >= LINE_SECONDS:
+            self._printed_at = self._now()
             print(printable(f"volgraph: {self._title}: {text}"), file=sys.stderr, flush=True)
 
 
@@ -348,13 +383,13 @@ def progress_line(progress: HealProgress, speed: float) -> str:
 def found_lines(found: Sequence[Finding], spec: SpecWords, path: str = "/", limit: float = math.inf) -> Iterator[str]:
     """Yield the lines for the findings under `path`. Beyond `limit` per kind, findings are only counted."""
     shown = Counter[str]()
-    adopt, lost = spec.command("heal", "--adopt"), sum(each.kind == "lost" for each in found)
+    lost = sum(each.kind == "lost" for each in found)
     for each in found:
         if each.kind == "empty":
             yield f"{each.kind:11}  {', '.join(each.children)}  (new, or not mounted?)"
             name = each.children[0] if len(each.children) == 1 else "NAME"
-            yield "    if it was not mounted, mount it, and then type:"
-            yield from (f"    {command}" for command in (spec.command("heal", "--accept", name), adopt))
+            accept = run_heal("if it was not mounted, mount it; then", "--accept", name)
+            yield from hint_lines([accept, run_heal("after that", "--adopt")], spec)
             continue
         if each.kind == "few":
             continue
@@ -369,20 +404,22 @@ def found_lines(found: Sequence[Finding], spec: SpecWords, path: str = "/", limi
                 yield f"    {spec.command('heal', '--keep', child, path=at)}"
     for kind, count in shown.items():
         if count > limit:
-            yield f"{kind:11}  {count - int(limit):,} more. With --list each has a line"
+            yield f"{kind:11}  {count - int(limit):,} more; --list shows them all"
     if shown["double"]:
-        yield "--keep removes the other versions of the file: copy those that you need from their disks first"
+        yield "warning: --keep removes the other versions of the file; copy those that you need from their disks first"
     if lost:
-        names = "its name" if lost == 1 else f"these {lost:,} names"
-        remove = spec.command("heal", "--lost", "--discard", path=path if path != "/" else "")
-        yield f"If fsck or a person has removed a file on its disk, the bytes may still be there. At once: {adopt}"
-        yield "To restore lost files from a backup, remove their names first: rsync would skip them"
-        yield f"If the disk with the contents does not come back, this removes {names}: {remove}"
+        entries = "its entry" if lost == 1 else f"these {lost:,} entries"
+        remedies = [
+            run_heal("if a file was removed out of band or by fsck, its data may remain; without delay", "--adopt"),
+            Remedy("to restore lost files from a backup, remove their entries first, or rsync skips them"),
+            run_heal(f"if the disk does not come back, to remove {entries}", "--lost", "--discard", path=path),
+        ]
+        yield from hints(remedies, spec)
     if any(each.kind == "stray" for each in found):
-        yield f"To enter the strays into the volume: {adopt}"
+        yield hint(run_heal("to add the stray files to the volume", "--adopt"), spec)
     for few in (each.note for each in found if each.kind == "few"):
-        files = "1 file has" if few == "1" else f"{few} files have"
-        yield f"{files} fewer copies than the pattern asks for. To make them: {spec.command('balance')}"
+        yield f"{'1 file has' if few == '1' else f'{few} files have'} fewer replicas than the pattern asks for"
+        yield hint(Remedy("to add them", ("volgraph", "balance", SPEC)), spec)
 
 
 def is_left(found: Sequence[Finding]) -> bool:

@@ -124,12 +124,12 @@ def _describes_server(graph: Graph, types: Types) -> bool:
 async def _wait_for_ownership(args: argparse.Namespace, graph: Graph, signals: AsyncIterator[signal.Signals]) -> bool:
     """Wait while another process owns the bricks. Return False if a signal arrives first."""
     from ..daemon.daemon import ServiceManager
-    from ..sharing.acquire import turn
+    from ..sharing.acquire import wait_for_ownership
 
     ended: list[OSError | None] = []
 
     def waits_for(busy: OSError) -> None:
-        text = f"{busy.filename}, which heals the copies meanwhile. This program takes over when that one ends"
+        text = f"{busy.filename}, which heals the volume; this process takes over when it exits"
         log.warning("%s", text)
         manager = ServiceManager()
         manager.ready()  # otherwise systemd's start timeout would kill us
@@ -137,7 +137,7 @@ async def _wait_for_ownership(args: argparse.Namespace, graph: Graph, signals: A
 
     async def wait() -> None:
         try:
-            await turn(graph, args.wait, waits_for)
+            await wait_for_ownership(graph, args.wait, waits_for)
             ended.append(None)
         except OSError as error:
             ended.append(error)
@@ -160,7 +160,7 @@ async def keeping(args: argparse.Namespace, graph: Graph) -> AsyncIterator[None]
 
     async with owned(graph, getattr(args, "wait", WAIT_SECONDS)), kept(graph, _plan(args)) as url:
         if url:
-            print(f"{url} shows how it is", flush=True)
+            print(f"status page: {url}", flush=True)
         yield
 
 
@@ -177,9 +177,9 @@ def _command(text: str) -> list[str]:
     try:
         words = shlex.split(text)
     except ValueError as error:
-        raise argparse.ArgumentTypeError(f"{text!r}: {error}: close the quotes") from None
+        raise argparse.ArgumentTypeError(f"{text!r}: {error}: a closing quote is missing") from None
     if not words or shutil.which(words[0]) is None:
-        raise argparse.ArgumentTypeError(f"{text!r}: no such program: write its path, and words after it if needed")
+        raise argparse.ArgumentTypeError(f"{text!r}: no such program")
     return words
 
 
@@ -199,5 +199,5 @@ def _interval(text: str) -> float:
 def _http_address(text: str) -> tuple[str, int]:
     host, _, port = text.rpartition(":")
     if not port.isascii() or not port.isdecimal() or int(port) > 65535:
-        raise argparse.ArgumentTypeError(f"{text!r}: write a port, such as 8080, or 127.0.0.1:8080")
+        raise argparse.ArgumentTypeError(f"{text!r}: expected a port, such as 8080, or 127.0.0.1:8080")
     return host.removeprefix("[").removesuffix("]") or "127.0.0.1", int(port)

@@ -14,6 +14,7 @@ import anyio
 from volgraph.graph import Graph
 from volgraph.graph.admin import DiskBusy
 from volgraph.graph.graph import exported_volume
+from volgraph.graph.status import Remedy, refusal
 
 from ..text import spec_words
 from ..vfs.bricks import bricks_of, is_stopped, overlaps, why_unresponsive
@@ -35,7 +36,7 @@ BRIEF_SECONDS = 1.0
 async def enter_or_attach(stack: AsyncExitStack, graph: Graph, wait: float, brief: bool) -> Graph:
     """Enter a graph that has local bricks, or a graph attached to their owner. Return the one entered."""
     prepare_sharing(graph)
-    used = await taken(graph, wait)
+    used = await claim_or_attach(graph, wait)
     try:
         await stack.enter_async_context(used)
     except DiskBusy as busy:  # a new brick, or one that may hang, is locked only when it is opened
@@ -70,7 +71,7 @@ async def owned(graph: Graph, wait: float) -> AsyncIterator[None]:
     """
     prepare_sharing(graph)
     clock = graph.seams.clock
-    began, told = clock.monotonic(), False
+    began, logged = clock.monotonic(), False
     until = began + wait
     while True:
         try:
@@ -80,9 +81,9 @@ async def owned(graph: Graph, wait: float) -> AsyncIterator[None]:
             refuse_own(graph, busy)
             if clock.monotonic() >= until or is_stopped(_pid(busy)):
                 raise ownership_error(busy) from None
-            if not told and clock.monotonic() >= began + REPORT_WAIT_SECONDS:
-                told = True
-                log.warning("%s; this program waits %g s for its end", busy.filename, wait)
+            if not logged and clock.monotonic() >= began + REPORT_WAIT_SECONDS:
+                logged = True
+                log.warning("%s; waiting up to %g s for it to exit", busy.filename, wait)
         await clock.sleep(PAUSE_SECONDS_MAX)
     async with graph:
         _start_listener(graph)
@@ -92,7 +93,7 @@ async def owned(graph: Graph, wait: float) -> AsyncIterator[None]:
 def ownership_error(busy: DiskBusy) -> OSError:
     """Return the EBUSY error for a process that must own the bricks itself."""
     pid = _pid(busy)
-    return _refusal(busy, why_unresponsive(pid) if is_stopped(pid) else "let that program end first")
+    return _refusal(busy, "", why_unresponsive(pid) if is_stopped(pid) else "stop that process first")
 
 
 def _pid(busy: DiskBusy) -> int:
@@ -111,7 +112,7 @@ def _start_listener(graph: Graph, after: float = 0) -> None:
     graph.tasks.start_daemon(ControlSockets(graph).keep_listening(after))
 
 
-async def taken(graph: Graph, wait: float) -> Graph:
+async def claim_or_attach(graph: Graph, wait: float) -> Graph:
     """Lock the bricks and return `graph`, or return a graph attached to their owner.
 
     This waits for an owner that has just started, and for a command that exits within a second. Raise EBUSY, naming the
@@ -129,7 +130,7 @@ async def taken(graph: Graph, wait: float) -> Graph:
             if attached is not None:
                 return attached
             if left <= 0:
-                raise _refusal(busy, "it lets no other program in: wait until it has ended") from None
+                raise _refusal(busy, "it does not share its bricks", "wait until it has exited") from None
         await clock.sleep(min(pause, left))
         pause = min(2 * pause, PAUSE_SECONDS_MAX)
 
@@ -138,7 +139,7 @@ async def attach(graph: Graph, busy: DiskBusy, seconds: float) -> Graph | None:
     """Return a graph attached to the owner, or None if it is not listening yet. Raise EBUSY if it is unusable."""
     refuse_own(graph, busy)
     if busy.predates_sharing:
-        raise _refusal(busy, "it runs an earlier version of volgraph, which shares its disks by `volgraph serve` only")
+        raise _refusal(busy, "it runs an earlier version of volgraph", "stop it, or share its volume by volgraph serve")
     if not busy.shares:
         return None
     from .client import FailoverClient
@@ -149,21 +150,21 @@ async def attach(graph: Graph, busy: DiskBusy, seconds: float) -> Graph | None:
         with anyio.fail_after(max(seconds, 1.0)):
             there = await ask(graph.seams, list(bricks_of(graph).values()), "volume")
     except TimeoutError:
-        raise _refusal(busy, f"it does not answer: {why_unresponsive(_pid(busy))}") from None
+        raise _refusal(busy, "it does not reply", why_unresponsive(_pid(busy))) from None
     except PermissionError:
-        raise _refusal(busy, "another user runs it, who lets others in by `volgraph mount --allow-other`") from None
+        raise _refusal(busy, "another user runs it", "that user can share it by volgraph mount --allow-other") from None
     except OSError as error:
         if error.errno in (*NOT_LISTENING, errno.ENOTCONN):
             return None
         raise
     if what := difference(described(exported_volume(graph.top)), there):
-        raise _refusal(busy, f"its spec is another one: {what}. Open it with the same spec, or let that program end")
+        raise _refusal(busy, f"it uses another spec: {what}", "use the same spec, or stop that process")
     warn_of_uncompared(graph.nodes)
     return FailoverClient.instead_of(graph, str(busy.pid))
 
 
-def _refusal(busy: DiskBusy, why: str) -> OSError:
-    return OSError(errno.EBUSY, f"{busy.filename}; {why}")
+def _refusal(busy: DiskBusy, why: str, hint: str) -> OSError:
+    return refusal(errno.EBUSY, f"{busy.filename}; {why}" if why else busy.filename, Remedy(hint))
 
 
 def refuse_own(graph: Graph, busy: DiskBusy) -> None:
@@ -176,13 +177,13 @@ def refuse_own(graph: Graph, busy: DiskBusy) -> None:
     bricks = bricks_of(graph)
     for brick, how, other in overlaps(bricks):
         mistake = f"the directory {bricks[brick]} of brick '{brick}' {how} that of brick '{other}'"
-        raise OSError(errno.EINVAL, f"{mistake}: give each brick a directory of its own, beside the others")
+        raise refusal(errno.EINVAL, mistake, Remedy("give each brick a directory of its own, beside the others"))
     if busy.ours:
-        raise _refusal(busy, f"that is this process{_what_helps(graph)}")
+        raise _refusal(busy, *_why_not_shared(graph))
 
 
-def _what_helps(graph: Graph) -> str:
-    """Explain why two volumes in this process cannot share their bricks.
+def _why_not_shared(graph: Graph) -> tuple[str, str]:
+    """Return why two volumes in this process cannot share their bricks, and a hint.
 
     Sharing needs the same spec, and both volumes must have been opened by `connect_sync` or fsspec.
     """
@@ -196,9 +197,9 @@ def _what_helps(graph: Graph) -> str:
             if not what and here.name != there.name:
                 what = f"there {here.name} is a part of {there.name}"
             if what:
-                return f", with another spec: {what}. Close the other volume first"
+                return f"that is this process, with another spec: {what}", "close the other volume first"
     keep = spec_words(graph).command("keep")
-    return f", on another event loop: open both with `volgraph.connect_sync`, or let `{keep}` run beside this program"
+    return "that is this process, on another event loop", f"open both with volgraph.connect_sync, or first run: {keep}"
 
 
 # --- waiting for ownership --------------------------------------------------------------------------------------------
@@ -210,7 +211,7 @@ ASK_SECONDS = 3.0
 """The interval between requests that a running successor exit."""
 
 
-async def turn(graph: Graph, wait: float, waits_for: Callable[[DiskBusy], object]) -> None:
+async def wait_for_ownership(graph: Graph, wait: float, waits_for: Callable[[DiskBusy], object]) -> None:
     """Wait until the bricks are free, and lock them for `graph`. The caller then enters the graph.
 
     `waits_for` is called for each other owner that has the same volume. Raise EBUSY, with the reason, if the owner will
@@ -219,7 +220,7 @@ async def turn(graph: Graph, wait: float, waits_for: Callable[[DiskBusy], object
     prepare_sharing(graph)
     clock = graph.seams.clock
     until, asked_at = clock.monotonic() + wait, -ASK_SECONDS
-    successor, told, has_place = Successor.of(graph), "", False
+    successor, owner, reserved = Successor.of(graph), "", False
     while True:
         try:
             graph.claim()
@@ -227,13 +228,13 @@ async def turn(graph: Graph, wait: float, waits_for: Callable[[DiskBusy], object
         except DiskBusy as busy:
             refuse_own(graph, busy)
             now, pid = clock.monotonic(), str(busy.pid or "")
-            if pid != told and await attach(graph, busy, until - now) is not None:
+            if pid != owner and await attach(graph, busy, until - now) is not None:
                 waits_for(busy)
-                told = pid
-            elif not told and now >= until:
+                owner = pid
+            elif not owner and now >= until:
                 raise ownership_error(busy) from None
-            has_place = has_place or (successor is not None and successor.reserve_role())
-            if told and now - asked_at >= ASK_SECONDS:
+            reserved = reserved or (successor is not None and successor.reserve_role())
+            if owner and now - asked_at >= ASK_SECONDS:
                 asked_at = now
                 await _ask_successor_to_exit(graph)
         await clock.sleep(PAUSE_SECONDS_MAX)

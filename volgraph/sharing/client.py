@@ -36,7 +36,6 @@ from volgraph.graph import (
     ReplyFuture,
     State,
     Translator,
-    fail,
 )
 from volgraph.graph.admin import Attached
 from volgraph.graph.errors import ReplicasDiffer
@@ -130,7 +129,7 @@ class OwnerClient(Client):
     def _owner_remedies(self) -> tuple[Remedy, ...]:
         pid = self.remote_host.removeprefix("pid-")
         if not self.has_owner:
-            return (Remedy(f"pid {pid} has the disks: {why_unresponsive(int(pid) if pid.isdecimal() else 0)}"),)
+            return (Remedy(f"pid {pid} owns the bricks: {why_unresponsive(int(pid) if pid.isdecimal() else 0)}"),)
         # The owner responds, but its volume is down.
         missing = [each for each in self.bricks.values() if not on_network_filesystem(each) and not os.path.isdir(each)]
         remedies = dict.fromkeys(remedy for each in missing for remedy in diagnose_missing(Disk(), each)[1])
@@ -156,21 +155,21 @@ class OwnerClient(Client):
 
         A user who suspended the owner, with Ctrl-Z for example, may not know that other processes are waiting for it.
         """
-        told = set[tuple[int, str]]()
+        logged = set[tuple[int, str]]()
         while True:
             await self.seams.clock.sleep(SILENT_SECONDS)
             if self._ready is None or self._ready.silent_seconds < SILENT_SECONDS:
                 continue
             pid, why = self.pid, why_unresponsive(self.pid)
-            if (pid, why) not in told:
-                told.add((pid, why))
-                log.warning("%s waits for pid %d, which has the disks: %s", self.remote_subvolume, pid, why)
+            if (pid, why) not in logged:
+                logged.add((pid, why))
+                log.warning("%s waits for pid %d, which owns the bricks: %s", self.remote_subvolume, pid, why)
 
     async def _reach_server(self) -> Calls:
         """Connect to the current owner. Raise EBUSY if its volume differs, since each owner reads its own spec."""
         there = await self.ask("volume")
         if what := difference(self.description, there):
-            raise fail(errno.EBUSY, f"the disks are in use with another spec: {what}")
+            raise OSError(errno.EBUSY, f"the bricks are in use with another spec: {what}")
         self.whole = there[-1]["name"]
         if self._stale:
             await self.ask("inherit_stale", self._stale)
@@ -278,7 +277,7 @@ class FailoverClient(Translator, Attached):
                     self.tasks.start_daemon(self._wait_for_disks())
             super().notify(event)
         if isinstance(event, ParentDown) and not self._back.settled:  # stop waiting for an owner
-            self.rise(ChildDown(self, "the volume was closed while it waited for the next program to take the disks"))
+            self.rise(ChildDown(self, "the volume was closed while it waited for the next owner of the bricks"))
             self._back.resolve(None)
 
     async def _warn_of_missing_replicas(self) -> None:
@@ -313,7 +312,7 @@ class FailoverClient(Translator, Attached):
         if back.settled:
             return
         why = self.client.down_reason
-        reason = f"the program that had the disks has ended, and no other one lets this one in ({why})"
+        reason = f"the owner of the bricks has exited, and no successor accepts this process ({why})"
         self.rise(ChildDown(self, f"{reason}: open the volume again"))
         back.resolve(None)
         if self._successor is not None and (had_no_disk or not self._successor.has_available_brick()):
@@ -348,12 +347,14 @@ class FailoverClient(Translator, Attached):
                     if cut_off and (done := await self._first_attempt_reply(fop.__name__, error, args)) is not None:
                         return done  # type: ignore[return-value]
                     if error.errno == errno.EIO:  # the wire carries only the errno, not the reason
-                        raise ReplicasDiffer(self.name, "if the copies differ") from None
+                        raise ReplicasDiffer(self.name, "if the replicas differ") from None
                     if error.errno == errno.ENOTCONN and (why := await self._why_unreachable()):
                         raise OSError(errno.ENOTCONN, why) from None
                     raise
             if not _is_retryable(fop.__name__, args):
-                raise OSError(errno.EIO, "the program that had the disks has ended: this may have been written, or not")
+                raise OSError(
+                    errno.EIO, "the owner of the bricks has exited: the change may or may not have been applied"
+                )
             cut_off = True
 
     async def _why_unreachable(self) -> str:

@@ -45,12 +45,12 @@ def _node(node: Translator) -> Mapping[str, Any]:
         "code": code_of(type(node)),
         "options": options,
         "settings": {name: setting.digest for name, setting in settings_of(node).items()},
-        "folder": None if directory is None else _folder(str(directory)),
+        "folder": None if directory is None else _directory_id(str(directory)),
         "below": [] if node.has_other_users else [child.name for child in node.below],
     }
 
 
-def _folder(directory: str) -> Sequence[Any]:
+def _directory_id(directory: str) -> Sequence[Any]:
     """Return the path, device and inode of a brick directory.
 
     A lost or replaced disk keeps its path, and a disk that is mounted twice keeps its inode. A disk that may hang is
@@ -72,7 +72,7 @@ def difference(here: Description, there: Any) -> str:
     A subvolume of the owner's volume counts as the same, because the owner serves it read-only. Raise EPROTO if the
     owner's fingerprint is malformed.
     """
-    return decoded(lambda told: _first_difference(here, told), there)
+    return decoded(lambda theirs: _first_difference(here, theirs), there)
 
 
 def _first_difference(here: Description, there: Description) -> str:

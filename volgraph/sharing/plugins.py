@@ -129,8 +129,8 @@ def warn_of_uncompared(nodes: Iterable[Translator]) -> None:
     for node in nodes:
         for name in (name for name, setting in settings_of(node).items() if not setting.complete):
             log.warning(
-                "%s: the volume is open already, and works with the %s that it was opened with. This one cannot be"
-                " compared with that: give %s plain values, such as the key itself",
+                "%s: the volume is already open and keeps its own %s, which cannot be compared with this one;"
+                " hint: give %s plain values, such as the key itself",
                 *(node.name, name, type(node).__name__),
             )
 

@@ -66,10 +66,10 @@ def _identity(path: str) -> object:
 def why_unresponsive(pid: int) -> str:
     """Return the likely cause and its remedy. `pid` is 0 if the process is in another container."""
     if is_stopped(pid):
-        return f"it was stopped, and `kill -CONT {pid}` lets it go on"
+        return f"it is suspended; to resume it, run: kill -CONT {pid}"
     return (
-        "it is busy, perhaps with a heal, or waits for a disk. If it is a program of yours that computes, let"
-        " `volgraph keep` have the disks: start that before the programs"
+        "it may be healing, or waiting for a disk; if it is your own process and blocks its event loop,"
+        " start volgraph keep before it"
     )
 
 

@@ -254,7 +254,7 @@ def test_another_spec_for_the_same_disks_is_told_what_differs(tmp_path: Path) ->
         (edited, "mirror has read-subvolume its default there, b here"),
         (Posix("a", directory=str(tmp_path / "a")), "there a is a part of mirror"),
     ):
-        with pytest.raises(OSError, match=f"{difference}. Close the other volume first") as caught:
+        with pytest.raises(OSError, match=f"{difference}\nhint: close") as caught:
             volgraph.connect_sync(other)
         assert caught.value.errno == errno.EBUSY
     vol.close()

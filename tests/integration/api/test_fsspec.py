@@ -1357,7 +1357,7 @@ def test_a_closed_filesystem_frees_the_disks_and_opens_again(url: str) -> None:
         async with volgraph.open("mirror.vol") as vol:
             return await vol.read_bytes("/f")
 
-    with pytest.raises(OSError, match=r"on another event loop: open both with .* or let `volgraph keep .*") as caught:
+    with pytest.raises(OSError, match=r"on another event loop\nhint: .*volgraph keep ") as caught:
         asyncio.run(other_owner())
     assert caught.value.errno == errno.EBUSY
     fs.close()

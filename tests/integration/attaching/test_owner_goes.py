@@ -202,7 +202,7 @@ Dispatcher._succeed = succeed_or_die
 
 def appended(vol: volgraph.VolumeSync) -> None:
     with vol.open("/hello", "ab") as file:
-        with pytest.raises(OSError, match="may have been written") as caught:
+        with pytest.raises(OSError, match="may or may not") as caught:
             file.write(b"!")
         assert caught.value.errno == errno.EIO
 

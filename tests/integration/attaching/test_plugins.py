@@ -100,7 +100,7 @@ class Closed:
 
 def test_a_setting_that_cannot_be_compared_is_warned_of(tmp_path, caplog):
     with volgraph.open_sync(on_disk(tmp_path, Closed())), volgraph.open_sync(on_disk(tmp_path, Closed())):
-        assert "works with the shift that it was opened with" in caplog.text
+        assert "keeps its own shift" in caplog.text
 
 
 PLUGIN = """

@@ -140,7 +140,7 @@ def test_a_command_that_works_without_a_copy_says_so_beside_a_program(
     told = command_process("cat", f"{spec}:/hello")
     assert told.stdout == "hello"
     assert told.stderr.startswith("mirror works without b: ")
-    assert told.stderr.count("\n") == 1
+    assert told.stderr.count("\n") - told.stderr.count("\nhint: ") == 1
 
 
 def test_a_door_that_opens_late_is_waited_for(spec: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -336,7 +336,7 @@ def test_what_a_killed_owner_leaves_is_no_hindrance(spec: str, owner: Program, t
 def stopped(owner: Program, folder: Path) -> Iterator[str]:
     os.kill(owner.pid, signal.SIGSTOP)
     try:
-        yield f"it was stopped, and `kill -CONT {owner.pid}` lets it go on"
+        yield f"it is suspended; to resume it, run: kill -CONT {owner.pid}"
     finally:
         os.kill(owner.pid, signal.SIGCONT)
 
@@ -349,7 +349,7 @@ def busy(owner: Program, folder: Path) -> Iterator[str]:
     computing.start()
     wait_until(began.exists)
     try:
-        yield "it is busy"
+        yield "it may be healing"
     finally:
         done.touch()
         computing.join()
@@ -383,7 +383,7 @@ def test_an_owner_that_does_not_answer_is_named_with_what_helps(
             with pytest.raises(OSError, match=f"pid {owner.pid} .*{why}"):
                 anyio.run(come_in_late)
             (message,) = wait_until(lambda: caplog.messages, "the warning")
-            assert message.startswith(f"mirror waits for pid {owner.pid}, which has the disks: {why}")
+            assert message.startswith(f"mirror waits for pid {owner.pid}, which owns the bricks: {why}")
         assert listed.result() == ["hello"]
 
 

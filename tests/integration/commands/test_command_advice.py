@@ -86,7 +86,7 @@ def test_swapped_disks(run: Runner, tmp_path: Path) -> None:
     (tmp_path / "a").rename(tmp_path / "c")
     (tmp_path / "b").rename(tmp_path / "a")
     (tmp_path / "c").rename(tmp_path / "b")
-    swap = "put each disk in the place of the other or swap the directories of a and b in the spec"
+    swap = "swap"
 
     assert swap in run("ls", "m.vol")[2]
     assert swap in run("heal", "--accept", "a", "m.vol")[2]
@@ -100,7 +100,7 @@ def test_a_copy_that_goes_while_it_is_accepted(run: Runner, monkeypatch: pytest.
     assert run("mkdir", "m.vol:/d")[0] == 0
     monkeypatch.setattr(Afr, "accept", goes)
 
-    told = "volgraph: b: it cannot be reached now (when it is back, type this command again)\n"
+    told = "volgraph: b: it cannot be reached now\nhint: when it is back, repeat this command\n"
     assert run("heal", "--accept", "b", "m.vol") == (1, "", told)
 
 
@@ -117,7 +117,7 @@ def test_a_copy_whose_filling_is_interrupted(run: Runner, tmp_path: Path) -> Non
     done = interrupted_command(*words, when="any(pathlib.Path('b').glob('[0-9]*'))", cwd=tmp_path)
 
     assert done.returncode == 130
-    assert done.stderr == "volgraph: slow is being filled and not complete: heal --accept slow goes on\n"
+    assert done.stderr.endswith(" --accept slow m.vol\n")
     assert ("resyncing", "mirror") in findings(status_of_spec("--set", f"dir={tmp_path}", "m.vol"))
     assert run("heal", "m.vol")[0] == 0
     assert run("status", "--check", "m.vol")[0] == 0

@@ -1,5 +1,6 @@
 """heal and cp --copy: how conflicts are printed, and the commands that are printed with them."""
 
+import errno
 import json
 import os
 import re
@@ -14,6 +15,7 @@ import pytest
 
 from tests.support.commands import Runner, runner, shell
 from tests.support.paths import ROOT
+from tests.support.status import printed_commands
 from volgraph import HealItem, HealReport, Volume
 from volgraph.cli.files import when
 from volgraph.cli.heal_output import PeriodicProgress, ProgressLine
@@ -66,7 +68,7 @@ def test_the_commands_that_are_printed_can_be_typed_as_they_are(run: Runner, tmp
     put(tmp_path, {f"a/photos/{name}": "on a", f"b/photos/{name}": "another on b"})
     _, out, _ = run("heal", "--verify", "m.vol")
     (keep_a, keep_b) = re.findall(r"^    [ab] .*?(volgraph heal .*)$", out, re.MULTILINE)
-    (read_a,) = re.findall(r"^To read a version first: (volgraph cp .*)$", out, re.MULTILINE)
+    (read_a,) = printed_commands(out)
     shell(read_a, tmp_path)
     shell(keep_b, tmp_path)
 
@@ -88,7 +90,7 @@ def test_attributes_that_differ_alike_in_one_directory_are_one_line(run: Runner,
     conflicts = [line.split(maxsplit=1)[1] for line in out.splitlines() if line.startswith("conflict")]
 
     assert conflicts == [
-        "/photos: 3 files have the mode 600 on a, 644 on b",
+        "/photos: 3 files (its mode is 600 on a, 644 on b)",
         "/photos/x  (the copies have different objects)",
         "/z/one  (its mode is 600 on a, 644 on b)",
     ]
@@ -135,7 +137,7 @@ def test_what_a_heal_removes_is_listed(run: Runner, tmp_path: Path) -> None:
     run("rm", "m.vol:/new")
     run("cp", "new", "m.vol:/")
     (tmp_path / "away").rename(tmp_path / "b")
-    assert ", and has 1 name that the volume has removed: a heal removes " in run("status", "m.vol")[1]
+    assert "remove 1 " in run("status", "m.vol")[1]
     _, out, _ = run("heal", "m.vol")
 
     removed = [line.split(maxsplit=1)[1] for line in out.splitlines() if line.startswith("removed")]
@@ -185,19 +187,20 @@ def test_versions_that_were_kept_are_listed_and_removed(run: Runner, tmp_path: P
 
     status, out, _ = run("heal", "m.vol")
     assert status == 0
-    assert "2 kept beside as another version. To list all such: volgraph heal --set" in out
+    assert ["--versions" in command for command in printed_commands(out)] == [True]
     assert run("heal", "--versions", "m.vol:/tree/x")[1].splitlines()[1] == "1 kept"
     status, out, _ = run("heal", "--versions", "m.vol:/tree")
-    one, two, count, take_one, remove_one, remove_all = out.splitlines()
+    one, two, count, *_ = out.splitlines()
+    take_one, remove_one, remove_all = printed_commands(out)
     assert (status, count) == (0, "2 kept")
     assert re.fullmatch(f"kept         /tree/x.conflict-b-{day}  11 bytes, newer than its file  .*", one)
     assert re.fullmatch(f"kept         /tree/x.conflict-b-{day}.txt  11 bytes, newer than its file  .*", two)
-    shell(take_one.removeprefix("To take one in place of its file: "), tmp_path)
+    shell(take_one, tmp_path)
     assert (tmp_path / "a/tree/x").read_text() == "by a person"
     assert (tmp_path / "a/tree/x.txt").read_text() == "today's"
-    assert shell(remove_one.removeprefix("To remove one: ").replace(" rm ", " rm -f "), tmp_path) == ""
-    last = remove_all.removeprefix("To remove them all, 2 of them newer than the file: ")
-    assert "1 discarded" in shell(last, tmp_path)
+    assert shell(remove_one.replace(" rm ", " rm -f "), tmp_path) == ""
+    assert "2 of them newer than the file" in out
+    assert "1 discarded" in shell(remove_all, tmp_path)
     assert run("heal", "--versions", "m.vol")[1] == "0 kept\n"
     assert sorted(os.listdir(tmp_path / "a/tree")) == ["x", "x.conflict-of-interest.txt", "x.txt"]
 
@@ -209,7 +212,7 @@ def test_a_version_without_a_file_is_said_to_be_perhaps_the_only_copy(run: Runne
 
     listed = run("heal", "--versions", "m.vol")[1]
     assert f"4 bytes, {only}  " in listed
-    assert "To remove them all, 1 of them without a file and perhaps the only copy: " in listed
+    assert "1 of them without a file" in listed
     assert "newer" not in listed
     warning, discarded, _ = run("heal", "--versions", "--discard", "m.vol")[1].splitlines()
     assert warning == f"discarding   /x.conflict-b-2025-12-31  {only}"
@@ -227,40 +230,35 @@ def test_a_command_that_decides_more_than_its_line_says_so(run: Runner, tmp_path
     put(tmp_path, {f"{copy}/photos/{number}": f"on {copy}" for copy in "ab" for number in range(6)})
     put(tmp_path, {f"{copy}/photos/old/x": f"on {copy}" for copy in "ab"})
     _, out, _ = run("heal", "--verify", "m.vol")
-    (warning,) = [line.strip() for line in out.splitlines() if "also decides" in line]
+    (warning,) = [line.strip() for line in out.splitlines() if "warning:" in line]
 
-    assert re.search(r"^conflict +/photos: 6 names \(the versions differ\)", out, re.MULTILINE)
-    assert warning == "Each of these commands also decides the other conflicts below /photos: 1"
+    assert re.search(r"^conflict +/photos: 6 files \(the versions differ\)", out, re.MULTILINE)
+    assert warning.endswith("1 more below /photos")
     assert run("heal", "--resolve", "source=a", "m.vol:/photos")[0] == 0
     assert (tmp_path / "b/photos/old/x").read_text() == "on a"
 
 
 @pytest.mark.parametrize(
-    ("given", "told"),
+    ("given", "named"),
     [
-        (
-            ("--resolve", "b"),
-            "'b' selects no version: use source=CHILD, newest, largest or majority; the children are a, b",
-        ),
-        (
-            ("--discard",),
-            "heal --discard: say with --resolve which version counts, or what else to remove: --versions or --lost",
-        ),
-        (("--lost", "--versions"), "heal --versions does nothing else: type it alone, or with --discard"),
-        (("--lost", "--verify"), "heal --lost does nothing else: type it alone, or with --discard"),
-        (("--versions", "--verify"), "heal --versions does nothing else: type it alone, or with --discard"),
-        (("--info", "--verify"), "heal --info changes nothing: leave it out, or the other options"),
-        (("--info", "--resolve", "newest"), "heal --info changes nothing: leave it out, or the other options"),
-        (("--join",), "heal --join: say with --accept which disk's files are to be joined"),
+        (("--resolve", "b"), "source=CHILD"),
+        (("--discard",), "--resolve"),
+        (("--lost", "--versions"), "--discard"),
+        (("--lost", "--verify"), "--discard"),
+        (("--versions", "--verify"), "--discard"),
+        (("--info", "--verify"), "--info"),
+        (("--info", "--resolve", "newest"), "--info"),
+        (("--join",), "--accept"),
+        (("--forget", "b", "--verify"), "--anyway"),
     ],
 )
 def test_what_cannot_be_done_is_one_line_that_says_what_to_write(
-    run: Runner, given: tuple[str, ...], told: str
+    run: Runner, given: tuple[str, ...], named: str
 ) -> None:
     status, out, error = run("heal", *given, "m.vol")
 
     assert status in (1, 2)
-    assert (out, error) == ("", f"volgraph: {told}\n")
+    assert (out, error.count("\n"), named in error) == ("", 1, True)
 
 
 def test_a_path_that_is_not_there_is_no_clean_bill(run: Runner) -> None:
@@ -277,7 +275,7 @@ def test_a_terminal_shows_the_progress_of_a_heal(
     status, _, error = run("heal", "--verify", "m.vol")
 
     assert status == 0
-    assert "m.vol:/: comparing all copies: 2 healed" in error
+    assert "m.vol:/: comparing all replicas: 2 healed" in error
 
 
 def test_each_healed_object_is_printed_once(run: Runner, tmp_path: Path) -> None:
@@ -330,7 +328,7 @@ def test_a_copy_that_cannot_be_read_alone_is_refused_in_one_line(run: Runner, tm
         ),
     ):
         status, out, error = run("cp", *places)
-        assert (status, out, error.count("\n")) == (2, "", 1)
+        assert (status, out, error.count("\n") - error.count("\nhint: ")) == (2, "", 1)
         assert error.startswith(f"volgraph: {told}")
     shutil.rmtree(tmp_path / "b")
     status, out, error = run("cp", "--copy", "b", "m.vol:/x", "there")
@@ -347,13 +345,10 @@ def test_a_copy_whose_disk_is_dead_is_forgotten(run: Runner, tmp_path: Path) -> 
     status, out, error = run("heal", "--forget", "b", "m.vol")
     newest = when(int(max((tmp_path / "a" / name).stat().st_mtime for name in "xy")))
     assert (status, error) == (0, "")
-    assert out.splitlines() == [
-        "b is forgotten: now leave it out of m.vol, or it will be kept out",
-        "If the disk is found again, it may have newer files: the latest change on the copies that are here is of"
-        f" {newest}. heal --accept b then lists what differs",
-    ]
+    assert newest in out
+    assert ["--accept b" in command for command in printed_commands(out)] == [True]
     assert run("heal", "--info", "m.vol")[1] == "0 healed, 0 pending, 0 in conflict, 0 failed\n"
-    assert "copy b is away (it was forgotten: leave it out of m.vol)" in run("status", "m.vol")[1]
+    assert "it was forgotten" in run("status", "m.vol")[1]
 
 
 def test_a_copy_of_a_directory_that_was_broken_off_is_finished_in_its_place(run: Runner, tmp_path: Path) -> None:
@@ -371,7 +366,7 @@ def test_the_only_copy_with_files_is_not_forgotten_by_mistake(run: Runner, tmp_p
     status, out, error = run("heal", "--forget", "a", "m.vol")
 
     assert (status, out) == (1, "")
-    assert "a is not forgotten, as it may have the only whole files: b is empty. Bring a back, and type: " in error
+    assert "--accept b" in printed_commands(error)[0]
     (tmp_path / "away").rename(tmp_path / "a")
     assert run("heal", "--accept", "b", "m.vol")[0] == 0
     assert (tmp_path / "b/beach.jpg").read_text() == "beach"
@@ -389,14 +384,14 @@ def test_what_is_not_whole_elsewhere_is_listed_before_a_copy_is_forgotten(run: R
     status, out, error = run("heal", "--forget", "a", "m.vol")
 
     assert (status, out.split()) == (1, ["incomplete", "/part"])
-    assert "b is not complete" in error
+    assert "b is incomplete" in error
     assert error.endswith(" --forget a --anyway m.vol\n")
     status, out, _ = run("heal", "--forget", "a", "--anyway", "m.vol")
     assert (status, "a is forgotten" in out, "incomplete   /part\n" in out) == (0, True, True)
 
 
 def test_a_copy_that_takes_part_is_not_forgotten(run: Runner, tmp_path: Path) -> None:
-    for name, why in (("b", "b is up and takes part"), ("c", "'c'")):
+    for name, why in (("b", "b is online"), ("c", "'c'")):
         status, out, error = run("heal", "--forget", name, "m.vol")
         assert (status, out) == (1, "")
         assert why in error
@@ -416,10 +411,8 @@ def test_a_copy_that_is_only_away_is_not_to_be_forgotten_lightly(run: Runner, tm
     status, _, error = run("heal", "--accept", "c", "m.vol")
 
     assert status == 1
-    assert "once a can be asked, which may have newer files (only if a is lost for good: heal --forget a)" in error
-    assert (
-        f"the latest change on the copies that are here is of {when(int((tmp_path / 'b/x').stat().st_mtime))}" in error
-    )
+    assert "--forget a" in printed_commands(error)[-1]
+    assert when(int((tmp_path / "b/x").stat().st_mtime)) in error
 
 
 def test_all_that_is_healed_counts_and_is_listed(run: Runner, tmp_path: Path) -> None:
@@ -449,26 +442,19 @@ def test_all_that_is_healed_counts_and_is_listed(run: Runner, tmp_path: Path) ->
     assert everything <= healed()
 
 
-@pytest.mark.parametrize(
-    ("full", "why"),
-    [
-        ("b", "[Errno 28] not healed on b: No space left on device"),
-        ("a", "[Errno 28] No space left on device: 'a'"),  # the good copy takes no marks
-    ],
-)
+@pytest.mark.parametrize(("full", "named"), [("b", "b"), ("a", "a"), ("b", "")])
 def test_a_heal_that_finds_no_room_names_the_full_copy(
-    run: Runner, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, full: str, why: str
+    run: Runner, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, full: str, named: str
 ) -> None:
     async def no_room(*arguments: Any, **options: Any) -> HealReport:
-        return HealReport(failed=[HealItem(ROOT_GFID, ("b",), ("a",), why, b"/x")])
+        return HealReport(failed=[HealItem(ROOT_GFID, ("b",), ("a",), path=b"/x", errors=((named, errno.ENOSPC),))])
 
     monkeypatch.setattr(Volume, "heal", no_room)
     status, out, _ = run("heal", "m.vol")
 
     assert status == 1
-    assert re.search(
-        f"^{full} has no room: make some first, such as by volgraph rm .*m.vol:/PATH; then heal again$", out, re.M
-    )
+    assert f"{full} is full" in out.splitlines()
+    assert [command.split()[1] for command in printed_commands(out)] == ["rm"]
 
 
 # --- how fast, and for programs --------------------------------------------------------------------------------------
@@ -523,7 +509,7 @@ def test_the_progress_line_tells_the_speed_and_the_time_left() -> None:
     ]
 
 
-@pytest.mark.parametrize(("kind", "what", "status"), [("afr", "copy", 0), ("distribute", "part", 1)])
+@pytest.mark.parametrize(("kind", "what", "status"), [("afr", "replica", 0), ("distribute", "part", 1)])
 def test_a_heal_names_what_is_away(run: Runner, tmp_path: Path, kind: str, what: str, status: int) -> None:
     names = ("one", "two", "three")
     bricks = "".join(
@@ -539,8 +525,7 @@ def test_a_heal_names_what_is_away(run: Runner, tmp_path: Path, kind: str, what:
 
     healed = run("heal", "v.vol")
     assert healed[0] == status
-    back = f"(mount the disk at {tmp_path / 'two'})"
-    assert f"away         {what} two: {tmp_path / 'two'}: No such file or directory {back}\n" in healed[1]
+    assert re.search(f"^away +{what} two .*{re.escape(str(tmp_path / 'two'))}", healed[1], re.MULTILINE)
     assert json.loads(run("heal", "--format", "json", "v.vol")[1])["away"].keys() == {"two"}
 
 
@@ -584,10 +569,11 @@ def test_a_directory_that_was_kept_beside_is_no_mere_version(run: Runner, tmp_pa
     put(tmp_path, {"a/trip/old": "old", "b/trip/old": "old", "a/trip.conflict-b-2025-12-31/new": "only here"})
     assert run("heal", "--verify", "m.vol")[0] == 0
 
-    *_, keep, _, remove_all = run("heal", "--versions", "m.vol")[1].splitlines()
-    shell(keep.partition("give it a name of its own: ")[2], tmp_path)
+    out = run("heal", "--versions", "m.vol")[1]
+    keep, _, _ = printed_commands(out)
+    shell(keep, tmp_path)
 
-    assert remove_all.startswith("To remove them all, directories too: ")
+    assert "directories too" in out
     assert (tmp_path / "b/trip-2/new").read_text() == "only here"
 
 
@@ -596,7 +582,7 @@ def test_its_own_name_is_free_and_no_part_of_a_table(run: Runner, tmp_path: Path
     put(tmp_path, {f"a/{name}-2/other": "other", f"a/{name}.conflict-b-2025-12-31/new": "only here"})
     assert run("heal", "--verify", "m.vol")[0] == 0
 
-    *_, keep, _, _ = run("heal", "--versions", "m.vol")[1].splitlines()
-    shell(keep.partition("give it a name of its own: ")[2], tmp_path)
+    keep, _, _ = printed_commands(run("heal", "--versions", "m.vol")[1])
+    shell(keep, tmp_path)
 
     assert (tmp_path / "b" / own / "new").read_text() == "only here"

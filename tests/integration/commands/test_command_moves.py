@@ -59,13 +59,11 @@ def test_a_disk_that_had_no_files_when_the_names_were_built_may_not_be_mounted(r
     (folder / "b/film").write_text("")
     status, out, _ = run("heal", "--adopt", "pool.vol")
     assert status == 0
-    assert out.splitlines()[1:] == [
-        "empty        a  (new, or not mounted?)",
-        "    if it was not mounted, mount it, and then type:",
-        "    volgraph heal --accept a pool.vol",
-        "    volgraph heal --adopt pool.vol",
-        "adopted      /film  on b",
+    assert [line.split()[:2] for line in out.splitlines()[1:] if "hint:" not in line] == [
+        ["empty", "a"],
+        ["adopted", "/film"],
     ]
+    assert printed_commands(out) == ["volgraph heal --accept a pool.vol", "volgraph heal --adopt pool.vol"]
 
 
 def test_what_stays_is_named_with_the_reason(run: Runner, folder: Path) -> None:
@@ -88,7 +86,7 @@ def test_a_dead_disk_is_forgotten_and_its_files_can_be_removed(run: Runner, fold
     assert printed_commands(run("heal", "--forget", "b", "pool.vol")[2]) == ["volgraph drain pool.vol b"]
     (folder / "b").rename(folder / "dead")
     status, out, _ = run("heal", "--forget", "b", "pool.vol")
-    assert (status, out.splitlines()[0]) == (0, "b is forgotten: now leave it out of pool.vol")
+    assert (status, out.splitlines()[0]) == (0, "b is forgotten")
     (folder / "pool.vol").write_text(BRICKS + POOL.format("a"))
     status, out, _ = run("heal", "pool.vol")
     assert "lost         /d/x" in out
@@ -105,7 +103,7 @@ def beside(*words: str) -> str:
 
 def test_a_disk_of_a_unify_is_ejected_while_a_program_goes_on(run: Runner, folder: Path) -> None:
     with volgraph.connect_sync("pool.vol") as vol:
-        assert beside("eject", "pool.vol", "b").startswith("b may be unplugged now")
+        assert beside("eject", "pool.vol", "b").startswith("b is ejected")
         vol.write_text("/d/new", "new")
         assert (sorted(vol.listdir("/d")), (folder / "a/d/new").read_text()) == (["new", "x"], "new")
         assert beside("eject", "--undo", "pool.vol", "b") == "b is in use again\n"

@@ -191,7 +191,7 @@ def test_a_conflict_names_a_server_to_bring_back_only_if_it_is_away(
     for out in (all_up, one_away):
         assert "conflict     /f  (the versions differ)\n" in out
     assert "bring back" not in all_up
-    assert "before you decide, bring back far: a copy that is away may have the right version\n" in one_away
+    assert "warning: far is offline" in one_away
 
 
 def test_a_reader_that_ends_early_causes_no_error(tmp_path: Path) -> None:

@@ -105,7 +105,7 @@ def test_a_person_decides_and_gets_the_whole_version(
     assert (main(["heal", spec]), main(["heal", spec]), main(["status", "--check", spec])) == (1, 1, 1)
     assert {disk: held(tmp_path / disk / name) for disk in "ab"} == versions
 
-    *to_read, _ = shlex.split(told.partition("To read a version first: volgraph ")[2].splitlines()[0])
+    *to_read, _ = shlex.split(told.partition("to read a version first, run: volgraph ")[2].splitlines()[0])
     assert main([*to_read, str(tmp_path / "read")]) == 0
     assert held(tmp_path / "read") == versions["a"]
 

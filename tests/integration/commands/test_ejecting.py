@@ -65,14 +65,14 @@ def test_the_command_says_once_that_the_copy_goes(tmp_path: Path) -> None:
     told = command("eject", write_mirror_spec(tmp_path), "b")
 
     assert (told.returncode, told.stderr) == (0, "")
-    assert told.stdout.startswith("b may be unplugged now")
+    assert told.stdout.startswith("b is ejected")
 
 
 def test_the_program_that_has_the_disks_lets_go_and_others_come_in_by_the_other_one(tmp_path: Path) -> None:
     spec = write_mirror_spec(tmp_path)
     with program(spec) as owner, volgraph.open_sync(spec) as vol:
         told = command("eject", spec, "a")
-        assert told.stdout.startswith("a may be unplugged now"), told
+        assert told.stdout.startswith("a is ejected"), told
         assert f"volgraph eject --undo {spec} a" in told.stdout
         held = set[str]()
         for file in os.scandir(f"/proc/{owner.pid}/fd"):

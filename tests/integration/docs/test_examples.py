@@ -145,7 +145,7 @@ def test_old_disks_become_one_tree_with_each_photo_twice(tmp_path: Path, capsys:
     spec = home_of(tmp_path, **disks)
 
     assert main(["heal", "--adopt", spec]) == 0
-    assert f"1 file has fewer copies than the pattern asks for. To make them: volgraph balance {spec}" in said(capsys)
+    assert f"run: volgraph balance {spec}" in said(capsys)
     assert main(["status", "--check", spec]) == 1
     main(["status", spec])
     assert f"volgraph balance {spec}" in said(capsys)

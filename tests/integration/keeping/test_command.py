@@ -89,13 +89,13 @@ def test_it_heals_and_tells_the_log_and_a_command(mirror_folder: Path, keep: Sta
     (mirror_folder / "b").rename(mirror_folder / "away")
     write(mirror_folder, odd, "new")
     process = keep("--on-event", f'{sys.executable} -c "{RECORDER}"', "m.vol")
-    lost = process.read_until("works without")
+    lost = process.read_until("b is offline")
     (mirror_folder / "away").rename(mirror_folder / "b")
     healed = process.read_until("healed")
 
     assert process.end() == 0
     assert [f"{mirror_folder}/b" in line for line in lost] == [True]
-    assert healed == ["mirror has b back", r"mirror has healed /odd\n$(touch hacked)\x1b[2J on b"]
+    assert healed == ["mirror: replica b is back online", r"mirror has healed /odd\n$(touch hacked)\x1b[2J on b"]
     assert (mirror_folder / "b" / odd).read_text() == "new"
     told = [eval(line) for line in (mirror_folder / "told").read_text().splitlines()]
     assert [each["VOLGRAPH_EVENT"] for each in told] == ["lost", "back", "healed"]
@@ -113,10 +113,10 @@ def test_serve_keeps_the_mirror_that_it_serves(mirror_folder: Path, keep: Start)
         MIRROR + "volume server\n type protocol/server\n option listen-port 0\n subvolumes mirror\nend-volume\n"
     )
     process = keep("served.vol", command="serve")
-    process.read_until("works without b")
+    process.read_until("b is offline")
     (mirror_folder / "away").rename(mirror_folder / "b")
 
-    assert process.read_until("healed") == ["mirror has b back", "mirror has healed /first on b"]
+    assert process.read_until("healed") == ["mirror: replica b is back online", "mirror has healed /first on b"]
     assert process.end() == 0
 
 
@@ -154,7 +154,7 @@ def test_it_takes_the_spec_from_stdin_and_ends_when_nobody_uses_it(mirror_folder
         (["-"], "volume m\n  type storage/posixx\nend-volume\n", "<stdin>:2:8: unknown type"),
         (["none.vol"], "", "No such spec"),
         (["--on-event", "no-such-program x", "m.vol"], "", "no such program"),
-        (["--on-event", "'", "m.vol"], "", "close the quotes"),
+        (["--on-event", "'", "m.vol"], "", "closing quote"),
         (["--until-idle", "soon", "m.vol"], "", "not a time"),
         (["--verify-every", "30", "none.vol"], "", "--verify-every 30 means 30 seconds; 30d means days"),
     ],
@@ -196,7 +196,7 @@ def test_a_program_that_must_have_the_disks_says_at_once_whom_it_waits_for(mirro
     assert first.process.stdout is not None
     assert first.process.stdout.readline() == "keeping mirror\n"
     second = keep("served.vol", command="serve")
-    (told,) = second.read_until("this program waits")
+    (told,) = second.read_until("waiting up to")
     assert f"in use by pid {first.process.pid} (volgraph keep " in told
 
     assert first.end() == 0
@@ -216,7 +216,7 @@ def test_a_program_that_must_have_the_disks_says_how_to_wake_their_owner(mirror_
 
     assert second.wait(30) == 1
     assert second.stderr is not None
-    assert f"`kill -CONT {first.pid}` lets it go on" in second.stderr.read()
+    assert f"kill -CONT {first.pid}" in second.stderr.read()
 
 
 def test_serve_repeats_no_warning_that_a_client_has_logged() -> None:

@@ -72,7 +72,7 @@ def test_what_fsck_has_found_gets_its_name_back(found: str, command: list[str]) 
 def test_a_file_that_has_lost_only_its_name_on_its_disk_comes_back(capsys: pytest.CaptureFixture[str]) -> None:
     one_on("a").unlink()
     assert main(["heal", "p.vol"]) == 1
-    assert "At once: volgraph heal --adopt p.vol" in capsys.readouterr().out
+    assert "run: volgraph heal --adopt p.vol" in capsys.readouterr().out
     assert main(["heal", "--adopt", "p.vol"]) == 0
     assert_whole()
 

@@ -15,9 +15,8 @@ from tests.support.scenarios.damaged_disk import DamagedDisk
 from tests.support.scenarios.histories import away
 from tests.support.storage.sick import seams_with
 from volgraph.admin import kept_out
-from volgraph.cli.heal import _what_helps
+from volgraph.cli.heal_output import obstacles
 from volgraph.sync.volume import VolumeSync
-from volgraph.text import SpecWords
 
 
 @pytest.fixture(params=[errno.EBADMSG, errno.EUCLEAN, errno.EIO], ids=errno.errorcode.get)
@@ -250,5 +249,5 @@ def test_a_source_that_cannot_be_read_is_named(a: Path, b: Path) -> None:
         vol.write_bytes("/f", bytes(range(256)) * 1000)
     disk.spoil_bytes(a / "f")
     with opened(disk, a, b) as vol:
-        (advice,) = _what_helps(vol.heal(), [], SpecWords("v.vol"))
-    assert advice.startswith("the disk of a is failing")
+        (problem,) = obstacles(vol.heal(), [])
+    assert (problem.code, problem.node) == ("failing", "a")

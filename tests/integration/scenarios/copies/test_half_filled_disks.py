@@ -13,6 +13,7 @@ import pytest
 from tests.support.commands import Run
 from tests.support.paths import ROOT
 from tests.support.scenarios.histories import away, files
+from tests.support.status import printed_commands
 
 SPEC = """
 volume a
@@ -62,17 +63,10 @@ def test_it_does_not_serve_alone_and_says_what_to_do(a: Path, b: Path, run: Run)
             status, said = run(*command)
             assert status == 1
             assert "heal --forget a" in said
-        assert (
-            "b is kept out: it is not complete: it was being filled from a (bring back a and heal;"
-            in (run("ls", "m.vol:/trip")[1])
-        )
+        assert "resync from a is unfinished" in run("ls", "m.vol:/trip")[1]
         status, said = run("status", "m.vol")
-        first, last = said.partition("To type next:\n")[2].splitlines()
         assert status == 1
-        assert said.count("it was being filled from a") == 1
-        assert first.startswith("  volgraph heal m.vol  ")
-        assert f"bring a back (mount the disk at {a}): then this finishes b" in first
-        assert last == "  volgraph heal --forget a m.vol  # only if a is lost for good"
+        assert printed_commands(said) == ["volgraph heal m.vol", "volgraph heal --forget a m.vol"]
     assert run("heal", "m.vol")[0] == 0
     assert files(b) == files(a) == FILES
     with away(a):
@@ -87,10 +81,10 @@ def test_what_is_there_can_be_used_once_the_good_disk_is_given_up(tmp_path: Path
     told = [line.split(maxsplit=1)[1] for line in said.splitlines() if line.startswith("incomplete")]
 
     assert status == 0
-    assert "b is used as it is: names may be missing, and files be old" in said
+    assert "warning: b is used as it is" in said
     # The note that a file is whole follows its bytes. So a kill between the two leaves whole files that are told, too.
     assert {f"/{name}" for name, data in FILES.items() if files(b)[name] != data} <= set(told)
-    assert "only a part of a file is left: heal --info shows how to use it" in said
+    assert "run: volgraph heal --info" in said
     there = files(b)
     spec = (tmp_path / "m.vol").read_text()
     (tmp_path / "b.vol").write_text(

@@ -86,7 +86,7 @@ async def _versions(afr: Assembly, gfid: Gfid) -> Conflict:
     if contents:
         return Conflict.between("the versions differ" if whole else NOWHERE_WHOLE, versions)
     found = {name: each for name, each in _seen(afr, outcomes).items() if name in versions}
-    return Conflict.between(_attribute_difference(afr, found) or "the attributes differ", versions)
+    return Conflict.between(_attribute_difference(afr, found) or "the attributes differ", versions, metadata=True)
 
 
 async def entry_conflicts(afr: Assembly, marked: Collection[Gfid]) -> list[set[Gfid]]:
@@ -118,7 +118,7 @@ async def attribute_conflict(afr: Assembly, gfid: Gfid) -> Conflict | None:
     if any(has_all(afr.copies.keys, each, found.values()) for each in found.values()):
         return None
     why = _attribute_difference(afr, found)
-    return Conflict.between(why, copies) if why else None
+    return Conflict.between(why, copies, metadata=True) if why else None
 
 
 def _seen(afr: Assembly, outcomes: Mapping[int, Outcome[LookedUp]]) -> dict[str, Seen]:
@@ -194,9 +194,9 @@ class ConflictScan:
                 self.paths.update({iatt.gfid: below for iatt in copies.values() if iatt.gfid in named})
                 if await self.is_in_conflict(directory, name, copies):
                     gfid = next(iter(directory.values()))
-                    self._note(gfid, path, "the copies have different objects", copies, name)
-                elif why := await self._difference(copies):
-                    self._note(next(iter(copies.values())).gfid, below, why, copies)
+                    self._note(gfid, path, Conflict.between("the copies have different objects", copies, name))
+                elif conflict := await self._difference(copies):
+                    self._note(next(iter(copies.values())).gfid, below, conflict)
                 directories = {child: iatt.gfid for child, iatt in copies.items() if iatt.is_dir}
                 if directories:
                     todo.append((below, directories))
@@ -204,9 +204,9 @@ class ConflictScan:
             if conflict := await attribute_conflict(self.afr, gfid):
                 self.conflicts[gfid] = [conflict]
 
-    def _note(self, gfid: Gfid, path: bytes, why: str, copies: Mapping[str, Iatt], name: bytes = b"") -> None:
+    def _note(self, gfid: Gfid, path: bytes, conflict: Conflict) -> None:
         self.paths.setdefault(gfid, path)
-        self.conflicts.setdefault(gfid, []).append(Conflict.between(why, copies, name))
+        self.conflicts.setdefault(gfid, []).append(conflict)
 
     async def names_in(self, directory: Mapping[str, Gfid]) -> dict[bytes, dict[str, Iatt]]:
         """Map each entry name to its iatt on each replica. `directory` gives the directory's gfid per replica."""
@@ -234,10 +234,13 @@ class ConflictScan:
             return error.errno == errno.EIO
         return False
 
-    async def _difference(self, copies: Mapping[str, Iatt]) -> str:
-        """Describe how the replicas of an object without pending counters differ, or return ""."""
+    async def _difference(self, copies: Mapping[str, Iatt]) -> Conflict | None:
+        """Return the conflict of an object without pending counters whose replicas differ."""
         (one, first), *others = copies.items()
         if first.gfid in self.marked or any(iatt.gfid != first.gfid for _, iatt in others):
-            return ""
+            return None
+        if why := await _target_difference(self.afr, copies):
+            return Conflict.between(why, copies)
         differences = (difference(one, first, two, second) for two, second in others)
-        return await _target_difference(self.afr, copies) or next(filter(None, differences), "")
+        why = next(filter(None, differences), "")
+        return Conflict.between(why, copies, metadata=True) if why else None

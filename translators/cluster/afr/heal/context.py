@@ -354,7 +354,7 @@ class HealContext:
         """Return the SplitBrain error for this object, listing all versions."""
         copies = {child: copy for child, copy in self.copies.items() if child not in self.without_version}
         versions = {self.name(child): copy.iatt for child, copy in sorted(copies.items())}
-        return SplitBrain(Conflict.between(reason, versions))
+        return SplitBrain(Conflict.between(reason, versions, metadata=self.kind is Kind.METADATA))
 
     def roles(self) -> tuple[frozenset[int], frozenset[int]]:
         """Return the replicas that were blamed, and the remaining ones that hold the data, for the report."""

@@ -326,6 +326,6 @@ def test_of_many_findings_some_are_named_and_the_others_counted() -> None:
     assert list(found_lines(found, SpecWords("pool.vol"), limit=2)) == [
         "adopted      /0  on a",
         "adopted      /1  on a",
-        "adopted      998 more. With --list each has a line",
+        "adopted      998 more; --list shows them all",
     ]
     assert len(list(found_lines(found, SpecWords("pool.vol")))) == 1000
