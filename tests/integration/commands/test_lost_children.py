@@ -23,7 +23,7 @@ pytestmark = pytest.mark.anyio
 @pytest.fixture(autouse=True)
 def _one_check_on_demand(monkeypatch: pytest.MonkeyPatch) -> None:
     """A call waits for its health check however long that takes, and gets no second one until `bring_back`."""
-    monkeypatch.setattr(health, "LOOK_SECONDS", HANG_SECONDS)
+    monkeypatch.setattr(health, "ON_DEMAND_SECONDS", HANG_SECONDS)
     monkeypatch.setattr("volgraph.vfs.client.SECONDS_BEFORE_YIELD", -1)  # a call looks for disks only when it yields
 
 
@@ -83,7 +83,7 @@ async def lose(*disks: Posix) -> None:
 def bring_back(*disks: Posix) -> None:
     for disk in disks:
         Path(f"{disk.directory}-away").rename(disk.directory)
-        disk._watch._next_request = -math.inf  # as if LOOK_SECONDS had passed
+        disk._watch._next_request = -math.inf  # as if ON_DEMAND_SECONDS had passed
 
 
 @pytest.mark.both_loops

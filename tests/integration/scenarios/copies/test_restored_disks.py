@@ -132,7 +132,7 @@ def test_moves_and_restores_in_any_order_make_no_conflict(a: Path, b: Path, seed
         if rng.random() < 0.4:
             with open_disk_mirror(a, b) as vol:
                 before = files(a)
-                out = "kept out" in "".join(vol.status().health)
+                out = vol.status().children[1].kept_out
                 assert vol.heal(accept="b" if out else None, verify=True).clean
             assert common(a, b) == before
 

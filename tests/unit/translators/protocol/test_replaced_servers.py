@@ -109,4 +109,4 @@ async def test_a_program_logs_that_its_servers_are_back_and_refuse_it(caplog: py
             await each.stop()
         await until(lambda: "mirror is down" in caplog.text)
         await both[0].start(auth={"brick": "192.0.2.1"})
-        await until(lambda: "give a a username and password" in caplog.text)
+        await until(lambda: "set username and password of a" in caplog.text)
