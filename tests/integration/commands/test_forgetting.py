@@ -91,5 +91,5 @@ async def test_a_new_disk_is_not_filled_by_mistake_from_a_copy_that_is_known_to_
 
         assert (refusal.value.errno, afr_of(bench).state) == (errno.ENODATA, State.DOWN)
         await accept(bench.graph, "b0", anyway=True)
-        await afr_of(bench).known.quiet()
+        await afr_of(bench).monitor.quiet()
         assert await bench.read("f") == b"old"

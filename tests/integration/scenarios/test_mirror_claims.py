@@ -237,7 +237,7 @@ async def test_a_program_that_meets_the_older_copy_first_is_told_too(serve: Serv
             await until_state(reader, "c1", State.DOWN)
             two.start()
             await until_state(reader, "c2", State.UP)
-            await reader.graph.top.known.quiet()
+            await reader.graph.top.monitor.quiet()
             with pytest.raises(OSError, match="c2 misses changes that c1 has"):
                 await reader.read_bytes("/f")
 

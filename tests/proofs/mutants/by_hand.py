@@ -342,7 +342,7 @@ async def a_copy_that_is_forgotten_beside_a_program() -> None:
         async with opened(stores, (1, 2, 3), names) as command:
             await command.take_out("b0")
         for child in (0, 1, 2, 0, 1, 2):
-            afr.known.probe(child)
+            afr.monitor.probe(child)
         must(afr.copies.up == {0, 1, 2}, "I08", "a good copy is taken for an older state")
 
 

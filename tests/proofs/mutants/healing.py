@@ -194,7 +194,7 @@ async def a_disk_that_brings_back_a_directory_removed_before_its_successor_came(
         top = Afr("mirror", children, quorum_type="none", self_heal_daemon=False)
         async with Graph(top, simulated(0)) as graph:
             await graph.heard_from_all(30)
-            if top.known.began_new:
+            if top.monitor.began_new:
                 making = [Call(xdata={"gfid-req": top.seams.new_gfid()}) for _ in range(2)]
                 photo = Loc(parent=(await top.mkdir(making[0], album, 0o755, 0)).iatt.gfid, name=b"photo")
                 await top.mknod(making[1], photo, 0o100644, 0, 0)

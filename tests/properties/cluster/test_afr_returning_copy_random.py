@@ -116,7 +116,7 @@ async def play(steps: Sequence[Step], copies: int = 2, disks: Path | None = None
             if kind in ("away", "back") and traveller.on != (kind == "back"):
                 traveller = switches[number % copies] if in_turn and traveller.on else traveller
                 traveller.turn(kind == "back")
-                await afr.known.quiet()
+                await afr.monitor.quiet()
             elif kind == "heal":
                 await afr.heal()
             elif kind == "heal_one":

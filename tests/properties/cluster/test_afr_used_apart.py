@@ -93,7 +93,7 @@ class Mirror:
             for number, switch in enumerate(self.switches):
                 if on == (min(number, 1) == copy):
                     switch.turn(on)
-        await self.afr.known.quiet()
+        await self.afr.monitor.quiet()
         await anyio.sleep(0.01)
 
     async def change(self, kind: str, paths: list[str]) -> None:
@@ -155,7 +155,7 @@ class Mirror:
         self.left |= self.contents(self.here) - {b""}  # a heal that was killed leaves empty files
         for switch in self.switches:
             switch.turn(True)
-        await self.afr.known.quiet()
+        await self.afr.monitor.quiet()
 
     async def _remove(self, path: str) -> None:
         if not (await self.paths.find(path)).is_dir:

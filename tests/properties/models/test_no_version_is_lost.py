@@ -282,7 +282,7 @@ async def ended(world: World) -> None:
                 if error.errno != errno.ENOTEMPTY:
                     raise
                 await accept(graph, copy, join=True)
-            await afr.known.quiet()
+            await afr.monitor.quiet()
     vol = await world.opened()
     for _ in range(8):
         report = await vol.heal(verify=True)

@@ -55,7 +55,7 @@ async def program(network: SimNetwork, name: str, plan: Plan | None) -> AsyncIte
         if plan:
             await stack.enter_async_context(kept(graph, plan))
         else:
-            afr.absences.close()  # the log has what the keeper tells, and nothing else
+            afr.offline_log.close()  # the log has what the keeper tells, and nothing else
         await graph.heard_from_all(10)
         yield Program(Volume(graph), a, b)
 

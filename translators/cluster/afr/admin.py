@@ -121,7 +121,7 @@ class AfrAdmin(SelfHealing, Replicating, Membership, Handover, EagerLocking):
         afr, copies = self.afr, self.afr.copies
         if copies.quorum.overlaps:
             return ()
-        listed = {child for child in range(len(afr.children)) if not afr.known.is_unlisted(child)}
+        listed = {child for child in range(len(afr.children)) if not afr.monitor.is_unlisted(child)}
         return [copies.name_of(child) for child in sorted((listed | copies.left_out) - copies.up)]
 
     def replicas_for(self, name: bytes) -> Sequence[Translator]:
@@ -154,7 +154,7 @@ class AfrAdmin(SelfHealing, Replicating, Membership, Handover, EagerLocking):
 
     def log_missing(self) -> None:
         reasons = {child.name: child.down_reason or "no reply yet" for child in self.afr.children}
-        self.afr.absences.log_missing(self.afr.kept_out, reasons.__getitem__)
+        self.afr.offline_log.log_missing(self.afr.kept_out, reasons.__getitem__)
 
     async def prepare_eject(self, name: str) -> None:
         child = self.afr.copies.names.index(name)

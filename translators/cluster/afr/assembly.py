@@ -62,13 +62,13 @@ class Assembly(ReplicaSet):
     application_locks: ApplicationLocks = attrs.field(init=False, repr=False)
     content_changes: DataWriter = attrs.field(init=False, repr=False)
     name_changes: EntryWriter = attrs.field(init=False, repr=False)
-    known: MembershipMonitor = attrs.field(init=False, repr=False)
-    filling: ResyncMarkers = attrs.field(init=False, repr=False)
+    monitor: MembershipMonitor = attrs.field(init=False, repr=False)
+    resync_markers: ResyncMarkers = attrs.field(init=False, repr=False)
     crawler: HealDaemon = attrs.field(init=False, repr=False)
     indices: JoinedIndices = attrs.field(init=False, repr=False)
-    absences: OfflineLog = attrs.field(init=False, repr=False)
-    told_behind: StaleMarkers = attrs.field(init=False, repr=False)
-    doing_without: DegradedLocks = attrs.field(init=False, repr=False)
+    offline_log: OfflineLog = attrs.field(init=False, repr=False)
+    stale_markers: StaleMarkers = attrs.field(init=False, repr=False)
+    degraded_locks: DegradedLocks = attrs.field(init=False, repr=False)
 
     async def start(self) -> None:
         """Create the components.
@@ -77,13 +77,13 @@ class Assembly(ReplicaSet):
         """
         salt = self.seams.random.getrandbits(32).to_bytes(4, "big")
         copies = self.copies = Copies(self.name, self.children, self.asked_quorum, self._keys(), salt)
-        self.absences = OfflineLog(copies)
-        self.doing_without = DegradedLocks(self)
-        self.behind = OutdatedReplicas(copies, ends_with_heal=self.self_heal_daemon, changed=self._publish_outdated)
-        self.told_behind = StaleMarkers(self)
+        self.offline_log = OfflineLog(copies)
+        self.degraded_locks = DegradedLocks(self)
+        self.outdated = OutdatedReplicas(copies, ends_with_heal=self.self_heal_daemon, changed=self._publish_outdated)
+        self.stale_markers = StaleMarkers(self)
         clock = self.seams.clock
         self.laggards = Fencing(
-            copies, self.laggard_timeout, clock, self.update_members, lambda child: self.known.probe(child)
+            copies, self.laggard_timeout, clock, self.update_members, lambda child: self.monitor.probe(child)
         )
         self.suspects = UncleanReplicas(copies)
         self.clocks = Clocks(copies, self.suspects, clock)
@@ -96,9 +96,9 @@ class Assembly(ReplicaSet):
         self.application_locks = ApplicationLocks(self, self.files, self.caller_locks)
         self.content_changes = DataWriter(self, self.transactions, self.files, self.application_locks)
         self.name_changes = EntryWriter(self, self.transactions, self.content_changes.prelock_new_file)
-        self.known = MembershipMonitor(self, self.update_members, self._update_down_reason)
-        self.changed = self.known.generations.changed
-        self.filling = ResyncMarkers(self)
+        self.monitor = MembershipMonitor(self, self.update_members, self._update_down_reason)
+        self.changed = self.monitor.generations.changed
+        self.resync_markers = ResyncMarkers(self)
         self.healer = self.crawler = HealDaemon(self)
         self.indices = JoinedIndices(self)
         if self.name in [node.name for node in children_first(self)[:-1] if isinstance(node, ReplicaSet)]:
@@ -134,29 +134,29 @@ class Assembly(ReplicaSet):
         elif isinstance(event, Contention):
             self._contended(event)
         elif isinstance(event, ChildUp):
-            self.known.link_up(child)
+            self.monitor.link_up(child)
             self.laggards.back(child)
         elif isinstance(event, ChildDown):
-            self.absences.went(child, event.reason)
+            self.offline_log.went(child, event.reason)
             self.laggards.cut(child)
             self.suspects.went(child)
-            self.known.link_down(child)
+            self.monitor.link_down(child)
         elif isinstance(event, ChildChanged):
             self.copies.generation += 1
             self.transactions.close_all_soon()  # a brick that reconnected below the child has none of their locks
             self.application_locks.changed(child)
             self.crawler.wake()
             self._notify_parents(better=True)
-            self.known.changed(child)
+            self.monitor.changed(child)
 
     def _about_to_stop(self) -> None:
-        self.absences.close()
-        self.told_behind.close()
-        self.known.close()
+        self.offline_log.close()
+        self.stale_markers.close()
+        self.monitor.close()
         self.laggards.close()
         self.application_locks.close()
         self.transactions.disable_eager_locks()
-        self.known.generations.close()
+        self.monitor.generations.close()
 
     def _contended(self, event: Contention) -> None:
         """Handle lock contention: release an eager lock now if it is idle, or else after the current change."""
@@ -171,11 +171,11 @@ class Assembly(ReplicaSet):
         `better` means that a child connected or reported new state, so operations that failed may now succeed.
         """
         members, was_unclean = self.copies.members, self.suspects.decisive
-        self.told_behind.exchange()
+        self.stale_markers.exchange()
         members.select_serving(self.laggards.fenced)
         online, active = members.in_state(MemberState.ONLINE), members.in_state(MemberState.ONLINE, MemberState.FENCED)
         arrived, departed = online - members.online, members.active - active
-        self.absences.log_returns(active)
+        self.offline_log.log_returns(active)
         for child in sorted(online ^ members.online):  # it holds none of the locks of the changes in flight
             self.copies.generation += 1
             self.transactions.child_state_changed(child)
@@ -184,8 +184,8 @@ class Assembly(ReplicaSet):
         members.refresh()
         if arrived:
             self.crawler.wake()
-            self.known.generations.came_up()
-            if self.behind.being_healed():
+            self.monitor.generations.came_up()
+            if self.outdated.being_healed():
                 self.tasks.start_daemon(watch(self))
         for child in sorted(departed):
             members[child].departures += 1
@@ -193,16 +193,16 @@ class Assembly(ReplicaSet):
             self.files.went(child)
             self.application_locks.went(child)
         self.application_locks.wake()
-        if self.known.checking:
-            self.filling.mark_where_needed()
+        if self.monitor.checking:
+            self.resync_markers.mark_where_needed()
             for child in sorted(members.rolled_back & members.quarantined):
-                self.filling.mark_rolled_back(child, self.known.generations.witnesses(child))
-        self.doing_without.update()
+                self.resync_markers.mark_rolled_back(child, self.monitor.generations.witnesses(child))
+        self.degraded_locks.update()
         self._notify_parents(better or self.suspects.decisive != was_unclean)
 
     def _publish_outdated(self) -> None:
-        self.doing_without.update()
-        self.told_behind.update()
+        self.degraded_locks.update()
+        self.stale_markers.update()
 
     def _notify_parents(self, better: bool) -> None:
         """Report this node's state to its parents. It is not reported down until every child has reported in."""
@@ -227,12 +227,12 @@ class Assembly(ReplicaSet):
 
     @property
     def _status(self) -> AfrStatus:
-        return AfrStatus(self, self.known)
+        return AfrStatus(self, self.monitor)
 
     @property
     def kept_out(self) -> Mapping[str, str]:
         """The rejected replicas, by name, each with the reason and the remedies as text."""
-        return as_text(self._status.rejected()) if hasattr(self, "known") else {}
+        return as_text(self._status.rejected()) if hasattr(self, "monitor") else {}
 
     @property
     def left_out(self) -> Mapping[str, str]:
@@ -243,7 +243,9 @@ class Assembly(ReplicaSet):
     def stale_replicas(self) -> dict[str, list[str]]:
         """A map from each replica that missed changes by this client to the replicas that have them."""
         name_of = self.copies.name_of
-        return {name_of(child): sorted(map(name_of, self.behind.newer_than(child))) for child in self.behind.children}
+        return {
+            name_of(child): sorted(map(name_of, self.outdated.newer_than(child))) for child in self.outdated.children
+        }
 
     def inherit_stale_replicas(self, stale: Mapping[str, Collection[str]]) -> None:
         """Adopt another client's `stale_replicas`, except where a newer replica is online beside the stale one."""
@@ -251,12 +253,12 @@ class Assembly(ReplicaSet):
         for name in stale.keys() & numbers.keys():
             newer = frozenset(numbers[each] for each in numbers.keys() & stale[name])
             if newer and not (numbers[name] in up and newer & up):
-                self.behind.missed([numbers[name]], newer)
+                self.outdated.missed([numbers[name]], newer)
                 self.update_members(better=False)
 
     @property
     def settled(self) -> bool:
-        return self.known.settled
+        return self.monitor.settled
 
     @property
     def health(self) -> str:
@@ -309,25 +311,25 @@ class Assembly(ReplicaSet):
         Raise EINVAL if there is no such child or no other child to resync from, ENOTCONN if a child is unreachable, and
         ENOTEMPTY if the disk belongs to another mirror and `join` is false.
         """
-        await self.known.quiet()
+        await self.monitor.quiet()
         if len(self.copies.up) > 1 and child_name in self.kept_out:
             with suppress(OSError):  # a failing disk must not block the replacement of another
                 await self.heal(told=told)
         self.crawler.after_accept = []
         numbers = [number for number, child in enumerate(self.children) if child.name == child_name]
-        for other in [other for number in numbers for other in self.known.generations.discard_former(number)]:
-            self.known.probe(other)
-            await self.known.quiet()
-        await accept(self, self.known, self.filling, child_name, join)
-        self.behind.abandon(numbers[0])
+        for other in [other for number in numbers for other in self.monitor.generations.discard_former(number)]:
+            self.monitor.probe(other)
+            await self.monitor.quiet()
+        await accept(self, self.monitor, self.resync_markers, child_name, join)
+        self.outdated.abandon(numbers[0])
 
     async def older_than(self, child_name: str) -> list[str]:
         """Return the replicas known to lack changes that only this child's former disk has.
 
         Accepting a new disk in its place abandons those changes.
         """
-        await self.known.quiet()
-        return older_than(self, self.known, child_name)
+        await self.monitor.quiet()
+        return older_than(self, self.monitor, child_name)
 
     async def take_out(self, copy: str) -> None:
         """Permanently remove a replica that is offline or not in the spec.
@@ -335,15 +337,15 @@ class Assembly(ReplicaSet):
         Afterwards this graph must be closed and reopened without the replica. Raise EINVAL, EBUSY or ENOTCONN as
         `reconfigure.take_out` does.
         """
-        await self.known.quiet()
+        await self.monitor.quiet()
         number = require_removable(self, copy)
         if number in self.copies.left_out:
             await require_known_to_none(self, self.copies.members.identities, number)
-        self.behind.abandon(number)
-        self.told_behind.withdrawn = True
+        self.outdated.abandon(number)
+        self.stale_markers.withdrawn = True
         self.update_members(better=True)  # abandon its unique changes so the others can serve
         await self.rest()
-        await take_out(self, self.known, self.filling, lambda: self.crawler.candidates(False), copy)
+        await take_out(self, self.monitor, self.resync_markers, lambda: self.crawler.candidates(False), copy)
 
     async def heal(
         self,
@@ -359,7 +361,7 @@ class Assembly(ReplicaSet):
         `full` compares the whole tree. `policy` resolves split-brain. `name` restricts the heal to one directory entry.
         `told` is called for each object as soon as it is healed. `pace` throttles the heal.
         """
-        await self.known.quiet()
+        await self.monitor.quiet()
         await self.rest()
         report = await self.crawler.heal(gfid, full, policy, name, told, pace, waits_for_others=True)
         if gfid is None and report.failed and await self.crawler.drop_unwanted_copies(report.failed, full):

@@ -158,7 +158,7 @@ class ReplicaSet(AfrSettings):
     """The shared state of `Afr`. `Assembly.start` creates the components."""
 
     copies: Copies = attrs.field(init=False, repr=False)
-    behind: OutdatedReplicas = attrs.field(init=False, repr=False)
+    outdated: OutdatedReplicas = attrs.field(init=False, repr=False)
     laggards: Fencing = attrs.field(init=False, repr=False)
     suspects: UncleanReplicas = attrs.field(init=False, repr=False)
     clocks: Clocks = attrs.field(init=False, repr=False)
@@ -167,7 +167,7 @@ class ReplicaSet(AfrSettings):
     transactions: Transactions = attrs.field(init=False, repr=False)
     files: FilesInUse = attrs.field(init=False, repr=False)
     healer: Healer = attrs.field(init=False, repr=False)
-    filling: ResyncState = attrs.field(init=False, repr=False)
+    resync_markers: ResyncState = attrs.field(init=False, repr=False)
     changed: Callable[[], None] = attrs.field(init=False, repr=False)
     """Must be called after each change, to schedule a new generation number."""
     mirrors_above: MirrorClients = attrs.field(init=False, factory=MirrorClients, repr=False)

@@ -498,15 +498,15 @@ class HealDaemon:
                 raise
 
     async def _heal_everything(self, new_run: Callable[[], HealSweep], full: bool, pace: Throttle) -> HealReport:
-        being_filled, behind = self.afr.filling.under_way(), self.afr.behind.being_healed()
+        being_filled, behind = self.afr.resync_markers.under_way(), self.afr.outdated.being_healed()
         self.at_work = HealProgress(self.afr.seams.clock, pace)
         run = new_run()
         try:
             report = await (self._heal_fully(run) if full else self._heal(None, run))
         finally:
             self.at_work = None
-        self.afr.behind.healed(behind, report)
-        await self.afr.filling.end_if_resynced(being_filled, report, compared=full)
+        self.afr.outdated.healed(behind, report)
+        await self.afr.resync_markers.end_if_resynced(being_filled, report, compared=full)
         self._set_trouble(f"has met: {run.fault}" if run.fault else "")
         if report.healed or full:
             marked = await self.marked() if report.split_brain else None

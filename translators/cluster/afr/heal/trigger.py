@@ -79,7 +79,7 @@ class HealTrigger:
             if self.afr.state is not State.UP or not self.afr.may_heal:
                 continue  # the healer wakes as soon as more children are up
             for child in sorted(self.afr.copies.up):  # a disk may have been restored in place
-                self.afr.known.probe(child)
+                self.afr.monitor.probe(child)
             before = marked
             with suppress(OSError):
                 marked = await self.afr.crawler.marked() or set()

@@ -261,7 +261,7 @@ class StaleMarkers:
 
     def update(self) -> None:
         """Update this client's markers. Call when a replica becomes outdated or is known to be healed."""
-        behind, members, keys = self.afr.behind, self.afr.copies.members, self.afr.copies.keys.pending
+        behind, members, keys = self.afr.outdated, self.afr.copies.members, self.afr.copies.keys.pending
         refused = members.admitted - members.may_serve(members.admitted)
         children = () if self.withdrawn else behind.children & self._disks.keys()
         wanted = {(child, behind.newer_than(child), ENDING if child in refused else EARLY_ENDING) for child in children}

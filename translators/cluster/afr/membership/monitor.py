@@ -547,7 +547,7 @@ class MembershipMonitor:
             gone = frozenset(replica for replica, key in enumerate(copies.keys.pending) if key not in listed)
             copies.forgotten = gone.difference(range(len(copies.children)))
             for replica in gone:
-                self._afr.behind.abandon(replica)
+                self._afr.outdated.abandon(replica)
 
     def _order_on(self, child: int) -> MemberOrder:
         """Return the replicas' positions in the lists on this child's root.

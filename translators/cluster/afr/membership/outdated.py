@@ -58,7 +58,7 @@ def find_outdated(afr: ReplicaSet) -> Mapping[int, frozenset[int]]:
     if not _uses_markers(afr):
         return {}
     up, members = afr.copies.up, afr.copies.members
-    found = {child: newer & up for child, newer in afr.behind.being_healed()}
+    found = {child: newer & up for child, newer in afr.outdated.being_healed()}
     if len(afr.copies.names) == len(up) == 2:
         one, other = sorted(up)
         if members[one].blames_peers != members[other].blames_peers:
@@ -89,7 +89,7 @@ async def remember_blamed_copy(afr: ReplicaSet) -> None:
         async with aclosing(copies_with_counters(afr, marked)) as found:
             async for _, copies in found:
                 if away := lacking(copies) - afr.copies.up - copies.keys():
-                    afr.behind.missed(away, frozenset(copies))
+                    afr.outdated.missed(away, frozenset(copies))
                     return
 
 
@@ -561,15 +561,15 @@ POLL_SECONDS = 1.0
 
 async def watch(afr: ReplicaSet) -> None:
     """Poll until no outdated replica can currently be healed. Call when a replica comes back online."""
-    if afr.behind.is_watched:
+    if afr.outdated.is_watched:
         return
-    afr.behind.is_watched = True
-    while afr.behind.being_healed():
+    afr.outdated.is_watched = True
+    while afr.outdated.being_healed():
         await afr.seams.clock.sleep(POLL_SECONDS)
-        behind = afr.behind.being_healed()
+        behind = afr.outdated.being_healed()
         # The counters of a change in flight may not be on disk yet.
         if not afr.copies.under_way and not afr.transactions.any_open and await nothing_is_pending(afr):
-            afr.behind.healed(behind, HealReport())
+            afr.outdated.healed(behind, HealReport())
             with suppress(OSError):
-                await afr.filling.clear_outdated()
-    afr.behind.is_watched = False
+                await afr.resync_markers.clear_outdated()
+    afr.outdated.is_watched = False

@@ -214,7 +214,7 @@ class Change(Generic[R]):
         self._outcomes, self.done_on = outcomes, succeeded & transaction.good_in_all or succeeded & transaction.good
         self.blame, self.missed_by = verdict.blame, verdict.blame | transaction.afr.copies.left_out
         if self.blame:
-            transaction.afr.behind.missed(self._unaware(outcomes), self.done_on)
+            transaction.afr.outdated.missed(self._unaware(outcomes), self.done_on)
         if self.missed_by:
             self.journal_missed()
         transaction.happened(self.missed_by)

@@ -285,14 +285,14 @@ async def test_if_a_child_drops_its_id_without_an_error_no_child_is_checked(chil
     top = Afr("mirror", switches)
     async with Graph(top):
         assert top.copies.up == {0, 1}
-        assert not top.known.checking
+        assert not top.monitor.checking
 
 
 async def test_a_child_that_is_asked_again_stays_known() -> None:
     async with mirror_of_stores(disks(2)) as bench:
         for switch in bench.switches:
             switch.rise(ChildChanged(switch))
-        assert afr_of(bench).known.checking
+        assert afr_of(bench).monitor.checking
         assert afr_of(bench).copies.up == {0, 1}
 
 

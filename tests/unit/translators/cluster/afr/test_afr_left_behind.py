@@ -51,7 +51,7 @@ async def test_a_heal_ends_that_also_if_it_began_before_another_program_noted_it
     async with volgraph.open(without_healer(folder)) as volume:
         (afr,) = volume.graph.find(Afr)
         await volume.heal()
-        await afr.filling._mark(1, ResyncMarker(("a",), all_blamed=True, is_outdated=True))
+        await afr.resync_markers._mark(1, ResyncMarker(("a",), all_blamed=True, is_outdated=True))
         afr.copies.members[1].resync = None  # as if another program had written it
         await volume.heal()
     (folder / "a").rename(folder / "away")
@@ -91,9 +91,9 @@ async def test_a_heal_that_is_faster_than_the_note_leaves_none() -> None:
 
         async def note_late() -> None:
             await held.wait()
-            await afr.filling._mark(1, ResyncMarker(("b0",), all_blamed=True, is_outdated=True))
+            await afr.resync_markers._mark(1, ResyncMarker(("b0",), all_blamed=True, is_outdated=True))
 
-        afr.filling.writes.append(afr.tasks.start(note_late()))
+        afr.resync_markers.writes.append(afr.tasks.start(note_late()))
         async with anyio.create_task_group() as group:
             group.start_soon(afr.heal)
             await anyio.wait_all_tasks_blocked()
@@ -106,7 +106,7 @@ async def test_a_program_that_notes_it_after_the_heal_of_another_one_takes_it_ba
     async with volgraph.open(without_healer(folder)) as volume:
         (afr,) = volume.graph.find(Afr)
         await volume.heal()
-        await afr.filling.mark_outdated(1, [0])
+        await afr.resync_markers.mark_outdated(1, [0])
         assert not any(member.resync for member in afr.copies.members)
 
 
@@ -134,7 +134,7 @@ async def test_a_disk_that_is_not_accepted_changes_nothing(folder: Path) -> None
 async def test_two_copies_that_each_miss_changes_of_the_other_work_together(folder: Path) -> None:
     async with volgraph.open(afr := without_healer(folder)):
         for child in (0, 1):
-            await afr.filling.mark_outdated(child, [1 - child])
+            await afr.resync_markers.mark_outdated(child, [1 - child])
     async with volgraph.open(afr := without_healer(folder)) as volume:
         assert await volume.read_bytes("/f") == b"new"
         assert (await volume.heal()).clean

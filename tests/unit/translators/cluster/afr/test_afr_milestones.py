@@ -403,7 +403,7 @@ async def test_what_a_disk_has_noted_counts_while_another_one_is_in_its_place(th
             with pytest.raises(OSError, match="b1 would lack changes that only the former disk of b0"):
                 await accept(bench.graph, "b0", anyway=False)
             await accept(bench.graph, "b0", anyway=True)
-            await afr.known.quiet()
+            await afr.monitor.quiet()
             assert afr.copies.up == {0, 1}
 
 
@@ -624,7 +624,7 @@ async def test_of_two_clients_that_pass_milestones_at_once_the_higher_number_sta
         await slow.write("d/f", b"precious")
         afr = afr_of(slow)
         gate = Gate(slow.switches[0], "fsyncdir")
-        async with gate.holding(afr.known.generations._advance_once):
+        async with gate.holding(afr.monitor.generations._advance_once):
             await written(stores, b"precious")
             assert numbers(stores[1]) == [3, 3]
             gate.open()
