@@ -30,7 +30,7 @@ def reject_shadowing_fields(cls: type, base: type, allowed: Collection[str]) -> 
             continue
         if hasattr(base, field.name) or field.name in attrs.fields_dict(base):
             raise TranslatorClassError(
-                f"{cls.__name__}: the field {field.name} hides {base.__name__}.{field.name}: give it another name"
+                f"{cls.__name__}: the field {field.name} hides {base.__name__}.{field.name}: rename the field"
                 f" (an option keeps its name in specs with key='{field.name.replace('_', '-')}')"
             )
 
@@ -83,7 +83,7 @@ def misspelt_fops(cls: type[Fops]) -> Iterator[tuple[FunctionType, str]]:
         from difflib import get_close_matches  # deferred: few applications have plugins
 
         for fop in get_close_matches(name, FOPS, n=1, cutoff=SIMILARITY_MIN):
-            yield method, f"{cls.__name__}.{name} is no fop: did you mean {fop}?"
+            yield method, f"{cls.__name__}.{name} is not a fop: did you mean {fop}?"
 
 
 # --- plugin classes and their source ----------------------------------------------------------------------------------

@@ -51,8 +51,8 @@ class FopKind(Enum):
     LIST = "reads a directory"
     DATA = "changes the contents of a file"
     METADATA = "changes attributes of an object"
-    ENTRY = "changes names in a directory"
-    LOCK = "takes or gives back a lock"
+    ENTRY = "changes directory entries"
+    LOCK = "acquires or releases a lock"
     OTHER = "anything else"
 
 

@@ -236,7 +236,7 @@ class Graph(RetiredOptions):
         self.nodes = children_first(self.top)
         for node in self.nodes:
             if node._graph is not None:
-                raise fail(errno.EBUSY, f"{node.name} already belongs to a graph; a Translator opens once")
+                raise fail(errno.EBUSY, f"{node.name} already belongs to a graph; a Translator can be opened only once")
         self._connect()
 
     def _connect(self) -> None:

@@ -48,8 +48,8 @@ def problems_of(node: Translator, known: Mapping[Translator, Capabilities]) -> I
             listed = ", ".join(sorted(each.value for each in lacking))
             yield (
                 None,
-                f"child '{child.name}' lacks what this node needs: {listed}",
-                "use a child that has all of these",
+                f"child '{child.name}' lacks required capabilities: {listed}",
+                "use a child that supports all of them",
             )
 
 
@@ -94,11 +94,13 @@ def check(graph: Graph) -> None:
     names: set[str] = set()
     for node in graph.nodes:
         if node.name in names:
-            hint = "give each node a name of its own: replication tells copies apart by their names"
+            hint = "give each node a unique name: replication identifies replicas by name"
             found.append((node, f"several nodes are called '{node.name}'", hint))
         names.add(node.name)
         if len(set(node.children)) < len(node.children):
-            found.append((node, "one of its children is given twice", "give each child once: it is one copy"))
+            found.append(
+                (node, "one of its children is listed twice", "list each child once: listing it again adds no replica")
+            )
         if not node.takes(len(node.children)):
             message = f"{node.type_name} does not take {len(node.children)} children"
             found.append((node, message, f"it takes {children_allowed(type(node))}"))
@@ -111,8 +113,8 @@ def check(graph: Graph) -> None:
 # --- linking ----------------------------------------------------------------------------------------------------------
 
 OWN_TYPE = (
-    "one of your own needs --plugin MODULE:CLASS, in Python types={TYPE: CLASS}, and for pandas an entry point, as"
-    " `volgraph new` writes it"
+    "for your own type, pass --plugin MODULE:CLASS, or types={TYPE: CLASS} in Python; pandas needs an entry point, as"
+    " created by `volgraph new`"
 )
 
 
@@ -133,7 +135,7 @@ def link(
     Raise a SpecError that lists every problem with its position.
     """
     if not isinstance(spec, Spec):
-        raise TypeError(f"link takes what `parse` or `load` has read, not {spec!r:.80}")
+        raise TypeError(f"link expects a Spec from `parse` or `load`, not {spec!r:.80}")
     linker = _Linker(spec, Types(types))
     linker.link(spec.volumes.values())
     chosen = top if top is not None else spec.top
@@ -261,7 +263,7 @@ class _Linker:
             self._problem(volume, volume.type, f"type '{name}' is not supported here: {why}", hint)
             return None
         if name in KNOWN_TO_GLUSTERFS:
-            hint = f"if GlusterFS's type is meant, leave the volume out; {OWN_TYPE}"
+            hint = f"if you mean GlusterFS's type, remove the volume; {OWN_TYPE}"
             self._problem(volume, volume.type, f"type '{name}' is known to GlusterFS, not supported here", hint)
             return None
         close = self._like(name)
@@ -303,7 +305,7 @@ class _Linker:
                 key, value = next((key, option.value) for key, option in written.items() if declared.matches(key))
                 close = options.nearest(name, list(self.spec.volumes))
                 hint = f"did you mean '{close}'?" if close else "define that volume earlier in the file"
-                self._problem(volume, value, f"option '{key}' names no volume: '{name}'", hint)
+                self._problem(volume, value, f"option '{key}' refers to an unknown volume: '{name}'", hint)
 
     def _has_no_effect(self, volume: Volume, text: str) -> None:
         self.without_effect.append((volume.name.text, f"volume {volume.name.text}: {text}"))

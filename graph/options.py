@@ -291,7 +291,7 @@ path = OptionType("path", _path, lambda value: _path(str(value)))
 """An absolute path. In a spec file it may also be relative; see `read_text`."""
 
 
-NO_BASE_DIR_HINT = "only the file of a spec has a folder where a relative path can begin: in a text write it from / on"
+NO_BASE_DIR_HINT = "a spec given as text has no directory for a relative path to start in: use an absolute path"
 
 
 def _resolve_relative(value: str, folder: str | None) -> str:
@@ -365,7 +365,7 @@ def read_text(
                 wrong[key] = Wrong(f"unknown option '{key}'", _hint(cls, key, declared))
             continue
         if not known.is_family and known.field in seen:
-            wrong[key] = Wrong(f"'{key}' is another name of '{seen[known.field]}', given before", "keep one of them")
+            wrong[key] = Wrong(f"'{key}' is an alias of '{seen[known.field]}', given before", "keep one of them")
             continue
         seen[known.field] = key
         try:
@@ -407,7 +407,7 @@ def _hint(cls: type[Translator], key: str, declared: Sequence[Option]) -> str:
     field = key.replace("-", "_")
     own = vars(cls).get("__init__")
     if isinstance(own, FunctionType) and field in own.__code__.co_varnames[1 : own.__code__.co_argcount]:
-        return f"{cls.__name__} has it as an argument of __init__: write `{field}: int = volgraph.option(...)` instead"
+        return f"{cls.__name__} declares it as a plain field: write `{field}: int = volgraph.option(...)` instead"
     close = nearest(key, known)
     if close is not None:
         return f"did you mean '{close}'?"

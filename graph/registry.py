@@ -74,21 +74,21 @@ KNOWN_TO_GLUSTERFS = frozenset(
 )
 """GlusterFS types that volgraph does not implement. A plugin may provide one."""
 
-SPREAD = "each file is on some of its subvolumes only"
-NO_CONTENTS = "its brick has names without contents"
-CODED = "its brick holds other bytes than applications see"
+SPREAD = "each file is stored on only some of its subvolumes"
+NO_CONTENTS = "its brick stores metadata but no file contents"
+CODED = "its brick stores encoded data"
 DATA_LAYOUT_TYPES: Mapping[str, str] = {
     **dict.fromkeys(("cluster/dht", "cluster/nufa", "cluster/switch", "cluster/map", "cluster/random"), SPREAD),
     "cluster/disperse": "each brick holds a part of each file",
     "cluster/stripe": "each brick holds a part of each file",
-    "features/cloudsync": "files may have moved to another store, and the bricks then hold empty ones",
+    "features/cloudsync": "files may have moved to another store, and the bricks then hold empty stubs",
     "features/arbiter": NO_CONTENTS,
     "features/thin-arbiter": NO_CONTENTS,
     "features/cdc": "the bricks send compressed bytes (network.compression)",
     **dict.fromkeys(("encryption/crypt", "encryption/rot-13"), CODED),
 }
 """Unimplemented types that must not be omitted from a spec, with reasons: files would look empty or corrupt."""
-USE_GLUSTERFS = "mount the volume with GlusterFS; a spec without this part would show files empty or damaged"
+USE_GLUSTERFS = "mount the volume with GlusterFS; without this translator files would appear empty or corrupt"
 
 
 class Types(Mapping[str, type[Translator]]):
@@ -98,14 +98,14 @@ class Types(Mapping[str, type[Translator]]):
         try:
             self._own = dict(own or {})
         except (TypeError, ValueError):
-            said = f"types has classes by their type names: write {{'my/type': MyClass}}, not {own!r:.80}"
+            said = f"types must map type names to classes: write {{'my/type': MyClass}}, not {own!r:.80}"
             raise TypeError(said) from None
 
     def __getitem__(self, name: str) -> type[Translator]:
         own = self._own.get(name)
         if own is not None:
             if not _is_translator_class(own):
-                raise TypeError(f"types has the classes themselves: write {{{name!r}: MyClass}}, not {own!r:.80}")
+                raise TypeError(f"the values of types must be classes: write {{{name!r}: MyClass}}, not {own!r:.80}")
             return _checked(own)
         if name in BUILT_IN:
             module, _, cls = BUILT_IN[name].partition(":")
@@ -126,7 +126,7 @@ def load_class(reference: str) -> type[Translator]:
     """Load the class `module:Class`, for `--plugin`. Raise ValueError with the reason if that fails."""
     module, _, name = reference.partition(":")
     if not module or not name:
-        raise ValueError(f"'{reference}' names no class: write module:Class")
+        raise ValueError(f"'{reference}' is not a class reference: write module:Class")
     from importlib.metadata import EntryPoint
 
     return _load(EntryPoint(name=reference, value=reference, group=GROUP))

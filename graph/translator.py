@@ -94,12 +94,12 @@ def as_node(value: object) -> Translator:
     """Return `value` if it is a translator. Raise TypeError otherwise, as for a name or a class."""
     if isinstance(value, Translator):
         return value
-    raise TypeError(f"a translator is wanted, such as Memory('a'), not {value!r:.80}")
+    raise TypeError(f"expected a translator, such as Memory('a'), not {value!r:.80}")
 
 
 def _as_tuple(children: Iterable[Translator]) -> tuple[Translator, ...]:
     if isinstance(children, str) or not isinstance(children, Iterable):
-        raise TypeError("the children of a translator stand in a list: write [child]")
+        raise TypeError("the children of a translator must be a list: write [child]")
     return tuple(map(as_node, children))
 
 

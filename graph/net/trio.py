@@ -70,7 +70,7 @@ class TrioListener:
                 except OSError as error:
                     if self._scope.cancel_called or error.errno == errno.EBADF:
                         return
-                    log.warning("cannot take a connection: %s", error)
+                    log.warning("cannot accept a connection: %s", error)
                     await trio.sleep(0.1)  # for example, out of descriptors: some may be freed
                     continue
                 try:

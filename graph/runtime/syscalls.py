@@ -199,5 +199,5 @@ def runtime_dir() -> str:
         os.mkdir(folder, 0o700)
     there = os.lstat(folder)
     if not stat.S_ISDIR(there.st_mode) or there.st_uid != os.geteuid():
-        raise PermissionError(errno.EPERM, "this folder belongs to another user", folder)
+        raise PermissionError(errno.EPERM, "the directory belongs to another user", folder)
     return folder

@@ -31,7 +31,7 @@ def test_types_that_are_no_classes(types, said):
 
 @pytest.mark.parametrize("child", ["a", Memory, None])
 def test_a_child_that_is_no_translator(child):
-    said = f"a translator is wanted, such as Memory('a'), not {child!r}"[:70]
+    said = f"expected a translator, such as Memory('a'), not {child!r}"[:70]
     with pytest.raises(TypeError, match=re.escape(said)):
         Afr("mirror", [child, child])
     with pytest.raises(TypeError, match=re.escape(said)) if child else pytest.raises(AttributeError):
@@ -62,5 +62,5 @@ def test_a_wait_that_is_no_number(wait):
 
 
 def test_a_text_that_was_not_parsed():
-    with pytest.raises(TypeError, match="link takes what `parse` or `load` has read, not 'volume a"):
+    with pytest.raises(TypeError, match="link expects a Spec from `parse` or `load`, not 'volume a"):
         volgraph.link(OWN)

@@ -36,7 +36,7 @@ OnError = Callable[[OSError], object]
 ONTO_ITSELF = "Cannot be copied onto or into itself"
 """The error message for a copy onto or into its source."""
 
-IN_A_BRICK = "Is a brick of the volume, or lies in one"
+IN_A_BRICK = "Is a brick of the volume, or is inside one"
 """The error message for a path in one of a volume's brick directories."""
 
 PROGRESS_BYTES = 16 << 20

@@ -79,7 +79,7 @@ def max_file_space(node: NodeStatus, holder: str = "") -> float:
 
 def no_room(name: str, lacking: float) -> OSError:
     """Return the error for a copy that is refused for lack of space."""
-    advice = f"the file that is there is unchanged: make {human(math.ceil(lacking))} of room, and copy again"
+    advice = f"the existing file is unchanged: free {human(math.ceil(lacking))} and copy again"
     return OSError(errno.ENOSPC, f"{os.strerror(errno.ENOSPC)} ({advice})", name)
 
 
@@ -342,7 +342,7 @@ class LocalTree:
         with opened(path, os.O_RDONLY, follow) as fd:
             st = os.fstat(fd)
             if not mode_bits.S_ISREG(st.st_mode):
-                raise OSError(errno.ESTALE, "Was a file when the copy began, and is none now", path)
+                raise OSError(errno.ESTALE, "Is no longer a regular file", path)
             yield LocalReader(path, fd, st.st_size)
 
     @asynccontextmanager
@@ -556,7 +556,7 @@ class VolumeTree:
         with suppress(OSError):  # the xattr is absent unless a mirror wrote it
             counters = (await top.getxattr(Call(), Loc(gfid), key)).values.get(key, b"") if not top.below else b""
         if is_arbiter_marker(counters):
-            raise OSError(errno.ENODATA, f"{top.name} has only the name of this file: other copies hold its bytes")
+            raise OSError(errno.ENODATA, f"{top.name} is an arbiter for this file: other replicas hold its contents")
 
     @asynccontextmanager
     async def writing(

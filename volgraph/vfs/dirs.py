@@ -64,12 +64,12 @@ class DirEntry(Generic[AnyStr]):
         """Return the attributes from the listing. Raise ENOTCONN if the entry's disk is offline."""
         self._require_unfollowed(follow_symlinks)
         if type(self.iatt) is TypeOnlyIatt and self.iatt.why == errno.ENOTCONN:
-            raise OSError(errno.ENOTCONN, "Its disk is away", self.path)
+            raise OSError(errno.ENOTCONN, "Its disk is offline", self.path)
         return stat_result(self.iatt)
 
     def _require_unfollowed(self, follow_symlinks: bool) -> None:
         if follow_symlinks and self.iatt.is_symlink:
-            raise ValueError(f"{self.path!r} is a symlink, which an entry does not follow: use the volume's stat")
+            raise ValueError(f"{self.path!r} is a symlink, which DirEntry does not follow: use Volume.stat")
 
     def __fspath__(self) -> AnyStr:
         return self.path
@@ -131,7 +131,7 @@ async def _entries(caller: Caller, directory: Gfid) -> Listed[Entry]:
             if piece.end or not piece.entries:
                 return Listed(found)
             if piece.entries[-1].offset == offset:
-                raise fail(errno.EIO, "a listing that does not go on")
+                raise fail(errno.EIO, "readdir made no progress")
             offset = piece.entries[-1].offset
     except OSError as error:
         return Listed(found, error)
@@ -141,7 +141,7 @@ async def _entries(caller: Caller, directory: Gfid) -> Listed[Entry]:
 
 def _checked(entry: Entry) -> Entry:
     if not entry.name or SLASH in entry.name or 0 in entry.name:
-        raise fail(errno.EIO, f"a listing with the name {entry.name!r}")
+        raise fail(errno.EIO, f"readdir returned the invalid name {entry.name!r}")
     return entry
 
 

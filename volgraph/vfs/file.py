@@ -64,9 +64,7 @@ class Mode:
     @lru_cache(maxsize=64)
     def parse(cls, mode: str) -> Mode:
         if "t" in mode:
-            raise ValueError(
-                f"invalid mode: {mode!r}; async files have bytes only: leave out the t, and encode the text"
-            )
+            raise ValueError(f"invalid mode: {mode!r}; async files are binary: omit the t, and encode the text")
         kinds = [letter for letter in mode if letter in "rwax"]
         if len(kinds) != 1 or len(set(mode)) != len(mode) or set(mode) - set("rwaxb+"):
             raise ValueError(f"invalid mode: {mode!r}; write one of r, w, a and x, and add + or b if you need them")
@@ -91,7 +89,7 @@ def octets(data: ReadableBuffer) -> memoryview:
     Callers that replace a file do this before they truncate it.
     """
     if isinstance(data, str):
-        raise TypeError("bytes are needed here, not text: write text.encode()")
+        raise TypeError("a bytes-like object is required, not str: write text.encode()")
     view = memoryview(data)
     return view.cast("B") if view.nbytes else memoryview(b"")
 
@@ -204,7 +202,7 @@ class File(Unpicklable):
                 wanted = self.size_at_open - offset + 1  # one byte more than expected, so that the reply signals EOF
             reply = await self._wind(self._top.readv, self._fd, wanted, offset)
             if len(reply.data) > wanted:
-                raise self._named(fail(errno.EIO, f"{len(reply.data)} bytes where {wanted} were asked for"))
+                raise self._named(fail(errno.EIO, f"{len(reply.data)} bytes returned for a read of {wanted}"))
             pieces.append(reply.data)
             offset += len(reply.data)
             if size is not None:

@@ -89,7 +89,7 @@ async def test_a_file_is_not_emptied_for_one_that_cannot_fit(
         else:
             error = await breaks_off(lambda: volume.copy_in(tmp_path / "new", "/f"))
             assert (error.errno, error.filename) == (errno.ENOSPC, "/f")
-            assert "the file that is there is unchanged: make 1.0 MiB of room" in str(error)
+            assert "the existing file is unchanged: free 1.0 MiB of room" in str(error)
         assert await volume.read_bytes("/f") == (new if fits else old)
 
 
@@ -144,7 +144,7 @@ def test_nor_does_fsspec_empty_one(how: str, tmp_path: Path, monkeypatch: pytest
             "cp": ("/long", "/old"),
             "get": ("/long", str(old)),
         }[how]
-        with pytest.raises(OSError, match="the file that is there is unchanged"):
+        with pytest.raises(OSError, match="the existing file is unchanged"):
             getattr(fs, how)(source, target)
         assert fs.cat("/old") == old.read_bytes() == b"old"
 

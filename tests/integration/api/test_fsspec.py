@@ -504,7 +504,7 @@ def test_a_file_of_a_brick_is_neither_put_into_its_volume_nor_got_from_there(url
     fs, _ = fsspec.url_to_fs(f"{url}/")
     fs.pipe({"/d/f": b"text"})
     for copy in (lambda: fs.put("a/d/f", "/d/f"), lambda: fs.get("/d/f", "b/d/f"), lambda: fs.get("/d/f", "a/new")):
-        with pytest.raises(OSError, match="lies in one") as caught:
+        with pytest.raises(OSError, match="is inside one") as caught:
             copy()
         assert caught.value.errno == errno.EINVAL
 

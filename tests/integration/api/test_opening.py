@@ -229,7 +229,7 @@ async def test_what_is_taken_for_a_volume_says_how_to_get_one(anyio_backend: str
 
 async def test_an_async_file_says_that_it_has_bytes_only(anyio_backend: str) -> None:
     async with volgraph.open(Memory("m")) as vol:
-        with pytest.raises(ValueError, match="async files have bytes only"):
+        with pytest.raises(ValueError, match="async files are binary"):
             vol.open("/f", "wt")
         with pytest.raises(TypeError, match="`async with`"), vol.open("/f", "w"):  # type: ignore[attr-defined]
             pass

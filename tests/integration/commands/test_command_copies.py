@@ -64,7 +64,7 @@ def test_what_is_neither_file_nor_directory_is_copied_with_r_only(run: Runner) -
 
 def test_a_directory_goes_not_into_its_own_brick_nor_the_brick_into_itself(run: Runner, tmp_path: Path) -> None:
     (tmp_path / "brick/d").mkdir()
-    complaint = ": Is a brick of the volume, or lies in one\n"
+    complaint = ": Is a brick of the volume, or is inside one\n"
 
     assert run("cp", "-r", "brick", "m.vol:/") == (1, "", f"volgraph: brick{complaint}")
     assert run("cp", "-r", "m.vol:/d", "brick/new") == (1, "", f"volgraph: brick/new{complaint}")

@@ -175,7 +175,7 @@ def test_a_copy_that_cannot_fit_on_the_disk_of_the_old_file_leaves_that_file() -
     Path("large").write_bytes(bytes([1]) * 100_000)
     on_a, on_b = (f"/d/e/{one_on(disk).name}" for disk in "ab")
     with volgraph.open_sync("p.vol", seams=seams_with(FullBelow("a"))) as vol:
-        with pytest.raises(OSError, match="the file that is there is unchanged"):
+        with pytest.raises(OSError, match="the existing file is unchanged"):
             vol.copy_in("large", on_a)
         vol.copy_in("large", on_b)
         assert (vol.read_bytes(on_a), vol.stat(on_b).st_size) == (on_a.encode(), 100_000)

@@ -93,7 +93,7 @@ def test_a_copy_without_the_bytes_is_not_taken_for_an_empty_file(
     disks.put("film.mkv", "film")
 
     assert main(["cp", "--copy", "c", f"{disks.spec}:/film.mkv", str(disks.folder / "out")]) == 1
-    assert "c has only the name of this file: other copies hold its bytes" in capsys.readouterr().err
+    assert "c is an arbiter for this file: other replicas hold its contents" in capsys.readouterr().err
     assert not (disks.folder / "out").exists()
     assert main(["cp", "--copy", "b", f"{disks.spec}:/film.mkv", str(disks.folder / "out")]) == 0
     assert (disks.folder / "out").read_text() == "film"

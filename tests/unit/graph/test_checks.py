@@ -42,7 +42,7 @@ def test_a_child_that_lacks_what_its_parent_needs_is_refused_with_the_same_words
         check(Graph(Replicator("c", (Layer("b", (Store("a"),)),))))
 
     (problem,) = of_spec.value.problems
-    assert problem.message == "child 'b' lacks what this node needs: inodelk and entrylk"
+    assert problem.message == "child 'b' lacks required capabilities: inodelk and entrylk"
     assert [problem] == of_program.value.problems
 
 

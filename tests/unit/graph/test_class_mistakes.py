@@ -16,7 +16,7 @@ SPEC = "volume a\n  type storage/memory\nend-volume\nvolume b\n  type my/own\n  
 def test_a_field_that_hides_a_part_of_every_translator_is_refused_when_the_class_is_made(name):
     body = {"__annotations__": {name: "int"}, name: option(integer(), default=0)}
 
-    with pytest.raises(TypeError, match=f"^Mine: the field {name} hides Translator.{name}: give it another name"):
+    with pytest.raises(TypeError, match=f"^Mine: the field {name} hides Translator.{name}: rename the field"):
         attrs.define(eq=False)(type("Mine", (Translator,), body))
 
 

@@ -24,7 +24,7 @@ BROKEN: dict[str, list[tuple[int, int, str]]] = {
     "link-keeps-the-data.vol": [(7, 8, "not supported here: files may have moved to another store")],
     "link-known-to-glusterfs.vol": [(7, 8, "known to GlusterFS, not supported here")],
     "link-namespace-is-a-child.vol": [(11, 20, "the namespace is one of the subvolumes")],
-    "link-namespace-unknown.vol": [(7, 20, "names no volume: 'names'")],
+    "link-namespace-unknown.vol": [(7, 20, "unknown volume: 'names'")],
     "link-no-children.vol": [(1, 8, "takes at least 1 subvolume, not 0")],
     "link-one-mistake-is-told-once.vol": [(2, 8, "unknown type 'storage/memmory'")],
     "link-option-by-two-names.vol": [(8, 10, "another name of 'listen-port'")],

@@ -21,7 +21,7 @@ async def method(self, *args):
 
 @pytest.mark.parametrize(("name", "meant"), [("wirtev", "writev"), ("opne", "open"), ("look_up", "lookup")])
 def test_it_is_told_once_where_the_method_stands(name, meant):
-    with pytest.warns(UserWarning, match=f"^Mine.{name} is no fop: did you mean {meant}") as told:
+    with pytest.warns(UserWarning, match=f"^Mine.{name} is not a fop: did you mean {meant}") as told:
         make(times=2, **{name: method})
 
     assert [(each.filename, each.lineno) for each in told] == [(__file__, method.__code__.co_firstlineno)]
@@ -35,7 +35,7 @@ def test_check_tells_it_too():
     with pytest.warns(UserWarning, match="wirtev"):
         checked = testing.check(lambda disk: Mine("mine", [disk]))
 
-    assert str(checked).splitlines()[1:] == ["Mine.wirtev is no fop: did you mean writev?"]
+    assert str(checked).splitlines()[1:] == ["Mine.wirtev is not a fop: did you mean writev?"]
 
 
 def test_other_methods_are_not_taken_for_fops():

@@ -73,7 +73,7 @@ def test_a_path_may_not_go_up_again(folder: Path) -> None:
 def test_a_text_without_a_file_has_no_folder(written: str, folder: Path) -> None:
     with pytest.raises(SpecError, match=r"is not an absolute path without '..'") as caught:
         volgraph.link(volgraph.parse(TEXT.format(directory=written)))
-    assert "in a text write it from / on" in str(caught.value)
+    assert "use an absolute path" in str(caught.value)
 
 
 def test_other_mistakes_of_the_spec_are_told_with_no_word_of_the_path(folder: Path) -> None:

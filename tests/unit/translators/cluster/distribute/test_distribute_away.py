@@ -218,7 +218,7 @@ async def test_no_attributes_are_made_up_for_a_file_whose_child_is_away(tmp_path
         async with aclosing(vol.scandir("/")) as entries:
             entry = await anext(entries)
         assert (entry.name, entry.is_file(), entry.has_attributes) == (new, True, False)
-        with pytest.raises(OSError, match="Its disk is away"):
+        with pytest.raises(OSError, match="Its disk is offline"):
             entry.stat()
         with pytest.raises(OSError, match="may have more"):
             await ls(Namespace(places=[], l=True, N=False), vol, VolumePath("v.vol", "/"))

@@ -62,7 +62,7 @@ def test_the_namespace_must_be_given_and_be_no_subvolume() -> None:
         (11, "cluster/unify needs option 'namespace'"),
     ]
     (found,) = problems(spec(namespace="nowhere"))
-    assert found == (13, "option 'namespace' names no volume: 'nowhere'")
+    assert found == (13, "option 'namespace' refers to an unknown volume: 'nowhere'")
 
 
 def test_what_a_scheduler_needs_is_told_where_it_is_missing_or_wrong() -> None:
