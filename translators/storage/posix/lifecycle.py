@@ -902,7 +902,7 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable):
 
 def _add_brick_path(error: OSError, directory: str) -> None:
     """Add the brick's directory to an error, because a descriptor or a relative name does not identify the brick."""
-    if hasattr(error, "remedies"):  # a refusal, which has a complete message
+    if error.filename is None and hasattr(error, "remedies"):  # a refusal whose message names the directory
         return
     subject = os.fsdecode(error.filename) if isinstance(error.filename, bytes | str) else ""
     if directory not in subject:

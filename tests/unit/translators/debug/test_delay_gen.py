@@ -144,6 +144,6 @@ def test_an_unknown_fop_is_told_at_its_place_with_the_nearest_one() -> None:
         link(parse(f"{brick}volume v\n type debug/delay-gen\n option enable stet\n subvolumes brick\nend-volume\n"))
 
     (problem,) = caught.value.problems
-    assert problem.message == "option 'enable': no fop is called 'stet': did you mean 'stat'?"
+    assert problem.message == "option 'enable': unknown fop 'stet': did you mean 'stat'?"
     assert problem.position is not None
     assert (problem.position.line, problem.position.column) == (6, 16)

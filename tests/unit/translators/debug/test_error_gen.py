@@ -156,12 +156,12 @@ def test_a_spec_gives_every_option_in_glusterfs_spellings_too() -> None:
 @pytest.mark.parametrize(
     ("line", "message"),
     [
-        ("enable writv", "option 'enable': no fop is called 'writv': did you mean 'writev'?"),
-        ("enable stat,zzzzzz", "option 'enable': no fop is called 'zzzzzz'"),
+        ("enable writv", "option 'enable': unknown fop 'writv': did you mean 'writev'?"),
+        ("enable stat,zzzzzz", "option 'enable': unknown fop 'zzzzzz'"),
         ("enable stat:101", "option 'enable': '101' is not a percentage: write a number from 0 to 100"),
-        ("enable read,readv:5", "option 'enable': 'readv' stands there twice"),
-        ("error-no ENOSPCE", "option 'error-no': no errno is called 'ENOSPCE': did you mean 'ENOSPC'?"),
-        ("error-no shortwrite", "option 'error-no': no errno is called 'shortwrite': did you mean 'short-write'?"),
+        ("enable read,readv:5", "option 'enable': 'readv' is listed twice"),
+        ("error-no ENOSPCE", "option 'error-no': unknown errno 'ENOSPCE': did you mean 'ENOSPC'?"),
+        ("error-no shortwrite", "option 'error-no': unknown errno 'shortwrite': did you mean 'short-write'?"),
         ("trigger-file now", "option 'trigger-file': 'now' is not an absolute path without '..'"),
         ("failure 101", "option 'failure': '101' is not a percentage: write a number from 0 to 100"),
     ],

@@ -153,5 +153,5 @@ def test_a_filter_with_an_unknown_fop_names_the_nearest_one() -> None:
     fields, wrong = read_text(Trace, {"include-ops": "lookup,writve", "exclude-ops": "read"})
 
     assert fields == {"exclude_ops": ("readv",)}
-    assert wrong["include-ops"].message == ("option 'include-ops': no fop is called 'writve': did you mean 'writev'?")
+    assert wrong["include-ops"].message == ("option 'include-ops': unknown fop 'writve': did you mean 'writev'?")
     assert wrong["include-ops"].in_value

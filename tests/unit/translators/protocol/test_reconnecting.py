@@ -395,6 +395,18 @@ def test_what_no_waiting_cures_is_named(backend: str, options: dict[str, str], c
     in_a_world(test, backend, auth={}, auth_login={"brick": "u"}, auth_password={"u": "p"})
 
 
+def test_each_failed_standby_gets_its_own_remedy(backend: str) -> None:
+    async def main() -> None:
+        client = Client("client", remote_host=f"east:{PORT},west:{PORT}", remote_subvolume="brick")
+        async with Graph(client, simulated(1, "client", SimNetwork(1))) as graph:
+            await graph.heard_from_top(60)
+            (problem,) = client.diagnose()
+            assert problem.code == Code.UNREACHABLE
+            assert sorted(remedy.host for remedy in problem.remedies) == ["east", "west"]
+
+    run(main, 1, backend)
+
+
 def test_a_server_that_takes_the_connection_and_does_not_answer_hangs(backend: str) -> None:
     async def main() -> None:
         network = SimNetwork(1)

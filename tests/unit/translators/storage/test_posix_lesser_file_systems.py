@@ -10,6 +10,7 @@ from tests.support.storage.bricks import AS_ROOT, running
 from tests.support.storage.sick import seams_with
 from volgraph.graph import Loc, XattropKind, fail
 from volgraph.graph.runtime.syscalls import Disk
+from volgraph.graph.status import remedies_of
 
 pytestmark = pytest.mark.anyio
 
@@ -38,7 +39,8 @@ async def test_a_disk_without_symlinks_is_refused_by_the_name_of_its_file_system
 
     said = str(caught.value)
     assert caught.value.errno == errno.EINVAL
-    assert all(each in said for each in (str(tmp_path), "(exfat)", "use a disk with ext4"))
+    assert all(each in said for each in (str(tmp_path), "(exfat)"))
+    assert "ext4" in remedies_of(caught.value)[0].purpose
     assert "\n" not in said
     assert list(tmp_path.iterdir()) == []  # nothing was left on it
 

@@ -248,8 +248,9 @@ async def test_a_brick_on_a_file_system_that_is_mounted_read_only(tmp_path: Path
     if told.returncode == 77 or "unshare" in told.stderr:
         pytest.skip("NOT RUN: no mounts of one's own here")
 
-    *names, verdict, status = [line for line in told.stdout.splitlines() if line][:7]
+    *names, verdict, status = [line for line in told.stdout.splitlines() if line and "hint: " not in line][:7]
     assert names == ["d", "empty", "s", "second", "tree"]
     assert verdict == "degraded: p is read-only"
+    assert "run: mount -o remount,rw " in told.stdout
     assert status.startswith("p (storage/posix) up, read-only, ")
     assert f"volgraph: {spec}:/new: Read-only file system\n" in told.stderr

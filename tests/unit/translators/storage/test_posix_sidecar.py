@@ -65,7 +65,7 @@ async def test_a_database_that_has_lost_a_table_is_refused_with_what_to_do(tmp_p
         pass
     with database(tmp_path) as opened:
         opened.execute(f"DROP TABLE {table}")
-    with pytest.raises(OSError, match=f"damaged .it has no table {table}.: restore it from a backup") as caught:
+    with pytest.raises(OSError, match=f"damaged .it has no table {table}.*\\nhint: restore it from a backup") as caught:
         async with running(tmp_path, "sidecar"):
             pass
     assert caught.value.errno == errno.EUCLEAN
@@ -76,7 +76,7 @@ async def test_what_is_no_database_is_refused_with_what_to_do(tmp_path: Path) ->
     async with running(tmp_path, "sidecar"):
         pass
     (tmp_path / ".glusterfs" / FILE_NAME).write_bytes(b"garbage" * 1000)
-    with pytest.raises(OSError, match=r"damaged .+: restore it from a backup") as caught:
+    with pytest.raises(OSError, match=r"damaged .+\nhint: restore it from a backup") as caught:
         async with running(tmp_path, "sidecar"):
             pass
     assert caught.value.errno == errno.EUCLEAN

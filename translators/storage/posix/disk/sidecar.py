@@ -111,9 +111,9 @@ class SidecarMetadata(InodeMetadata):
             return
         columns = [row[1] for row in self._database.execute("PRAGMA table_info(objects)")]
         if found or columns not in ([], _COLUMNS, _EARLIER):
-            raise refusal(
+            raise _unusable(
                 errno.EINVAL,
-                f".glusterfs/{FILE_NAME} has format {found}, and this version of volgraph supports only {FORMAT}",
+                f"the database has format {found}, and this version of volgraph supports only {FORMAT}",
                 Remedy("open the brick with the version that created it, or a later one"),
             )
         change = _FROM_EARLIER if columns == _EARLIER else ""
@@ -393,10 +393,16 @@ def _unsigned(ino: int) -> int:
     return ino % (1 << 64)
 
 
+def _unusable(code: int, message: str, *remedies: Remedy) -> OSError:
+    error = refusal(code, message, *remedies)
+    error.filename = f".glusterfs/{FILE_NAME}"
+    return error
+
+
 def _damaged(how: str) -> OSError:
-    return refusal(
+    return _unusable(
         errno.EUCLEAN,
-        f".glusterfs/{FILE_NAME} is damaged ({how})",
+        f"the database is damaged ({how})",
         Remedy("restore it from a backup"),
         Remedy("or replace the brick with a new one, and heal it or copy the old files into it through the volume"),
     )
