@@ -112,18 +112,20 @@ class Places:
             self._lacking.add((child, iatt.gfid))
         return has
 
-    async def _to_record(self, witness: int, iatt: Iatt, by_hand: bool) -> dict[bytes, PreImage]:
+    async def _to_record(self, witness: int, sink: int, iatt: Iatt, by_hand: bool) -> dict[bytes, PreImage]:
         """Return the pre-images that accompany the blame for a new object.
 
         - A file is journaled as a heal target.
         - For a directory whose creation the sink did not miss, the journal says that the sink merely lacks its entries.
           Otherwise they would count as missed moves, and if the directory was moved out of the brick, they would become
-          links to the moved files.
+          links to the moved files. One name is enough. It must not overwrite a change that the sink really missed.
         """
         healing = self.healing
         if iatt.is_dir and by_hand:
             entries = await entries_of(healing.child(witness), healing.call, iatt.gfid)
-            return {entry.name: LACKED for entry in entries[:1]}
+            journal = await merged_journal(healing.afr, healing.call, iatt.gfid)
+            names = [entry.name for entry in entries if journal.get(entry.name, {}).get(sink, LACKED) == LACKED]
+            return dict.fromkeys(names[:1], LACKED)
         return {CONTENTS: ours(iatt.gfid)} if iatt.is_file else {}
 
     async def _make(self, sink: int, name: bytes, iatt: Iatt, holders: Sequence[int], by_hand: bool) -> None:
@@ -134,7 +136,7 @@ class Places:
         """
         healing, node = self.healing, self.healing.child(sink)
         for witness in holders if sink not in healing.afr.suspects.being_recopied else ():
-            held = await self._to_record(witness, iatt, by_hand)
+            held = await self._to_record(witness, sink, iatt, by_hand)
             await healing.store(healing.keys.blame([sink], contents_of(iatt), held), [witness], iatt.gfid)
         healing.afr.copies.ask_again(iatt.gfid)
         asked: dict[str, Any] = {"gfid-req": iatt.gfid}
