@@ -448,6 +448,8 @@ def why_stale(entry: DirEntry, child: int) -> Judging[Rule | None]:
 
     if (yield from _was_moved_away(entry, child, pre_image)):
         return Rule.MOVED
+    if (yield from _was_moved_here(entry, child, pre_image)):
+        return None
     if (yield from _is_unchanged(directory, child, iatt, pre_image, entry.holders(iatt))):
         return Rule.REMOVED
     return None
@@ -481,6 +483,19 @@ def _was_moved_away(entry: DirEntry, child: int, pre_image: PreImage) -> Judging
     if pre_image.gfid != iatt.gfid:
         witnesses = frozenset(other for other in witnesses if not entry.is_outdated(other))
     return pre_image != LACKED and (yield from _any_has(witnesses, iatt.gfid))
+
+
+def _was_moved_here(entry: DirEntry, child: int, pre_image: PreImage) -> Judging[bool]:
+    """Return whether the object is not the journaled one, and a replica that missed its arrival still has it elsewhere.
+
+    It has not been removed then, although the journal of a write that it missed reads like that of a removal.
+    """
+    iatt = entry.objects[child]
+    if pre_image == UNKNOWN or any(each.gfid == iatt.gfid for each in pre_image.each):
+        return False
+    return (
+        yield from _any_has(list(filter(entry.has_missed, entry.directory.sources - entry.holders(iatt))), iatt.gfid)
+    )
 
 
 def _is_unchanged(
