@@ -68,14 +68,16 @@ def test_the_version_of_a_file_with_a_long_name_takes_its_place(run: Run) -> Non
     assert Path("a", name).read_bytes() == b"older"
 
 
-def test_a_listing_warns_of_folders_that_were_moved_into_each_other(caplog: pytest.LogCaptureFixture) -> None:
+def test_folders_that_were_moved_into_each_other_are_listed_and_fail_until_a_heal() -> None:
     with without("a") as vol:
         vol.rename("/trip", "/2019/trip")
     with without("b") as vol:
         vol.rename("/2019", "/trip/2019")
     with volgraph.open_sync("p.vol") as vol:
-        vol.listdir("/")
-        assert "until `volgraph heal`, directories may be missing" in caplog.text
+        assert sorted(vol.listdir("/")) == ["2019", "trip"]
+        with pytest.raises(OSError) as refused:
+            vol.listdir("/trip")
+        assert refused.value.errno == errno.EIO
         assert vol.heal().clean
         assert len(vol.listdir("/")) == 1
 

@@ -18,6 +18,7 @@ from volgraph.translators.cluster.afr import replicas as suspects
 from volgraph.translators.cluster.afr.changelog import Kind, packed
 from volgraph.translators.cluster.afr.locks.open_fds import OpenFiles
 from volgraph.translators.cluster.afr.read import inode_read, inspection, lookup
+from volgraph.translators.cluster.afr.reconcile.entry import DirEntry, Judging, Selection
 from volgraph.translators.cluster.afr.replica_set import ReplicaSet
 from volgraph.translators.cluster.afr.replicas import Copies, Inspection
 
@@ -46,10 +47,14 @@ async def an_open_that_most_refuse() -> None:
 
 
 def whoever_lacks_a_name_is_right() -> AbstractContextManager[object]:
-    async def lacking(afr: Any, call: Any, loc: Any, outcomes: dict[int, Outcome[Any]], parent: Any) -> Any:
-        return {child: outcome for child, outcome in outcomes.items() if outcome.errno == errno.ENOENT}
+    real = lookup.select_versions
 
-    return mock.patch.object(lookup, "deciding_votes", lacking)
+    def select(entry: DirEntry) -> Judging[Selection]:
+        if len(entry.objects) < len(entry.directory.members):
+            return Selection({})
+        return (yield from real(entry))
+
+    return mock.patch.object(lookup, "select_versions", select)
 
 
 async def a_name_that_one_copy_missed() -> None:

@@ -203,8 +203,6 @@ class Copies:
     """This client's transactions that have sent their pre-op but not their post-op, by directory."""
     forgotten: frozenset[int] = field(init=False, default=NOBODY)
     """Replicas missing from the spec that the operator has permanently removed since this process started."""
-    warned_of_moves: bool = field(init=False, default=False)
-    """Whether the warning that listings may lack directories until a heal has been logged."""
     skipped_mounts: set[tuple[Gfid, bytes, int]] = field(init=False, factory=set)
     """The mount points inside bricks that have been logged, as directory, name and child."""
     parted: set[Gfid] = field(init=False, factory=set)

@@ -25,7 +25,7 @@ from ..assembly import Assembly
 from ..changelog import Kind
 from ..quorum import direction, stand_ins
 from ..read.inspection import copies_of, look
-from ..reconcile.votes import competing
+from ..reconcile.queries import has_competing_versions
 from ..report import NOWHERE_WHOLE, difference
 from ..scan import walk
 from .compare import Seen, device, difference_of_xattrs, has_all, targets
@@ -227,7 +227,9 @@ class ConflictScan:
         afr, parent = self.afr, next(iter(directory.values()))
         try:
             holding = {number: copies[child.name] for number, child in enumerate(afr.children) if child.name in copies}
-            if all(iatt.is_dir for iatt in copies.values()) and not await competing(afr, parent, name, holding):
+            if all(iatt.is_dir for iatt in copies.values()) and not await has_competing_versions(
+                afr, parent, name, holding
+            ):
                 return False
             await afr.lookup(afr.copies.own_call(), Loc(parent=parent, name=name))
         except OSError as error:

@@ -35,8 +35,7 @@ from ..journal import first_journal_page, forget, read_journal
 from ..listing import list_directory
 from ..quorum import direction
 from ..read.inspection import ABSENT, copies_of, look, nothing_is_pending
-from ..read.lookup import lookup
-from ..reconcile.votes import disagree
+from ..read.lookup import disagree, lookup
 from ..replica_set import ReplicaSet
 from ..report import HealReport
 from ..scan import probe, walk

@@ -1,43 +1,64 @@
 """Lookup by name, in which the good copies of the parent directory decide which object is there.
 
-If they disagree, `reconcile.votes` determines whose replies count. A lookup also assigns a gfid to an object that has
-none, and detects changes that a dead client has abandoned.
+If the replicas differ, the healer's own rules decide (see `reconcile.entry`), so a lookup finds what a heal will keep.
+A lookup also assigns a gfid to an object that has none, and detects out-of-band renames and abandoned changes.
 """
 
 from __future__ import annotations
 
 import errno
+import math
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from typing import TypeVar
 
 import attrs
 
-from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Fd, Gfid, Iatt, Loc, LookedUp, Outcome, Xdata, fail
+from volgraph.graph import (
+    NULL_GFID,
+    ROOT_GFID,
+    Call,
+    Fd,
+    Gfid,
+    Iatt,
+    Loc,
+    LockType,
+    LookedUp,
+    Outcome,
+    Translator,
+    Xdata,
+    fail,
+    wind,
+)
 from volgraph.graph._attrs import frozen
 from volgraph.graph.errors import DAMAGED, UNUSABLE, ReplicasDiffer
 from volgraph.graph.features import PathHint, lookup_with_hint
 from volgraph.graph.xdata import SETTLE_KEY
+from volgraph.translators.common.missed_changes import LACKED, UNKNOWN
 
 from ..changelog import Kind, highest, is_dirty_key, without_own
-from ..journal import blame_contents, missed_nothing_at
-from ..listing import GLUSTERFS_OWN
+from ..journal import LACKING, blame_contents, blame_missing_entries, merged_journal, missed_nothing_at, pre_images_at
+from ..listing import GLUSTERFS_OWN, list_directory
 from ..locks.held import held
 from ..locks.internal import EntryLock, InodeLock, Lock
 from ..quorum import Copy, combined_error, conflict, contents_of, later_than_accusers, readable, with_agreed_drift
-from ..reconcile.votes import (
-    deciding_votes,
-    disagree,
-    locked_lookup,
-    record_lacking,
-    was_moved_out_of_band,
-    was_moved_out_with_parent,
-)
+from ..reconcile.entry import Directory, Rule, Selection, is_provisional, select_versions
+from ..reconcile.queries import OverBudget, Prober, read_entry, reader_view
 from ..replica_set import ReplicaSet
 from ..replicas import QUICK_BYTES_MAX, Inspection
 from .fast_path import fast_enoent, fast_lookup
 from .inode_read import good_copies, may_be_undone, quorum_attributes
-from .inspection import copies_of, inspect, inspection_of, look, reject_if_data_offline, reject_if_stale, require_quorum
+from .inspection import (
+    ABSENT,
+    copies_of,
+    inspect,
+    inspection_of,
+    look,
+    raise_no_good_copy,
+    reject_if_data_offline,
+    reject_if_stale,
+    require_quorum,
+)
 
 # --- abandoned changes ------------------------------------------------------------------------------------------------
 # A live client holds a lock while its dirty flag is set, so a flag without a lock was left by a dead client.
@@ -96,17 +117,17 @@ async def assign_gfid(
             outcomes = await look(afr, call, loc, asked)
             good = {child: outcomes[child] for child in voters if child in outcomes}
             known = {outcome.value.iatt.gfid for outcome in good.values() if outcome.value is not None}
-            nameless = [child for child, outcome in outcomes.items() if outcome.errno == errno.ENODATA]
-            saved = [child for child in nameless if child in good]
-            if known and nameless and not saved:  # a stale replica may have missed only other names
-                saved = sorted(await missed_nothing_at(afr, own, loc.parent, loc.name, nameless))
+            without_gfid = [child for child, outcome in outcomes.items() if outcome.errno == errno.ENODATA]
+            saved = [child for child in without_gfid if child in good]
+            if known and without_gfid and not saved:  # a stale replica may have missed only other names
+                saved = sorted(await missed_nothing_at(afr, own, loc.parent, loc.name, without_gfid))
             if known and not saved:
                 return  # the volume has since created another object there; a heal keeps both
             wanted = next(iter(known)) if len(known) == 1 else call.asked("gfid-req")
             if wanted is None:
                 raise fail(errno.ENODATA, f"{afr.name}: {loc.name!r} has no gfid yet")
             blaming = copies_of(afr.copies.keys, good)
-            for child in nameless:
+            for child in without_gfid:
                 # If the child is blamed for the previous object, that old blame would make a heal overwrite the
                 # out-of-band file. If it is resyncing, its disk may have come with old files.
                 is_old = child in afr.copies.unfilled and len(known) == 1
@@ -116,7 +137,7 @@ async def assign_gfid(
             found = [outcome.value.iatt for outcome in outcomes.values() if outcome.value is not None]
             if not found and (unusable := [each for each in outcomes.values() if each.errno in UNUSABLE]):
                 raise fail(unusable[0].errno, loc.name)
-            if nameless and len(found) > 1 and all(iatt.is_file for iatt in found):
+            if without_gfid and len(found) > 1 and all(iatt.is_file for iatt in found):
                 afr.copies.saved_anew.add(found[0].gfid)  # a common name does not make them identical
     refusing = [child for child in saved if child in outcomes and outcomes[child].errno == errno.ENODATA]
     if refusing and found and found[0].is_file and call.pid >= 0:
@@ -158,9 +179,179 @@ async def _still_lacks_gfid(afr: ReplicaSet, loc: Loc, child: int) -> bool:
     return child in outcomes and outcomes[child].errno == errno.ENODATA
 
 
+# --- locked lookup ----------------------------------------------------------------------------------------------------
+# If another client replaces the entry while a lookup is in flight, one replica returns the old object and another the
+# new one. Neither is wrong, so the lookup is repeated while no client can change the name.
+
+LOOKS_MAX = 16
+"""Maximum number of attempts while other clients hold the lock. Readers do not block on it: its holder may hang."""
+
+
+def disagree(outcomes: dict[int, Outcome[LookedUp]]) -> bool:
+    """Return whether only some replicas have the name, or they have different objects there."""
+    objects = {
+        None if outcome.value is None else outcome.value.iatt.gfid
+        for outcome in outcomes.values()
+        if outcome.ok or outcome.errno == errno.ENOENT
+    }
+    return len(objects) > 1
+
+
+async def _locked_lookup(
+    afr: ReplicaSet, call: Call, loc: Loc, asked: Xdata | None, voters: Collection[int]
+) -> tuple[dict[int, Outcome[LookedUp]], bool]:
+    """Repeat `look` for a name on which the `voters` disagreed, until they agree or the lock is obtained.
+
+    If neither happens, the name is changing constantly, and the directory's dirty flag shows that. Return the outcomes,
+    and whether they were obtained under the lock.
+    """
+    directory = await look(afr, call.with_xdata(None), Loc(loc.parent))
+    holders = sorted(child for child, outcome in directory.items() if outcome.ok)  # the others cannot lock a name in it
+    own, lock = Call(lk_owner=afr.copies.new_lock_owner()), EntryLock(Loc(loc.parent), loc.name, LockType.READ)
+    with afr.transactions.released((loc.parent,)):
+        for _ in range(LOOKS_MAX):
+            outcomes = await look(afr, call, loc, asked)
+            if not disagree({child: outcomes[child] for child in voters if child in outcomes}):
+                break
+            try:
+                async with held(afr, holders, own, lock, afr.name, wait=False):
+                    return await look(afr, call, loc, asked), True
+            except OSError as error:
+                if error.errno != errno.EAGAIN:
+                    break  # a child or the directory is gone, as the replies show
+    return outcomes, False
+
+
+# --- entries that were changed out of band ----------------------------------------------------------------------------
+# No counter leads a heal to them, so a lookup that meets one has it healed or journaled.
+
+
+async def _was_moved_out_with_parent(
+    afr: ReplicaSet, call: Call, loc: Loc, outcomes: Mapping[int, Outcome[LookedUp]]
+) -> bool:
+    """Return whether a replica has the file of this name but not its parent, although it missed no change there.
+
+    The parent was then moved out of the brick, which still finds the files in it by gfid. A write through the volume
+    would modify files that the user has moved out. Once the brick has the directory again, each of them counts as
+    renamed out of band and becomes a separate file.
+    """
+    without = {child for child, outcome in outcomes.items() if outcome.errno == errno.ESTALE} - afr.copies.unfilled
+    files = {each.value.iatt.gfid for each in outcomes.values() if each.value is not None and each.value.iatt.is_file}
+    if not without or len(files) != 1:
+        return False
+    parent = await inspect(afr, call, loc.parent)
+    for copy in parent.copies.values():
+        without -= {child for child in without if copy.record.pending[child][Kind.ENTRY]}
+    return bool(without) and await _has_other_name(afr, files.pop(), without)
+
+
+async def _was_moved_out_of_band(
+    afr: ReplicaSet,
+    parent: Inspection,
+    directory: Directory,
+    loc: Loc,
+    outcomes: dict[int, Outcome[LookedUp]],
+    iatt: Iatt,
+) -> bool:
+    """Return whether the object was renamed out of band on one replica.
+
+    Such a replica lacks this name, has the object under another, and is not blamed for a missed move. These are two
+    files now, and a write to one must not change the other. A file that is too large to copy while a caller waits is
+    not written until a heal has copied it.
+    """
+    absent = {child for child, outcome in outcomes.items() if outcome.errno == errno.ENOENT}
+    gfid, absent = iatt.gfid, absent - directory.interrupted - directory.silent
+    if not absent or not (iatt.is_dir or await _has_other_name(afr, gfid, absent)):
+        return False
+    in_same_directory = iatt.is_dir and not absent.isdisjoint(afr.copies.unfilled)
+    if any(copy.record.pending[child][Kind.ENTRY] for copy in parent.copies.values() for child in absent):
+        if await _was_only_missed(afr, parent, loc, gfid, absent):
+            return False
+        missed = await merged_journal(afr, afr.copies.own_call(), loc.parent)
+        absent -= {child for parts in missed.values() for child, pre_image in parts.items() if pre_image.gfid == gfid}
+        absent -= {child for child, pre_image in missed.get(loc.name, {}).items() if pre_image == UNKNOWN}
+        blamed = {child for child, pre_image in missed.get(loc.name, {}).items() if pre_image != LACKED}
+        # A replica that is blamed for this name may have missed a move from another directory, so finding the object
+        # under its old name there proves nothing.
+        in_same_directory = in_same_directory or bool(absent & blamed)
+    if not absent:
+        return False
+    has_sibling = (iatt.is_dir or in_same_directory) and await _has_sibling_name(afr, gfid, loc, absent)
+    if not has_sibling and (in_same_directory or not await _has_other_name(afr, gfid, absent)):
+        return False
+    if iatt.size > QUICK_BYTES_MAX and iatt.is_file and iatt.nlink == 1:
+        outcomes, _ = await _locked_lookup(afr, afr.copies.own_call(), loc, None, outcomes)
+        if disagree(outcomes):  # otherwise a client has moved it
+            afr.copies.parted.add(gfid)
+        return False
+    return True
+
+
+async def _was_only_missed(afr: ReplicaSet, parent: Inspection, loc: Loc, gfid: Gfid, absent: Collection[int]) -> bool:
+    """Return whether the `absent` replicas simply missed that the volume put the object at this name.
+
+    This is the common case. They must have it under no other name here, except names from which the volume has removed
+    it. Only the journal entries of these names are read, since thousands may have been missed and each one gets here.
+    """
+    call = afr.copies.own_call()
+    missed = await pre_images_at(afr, call, loc.parent, loc.name)
+    if any(missed.get(child, LACKED) == LACKED or child not in parent.copies for child in absent):
+        return False
+    try:
+        for child in sorted(absent):
+            for name in await afr.listing_cache.of(gfid, child, parent.copies[child].iatt):
+                if (await pre_images_at(afr, call, loc.parent, name)).get(child, LACKED).gfid != gfid:
+                    return False
+    except OSError:
+        return False
+    return True
+
+
+async def _has_sibling_name(afr: ReplicaSet, gfid: Gfid, loc: Loc, children: Collection[int]) -> bool:
+    """Return whether one of these children has the object under another name in the same directory.
+
+    The directory is listed, because not every brick finds a renamed directory by gfid before its new name has been
+    looked up.
+    """
+    for child in sorted(children):
+        try:
+            entries = await list_directory(afr.children[child], afr.copies.own_call(), loc.parent)
+        except OSError:
+            continue
+        if any(iatt.gfid == gfid for _, iatt in entries):
+            return True
+    return False
+
+
+def _record_lacking(
+    afr: ReplicaSet, parent: Inspection, loc: Loc, outcomes: dict[int, Outcome[LookedUp]], holders: Sequence[int]
+) -> None:
+    """Journal, for the next heal, that replicas which are not blamed yet lack a name or have it damaged.
+
+    A replica that came back during this lookup has not yet reported whom it blames.
+    """
+    for holder in [holder for holder in holders if holder in parent.copies][:1]:
+        pending = parent.copies[holder].record.pending
+        if not parent.changing and any(
+            outcome.errno in LACKING and not pending[child][Kind.ENTRY] for child, outcome in outcomes.items()
+        ):
+            afr.tasks.start(blame_missing_entries(afr, loc.parent, {holder: loc.name}))
+
+
+async def _has_other_name(afr: ReplicaSet, gfid: Gfid, children: Collection[int]) -> bool:
+    """Return whether one of these children, which lack a name, has the object under another."""
+    nodes = [afr.children[child] for child in sorted(children)]
+    return any(each.ok for each in await wind(nodes, Translator.lookup, afr.copies.own_call(), Loc(gfid)).all())
+
+
 # --- lookup -----------------------------------------------------------------------------------------------------------
 
 T = TypeVar("T", Loc, Fd)
+
+QUERIES_MAX = 1000
+"""A reader's budget for judging one entry, enough for a removed tree of about 300 files. Then the entry is healed."""
+RESTARTS_MAX = 3
+"""How often a lookup starts over because an object or a replica went away while the entry was being judged."""
 
 
 async def object_at(afr: ReplicaSet, call: Call, target: T) -> T:
@@ -175,7 +366,7 @@ async def object_at(afr: ReplicaSet, call: Call, target: T) -> T:
 
 
 async def lookup(
-    afr: ReplicaSet, call: Call, loc: Loc, settled: bool = False, may_wait: bool = True, way: PathHint = ()
+    afr: ReplicaSet, call: Call, loc: Loc, settled: bool = False, way: PathHint = (), restarts: int = RESTARTS_MAX
 ) -> LookedUp:
     """Look an object up.
 
@@ -187,19 +378,16 @@ async def lookup(
       lock if necessary.
     - If a client died while changing the name, a heal settles that change. This comes first if a server is offline,
       since that server may have the other half of the change.
-    - If they still disagree, some votes may not count (see `deciding_votes`).
-    - A heal settles the name if the object was moved out of band on one replica, if too few replicas have it, or if
-      they have different objects there. If only the operator can decide, it records the split-brain.
+    - If they still differ, `select_versions` decides. If it leaves several objects, or the result takes too long or
+      depends on how other directories are healed, the entry is healed first. If that fails, EIO is raised.
+    - A heal also settles the name if the object was moved out of band on one replica, or if too few replicas have it.
     - If one copy of a file may have been edited out of band, a heal determines which and journals that.
 
     With `settled`, the heals are skipped because they have already been done. Internal calls never trigger them.
 
-    `may_wait` is False if the caller holds the entry lock or is requesting it concurrently. No step can wait for that
-    lock then, so ESTALE is raised if the replicas differ.
-
     `way` is the ancestor chain of the object. ESTALE is raised unless it leads there on every replica.
     """
-    settled = settled or call.pid < 0 or not may_wait
+    settled = settled or call.pid < 0
     if loc.name.startswith(GLUSTERFS_OWN) and call.pid >= 0:
         raise fail(errno.EPERM, f"{afr.name}: this directory is the healer's own")
     voters = await good_copies(afr, call, loc.parent) if loc.name else frozenset(afr.copies.up)
@@ -219,15 +407,23 @@ async def lookup(
         return _merged(afr, answer, outcomes, voters) if asked else answer
     if (absence := fast_enoent(outcomes, voters)) is not None:
         raise absence
-    if loc.named and not settled and not way and await was_moved_out_with_parent(afr, call, loc, outcomes):
+    if loc.named and not settled and not way and await _was_moved_out_with_parent(afr, call, loc, outcomes):
         await afr.healer.settle_ancestors(loc.parent)
         generation, moment = afr.copies.generation, afr.copies.moment
         outcomes = await look(afr, call, loc, asked)
-    told = await _ask_again(afr, call, loc, asked, Told(generation, moment, outcomes), voters, may_wait, bool(way))
-    if told.differ_under_lock and not settled and (await inspect(afr, call, loc.parent)).may_change:
+    replies = await _ask_again(afr, call, loc, asked, Replies(generation, moment, outcomes), voters, bool(way))
+    if replies.differ_under_lock and not settled and (await inspect(afr, call, loc.parent)).may_change:
         await afr.healer.settle_in_doubt((loc.parent,))
         return await lookup(afr, call, loc, settled=True, way=way)
-    return await _by_votes(afr, call, loc, asked, told, voters, settled, may_wait)
+    try:
+        holders = await _holders(afr, call, loc, replies.outcomes, voters, settled)
+    except Overtaken:
+        if not restarts:
+            raise ReplicasDiffer(f"{afr.name}: {loc.name!r} keeps changing") from None
+        return await lookup(afr, call, loc, settled, way, restarts - 1)
+    if holders is None:
+        return await lookup(afr, call, loc, settled=True)
+    return await _reply(afr, call, loc, asked, replies, holders, settled)
 
 
 async def lookup_settled(afr: ReplicaSet, call: Call, loc: Loc) -> LookedUp:
@@ -256,38 +452,91 @@ async def _has_unknown_outcome(afr: ReplicaSet, gfid: Gfid, kinds: Collection[Ki
     return any(copy.record.dirty[kind] for copy in found.good.values() for kind in kinds)
 
 
-async def _by_votes(
+class Overtaken(Exception):
+    """The replies to a lookup are out of date."""
+
+
+async def _holders(
     afr: ReplicaSet,
     call: Call,
     loc: Loc,
-    asked: Xdata | None,
-    told: Told,
+    outcomes: dict[int, Outcome[LookedUp]],
     voters: Collection[int],
     settled: bool,
-    may_wait: bool,
-) -> LookedUp:
-    """Run the last three steps of `lookup`: decide which object has the name, and which copy supplies the reply."""
-    outcomes = told.outcomes
-    votes, moved, settled = await _count_votes(afr, call, loc, outcomes, voters, settled)
-    copies = copies_of(afr.copies.keys, outcomes)
-    found = {child: copies[child] for child in votes if child in copies}
-    if not found:
-        raise _absent(afr, votes)
-    iatts = [copy.iatt for copy in found.values()]
-    difference = conflict(iatts)
-    if loc.named and call.pid >= 0 and any(outcome.errno in DAMAGED for outcome in outcomes.values()):
-        record_lacking(afr, await inspect(afr, call, loc.parent), loc, outcomes, list(found))
-    unsettled = difference or moved or not afr.copies.quorum.met(found)
-    if loc.named and unsettled and not settled:
-        if moved and iatts[0].is_dir:
-            changed = await afr.healer.settle_location(loc.parent, iatts[0].gfid)
-        else:
-            changed = await afr.healer.settle(loc.parent, loc.name)
-        if changed or moved:  # another heal may have settled it first
-            return await lookup(afr, call, loc, settled=True)
+) -> frozenset[int] | None:
+    """Return the replicas that rightly have the object at `loc`, or None after a heal that the lookup must follow.
+
+    Raises ENOENT if the name does not exist, and EIO if only a heal or the operator can decide.
+    """
+    objects = {child: outcome.value.iatt for child, outcome in outcomes.items() if outcome.value is not None}
+    versions: Mapping[int, Iatt] = {child: iatt for child, iatt in objects.items() if child in voters}
+    lacks_parent = any(outcome.errno == errno.ESTALE for outcome in outcomes.values())
+    moved = None
+    if loc.named and objects and (lacks_parent or disagree(outcomes)):
+        parent = await inspect(afr, call, loc.parent)
+        if not parent.readable:
+            raise_no_good_copy(afr, loc.parent)
+        members = [child for child, outcome in outcomes.items() if outcome.ok or outcome.errno in ABSENT]
+        directory = reader_view(afr, loc.parent, parent, members)
+        if not directory.sources:
+            raise _absent(afr, outcomes, voters)
+        selection = await _select(afr, call, directory, loc.name, objects)
+        if selection is None:
+            if settled:
+                raise ReplicasDiffer(f"{afr.name}: {loc.name!r} must be healed first")
+            if lacks_parent:
+                await afr.healer.settle_ancestors(loc.parent)
+            await afr.healer.settle(loc.parent, loc.name)
+            return None
+        versions = selection.versions
+        settled = settled or parent.may_change  # the change is in progress, or its dirty flag brings the healer
+        if call.pid >= 0:
+            _record_lacking(afr, parent, loc, outcomes, list(versions))
+        moved = next((objects[child] for child, rule in selection.stale.items() if rule is Rule.MISPLACED), None)
+        if versions and not (settled or moved or conflict(versions.values())):
+            iatt = versions[min(versions)]
+            moved = iatt if await _was_moved_out_of_band(afr, parent, directory, loc, outcomes, iatt) else None
+    elif loc.named and call.pid >= 0 and versions and any(each.errno in DAMAGED for each in outcomes.values()):
+        _record_lacking(afr, await inspect(afr, call, loc.parent), loc, outcomes, list(versions))
+
+    difference = conflict(versions.values())
+    if loc.named and not settled and (moved or difference or (versions and not afr.copies.quorum.met(versions))):
+        if moved and moved.is_dir:
+            await afr.healer.settle_location(loc.parent, moved.gfid)
+            return None
+        if await afr.healer.settle(loc.parent, loc.name) or moved or difference:  # another heal may have been first
+            return None
     if difference:
         raise ReplicasDiffer(f"{afr.name}: {difference}")
-    gfid = iatts[0].gfid
+    if not versions:
+        raise _absent(afr, outcomes, voters)
+    return frozenset(versions)
+
+
+async def _select(
+    afr: ReplicaSet, call: Call, directory: Directory, name: bytes, objects: Mapping[int, Iatt]
+) -> Selection | None:
+    """Run `select_versions`. Return None if the result is provisional, or exceeds the budget of an application."""
+    prober = Prober(afr, afr.copies.own_call(), directory, QUERIES_MAX if call.pid >= 0 else math.inf)
+    try:
+        entry = await read_entry(prober, name, objects)
+        selection = await prober.run(select_versions(entry))
+        return None if await prober.run(is_provisional(entry, selection)) else selection
+    except OverBudget:
+        return None
+    except OSError as error:
+        if error.errno in ABSENT or not directory.members <= afr.copies.up:
+            raise Overtaken from error
+        raise
+
+
+async def _reply(
+    afr: ReplicaSet, call: Call, loc: Loc, asked: Xdata | None, replies: Replies, holders: frozenset[int], settled: bool
+) -> LookedUp:
+    """Choose the copy that supplies the reply, given the replicas that rightly have the object at `loc`."""
+    outcomes = replies.outcomes
+    copies = copies_of(afr.copies.keys, outcomes)
+    gfid = copies[min(holders)].iatt.gfid
     if loc.named and loc.gfid not in (NULL_GFID, gfid):
         raise fail(errno.ESTALE, loc.name)
     same_object = {child: copy for child, copy in copies.items() if copy.iatt.gfid == gfid}
@@ -296,15 +545,15 @@ async def _by_votes(
         copies = copies_of(afr.copies.keys, outcomes)
         same_object = {child: copy for child, copy in copies.items() if copy.iatt.gfid == gfid}
     await reject_if_stale(afr, gfid, outcomes, same_object)
-    inspection = inspection_of(afr, gfid, told.generation, told.moment, same_object)
+    inspection = inspection_of(afr, gfid, replies.generation, replies.moment, same_object)
     afr.copies.inodes[gfid].learn(inspection)
     if loc.named and not settled and _may_be_edited(afr, gfid, inspection) and await afr.healer.examine(gfid):
         return await lookup(afr, call, loc, settled=True)  # the edit is journaled now
-    if afr.strict_reads and may_wait and call.pid >= 0 and may_be_undone(afr, inspection):
+    if afr.strict_reads and call.pid >= 0 and may_be_undone(afr, inspection):
         certain = await _quorum_reply(afr, call, outcomes, inspection, gfid)
         if certain is not None:
             return certain
-    return _best_reply(afr, outcomes, inspection, frozenset(found), gfid)
+    return _best_reply(afr, outcomes, inspection, holders, gfid)
 
 
 def _may_be_edited(afr: ReplicaSet, gfid: Gfid, inspection: Inspection) -> bool:
@@ -326,7 +575,7 @@ async def _at_other_names(
 
 
 @frozen
-class Told:
+class Replies:
     """The children's replies, with the `generation` and `moment` of `Copies` when they were asked."""
 
     generation: int
@@ -341,21 +590,18 @@ async def _ask_again(
     call: Call,
     loc: Loc,
     asked: Xdata | None,
-    told: Told,
+    replies: Replies,
     voters: Collection[int],
-    may_wait: bool,
-    on_a_way: bool,
-) -> Told:
+    has_path_hint: bool,
+) -> Replies:
     """Repeat the lookup after assigning a gfid to an object without one, and if the `voters` disagree."""
-    generation, moment, outcomes = told.generation, told.moment, told.outcomes
-    if on_a_way and any(outcome.errno == errno.ESTALE for outcome in outcomes.values()):
+    generation, moment, outcomes = replies.generation, replies.moment, replies.outcomes
+    if has_path_hint and any(outcome.errno == errno.ESTALE for outcome in outcomes.values()):
         raise fail(errno.ESTALE, loc.name)
-    nameless = {child for child, outcome in outcomes.items() if outcome.errno == errno.ENODATA}
-    if nameless and afr.suspects.children:  # the healer needs the missing gfid to spot out-of-band files there
-        nameless -= afr.suspects.silent((await inspect(afr, call, loc.parent)).copies)
-    if not may_wait and (nameless or (loc.named and disagree(outcomes))):
-        raise fail(errno.ESTALE, loc.name)
-    if nameless:
+    without_gfid = {child for child, outcome in outcomes.items() if outcome.errno == errno.ENODATA}
+    if without_gfid and afr.suspects.children:  # the healer needs the missing gfid to spot out-of-band files there
+        without_gfid -= afr.suspects.silent((await inspect(afr, call, loc.parent)).copies)
+    if without_gfid:
         have_parent = sorted(child for child, outcome in outcomes.items() if outcome.errno != errno.ESTALE)
         await assign_gfid(afr, call, loc, asked, voters, have_parent)
         generation, moment = afr.copies.generation, afr.copies.moment
@@ -363,34 +609,10 @@ async def _ask_again(
     differ = False
     if loc.named and disagree({child: outcomes[child] for child in voters if child in outcomes}):
         generation, moment = afr.copies.generation, afr.copies.moment
-        outcomes, locked = await locked_lookup(afr, call, loc, asked, voters)
+        outcomes, locked = await _locked_lookup(afr, call, loc, asked, voters)
         differ = locked and disagree({child: outcomes[child] for child in voters if child in outcomes})
     require_quorum(afr, outcomes)
-    return Told(generation, moment, outcomes, differ)
-
-
-async def _count_votes(
-    afr: ReplicaSet,
-    call: Call,
-    loc: Loc,
-    outcomes: dict[int, Outcome[LookedUp]],
-    voters: Collection[int],
-    settled: bool,
-) -> tuple[dict[int, Outcome[LookedUp]], bool, bool]:
-    """Decide which replies count for the name.
-
-    Return those replies, whether the object was moved out of band on one replica, and whether the name counts as
-    `settled` (see `lookup`).
-    """
-    if not loc.named or not disagree(outcomes):
-        return {child: outcomes[child] for child in voters if child in outcomes}, False, settled
-    parent = await inspect(afr, call, loc.parent)
-    settled = settled or parent.may_change  # the change is in progress, or its dirty flag brings the healer
-    silent = afr.suspects.silent(parent.copies)
-    heard = {child: outcome for child, outcome in outcomes.items() if child not in silent}
-    votes = await deciding_votes(afr, call, loc, heard, parent)
-    moved = not settled and await was_moved_out_of_band(afr, parent, loc, heard, votes)
-    return votes, moved, settled
+    return Replies(generation, moment, outcomes, differ)
 
 
 async def _quorum_reply(
@@ -453,15 +675,17 @@ def _merged(
     return reply
 
 
-def _absent(afr: ReplicaSet, votes: dict[int, Outcome[LookedUp]]) -> OSError:
-    """Return the error for a name that no voter has.
+def _absent(afr: ReplicaSet, outcomes: Mapping[int, Outcome[LookedUp]], voters: Collection[int]) -> OSError:
+    """Return the error for a name at which no replica rightly has an object.
 
     It is ENOENT only if a quorum has replied, since an unreachable child may have the name.
     """
-    if any(outcome.errno == errno.ENOTCONN for outcome in votes.values()) and not afr.copies.quorum.met(
-        {child for child, outcome in votes.items() if outcome.errno != errno.ENOTCONN}
-    ):
-        return fail(errno.ENOTCONN, f"{afr.name}: too few children answer")
+    votes = {child: outcomes[child] for child in voters if child in outcomes}
+    reached = {child for child, outcome in votes.items() if outcome.errno != errno.ENOTCONN}
+    if len(reached) < len(votes) and not afr.copies.quorum.met(reached):
+        return fail(errno.ENOTCONN, f"{afr.name}: too few replicas reply")
+    if any(outcome.ok for outcome in votes.values()):  # their objects are stale
+        return fail(errno.ENOENT)
     return combined_error(list(votes.values()))
 
 

@@ -1,8 +1,8 @@
 """Merged directory listings: the entries of one good replica, followed by those that only other replicas have.
 
 Other replicas may have more entries because files were added to one out of band, or because two existing directories
-were combined into a mirror. Those entries are listed from the start. But a stale replica may also have entries that the
-volume has removed. Those are in the change journal, and are not listed.
+were combined into a mirror. Those entries are listed from the start. But any replica that has missed changes may also
+have entries that the volume has removed. Such an entry is listed only if a lookup finds it.
 
 A listing also serves to inspect the copies of its entries.
 """
@@ -10,7 +10,6 @@ A listing also serves to inspect the copies of its entries.
 from __future__ import annotations
 
 import errno
-import logging
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 
@@ -33,18 +32,18 @@ from volgraph.graph import (
     wind,
 )
 from volgraph.graph._attrs import define, field
-from volgraph.graph.replies import DIRECTORY
+from volgraph.graph.replies import DIRECTORY, FILE
 
 from ..changelog import Changelog, Kind
 from ..journal import Journal, blame_missing_entries, merged_journal
 from ..listing import HIDDEN, PARKED_PREFIX, entries_of
 from ..quorum import Copy
+from ..reconcile.entry import DirEntry
+from ..reconcile.queries import reader_view
 from ..replica_set import ReplicaSet
 from .fast_path import alike
-from .inspection import ABSENT, copies_of, inspect, inspection_of, look, readable_copies
+from .inspection import ABSENT, inspect, inspection_of, readable_copies
 from .lookup import lookup
-
-log = logging.getLogger("volgraph.afr")
 
 ENTRY_BYTES = 24
 """How much of the caller's size limit an entry uses, excluding its name."""
@@ -82,6 +81,8 @@ class JoinedListing:
     """The listings requested from other replicas while the first is still being listed."""
     _so_far: dict[int, list[Entry]] = field(factory=dict)
     """Their entries so far. A distributed volume with an offline brick lists the other bricks and then fails."""
+    _journal: Journal | None = None
+    """The directory's journal, once it has been read."""
 
     async def page(
         self,
@@ -97,9 +98,9 @@ class JoinedListing:
         if offset and not self._last_offset:
             self._seen = None
         reply = reply or await self._next(fd, offset, ask)
-        while [entry for entry in reply.entries if entry.name.startswith(HIDDEN)]:
-            last, hidden = reply.entries[-1].offset, await self._hidden_from(call, fd.gfid)
-            reply.entries = [entry for entry in reply.entries if not entry.name.startswith(hidden)]
+        while reply.entries:
+            last = reply.entries[-1].offset
+            reply.entries = await self._visible(call, fd.gfid, reply.entries)
             if reply.entries or reply.end:
                 break
             reply = await self._next(fd, last, ask)
@@ -116,6 +117,33 @@ class JoinedListing:
         if not self._others:
             return reply
         return attrs.evolve(reply, end=False) if reply.entries else self.rest(size, offset)
+
+    async def _visible(self, call: Call, gfid: Gfid, entries: list[Entry]) -> list[Entry]:
+        """Drop the healer's own entries from a page of the first replica, and those that the volume has removed.
+
+        Even a good replica has removed entries if all replicas are blamed, or if the others had removed the directory.
+        """
+        afr = self.afr
+        if [entry for entry in entries if entry.name.startswith(HIDDEN)]:
+            hidden = await self._hidden_from(call, gfid)
+            entries = [entry for entry in entries if not entry.name.startswith(hidden)]
+        state = afr.copies.inodes.known(gfid)
+        if state is None or not (state.split or afr.copies.up - state.readable):
+            return entries
+        journal, visible = await self._read_journal(gfid), []
+        for entry in entries:
+            if self.first not in journal.get(entry.name, ()):
+                visible.append(entry)
+            elif checked := await _checked(afr, call, gfid, entry):
+                visible.append(checked)
+            elif self._seen is not None:
+                self._seen.add(entry.name)
+        return visible
+
+    async def _read_journal(self, gfid: Gfid) -> Journal:
+        if self._journal is None:
+            self._journal = await merged_journal(self.afr, self.afr.copies.own_call(), gfid)
+        return self._journal
 
     async def _hidden_from(self, call: Call, gfid: Gfid) -> tuple[bytes, ...]:
         """Return the name prefixes that are hidden from this caller.
@@ -207,50 +235,38 @@ class JoinedListing:
             for name, entry in entries.items():
                 if name not in self._seen and not name.startswith(HIDDEN):
                     found.setdefault(name, (child, entry))
-        standing = await _not_removed(afr, call, gfid, found) if found else []
-        if any(found[name][1].kind == DIRECTORY for name in found.keys() - set(standing)):
-            await _warn_if_used_apart(afr, gfid)
-        differ |= {found[name][0]: name for name in standing}
+        existing = await self._not_removed(call, gfid, found) if found else {}
+        differ |= {found[name][0]: name for name in existing}
         if differ:
             afr.tasks.start(blame_missing_entries(afr, gfid, differ))
         return [
-            Entry(name, self._last_offset + number, found[name][1].kind)
-            for number, name in enumerate(sorted(standing), 1)
+            Entry(name, self._last_offset + number, existing[name].kind)
+            for number, name in enumerate(sorted(existing), 1)
         ]
 
-
-async def _not_removed(afr: ReplicaSet, call: Call, gfid: Gfid, found: dict[bytes, tuple[int, Entry]]) -> list[bytes]:
-    """Return the names in `found` that the volume has not removed: all, if the directory has no entry counters."""
-    internal = afr.copies.own_call()
-    copies = copies_of(afr.copies.keys, await look(afr, internal, Loc(gfid)))
-    if not any(copy.record.has_counters(Kind.ENTRY) for copy in copies.values()):
-        return list(found)
-    missed: Journal = await merged_journal(afr, internal, gfid)
-    changing = any(copy.record.dirty[Kind.ENTRY] for copy in copies.values())
-    return [
-        name
-        for name, (child, _) in found.items()
-        if not (changing or child in missed.get(name, {})) or await _exists(afr, call, Loc(parent=gfid, name=name))
-    ]
-
-
-async def _warn_if_used_apart(afr: ReplicaSet, gfid: Gfid) -> None:
-    """Warn once if a moved or removed directory is omitted from a listing whose replicas blame each other.
-
-    If each replica has moved one of two directories into the other, neither is listed anywhere until a heal has
-    decided.
-    """
-    if not afr.copies.warned_of_moves and (await inspect(afr, afr.copies.own_call(), gfid)).split:
-        afr.copies.warned_of_moves = True
-        log.warning("%s: its copies were used apart: until `volgraph heal`, directories may be missing", afr.name)
+    async def _not_removed(self, call: Call, gfid: Gfid, found: dict[bytes, tuple[int, Entry]]) -> dict[bytes, Entry]:
+        """Return the entries in `found` that exist: all, if the directory has no entry counters."""
+        afr = self.afr
+        parent = await inspect(afr, afr.copies.own_call(), gfid)
+        if not any(copy.record.has_counters(Kind.ENTRY) for copy in parent.copies.values()):
+            return {name: entry for name, (_, entry) in found.items()}
+        self._journal = None  # it must not be older than the listings
+        directory, journal = reader_view(afr, gfid, parent, afr.copies.up), await self._read_journal(gfid)
+        existing = {}
+        for name, (child, entry) in found.items():
+            is_safe = entry.kind == FILE and DirEntry(directory, name, {}, journal.get(name, {})).is_safe(child)
+            if checked := entry if is_safe else await _checked(afr, call, gfid, entry):
+                existing[name] = checked
+        return existing
 
 
-async def _exists(afr: ReplicaSet, call: Call, loc: Loc) -> bool:
+async def _checked(afr: ReplicaSet, call: Call, parent: Gfid, entry: Entry) -> Entry | None:
+    """Look a listed entry up. Return None if it does not exist, and otherwise the entry without attributes."""
     try:
-        await lookup(afr, call.with_xdata(None), loc)
-    except OSError as error:
-        return error.errno not in ABSENT  # an entry in split-brain is listed, since the operator must resolve it
-    return True
+        found = await lookup(afr, call.with_xdata(None), Loc(parent=parent, name=entry.name))
+    except OSError as error:  # an entry in split-brain is listed, since the operator must resolve it
+        return None if error.errno in ABSENT else Entry(entry.name, entry.offset, entry.kind)
+    return Entry(entry.name, entry.offset, found.iatt.kind >> 12)
 
 
 # --- inspecting copies from a listing ---------------------------------------------------------------------------------
@@ -306,9 +322,9 @@ async def compare_listed(
     for entry in entries:
         if entry.iatt is not None:
             learn(first, entry, entry.iatt)
-    for gfid, told in found.items():
-        if told.keys() == up:
-            inspection = inspection_of(afr, gfid, generation, moment, told)
+    for gfid, listed_by in found.items():
+        if listed_by.keys() == up:
+            inspection = inspection_of(afr, gfid, generation, moment, listed_by)
             if inspection.readable == up:
                 copies.inodes[gfid].learn(inspection)
 

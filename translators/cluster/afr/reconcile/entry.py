@@ -7,7 +7,8 @@ out of band looks just like one that should be gone.
 There are three steps, each a list of rules in order:
 
 1. `why_stale` decides whether the object on one replica has to leave the name. **Removals are decided here.**
-2. `select_versions` finds the objects that have a claim to the name. A reader needs no more.
+2. `select_versions` finds the objects that have a claim to the name. A reader needs no more, unless the
+   result `is_provisional`.
 3. `plan_entry` picks the winner among them, and an action for every other object.
 
 The rules do no I/O. They are generators that yield a `Query` for each fact they need, since some cost a tree walk.
@@ -20,7 +21,7 @@ from collections.abc import Callable, Collection, Generator, Mapping, Sequence
 from enum import Enum, auto
 from typing import Any, Generic, TypeAlias, TypeVar
 
-from volgraph.graph import NULL_GFID, Gfid, Iatt, Loc
+from volgraph.graph import NULL_GFID, ROOT_GFID, Gfid, Iatt, Loc
 from volgraph.graph._attrs import define, field, frozen
 from volgraph.graph.xdata import MOVED_BY_FSCK
 from volgraph.translators.common.missed_changes import LACKED, NOTHING, UNKNOWN, PreImage
@@ -157,6 +158,8 @@ class Directory:
     """True if a change has an unknown outcome, so that even the sources may differ."""
     dirty: frozenset[int] = NOBODY
     """The replicas that carry the pre-op of an entry operation."""
+    lacking: frozenset[int] = NOBODY
+    """The members that lack the directory itself. A heal creates it there before it judges the entries."""
     resyncing: frozenset[int] = NOBODY
     unclean: frozenset[int] = NOBODY
     """The replicas, other than sources, that have lost power."""
@@ -285,9 +288,10 @@ class Find(Query[Iatt | None]):
 
 @frozen
 class FindAt(Query[Gfid | None]):
-    """The object that a replica has at a name in this directory."""
+    """The object that a replica has at a name."""
 
     child: int
+    parent: Gfid
     name: bytes
 
 
@@ -309,6 +313,14 @@ class MoveCounters(Query[Mapping[int, Copy]]):
 @frozen
 class Listing(Query[Sequence[tuple[bytes, Iatt | None]]]):
     """The entries of a directory on a replica. One that has no gfid yet, or is damaged, has no attributes."""
+
+    child: int
+    gfid: Gfid
+
+
+@frozen
+class PathOf(Query[bytes]):
+    """The path that a replica reports for a directory. It is empty if unknown, and may be outdated."""
 
     child: int
     gfid: Gfid
@@ -560,7 +572,7 @@ def _has_better_location(entry: DirEntry, other: int, child: int) -> Judging[boo
         return False
     if heal.preferred == other:
         return True
-    if (yield from FindAt(other, entry.name)) == gfid:
+    if (yield from FindAt(other, directory.gfid, entry.name)) == gfid:
         return False
 
     missed_move_here = entry.has_missed(other)
@@ -571,7 +583,7 @@ def _has_better_location(entry: DirEntry, other: int, child: int) -> Judging[boo
         return False
     journal = yield from ReadJournal(directory.gfid)
     for old_name in journal.names.get((other, gfid), ()):
-        if (yield from FindAt(other, old_name)) == gfid:
+        if (yield from FindAt(other, directory.gfid, old_name)) == gfid:
             return False  # the volume has moved it from there
     if missed_move_there and not missed_move_here:
         return True
@@ -764,6 +776,83 @@ def _vote(entry: DirEntry, good: Objects) -> Judging[Objects]:
     return {} if winner is None else {child: good[child] for child in sorted(holders)}
 
 
+# --- results that a reader cannot rely on -----------------------------------------------------------------------------
+
+
+def is_provisional(entry: DirEntry, selection: Selection) -> Judging[bool]:
+    """Return whether the heal of another directory may overturn a selection. A reader must not act on it then.
+
+    That takes replicas that were used apart, and changes of the same object on both.
+    """
+    directory = entry.directory
+    if not selection.versions and directory.lacking and directory.members <= directory.lacking | entry.objects.keys():
+        return True  # the volume removed this directory, but it stays whole if it was renamed meanwhile
+    if directory.quorum.overlaps or conflict(selection.versions.values()):
+        return False
+    if selection.versions:
+        return (yield from _depends_on_other_name(entry, selection.versions))
+    for child, rule in sorted(selection.stale.items()):
+        iatt = entry.objects[child]
+        if rule is Rule.MOVED and iatt.is_dir and (yield from _is_in_rename_cycle(directory, iatt.gfid)):
+            return True
+        if rule is Rule.REMOVED and (yield from _is_archived(directory, child)):
+            return True
+    return False
+
+
+def _depends_on_other_name(entry: DirEntry, versions: Objects) -> Judging[bool]:
+    """Return whether the fate of a file at this name depends on that of another of its names.
+
+    - It stays only because it was changed since its removal, and has another link. If that one is healed first, this
+      name counts as moved.
+    - It was moved here, and its latest data is on a replica that has it in an unknown place. The data follows the file
+      if the volume has moved it from there, but not if it was renamed on each replica: those become two files.
+    """
+    iatt, holders = versions[min(versions)], entry.objects.keys()
+    if not iatt.is_file:
+        return False
+    if iatt.nlink > 1 and all(map(entry.has_missed, versions)):
+        return True
+    for other in sorted(filter(entry.has_missed, entry.directory.members - holders)):
+        copy = yield from Probe(other, iatt.gfid)
+        is_newer = copy is not None and all(copy.record.pending[child][Kind.DATA] for child in versions)
+        if is_newer and not (yield from _pre_image_by_gfid(entry.directory, other, iatt.gfid)):
+            return True
+    return False
+
+
+def _is_in_rename_cycle(directory: Directory, gfid: Gfid) -> Judging[bool]:
+    """Return whether a moved directory would end up inside itself if every move on every replica were applied."""
+    passed = set[Gfid]()
+    while gfid != ROOT_GFID and gfid not in passed:
+        passed.add(gfid)
+        for child in sorted(directory.members):
+            place = yield from Locate(child, gfid)
+            if place and (yield from JournalAt(place.parent, place.name)).get(child, LACKED).gfid != gfid:
+                gfid = place.parent
+                break
+        else:
+            return False
+    return gfid != ROOT_GFID
+
+
+def _is_archived(directory: Directory, child: int) -> Judging[bool]:
+    """Return whether the replica has moved this directory or an ancestor, and put something else at the old name.
+
+    What the others have removed here was meant for that name, and stays (see `protect_if_archived`).
+    """
+    for other in sorted(directory.members - directory.lacking - {child}) if directory.gfid != ROOT_GFID else ():
+        path, parent = (yield from PathOf(other, directory.gfid)), ROOT_GFID
+        for name in path.split(b"/")[1:] if path != (yield from PathOf(child, directory.gfid)) else ():
+            theirs, own = (yield from FindAt(other, parent, name)), (yield from FindAt(child, parent, name))
+            if theirs is None or own is None:
+                break
+            if theirs != own:
+                return (yield from JournalAt(parent, name)).get(other, LACKED).gfid == theirs
+            parent = own
+    return False
+
+
 # --- step 3: the winner, and what happens to the others ---------------------------------------------------------------
 
 
@@ -889,7 +978,7 @@ def _has_separate_history(entry: DirEntry, child: int, winner: Iatt) -> Judging[
     replaced the same older directory. Merged, they would show two versions together.
     """
     directory, own = entry.directory, entry.objects[child]
-    if (yield from FindAt(child, parked_name(entry.name, winner.gfid))) == winner.gfid:
+    if (yield from FindAt(child, directory.gfid, parked_name(entry.name, winner.gfid))) == winner.gfid:
         return False  # a killed heal has already begun to merge them
     return (
         (yield from Find(child, winner.gfid)) is not None

@@ -15,11 +15,12 @@ from ..changelog import Kind
 from ..journal import holds_pre_image, keeps_journal, merged_journal, pre_images_at, was_removed
 from ..listing import list_all
 from ..quorum import Copy, direction, taking_part, witnessed
-from ..read.inspection import ABSENT, lookup_move_counters, placing_copies
+from ..read.inspection import ABSENT, inspect, lookup_move_counters, placing_copies
 from ..replica_set import ReplicaSet
+from ..replicas import Inspection
 from ..scan import MISSED, find_on, index_of, probe
 from . import entry as judge
-from .entry import Directory, JournalIndex, Judging, Query
+from .entry import Directory, DirEntry, JournalIndex, Judging, Objects, Query
 
 T = TypeVar("T")
 
@@ -41,6 +42,7 @@ def directory_state(afr: ReplicaSet, gfid: Gfid, copies: Mapping[int, Copy], mem
         afr.copies.quorum,
         in_doubt=not blame.split and any(unknown_outcomes[child] for child in sources),
         dirty=taking_part(copies),
+        lacking=members - copies.keys(),
         resyncing=resyncing,
         unclean=frozenset(afr.suspects.children) - sources,
         silent=afr.suspects.silent(copies) - sources,
@@ -57,7 +59,7 @@ class OverBudget(Exception):
 class Prober:
     """Runs the rules for the entries of one directory, and answers their queries from the replicas.
 
-    It answers all that `select_versions` asks. The healer's subclass adds the queries of `plan_entry`.
+    It answers all that a reader asks. The healer's subclass adds the queries of `plan_entry`.
     """
 
     afr: ReplicaSet
@@ -93,8 +95,8 @@ class Prober:
             case judge.Find(child, gfid):
                 found = await find_on(self._child(child), call, Loc(gfid))
                 return found and found.iatt
-            case judge.FindAt(child, name):
-                return await self._gfid_at(child, Loc(parent=self.directory.gfid, name=name))
+            case judge.FindAt(child, parent, name):
+                return await self._gfid_at(child, Loc(parent=parent, name=name))
             case judge.Probe(child, gfid):
                 self._child(child)
                 return await probe(afr, child, Loc(gfid))
@@ -102,6 +104,8 @@ class Prober:
                 return await self._move_counters(gfid)
             case judge.Listing(child, gfid):
                 return await list_all(self._child(child), call, gfid)
+            case judge.PathOf(child, gfid):
+                return await self._path(child, gfid)
             case judge.Locate(child, gfid):
                 return await self._locate(child, gfid)
             case judge.MovedAt(child, gfid):
@@ -158,16 +162,52 @@ class Prober:
                 raise outcome.error
         return placing_copies(self.afr.copies.keys, outcomes)
 
-    async def _locate(self, child: int, gfid: Gfid) -> Loc | None:
-        """Follow the path that the brick reports for a directory. It may have none, or an outdated one."""
+    async def _path(self, child: int, gfid: Gfid) -> bytes:
         try:
-            path = bytes((await self._child(child).getxattr(self.call, Loc(gfid), PATH_KEY)).values[PATH_KEY])
+            return bytes((await self._child(child).getxattr(self.call, Loc(gfid), PATH_KEY)).values[PATH_KEY])
         except (OSError, KeyError):
-            return None
+            return b""
+
+    async def _locate(self, child: int, gfid: Gfid) -> Loc | None:
+        """Follow the path that the brick reports for a directory, and check that it leads there."""
         place, found = None, ROOT_GFID
-        for name in filter(None, path.split(b"/")):
+        for name in filter(None, (await self._path(child, gfid)).split(b"/")):
             place = Loc(parent=found, name=name)
             if (below := await self._gfid_at(child, place)) is None:
                 return None
             found = below
         return place if found == gfid else None
+
+
+# --- readers ----------------------------------------------------------------------------------------------------------
+
+
+def reader_view(afr: ReplicaSet, gfid: Gfid, parent: Inspection, members: Collection[int]) -> Directory:
+    """Like `directory_state`, for a reader. It holds no lock, and does not read the whole journal if it can avoid that.
+
+    So every blamed replica counts as `journaled`. All do if one lacks the directory, since its journal outlives it.
+    """
+    directory = directory_state(afr, gfid, parent.copies, members)
+    directory.in_doubt = directory.in_doubt and parent.changing  # not by this client's own eager lock
+    directory.journaled = directory.members
+    if not directory.lacking:
+        records = [copy.record for copy in parent.copies.values()]
+        directory.journaled = frozenset(c for c in members if any(each.pending[c][Kind.ENTRY] for each in records))
+    return directory
+
+
+async def read_entry(prober: Prober, name: bytes, objects: Objects) -> DirEntry:
+    """Read the journal entries of one name in a `reader_view`."""
+    directory = prober.directory
+    entry = DirEntry(directory, name, objects, await pre_images_at(prober.afr, prober.call, directory.gfid, name))
+    directory.journaled = directory.journaled.union(entry.missed)
+    if not entry.is_undisputed and objects.keys() - directory.sources - entry.missed.keys():
+        directory.journaled = (await prober.own_journal()).replicas  # has it missed other names, or is nothing known?
+    return entry
+
+
+async def has_competing_versions(afr: ReplicaSet, parent: Gfid, name: bytes, objects: Objects) -> bool:
+    """Return whether `competing_versions` finds any among the objects at a name."""
+    call = afr.copies.own_call()
+    prober = Prober(afr, call, reader_view(afr, parent, await inspect(afr, call, parent), afr.copies.up))
+    return bool(await prober.run(judge.competing_versions(await read_entry(prober, name, objects))))

@@ -56,8 +56,7 @@ from ..changelog import NOBODY, Keys, Kind
 from ..locks.internal import EntryLock
 from ..read.inode_read import read
 from ..read.inspection import look, readable_for
-from ..read.lookup import lookup
-from ..reconcile.votes import disagree
+from ..read.lookup import disagree, lookup
 from ..replica_set import ReplicaSet
 from ..replicas import NO_EPOCH
 from .change import Change, plain_reply, run_single_change, without_pre_images
