@@ -89,7 +89,7 @@ async def test_a_file_is_not_emptied_for_one_that_cannot_fit(
         else:
             error = await breaks_off(lambda: volume.copy_in(tmp_path / "new", "/f"))
             assert (error.errno, error.filename) == (errno.ENOSPC, "/f")
-            assert "the existing file is unchanged: free 1.0 MiB of room" in str(error)
+            assert "the existing file is unchanged: free 1.0 MiB" in str(error)
         assert await volume.read_bytes("/f") == (new if fits else old)
 
 

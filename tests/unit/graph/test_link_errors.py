@@ -27,7 +27,7 @@ BROKEN: dict[str, list[tuple[int, int, str]]] = {
     "link-namespace-unknown.vol": [(7, 20, "unknown volume: 'names'")],
     "link-no-children.vol": [(1, 8, "takes at least 1 subvolume, not 0")],
     "link-one-mistake-is-told-once.vol": [(2, 8, "unknown type 'storage/memmory'")],
-    "link-option-by-two-names.vol": [(8, 10, "another name of 'listen-port'")],
+    "link-option-by-two-names.vol": [(8, 10, "an alias of 'listen-port'")],
     "link-option-missing.vol": [(1, 8, "needs option 'directory'"), (5, 8, "needs option 'remote-subvolume'")],
     "link-option-misspelt.vol": [(3, 10, "unknown option 'directry'")],
     "link-option-misspelt.yaml": [(7, 7, "unknown option 'quorum-typ'")],

@@ -99,7 +99,7 @@ def test_a_spec_may_use_any_of_an_options_names_but_one_only() -> None:
     assert (fields, wrong) == ({"directory": "/x", "mode": "off"}, {})
 
     _, wrong = read_text(Sample, {"the-mode": "off", "old.mode": "auto"})
-    assert "another name of 'the-mode'" in wrong["old.mode"].message
+    assert "an alias of 'the-mode'" in wrong["old.mode"].message
 
 
 def test_a_family_of_options_is_a_dict_by_what_stands_for_the_star() -> None:
