@@ -157,7 +157,7 @@ class SelfHealing(Healable):
 
 
 class Replicating(Healable):
-    """A mirror that a pool can be stacked with. A pool treats any other mirror like a single disk."""
+    """A mirror that pools and servers cooperate with. They treat any other mirror like a single disk."""
 
     @abstractmethod
     def missing_replicas(self) -> Sequence[str]:
@@ -170,6 +170,14 @@ class Replicating(Healable):
     @abstractmethod
     def lock_domains(self) -> Sequence[str]:
         """Return the domains of the inode locks under which files are changed or healed, in locking order."""
+
+    @abstractmethod
+    def blame_keys(self) -> Sequence[str]:
+        """Return the xattrs that hold the pending counters of the replicas."""
+
+    @abstractmethod
+    def owns_xattr(self, key: str) -> bool:
+        """Return whether the mirror stores its own state under this key. A server renames such keys of its clients."""
 
     @abstractmethod
     async def other_replicas(self, child: Translator, gfid: Gfid, entry: Loc) -> Mapping[str, Iatt]:

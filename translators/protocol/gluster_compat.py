@@ -18,7 +18,6 @@ import attrs
 from volgraph.graph import (
     Acknowledged,
     Call,
-    Capability,
     Entries,
     Gfid,
     Loc,
@@ -28,6 +27,7 @@ from volgraph.graph import (
     children_first,
 )
 from volgraph.graph._attrs import define, field, frozen
+from volgraph.graph.admin import Replicating, find_all
 from volgraph.graph.xdata import MISSED_KEY, PRE_IMAGE_KEY
 
 from ..common.missed_changes import (
@@ -233,21 +233,13 @@ def _is_own(name: str, prefix: str, owned: Callable[[str], bool]) -> bool:
 
 
 def nested_names(volume: Translator) -> NestedKeyMap | None:
-    """Return the name mapping for a volume, or None if it contains no afr.
-
-    Importing afr takes about 0.1 s, so it is imported only if the volume may contain one.
-    """
-    nodes = [node for node in children_first(volume) if Capability.XATTROP in node.needs]
-    if not nodes:
+    """Return the name mapping for a volume, or None if it contains no mirror."""
+    mirrors = find_all(children_first(volume), Replicating).values()
+    if not mirrors:
         return None
-    from ..cluster.afr.replica_set import ReplicaSet
-
-    afrs = [node for node in nodes if isinstance(node, ReplicaSet)]
-    domains = {domain for afr in afrs for domain in (afr.name, afr.healing_domain)}
-    if not afrs:
-        return None
-    copies = [key for afr in afrs for key in afr.copies.keys.pending]
-    return NestedKeyMap(lambda name: any(afr.copies.keys.owned(name) for afr in afrs), domains.__contains__, copies)
+    domains = {domain for mirror in mirrors for domain in mirror.lock_domains()}
+    keys = [key for mirror in mirrors for key in mirror.blame_keys()]
+    return NestedKeyMap(lambda name: any(mirror.owns_xattr(name) for mirror in mirrors), domains.__contains__, keys)
 
 
 # --- missed directory entries -----------------------------------------------------------------------------------------

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from threading import get_ident
-from typing import TYPE_CHECKING, ParamSpec, TypeVar
+from typing import Any, ParamSpec, TypeVar
 from weakref import ref
 
 import anyio
@@ -26,9 +26,6 @@ from volgraph.graph.runtime.seams import monotonic_here
 
 from ..errors import OTHER_LOOP, StrPath
 from ..text import SpecWords, spec_file, spec_words
-
-if TYPE_CHECKING:
-    from .file import File
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -71,7 +68,7 @@ class Caller:
     """Some fops go to another process, and so have latency."""
     waits_always: bool = field(init=False)
     """All fops go to other processes, so other tasks run during each of them."""
-    files: dict[Fd, ref[File]] = field(init=False, factory=dict)
+    files: dict[Fd, ref[Any]] = field(init=False, factory=dict)
     """The open files. `forget` is called when one is garbage-collected."""
     forgotten: deque[tuple[Call, Fd]] = field(init=False, factory=deque)
     """The fds of files that were collected while open, each with the call that owns its locks."""
@@ -199,7 +196,7 @@ class Caller:
                 self.top.release(fd)
             raise
 
-    def forget(self, call: Call, fd: Fd, name: StrPath, _: ref[File]) -> None:
+    def forget(self, call: Call, fd: Fd, name: StrPath, _: ref[Any]) -> None:
         """Queue the fd of a garbage-collected file for release by the volume. This may run in any thread."""
         if self.files.pop(fd, None) is not None:
             self.forgotten.append((call, fd))

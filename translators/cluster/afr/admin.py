@@ -128,7 +128,13 @@ class AfrAdmin(SelfHealing, Replicating, Membership, Handover, EagerLocking):
         return self.afr.children[: self.afr.wanted_copies.of(name)]
 
     def lock_domains(self) -> Sequence[str]:
-        return self.afr.name, f"{self.afr.name}:self-heal"
+        return self.afr.name, self.afr.healing_domain
+
+    def blame_keys(self) -> Sequence[str]:
+        return self.afr.copies.keys.pending
+
+    def owns_xattr(self, key: str) -> bool:
+        return self.afr.copies.keys.owned(key)
 
     async def other_replicas(self, child: Translator, gfid: Gfid, entry: Loc) -> Mapping[str, Iatt]:
         copies = self.afr.copies
