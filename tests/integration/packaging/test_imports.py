@@ -1,26 +1,56 @@
-"""Modules can be read one after the other: no two import each other, and no lower folder imports a higher one.
+"""The architecture's rules: layers, no import cycles, and translators used only through public interfaces.
 
-    python tests/integration/packaging/test_imports.py translators/cluster/afr
-
-prints the circles of that folder, import by import, the shortest first. Imports for annotations and inside functions
-count like all others. A package's `__init__.py` counts only where a name is imported from it.
+Imports inside functions and imports for annotations count like all others.
 """
 
 import ast
-import sys
+import re
 from collections.abc import Iterator
 from functools import cache
+from graphlib import CycleError, TopologicalSorter
 from importlib.util import resolve_name
 from pathlib import Path
 from typing import NamedTuple
 
 import pytest
 
+import volgraph.translators
 from tests.support.paths import ROOT
 
-FOLDERS = ("volspec", "graph", "translators", "volgraph")
-"""The top-level folders, the lowest first."""
-WITHOUT_CIRCLE = ("graph", "volspec", "translators", "volgraph/testing")
+TOP_LEVEL = ("volspec", "graph", "translators", "volgraph")
+
+LAYERS = """
+    volspec
+    graph
+    volgraph/errors.py volgraph/text.py volgraph/forking.py
+    volgraph/vfs
+    volgraph/admin
+    translators/common
+    translators
+    volgraph/copy
+    volgraph/fuse
+    volgraph/volume.py
+    volgraph/sharing
+    volgraph/opening.py
+    volgraph/sync volgraph/daemon
+    volgraph/connecting.py
+    volgraph/fsspec volgraph/testing
+    volgraph/__init__.py
+    volgraph/upath.py volgraph/cli
+    volgraph/command.py volgraph/commands
+    volgraph/__main__.py
+""".strip().splitlines()
+"""Lowest first. A module imports only from its own package and from the lines above its own."""
+
+TRANSLATOR_PACKAGES = (
+    "translators/cluster/afr",
+    "translators/cluster/distribute",
+    "translators/cluster/unify",
+    "translators/features/shard",
+    "translators/protocol",
+    "translators/storage/memory",
+    "translators/storage/posix",
+)
 
 
 class Import(NamedTuple):
@@ -35,21 +65,26 @@ class Import(NamedTuple):
 
 @cache
 def modules() -> dict[str, Path]:
-    """Every file by the name under which it is imported."""
-    files = (path.relative_to(ROOT) for folder in FOLDERS for path in sorted((ROOT / folder).rglob("*.py")))
-    return {installed_name(file): file for file in files}
+    """Return every source file by its module name."""
+    files = (path.relative_to(ROOT) for top in TOP_LEVEL for path in sorted((ROOT / top).rglob("*.py")))
+    return {module_name(file): file for file in files}
 
 
-def installed_name(file: Path) -> str:
+def module_name(file: Path) -> str:
     parts = file.parts if file.parts[0] == "volgraph" else ("volgraph", *file.parts)
     return ".".join(parts).removesuffix(".py").removesuffix(".__init__")
 
 
+@cache
+def syntax_of(file: Path) -> list[ast.AST]:
+    return list(ast.walk(ast.parse((ROOT / file).read_bytes())))
+
+
 def imports_of(file: Path) -> Iterator[Import]:
-    """What a file imports of this project. An imported name that is a module stands for that module."""
-    name = installed_name(file)
+    """Yield a file's imports of this project. An imported name that is a module stands for that module."""
+    name = module_name(file)
     package = name if file.name == "__init__.py" else name.rpartition(".")[0]
-    for node in ast.walk(ast.parse((ROOT / file).read_bytes())):
+    for node in syntax_of(file):
         if isinstance(node, ast.Import):
             dots, wanted = 0, [(alias.name, alias.name) for alias in node.names]
         elif isinstance(node, ast.ImportFrom):
@@ -66,67 +101,87 @@ def all_imports() -> list[Import]:
     return [found for file in modules().values() for found in imports_of(file)]
 
 
-def circles(folder: str) -> list[list[Import]]:
-    """For each import that is part of a circle inside the folder: the shortest such circle. The shortest come first."""
-    inside: dict[Path, list[Import]] = {file: [] for file in modules().values() if file.is_relative_to(folder)}
-    for found in all_imports():
-        if found.importer in inside and found.imported in inside:
-            inside[found.importer].append(found)
-    ways = (shortest_circle(inside, first) for imports in inside.values() for first in imports)
-    return sorted(filter(None, ways), key=len)
+def layer_of(file: Path) -> tuple[int, str]:
+    """Return the line of `LAYERS` that a file belongs to, and its entry there."""
+    matches = [(line, entry) for line, entries in enumerate(LAYERS) for entry in entries.split()]
+    matches = [(line, entry) for line, entry in matches if file.is_relative_to(entry)]
+    assert matches, f"{file} belongs to no layer"
+    return max(matches, key=lambda match: len(match[1]))
 
 
-def shortest_circle(inside: dict[Path, list[Import]], first: Import) -> list[Import]:
-    """From an import back to the file that it stands in; empty if no way leads there."""
-    ways = [[first]]
-    seen = {first.imported}
-    for way in ways:  # grows meanwhile: shorter ways stand before longer ones
-        if way[-1].imported == first.importer:
-            return way
-        following = [found for found in inside[way[-1].imported] if found.imported not in seen]
-        seen.update(found.imported for found in following)
-        ways += [[*way, found] for found in following]
-    return []
+def package_of(file: Path) -> str | None:
+    return next((package for package in TRANSLATOR_PACKAGES if file.is_relative_to(package)), None)
 
 
-def described(folder: str) -> str:
-    """The shortest circle, and every import that is part of one."""
-    found = circles(folder)
-    if not found:
-        return f"{folder}: no circle"
-    files = {circle[0].importer for circle in found}
-    return "\n  ".join(
-        [
-            f"{folder}: {len(files)} files import each other. The shortest circle:",
-            *(f"  {each}" for each in found[0]),
-            "All imports that are part of a circle:",
-            *(f"  {circle[0]}" for circle in sorted(found)),
-        ]
-    )
+def test_there_is_no_import_cycle():
+    sorter = TopologicalSorter()
+    for each in all_imports():
+        sorter.add(each.importer, each.imported)
+    try:
+        ordered = list(sorter.static_order())
+    except CycleError as error:
+        pytest.fail(" imports\n".join(map(str, reversed(error.args[1]))))
+
+    assert len(ordered) > 300
 
 
-@pytest.mark.parametrize("folder", WITHOUT_CIRCLE)
-def test_no_files_of_a_folder_import_each_other_in_a_circle(folder):
-    assert not circles(folder), described(folder)
+def test_imports_point_to_lower_layers():
+    def is_allowed(each: Import) -> bool:
+        (line, entry), (its_line, its_entry) = layer_of(each.importer), layer_of(each.imported)
+        return entry == its_entry or its_line < line
+
+    assert [str(each) for each in all_imports() if not is_allowed(each)] == []
 
 
-@pytest.mark.parametrize("folder", ["volspec", "graph"])
-def test_a_lower_folder_imports_nothing_from_a_higher_one(folder):
-    higher = FOLDERS[FOLDERS.index(folder) + 1 :]
-    upwards = [
-        str(each) for each in all_imports() if each.importer.parts[0] == folder and each.imported.parts[0] in higher
+def test_a_translator_package_is_imported_only_through_its_init():
+    foreign = [each for each in all_imports() if package_of(each.imported) not in (None, package_of(each.importer))]
+
+    assert foreign
+    assert [str(each) for each in foreign if each.imported.name != "__init__.py"] == []
+
+
+def class_tests(file: Path) -> Iterator[tuple[int, str]]:
+    """Yield the line and name of each class that a file tests for, with `isinstance`, `issubclass` or `find`."""
+    for node in syntax_of(file):
+        if isinstance(node, ast.Call) and re.search(r"\b(isinstance|issubclass|find)$", ast.unparse(node.func)):
+            yield from ((name.lineno, name.id) for name in ast.walk(node.args[-1]) if isinstance(name, ast.Name))
+        elif isinstance(node, ast.Compare) and ast.unparse(node.left).startswith("type("):
+            yield from ((name.lineno, name.id) for name in node.comparators if isinstance(name, ast.Name))
+
+
+def test_no_code_tests_for_the_class_of_another_translator():
+    classes = {name: getattr(volgraph.translators, name) for name in volgraph.translators.__all__}
+    homes = {name: modules()[cls.__module__] for name, cls in classes.items()}
+    kit_instrument = ("volgraph/testing", "Memory")  # the kit injects faults into the memory bricks that it builds
+    found = [
+        f"{file}:{line} tests for {name}"
+        for file in modules().values()
+        for line, name in class_tests(file)
+        if name in homes
+        and not file.is_relative_to(package_of(homes[name]) or homes[name])
+        and ("/".join(file.parts[:2]), name) != kit_instrument
     ]
 
-    assert upwards == []
+    assert {"Afr", "Posix", "Unify", "Client"} <= homes.keys()
+    assert found == []
 
 
-def test_imports_across_the_top_level_folders_are_absolute_and_others_have_two_dots_at_most():
-    """But for `volgraph/__init__.py`, whose own parts the other folders are once they are installed."""
+def test_no_code_tests_for_the_type_name_of_another_translator():
+    found = [
+        f"{file}:{node.lineno}: {ast.unparse(node)}"
+        for file in modules().values()
+        for node in syntax_of(file)
+        if isinstance(node, ast.Compare)
+        and re.search(r"'(cluster|storage|protocol|features)/[a-z-]+'", ast.unparse(node))
+        and package_of(file) is None
+    ]
+
+    assert found == []
+
+
+def test_imports_between_top_level_directories_are_absolute_and_others_have_at_most_two_dots():
+    """The exception is `volgraph/__init__.py`, because the other directories are installed as its subpackages."""
     relative = [each for each in all_imports() if each.dots and each.importer != Path("volgraph/__init__.py")]
 
     assert [str(each) for each in relative if each.importer.parts[0] != each.imported.parts[0]] == []
     assert [str(each) for each in relative if each.dots > 2] == []
-
-
-if __name__ == "__main__":
-    print("\n".join(map(described, sys.argv[1:] or WITHOUT_CIRCLE)))
