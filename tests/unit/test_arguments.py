@@ -34,7 +34,7 @@ def test_a_child_that_is_no_translator(child):
     said = f"expected a translator, such as Memory('a'), not {child!r}"[:70]
     with pytest.raises(TypeError, match=re.escape(said)):
         Afr("mirror", [child, child])
-    with pytest.raises(TypeError, match=re.escape(said)) if child else pytest.raises(AttributeError):
+    with pytest.raises(TypeError, match=re.escape(said)):
         Unify("all", [Memory("b")], namespace=child)
 
 

@@ -81,7 +81,7 @@ def test_a_damaged_file_is_no_stray() -> None:
     (disk := DamagedDisk()).damage(one_on("a"))
     with volgraph.open_sync("p.vol", seams=seams_with(disk)) as vol:
         (found,) = vol._portal.call(look_over, vol.graph)
-        with pytest.raises(OSError, match="repair it with fsck"):
+        with pytest.raises(OSError, match="run fsck"):
             vol.read_bytes(found.path)
     assert (found.kind, found.children) == ("failed", ("a",))
     assert "fsck" in found.note
@@ -104,7 +104,7 @@ def test_disks_of_two_mirrored_pools_that_are_swapped(capsys: pytest.CaptureFixt
     swap()
     capsys.readouterr()
     assert main(["heal", "--accept", "a", "p.vol"]) == 1
-    assert "a: it has a disk of other (mount each disk at its own place" in capsys.readouterr().err
+    assert "a: its disk belongs to other" in capsys.readouterr().err
     main(["status", "p.vol"])
     assert "--accept" not in capsys.readouterr().out
     swap()
@@ -117,7 +117,7 @@ def test_the_disk_of_the_names_is_not_taken_for_one_with_files(capsys: pytest.Ca
     os.rename("n", "a")
     os.mkdir("n")
     assert main(["heal", "--adopt", "p.vol"]) == 1
-    assert "a has the disk with the names" in capsys.readouterr().err
+    assert "the namespace of pool is on a" in capsys.readouterr().err
     os.rename("n", "empty")
     os.rename("a", "n")
     os.rename("aside", "a")

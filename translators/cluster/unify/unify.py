@@ -48,6 +48,7 @@ from volgraph.graph import options as kinds
 from volgraph.graph.admin import MigrationProgress, MigrationReport
 from volgraph.graph.features import Features, PathQuery, Resolved, features_of, unresolved
 from volgraph.graph.status import Impact, one_line
+from volgraph.graph.translator import as_node
 from volgraph.graph.xdata import HOLDER_KEY, SUSPECT_KEY
 from volgraph.translators.common.cluster import pattern_warning, reply_of_all, total_space
 from volgraph.translators.storage.missed_changes import addresses_journal
@@ -176,7 +177,7 @@ class Unify(FileOps):
     )
 
     def __attrs_post_init__(self) -> None:
-        self.members = Members(self, self.namespace)
+        self.members = Members(self, as_node(self.namespace))  # the option lets None through
         self._scheduler = Scheduler(self.members, self._policy(), self.read_only_subvolumes)
         too_few = self._has_too_few if self.scheduler == "switch" else None
         self._admin = UnifyAdmin(self.members, self._scheduler, self._refresh_members, too_few)
