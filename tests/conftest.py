@@ -94,7 +94,7 @@ class _InternalErrors(logging.Handler):
         self.records = list[logging.LogRecord]()
 
     def emit(self, record: logging.LogRecord) -> None:
-        if "a fault of volgraph" in record.getMessage():
+        if "internal error: " in record.getMessage():
             self.records.append(record)
 
 

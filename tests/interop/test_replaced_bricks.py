@@ -66,7 +66,7 @@ def test_a_copy_that_the_arbiter_blames_becomes_good_only_by_a_decision(cluster)
     with volgraph.open_sync(volume.url) as vol:
         wait_for_all(vol)
         (conflict,) = vol.heal().split_brain
-        assert "the arbiter says" in conflict.reason
+        assert "according to the arbiter" in conflict.reason
         with pytest.raises(OSError, match=os.strerror(errno.EIO)):
             vol.read_bytes("/f")
         assert vol.heal(resolve="source=judged-client-0").clean

@@ -553,8 +553,8 @@ def test_a_fault_of_the_healer_is_a_line_and_a_status_and_no_traceback(run: Runn
     environment = {**os.environ, "PYTHONPATH": str(ROOT)}
     done = subprocess.run(words, env=environment, capture_output=True, text=True)
     assert done.returncode == 1
-    assert re.search(r"^failed +/d/f  on b  \(a fault of volgraph: KeyError at .*\)$", done.stdout, re.MULTILINE)
-    assert "is not healed: a fault of volgraph" in done.stderr
+    assert re.search(r"^failed +/d/f  on b  \(internal error: KeyError at .*\)$", done.stdout, re.MULTILINE)
+    assert ": internal error: KeyError" in done.stderr
     assert "Traceback" not in done.stderr
     assert run("heal", "m.vol")[0] == 0
 

@@ -121,8 +121,8 @@ async def test_a_tie_stays_in_conflict_and_says_so(files: Path) -> None:
         newest = await vol.heal(resolve="newest")
         largest = await vol.heal(resolve="largest")
 
-    assert told(newest) == {"/photos/y": "the versions differ; the versions are of one time"}
-    assert told(largest) == {"/photos/y": "the versions differ; the versions are of one size"}
+    assert told(newest) == {"/photos/y": "the versions differ; the versions have the same mtime"}
+    assert told(largest) == {"/photos/y": "the versions differ; the versions have the same size"}
 
 
 @pytest.mark.parametrize("rule", ["b", "", "none", "source=", "source=c", "oldest"])

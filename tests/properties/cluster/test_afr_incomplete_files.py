@@ -271,7 +271,7 @@ async def test_a_copy_that_refuses_bytes_is_not_read_alone_and_the_error_names_t
         bench.switches[1].refuse = lambda fop, args: None
         with bench.without(0):
             assert await bench.names() == ["f"]
-            with pytest.raises(OSError, match="is on b1; b0 has it whole: bring that back") as caught:
+            with pytest.raises(OSError, match="b1 is partial; bring b0 online") as caught:
                 await bench.read("f")
             assert caught.value.errno == errno.EIO
         assert await bench.read("f") == b"whole"
@@ -303,7 +303,7 @@ async def test_an_open_file_takes_no_change_where_only_a_part_of_it_is_in_reach(
         bench.switches[1].refuse = lambda fop, args: None
         before = bench.bricks[1].image()
         with bench.without(0):
-            with pytest.raises(OSError, match="only a part of") as caught:
+            with pytest.raises(OSError, match="is partial") as caught:
                 await bench.top.writev(bench.call, fd, b"more", 3)
             assert caught.value.errno == errno.EIO
             assert bench.bricks[1].image() == before

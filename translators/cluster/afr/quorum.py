@@ -189,8 +189,8 @@ def judge(
     if not quorum.met(succeeded | witnesses):
         error = _refusal(outcomes, good_before)
         if error.errno == errno.ENOSPC and succeeded and len(outcomes) < quorum.children:
-            error.filename = f"{error.filename}: {quorum.count} of {quorum.children} copies must take a change, so make"
-            error.filename += " room there, or bring back a copy that is away"
+            error.filename = f"{error.filename}: {quorum.count} of {quorum.children} replicas must apply a change;"
+            error.filename += " free some space there, or bring an offline replica back"
         return Verdict(succeeded, frozenset(), error, outcome_unknown=True)
     if not succeeded & frozenset(good_before):
         # Case 3.
@@ -234,7 +234,7 @@ def fail_gfid_mismatches(outcomes: Mapping[int, Outcome[Any]], good_before: Coll
     for child, gfid in ended_with.items():
         if right and right != {gfid}:
             outcomes[child].value = None
-            outcomes[child].error = fail(errno.EIO, "another object stands at this name")
+            outcomes[child].error = fail(errno.EIO, "another object has this name")
 
 
 # --- readable copies ---------------------------------------------------------------------------------------------

@@ -14,7 +14,7 @@ __all__ = ["Conflict", "HealItem", "HealReport", "NameChange", "NamedPath", "Ver
 DAMAGED_ON = "damaged on the disk of"
 """The prefix of the reason for an object that a replica's file system cannot read."""
 MOVED_ELSEWHERE = "the directory that it moved to must be healed first"
-NOWHERE_WHOLE = "no disk has the whole file"
+NOWHERE_WHOLE = "no replica has the whole file"
 """The reason for a split-brain in which only partial copies of a file are left."""
 
 
@@ -36,7 +36,7 @@ def replica_errors(error: Exception) -> tuple[tuple[str, int], ...]:
 def difference(one: str, first: Iatt, two: str, second: Iatt) -> str:
     """Describe the first difference in owner or mode between two copies. Return "" if there is none."""
     if (first.uid, first.gid) != (second.uid, second.gid):
-        return f"it belongs to {first.uid}:{first.gid} on {one}, to {second.uid}:{second.gid} on {two}"
+        return f"its owner is {first.uid}:{first.gid} on {one}, {second.uid}:{second.gid} on {two}"
     if first.mode != second.mode and not first.is_symlink:
         return f"its mode is {first.mode & 0o7777:o} on {one}, {second.mode & 0o7777:o} on {two}"
     return ""

@@ -214,7 +214,7 @@ class JoinedIndices:
         """
         afr = self._afr
         if not afr.copies.quorum.met(afr.copies.up):
-            raise fail(errno.ENOTCONN, f"{afr.name}: too few children are up")
+            raise fail(errno.ENOTCONN, f"{afr.name}: quorum is not met")
         indexes_all_keys = not any(node.state is State.UP for node in afr.servers) or afr.reaches_only_our_servers
         marked = await afr.healer.marked([INDEX_AT[gfid]]) if indexes_all_keys else None
         if marked is None:
@@ -268,14 +268,14 @@ class GfidLocator:
     _searches: dict[Translator, TreeSearch] = field(factory=dict)
 
     async def find(self, child: Translator, call: Call, gfid: Gfid) -> Loc:
-        """Return a current location of the object. Raises ENOENT if the child has no name for it."""
+        """Return a current location of the object. Raises ENOENT if the child has no directory entry for it."""
         for fresh in (False, True):
             if fresh or child not in self._searches:
                 self._searches[child] = TreeSearch(child, call)
             place = await self._searches[child].find(gfid)
             if place is not None and await stands(child, call, place, gfid):
                 return place
-        raise fail(errno.ENOENT, f"{child.name} has no name for {gfid.text}")
+        raise fail(errno.ENOENT, f"{child.name} has no directory entry for {gfid.text}")
 
     async def find_bounded(self, child: Translator, call: Call, gfid: Gfid) -> Loc | None:
         """Return a location of the object in this heal, or None if it is not among the first `QUICK_SEARCH_NAMES`."""

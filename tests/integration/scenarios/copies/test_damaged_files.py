@@ -168,9 +168,7 @@ def test_a_file_of_which_bytes_cannot_be_read_is_written_anew(disk: DamagedDisk,
     disk.spoil_bytes(b / "f")
     with opened(disk, a, b) as vol:
         report = vol.heal(verify=True)
-        assert [(str(item.path), item.reason) for item in report.healed] == [
-            ("/f", "b could not read it: look at that disk")
-        ]
+        assert [(str(item.path), item.reason) for item in report.healed] == [("/f", "unreadable on b; check that disk")]
         assert report.clean
     assert (b / "f").read_bytes() == b"data"
 
@@ -183,7 +181,7 @@ def test_one_that_may_be_newer_is_left_to_a_person(disk: DamagedDisk, a: Path, b
     disk.spoil_bytes(b / "f")
     with opened(disk, a, b) as vol:
         [item] = vol.heal(verify=True).failed
-        assert "not read on b" in item.reason
+        assert "cannot read the file on b" in item.reason
     assert [(copy / "f").read_bytes() for copy in (a, b)] == [b"data", b"newer data"]
 
 
@@ -239,7 +237,7 @@ def test_a_read_that_ends_before_a_bad_sector_is_no_other_version(a: Path, b: Pa
         vol.write_bytes("/f", b"data")
     disk.spoil_bytes(b / "f")
     with opened(disk, a, b) as vol:
-        assert [item.reason for item in vol.heal(verify=True).healed] == ["b could not read it: look at that disk"]
+        assert [item.reason for item in vol.heal(verify=True).healed] == ["unreadable on b; check that disk"]
 
 
 def test_a_source_that_cannot_be_read_is_named(a: Path, b: Path) -> None:

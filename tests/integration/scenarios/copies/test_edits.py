@@ -260,7 +260,7 @@ def test_flipped_bytes_are_healed_from_the_copy_that_fits(a: Path, b: Path) -> N
     advance_file_clock(QUIESCENT_NS)
     compared(a, b)
     flip(b / "x", b"olt")
-    assert reasons(compared(a, b)) == {"/x": "b returned other bytes than it was given: look at that disk"}
+    assert reasons(compared(a, b)) == {"/x": "the data is corrupt on b; check that disk"}
     assert common(a, b) == {"x": b"old"}
 
 
@@ -273,7 +273,7 @@ def test_an_edit_that_puts_the_time_back_is_a_conflict(a: Path, b: Path) -> None
     os.utime(b / "x", ns=(old.st_atime_ns, old.st_mtime_ns))
     report = compared(a, b)
     assert conflicts(report) == ["/x"]
-    assert "an edit that kept it?" in report.split_brain[0].reason
+    assert "with the same mtime" in report.split_brain[0].reason
     assert (files(a), files(b)) == ({"x": b"old"}, {"x": b"new"})
 
 

@@ -70,7 +70,7 @@ def test_what_was_taken_away_is_not_written(a, b, names, to, leaves_a_copy, mode
     assert all(files(to(disk)) == BEFORE for disk in changed)
     assert common(a / "up/p", b / "up/p") == AFTER
     assert len(common(a, b)) == len(AFTER) + len(BEFORE) * (to is inside)
-    assert "before all copies had them" not in caplog.text
+    assert "before they were replicated" not in caplog.text
 
 
 @pytest.mark.parametrize("mode", MODES)
@@ -185,7 +185,7 @@ def test_a_folder_leaves_the_only_disk_with_its_latest_files(a, b, mode, first, 
         assert vol.health().verdict == "healthy"
         assert common(a / "up/p", b / "up/p") == {name: AFTER[name] for name in BEFORE}
         vol.write_bytes("/up/p/f", b"later")
-    assert "moved out of a before all copies had them: 1." in caplog.text
+    assert "moved out of a before they were replicated: 1\n" in caplog.text
     assert files(outside(a)) == AFTER
 
 

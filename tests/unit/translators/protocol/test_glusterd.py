@@ -482,7 +482,7 @@ def test_a_heal_in_the_background_says_what_came_back(backend: str, caplog: pyte
                 await mirror.listdir("/")
                 await anyio.sleep(60)
                 assert await other.exists("/removed")
-                assert "both: in /, 'removed' came back: remove again" in caplog.text
+                assert "both: in /, the heal restored 'removed'" in caplog.text
 
     on_simulated_time(test, backend)
 

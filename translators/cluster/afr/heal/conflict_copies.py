@@ -186,7 +186,7 @@ async def save_data_as_conflict(healing: HealContext, child: int) -> Gfid:
     except OSError as error:
         if error.errno not in (errno.ENOSPC, errno.EDQUOT):
             raise
-        what = f"its version of {iatt.size:,} bytes is not kept beside on {healing.name(child)}"
+        what = f"cannot save a conflict copy of {iatt.size:,} bytes on {healing.name(child)}"
         failure = OSError(error.errno, f"{what}: {os.strerror(error.errno)}")
         raise on_replicas(failure, [(healing.name(child), error.errno)]) from error
     healing.afr.copies.ask_again(place.parent)
@@ -275,7 +275,7 @@ async def _free_name(healing: HealContext, child: int, at: Loc) -> bytes:
         if not await _is_taken(healing, Loc(parent=at.parent, name=name)):
             await record_conflict_copies(healing.afr, at.parent, [name])
             return name
-    raise fail(errno.EEXIST, "999 versions of this name are kept from today: remove some")
+    raise fail(errno.EEXIST, "this name already has 999 conflict copies from today; remove some")
 
 
 async def _is_taken(healing: HealContext, at: Loc) -> bool:
@@ -297,8 +297,8 @@ async def _is_taken(healing: HealContext, at: Loc) -> bool:
 # block, yet look like a complete file.
 
 CANNOT_BE_KEPT = (
-    "it is cut into blocks, so the version that loses cannot be kept beside: save its first block with cp --copy, and"
-    " then decide with --discard"
+    "the file is sharded, so the losing version cannot be saved as a conflict copy; save its first block with"
+    " cp --copy, then resolve with --discard"
 )
 
 

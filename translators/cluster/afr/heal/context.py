@@ -346,7 +346,7 @@ class HealContext:
         choose, since the configured policy would pick an old version for all readers.
         """
         if self.away and not self.resolving and not any(map(self.afr.copies.quorum.met, groups)):
-            raise Undecided(f"the right one may be on {self.names(self.away)}, which cannot be asked now")
+            raise Undecided(f"the current version may be on {self.names(self.away)}, which is offline")
         names = [child.name for child in self.afr.children]
         return self.policy.choose(versions, groups, names, self.afr.seams.clock.time_ns())
 
@@ -409,10 +409,10 @@ class HealContext:
         if not self.some_copies:
             if self._locked_on is not None and self._locked_on != self.afr.copies.up - self.damaged:
                 changed = self._locked_on ^ (self.afr.copies.up - self.damaged)
-                raise MembershipChanged(f"{self.names(sorted(changed))} came or went meanwhile")
+                raise MembershipChanged(f"{self.names(sorted(changed))} went online or offline during the heal")
             if self.away and not self.afr.may_heal:
                 kept_out = any(self.afr.copies.name_of(child) in self.afr.kept_out for child in self.away)
-                raise HealDeferred(f"{self.names(self.away)} must {'take part' if kept_out else 'be up'} first")
+                raise HealDeferred(f"{self.names(self.away)} must {'be admitted' if kept_out else 'be online'} first")
             self._require_all_copies_below()
         outcomes = await look(
             self.afr, self.call, self.loc, {"list-xattr": 1, **(settling(*settled) if settled else {})}
@@ -497,7 +497,7 @@ class HealContext:
         """
         for node in self.afr.afrs_below:
             if not node.copies.quorum.overlaps and len(node.copies.up) < len(node.children):
-                raise HealDeferred(f"every copy of {node.name} must be up first")
+                raise HealDeferred(f"all replicas of {node.name} must be online first")
 
     def require_all(self) -> None:
         """Check that all members have the same object.
@@ -832,7 +832,7 @@ class HealContext:
             await until.enter_async_context(held(self.afr, self.members, self.call, lock, domain, waits))
         except OSError as error:
             if error.errno == errno.EAGAIN:
-                raise HealBusy("another healer is at work: try again") from error
+                raise HealBusy("another healer holds the lock; try again") from error
             raise HealDeferred(str(error)) from error
 
 

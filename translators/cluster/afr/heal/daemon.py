@@ -106,10 +106,10 @@ class Faults:
         The message must not contain a comma, because callers join such messages with commas.
         """
         *_, place = extract_tb(fault.__traceback__)
-        line = f"a fault of volgraph: {type(fault).__name__} at {os.path.basename(place.filename)}:{place.lineno}"
+        line = f"internal error: {type(fault).__name__} at {os.path.basename(place.filename)}:{place.lineno}"
         trace = None if line in self._traced else fault
         self._traced.add(line)
-        log.error("%s: %s is not healed: %s", self._mirror, what, line, exc_info=trace)
+        log.error("%s: cannot heal %s: %s", self._mirror, what, line, exc_info=trace)
         return line
 
     @contextmanager
@@ -225,8 +225,8 @@ BUSY_RETRY_SECONDS = (1.0, 2.0, 4.0, 8.0, 16.0, 32.0)
 LOGGED_PAUSE_SECONDS = 8.0
 """The delay before which the reason for waiting is logged."""
 WAITS_FOR_ANOTHER_HEALER = (
-    "waiting up to a minute for another program, which heals what is left. If a program that uses the volume is stopped"
-    " (Ctrl-Z, a debugger), let it go on (fg, kill -CONT) or end it"
+    "waiting up to a minute for another process that is healing the remaining objects\n"
+    "hint: if a process that uses the volume is suspended (Ctrl-Z, a debugger), resume it (fg, kill -CONT) or stop it"
 )
 FENCE_SECONDS = 2.0
 """How long a requested heal waits for fenced replicas. The caller's last fop may have fenced a distant one."""
@@ -491,10 +491,10 @@ class HealDaemon:
                 with self._faults.as_errors(gfid), self.afr.laggards.without_fencing():
                     return await self._heal(gfid, new_run())
             try:
-                with self._faults.as_errors("everything"), self.afr.laggards.without_fencing():
+                with self._faults.as_errors("the volume"), self.afr.laggards.without_fencing():
                     return await self._heal_everything(new_run, full, pace)
             except OSError as error:
-                self._set_trouble(f"has met: {error.strerror}")
+                self._set_trouble(f"failed: {error.strerror}")
                 raise
 
     async def _heal_everything(self, new_run: Callable[[], HealSweep], full: bool, pace: Throttle) -> HealReport:
@@ -507,7 +507,7 @@ class HealDaemon:
             self.at_work = None
         self.afr.outdated.healed(behind, report)
         await self.afr.resync_markers.end_if_resynced(being_filled, report, compared=full)
-        self._set_trouble(f"has met: {run.fault}" if run.fault else "")
+        self._set_trouble(f"failed: {run.fault}" if run.fault else "")
         if report.healed or full:
             marked = await self.marked() if report.split_brain else None
             undecided = [item.gfid for item in report.split_brain if item.gfid not in (marked or ())]
@@ -859,7 +859,12 @@ class HealDaemon:
         names = ", ".join(repr(os.fsdecode(each.path)) for each in came_back[:NAMES_IN_MESSAGE])
         more = len(came_back) - NAMES_IN_MESSAGE
         told = f"{names} and {more:,} more" if more > 0 else names
-        log.warning("%s: in %s, %s came back: remove again what was removed on purpose", self.afr.name, path, told)
+        log.warning(
+            "%s: in %s, the heal restored %s\nhint: remove again any entry that was removed on purpose",
+            self.afr.name,
+            path,
+            told,
+        )
 
     def _item(self, healing: HealContext) -> HealItem:
         """Build the report item of an object. Its `sources` are the replicas that were not blamed."""
@@ -986,7 +991,7 @@ class HealDaemon:
         while True:
             may_go -= 1
             try:
-                with self._faults.as_errors("what a caller waits for"):
+                with self._faults.as_errors("an object that a client is waiting for"):
                     return await work()
             except (HealDeferred, SplitBrain, OSError) as error:
                 why = error if isinstance(error, OSError) else error.__cause__
@@ -1003,7 +1008,7 @@ class HealDaemon:
 
         Unless `compares` is set, this is done only if the configuration has changed.
         """
-        with self._faults.as_errors("the number of copies"):
+        with self._faults.as_errors("the replica counts"):
             await self._apply_replica_counts(report, compares, told, pace)
 
     async def drop_unwanted_copies(self, failed: Sequence[HealItem], compares: bool) -> bool:
@@ -1051,7 +1056,7 @@ class HealDaemon:
         """Remove surplus copies. `surplus` maps each file to the number of copies to keep."""
         away = [child.name for number, child in enumerate(self.afr.children) if number not in self.afr.copies.up]
         if surplus and away:
-            why = f"surplus copies of files stay until {' and '.join(away)} is back"
+            why = f"surplus copies are kept until {' and '.join(away)} is online"
             report.pending.append(HealItem(ROOT_GFID, reason=why, path=NamedPath(b"/")))
             return
         for gfid, number in surplus.items():
@@ -1090,7 +1095,7 @@ class HealDaemon:
         Unless `waits` is set, directories that other clients have locked are skipped.
         """
         run = Run()
-        with suppress(OSError), self._faults.as_errors("what a caller waits for"):
+        with suppress(OSError), self._faults.as_errors("an object that a client is waiting for"):
             marked = {*directories, *(await self.marked([UNDER_CHANGE]) or ())}
             await settle_in_doubt(self.afr, run, marked, untold, waits)
             for gfid, remarks in run.remarks.items():
@@ -1124,7 +1129,7 @@ class HealDaemon:
             await self._settle(run, parent)
             await forget_relocated(self.afr, run)
         if directory in unplaced_objects(run):
-            raise ReplicasDiffer(f"{self.afr.name}: the copies have this directory at different places")
+            raise ReplicasDiffer(f"{self.afr.name}: this directory has different locations on the replicas")
         return True
 
     async def _settle(self, run: Run, directory: Gfid, name: bytes = b"", frees: bool = False) -> bool:

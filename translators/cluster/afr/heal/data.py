@@ -102,7 +102,7 @@ def require_time(healing: HealContext, judged: Direction) -> None:
         return
     unclear = judged.split or healing.in_doubt(Kind.DATA, judged.sources)
     if any(healing.has_version(child) for child in (healing.copies if unclear else judged.sinks)):
-        raise HealDeferred("it is long, and this program may end before it is healed")
+        raise HealDeferred("the file is large, and this process may exit before its heal ends")
 
 
 async def run_shielded(afr: ReplicaSet, heal: Coroutine[Any, Any, R], seconds_left: Callable[[], float]) -> R:
@@ -125,7 +125,7 @@ async def run_shielded(afr: ReplicaSet, heal: Coroutine[Any, Any, R], seconds_le
         except anyio.get_cancelled_exc_class():
             left = seconds_left()
             if TOLD_SECONDS < left <= EXIT_DELAY_SECONDS:
-                log.warning("%s: the heal of a file ends first, in some %.0f s", afr.name, left)
+                log.warning("%s: finishing the heal of a file first, which takes about %.0f s", afr.name, left)
             scope.deadline = anyio.current_time() + (EXIT_DELAY_SECONDS if left <= EXIT_DELAY_SECONDS else 0)
             raise
     return ended.result()
@@ -165,7 +165,7 @@ async def heal_data(healing: HealContext, found: Callable[[Gfid], None]) -> bool
     judged = healing.directed(Kind.DATA)
     may_choose = healing.resolving and healing.copies
     if judged.split and healing.stand_ins and healing.away and not may_choose:
-        raise HealDeferred(f"{healing.names(healing.away)} must be up first: no copy here has all bytes")
+        raise HealDeferred(f"{healing.names(healing.away)} must be online first: no online replica has all the data")
     require_time(healing, judged)
     direction = await _decided(healing, found) if judged.split else judged
     sources, sinks = set(direction.sources), set(direction.sinks)
@@ -184,7 +184,9 @@ async def heal_data(healing: HealContext, found: Callable[[Gfid], None]) -> bool
         try:
             found(await save_data_as_conflict(healing, child))
         except FileNotFoundError as error:
-            raise HealBlocked(f"it has no name on {healing.name(child)}: its directory must be healed first") from error
+            raise HealBlocked(
+                f"no directory entry on {healing.name(child)}: its directory must be healed first"
+            ) from error
     sinks -= equal
     sources |= equal
     await healing.journal_heal_targets(healing.gfid, sources, sinks)
@@ -215,7 +217,7 @@ async def _decided(healing: HealContext, found: Callable[[Gfid], None]) -> Direc
     incomplete = frozenset(child for child, copy in healing.copies.items() if any(copy.record.incomplete))
     if incomplete and healing.away and not healing.resolving:
         raise HealDeferred(
-            f"{healing.names(healing.away)} must be up first: only a part is on {healing.names(incomplete)}"
+            f"{healing.names(healing.away)} must be online first: the copy on {healing.names(incomplete)} is partial"
         )
     unfilled = await _awaiting_resync(healing)
     whole = (healing.copies.keys() - incomplete - unfilled) or frozenset(filter(healing.has_version, unfilled))
@@ -227,7 +229,7 @@ async def _decided(healing: HealContext, found: Callable[[Gfid], None]) -> Direc
     if nowhere_whole:
         why = NOWHERE_WHOLE
     elif _arbiter_blames_all(healing, files):
-        why = "the arbiter says that later bytes were on a disk that has been replaced"
+        why = "according to the arbiter, the latest data was on a disk that has been replaced"
     elif compared.alike:
         return Direction(frozenset(files), healing.without_version)
     elif not healing.resolving and (edited := await sources_by_baseline(healing, compared.groups)):
@@ -467,7 +469,7 @@ class DataCopier:
         await healing.refresh()
         judged = healing.directed(Kind.DATA)
         if self.source not in judged.sources or healing.in_doubt(Kind.DATA, judged.sources):
-            raise HealDeferred("it was changed meanwhile, and a good copy missed that")
+            raise HealDeferred("the source missed a change during the heal")
         # Keep the counters that were read first. Only those are cleared, so whatever a sink missed since stays pending.
         healing.found = {child: Copy(copy.iatt, before[child].record) for child, copy in healing.found.items()}
         healing.turn_to(Kind.DATA)
@@ -516,7 +518,7 @@ class DataCopier:
                 raise
             name = self.healing.name(self.source)
             raise on_replicas(
-                OSError(errno.EIO, f"not read on {name}: {error.strerror}"), [(name, errno.EIO)]
+                OSError(errno.EIO, f"cannot read the file on {name}: {error.strerror}"), [(name, errno.EIO)]
             ) from error
 
     async def _differing(self, offset: int, length: int) -> set[int]:

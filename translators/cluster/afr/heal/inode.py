@@ -87,7 +87,7 @@ async def _heal(healing: HealContext, found: Callable[[Gfid], None]) -> Result:
     away = [child for child in healing.away if child not in healing.damaged]
     if any(any(copy.record.pending[child]) for copy in healing.copies.values() for child in away):
         healing.progress = healing.progress or healed
-        raise HealDeferred(f"{healing.names(away)} must be up first")
+        raise HealDeferred(f"{healing.names(away)} must be online first")
     if healed and Kind.DATA in kinds and (healing.compares or healing.followed):
         await _store_baselines(healing)
     return Result.HEALED if healed else Result.NOTHING
@@ -170,6 +170,6 @@ async def forget_moved_out_files(afr: ReplicaSet, run: Run, gfids: Iterable[Gfid
                 missed += [copies.keys()] if lacking(copies) else []
     if missed:
         where = " and ".join(map(afr.copies.name_of, sorted(set[int]().union(*missed))))
-        what = "files that were moved out of %s before all copies had them: %d. To keep them, copy them into the volume"
-        log.warning(f"%s: {what}", afr.name, where, len(missed))
+        what = f"files that were moved out of {where} before they were replicated: {len(missed)}"
+        log.warning("%s: %s\nhint: to keep them, copy them into the volume", afr.name, what)
     return left

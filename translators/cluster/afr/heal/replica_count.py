@@ -181,7 +181,7 @@ async def want_copies(afr: ReplicaSet, gfid: Gfid, number: int) -> bool:
     async with healing.holding(Kind.DATA, waits=True):
         await healing.inspect()
         if not afr.copies.quorum.met(healing.found):
-            raise HealDeferred(f"{healing.names(healing.away)} must be up first")
+            raise HealDeferred(f"{healing.names(healing.away)} must be online first")
         await record_arbiters(healing, frozenset(child for child in healing.stand_ins if child >= number))
     return True
 
@@ -211,14 +211,14 @@ async def remove_surplus(afr: ReplicaSet, gfid: Gfid, number: int) -> frozenset[
     healing.turn_to(Kind.DATA)
     await healing.refresh()
     if afr.suspects.children or not await contents_seem_alike(healing):
-        raise HealDeferred("its copies differ, or one may have lost something: volgraph heal --verify comes first")
+        raise HealDeferred("its copies differ, or a replica was shut down uncleanly; run volgraph heal --verify first")
     async with healing.locked(Kind.DATA, waits=True):
         away = [*healing.away, *sorted(afr.copies.left_out)]
         if away:
-            raise HealDeferred(f"a surplus copy stays until {healing.names(away)} is back")
+            raise HealDeferred(f"a surplus copy is kept until {healing.names(away)} is online")
         surplus = frozenset(child for child in healing.copies if child >= number)
         if healing.marked(Kind.DATA) or len(healing.copies) - len(surplus) < number:
-            raise HealDeferred("the copies that stay must be healed first")
+            raise HealDeferred("the remaining copies must be healed first")
         await record_arbiters(healing, healing.stand_ins | surplus)
         emptied = await healing.on_each(surplus, Translator.ftruncate, healing.call, Fd(gfid, os.O_RDWR), 0)
         for outcome in emptied.values():

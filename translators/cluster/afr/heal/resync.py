@@ -91,7 +91,7 @@ async def after_full_heal(afr: ReplicaSet) -> None:
         try:
             await _trust(afr, child)
         except OSError as error:
-            log.warning("%s: %s stays suspect: %s", afr.name, copies.children[child].name, error)
+            log.warning("%s: cannot clear the unclean state of %s: %s", afr.name, copies.children[child].name, error)
 
 
 async def trusted_from_above(afr: ReplicaSet, call: Call, values: Mapping[str, bytes]) -> Acknowledged:
@@ -108,7 +108,7 @@ async def trusted_from_above(afr: ReplicaSet, call: Call, values: Mapping[str, b
     if not suspects.children <= suspects.refilled:
         await afr.heal(full=True)
     if not suspects.children <= suspects.refilled:
-        raise fail(errno.EIO, f"{afr.name}: some of what was lost is not healed yet")
+        raise fail(errno.EIO, f"{afr.name}: the heal after the unclean shutdown is not complete")
     for child in sorted(suspects.children):
         await _trust(afr, child)
     for outcome in await afr.laggards.fan_out(Translator.removexattr, call, ROOT_LOC, suspects.key):

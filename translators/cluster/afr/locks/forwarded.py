@@ -268,7 +268,7 @@ class CallerLocks:
     async def _hold(self, call: Call, lock: Lock, domain: str, wait: bool, waiter: Waiter) -> Granted:
         copies = self._afr.copies
         if not copies.quorum.met(copies.up):
-            raise fail(errno.ENOTCONN, f"{copies.name}: too few children are up")
+            raise fail(errno.ENOTCONN, f"{copies.name}: quorum is not met")
         asking = LockAcquisition(self._afr, call, lock, domain, waiter)
         with self.waiters.waiting(waiter, call, lock, domain):
             await asking.everywhere()

@@ -250,7 +250,7 @@ class OpenFiles:
     def refuse_other_version(self, fd: Fd) -> None:
         """Raise EIO if the fd's caller may have seen a losing version (see `in_conflict`)."""
         if fd.slots.get(self._afr, ANONYMOUS).of_other_version:
-            why = "the copies differed while it was open; open it again, and if that fails"
+            why = "the file was in split-brain while it was open; reopen it, and if that fails"
             raise ReplicasDiffer(self._afr.name, why)
 
     def refuse_lost(self, fd: Fd) -> None:
@@ -258,9 +258,7 @@ class OpenFiles:
         afr = self._afr
         slot: OpenFd = fd.slots.get(afr, ANONYMOUS)
         if slot.lost:
-            raise fail(
-                errno.EBADFD, f"{afr.name}: a lock taken through this fd is lost: close the file and open it again"
-            )
+            raise fail(errno.EBADFD, f"{afr.name}: a lock taken through this fd was lost; close and reopen the file")
 
     async def usable(self, fd: Fd, access: int) -> None:
         """Prepare for a read or write: check the access mode and reopen the fd wherever it is missing."""

@@ -232,7 +232,10 @@ class ApplicationLocks:
             self._files.refuse_lost(fd)
         if any(self._may_be_lost(lock.on - self._afr.laggards.fenced) for lock in self.held.through(fd)):
             raise outcome_unknown(
-                fail(errno.ENOTCONN, f"{self._afr.name}: a lock may be lost: the child that knows does not answer")
+                fail(
+                    errno.ENOTCONN,
+                    f"{self._afr.name}: a lock may have been lost, because the replica that holds it is unreachable",
+                )
             )
 
     def bad_on(self, fd: Fd, child: int) -> None:

@@ -50,12 +50,12 @@ async def reject_if_stale(
     """
     for child, outcome in outcomes.items():
         if isinstance(error := outcome.error, UnreachableFile) and _is_newest(afr, error.remembered, copies):
-            why = f"its newest version is on {afr.copies.name_of(child)} alone ({error.filename})"
+            why = f"its newest version is only on {afr.copies.name_of(child)} ({error.filename})"
             raise OSError(errno.ENOTCONN, why)
     damaged = [child for child, outcome in outcomes.items() if outcome.errno in DAMAGED]
     if damaged and (newer := await may_be_newer(afr, gfid, damaged, copies)):
         names = " and ".join(map(afr.copies.name_of, newer))
-        raise OSError(errno.EUCLEAN, f"its newest version is damaged on {names}: repair that disk (fsck)")
+        raise OSError(errno.EUCLEAN, f"its newest version is damaged on {names}; repair that disk (fsck)")
 
 
 def _is_newest(afr: ReplicaSet, away: Remembered, copies: Mapping[int, Copy]) -> bool:
@@ -174,7 +174,7 @@ async def readable_copies(afr: ReplicaSet, call: Call, gfid: Gfid, fresh: bool =
     online, and EIO if there are copies but none is known to be good. Other errors are those of the children.
     """
     if not afr.copies.quorum.met(afr.copies.up):
-        raise fail(errno.ENOTCONN, f"{afr.name}: too few children are up")
+        raise fail(errno.ENOTCONN, f"{afr.name}: quorum is not met")
     state = afr.copies.inodes.known(gfid)
     if state is not None and state.generation == afr.copies.generation and not fresh:
         found = state.readable
@@ -188,8 +188,8 @@ def partial_copy_error(afr: ReplicaSet, gfid: Gfid, incomplete: Collection[int])
     copies = afr.copies
     away = [name for copy, name in enumerate(copies.names) if copy not in copies.up and copy not in incomplete]
     here = " and ".join(map(copies.name_of, sorted(incomplete)))
-    where = f"is on {here}" + (f"; {' or '.join(away)} has it whole: bring that back" if away else "")
-    return ReplicasDiffer(f"{afr.name}: only a part of {gfid.text} {where}", f"only a part of it {where}")
+    why = f"the copy on {here} is partial" + (f"; bring {' or '.join(away)} online for the whole file" if away else "")
+    return ReplicasDiffer(f"{afr.name}: {gfid.text}: {why}", why)
 
 
 def reject_if_data_offline(afr: ReplicaSet, gfid: Gfid, stand_ins: Collection[int]) -> None:
@@ -198,7 +198,7 @@ def reject_if_data_offline(afr: ReplicaSet, gfid: Gfid, stand_ins: Collection[in
     away = [name for copy, name in enumerate(copies.names) if copy not in copies.up and copy not in stand_ins]
     if away:
         where = " or ".join(away)
-        raise fail(errno.ENOTCONN, f"{afr.name}: only {where} has the bytes of {gfid.text}: bring that back")
+        raise fail(errno.ENOTCONN, f"{afr.name}: the data of {gfid.text} is only on {where}, which is offline")
 
 
 def raise_no_good_copy(afr: ReplicaSet, gfid: Gfid) -> NoReturn:
@@ -220,7 +220,7 @@ async def inspect(afr: ReplicaSet, call: Call, gfid: Gfid) -> Inspection:
         generation, moment = afr.copies.generation, afr.copies.moment
         outcomes = await look(afr, call, Loc(gfid))
         if not afr.copies.quorum.met({child for child, outcome in outcomes.items() if outcome.errno != errno.ENOTCONN}):
-            raise fail(errno.ENOTCONN, f"{afr.name}: too few children answer")
+            raise fail(errno.ENOTCONN, f"{afr.name}: too few replicas replied for a quorum")
         require_quorum(afr, outcomes)
         copies = copies_of(afr.copies.keys, outcomes)
         if not copies:
@@ -279,5 +279,5 @@ async def readable_for(afr: ReplicaSet, call: Call, target: Loc | Fd, fresh: boo
     if not state.readable:
         raise_no_good_copy(afr, target.gfid)
     if not state.readable & afr.copies.up:
-        raise fail(errno.ENOTCONN, f"{afr.name}: no good copy of {target.gfid.text} is up")
+        raise fail(errno.ENOTCONN, f"{afr.name}: no good copy of {target.gfid.text} is online")
     return state.readable & afr.copies.up

@@ -170,10 +170,10 @@ async def sources_by_baseline(
         return None
     names = healing.names(sorted(changed))
     if all(_fits(states[child]) for child in changed):
-        healing.because = f"{names} returned other bytes than it was given: look at that disk"
+        healing.because = f"the data is corrupt on {names}; check that disk"
         return intact
     if await _is_truncated_copy(healing, min(changed), min(intact), reads):
-        healing.because = f"only its beginning is on {names}: was that disk copied with errors, or the file cut off?"
+        healing.because = f"shorter on {names}: the file was truncated, or that disk was copied with errors"
         return frozenset()
     healing.because = await _objection(healing, {child: states[child] for child in changed}, rows, groups)
     if healing.because:
@@ -204,13 +204,13 @@ async def _objection(
         return f"edited in different ways on {names}"
     later = min(state.look.mtime_ns - rows[child].look.mtime_ns for child, state in changed.items())
     if later < 0:
-        return f"changed on {names} alone, with an earlier time: restored from a backup?"
+        return f"changed only on {names}, with an earlier mtime, as if restored from a backup"
     if later == 0:
-        return f"changed on {names} alone, with its old time: a damaged disk, or an edit that kept it?"
+        return f"changed only on {names}, with the same mtime: disk corruption, or an edit that preserved it"
     if not await _wait_until_quiet(healing, changed):
         return f"still being written on {names}"
     if _are_too_many(healing, changed, f"edited on {names}"):
-        return f"edited on {names}, like very many files: were they restored, or encrypted?"
+        return f"edited on {names}, like many other files, which suggests a restore or ransomware"
     return ""
 
 
@@ -229,7 +229,7 @@ def _are_too_many(healing: HealContext, states: Mapping[int, BaselineState], how
     edits = healing.run.edits
     edits.files.add(healing.gfid)
     if edits.counting:
-        raise HealDeferred(f"{how}: waits until all edits are counted")
+        raise HealDeferred(f"{how}: deferred until all edits are counted")
     return edits.are_too_many(max(state.followed for state in states.values()))
 
 
@@ -292,9 +292,9 @@ async def examine_contents(healing: HealContext, quick: bool = False) -> None:
         except OSError as error:
             unreadable = await unreadable_copies(healing, error)
             if not _seem_alike(iatts):  # it may be a newer version that is still partly readable
-                raise fail(error.errno or errno.EIO, f"not read on {healing.names(unreadable)}") from error
+                raise fail(error.errno or errno.EIO, f"cannot read the file on {healing.names(unreadable)}") from error
             await _blame(healing, iatts.keys() - unreadable, unreadable, ours(healing.gfid))
-            healing.because = f"{healing.names(unreadable)} could not read it: look at that disk"
+            healing.because = f"unreadable on {healing.names(unreadable)}; check that disk"
             return
         if compared.alike:
             return
@@ -535,7 +535,7 @@ def choose(healing: HealContext, groups: Sequence[frozenset[int]], why: str) -> 
     if healing.right:  # already chosen for another difference; a version wins as a whole
         right = next((group for group in groups if group & healing.right), None)
         if right is None:
-            raise HealDeferred(f"{healing.names(sorted(healing.right))} must be up first")
+            raise HealDeferred(f"{healing.names(sorted(healing.right))} must be online first")
         return right
     try:
         healing.right = healing.chosen(iatts, groups)
@@ -589,7 +589,7 @@ def _other_difference(healing: HealContext, one: int, two: int) -> str:
     a, b = healing.copies[one].iatt, healing.copies[two].iatt
     first, second = healing.name(one), healing.name(two)
     if device(a) != device(b):
-        return f"it is another device on {first} than on {second}"
+        return f"the device number differs on {first} and {second}"
     return difference_of_xattrs(healing.afr.copies.keys, first, healing.xattrs[one], second, healing.xattrs[two])
 
 

@@ -36,20 +36,20 @@ class Policy(Resolution):
                     return group
             raise Undecided(f"{self.source} has no copy of it")
         if self.rule == "majority":
-            return _most({group: len(group) for group in groups}, "two versions have equally many copies")
+            return _most({group: len(group) for group in groups}, "two versions have the same number of copies")
         if self.rule == "largest":
-            return _most({group: _file_of(versions, group).size for group in groups}, "the versions are of one size")
+            return _most({group: _file_of(versions, group).size for group in groups}, "the versions have the same size")
         times = {group: _file_of(versions, group).mtime_ns for group in groups}
         if max(times.values()) > now_ns + CLOCKS_DIFFER_NS:
-            raise Undecided("the newest one has a time in the future")
-        return _most(times, "the versions are of one time")
+            raise Undecided("the newest version has an mtime in the future")
+        return _most(times, "the versions have the same mtime")
 
 
 def _file_of(versions: Mapping[int, Iatt], group: frozenset[int]) -> Iatt:
     """Return the attributes of a group's file. Raises Undecided for a directory, whose size and time mean nothing."""
     iatt = versions[min(group)]
     if iatt.is_dir:
-        raise Undecided("one version is a directory: decide with source=CHILD")
+        raise Undecided("one version is a directory; resolve with source=CHILD")
     return iatt
 
 

@@ -221,7 +221,7 @@ class OpenTransactions:
         """
         if not self._afr.copies.quorum.met(transaction.live):
             self.leave(transaction, claim, closes)
-            raise fail(errno.ENOTCONN, f"{self._afr.name}: too few children are left")
+            raise fail(errno.ENOTCONN, f"{self._afr.name}: quorum was lost")
         try:
             if not change.try_sync():
                 return False

@@ -228,7 +228,7 @@ class DataWriter:
         """
         if target.gfid in self._afr.copies.parted:
             raise ReplicasDiffer(
-                f"{self._afr.name}: a person has renamed this file on one copy: run volgraph heal first"
+                f"{self._afr.name}: this file was renamed out of band on one replica; run volgraph heal first"
             )
         afr, transactions = self._afr, self._transactions
         if target.gfid in afr.copies.unverified:

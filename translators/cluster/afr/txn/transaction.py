@@ -408,7 +408,7 @@ class Transaction:
         Return False if the transaction could not begin. `error` then says why, and no lock or dirty flag remains.
         """
         if self.pre_op_sent is None and not self._enough(self.live):
-            raise fail(errno.ENOTCONN, f"{self.afr.name}: too few children are up")
+            raise fail(errno.ENOTCONN, f"{self.afr.name}: quorum is not met")
         if self.afr.servers and may_use_compound(self.afr, self.gfids) and not self._may_skip_pre_op():
             yield from self.begin_compound()
         if not self.pre_op_done and not (yield from self._begin_step_by_step()):
@@ -581,7 +581,7 @@ class Transaction:
             self.error = partial_copy_error(self.afr, self.gfids[0], self._incomplete)
             return False
         if self.stand_ins and not self.good:
-            self.error = fail(errno.ENOTCONN, f"{self.afr.name}: no good copy with bytes is up")
+            self.error = fail(errno.ENOTCONN, f"{self.afr.name}: no replica with the current data is online")
             return False
         if not self._enough(self.live):
             return False

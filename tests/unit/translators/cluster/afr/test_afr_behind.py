@@ -91,9 +91,9 @@ async def test_a_copy_that_refused_a_change_while_it_was_up_is_not_read_alone(fo
         bench.switches[1].refuse = lambda name, args: None
         bench.switches[0].turn(False)
 
-        with pytest.raises(OSError, match=r"too few children are up|only a part"):
+        with pytest.raises(OSError, match=r"quorum is not met|too few children are up|is partial"):
             await bench.read("doc")
-        with pytest.raises(OSError, match=r"too few children are up|only a part"):
+        with pytest.raises(OSError, match=r"quorum is not met|too few children are up|is partial"):
             await bench.top.writev(bench.call, fd, b"!", 0)
 
         bench.switches[0].turn(True)
@@ -113,5 +113,5 @@ async def test_a_copy_that_ran_full_in_one_file_serves_the_others_alone() -> Non
         bench.switches[0].turn(False)
 
         assert await bench.read("doc") == b"whole"
-        with pytest.raises(OSError, match="only a part"):
+        with pytest.raises(OSError, match="is partial"):
             await bench.read("video")

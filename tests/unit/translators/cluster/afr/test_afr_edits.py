@@ -104,9 +104,7 @@ def test_a_flipped_bit(copies: int) -> None:
         disks.bricks[1].store.flip_bit(random.Random(0))
         assert disks.files()[1] != b"old"
         report = await disks.compare()
-        assert [item.reason for item in report.healed] == [
-            "b returned other bytes than it was given: look at that disk"
-        ]
+        assert [item.reason for item in report.healed] == ["the data is corrupt on b; check that disk"]
         assert disks.files() == [b"old"] * copies
 
     play(story, copies)

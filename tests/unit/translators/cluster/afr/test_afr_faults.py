@@ -18,7 +18,7 @@ from volgraph.translators.cluster.afr.heal.context import HealContext
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
-LINE = "a fault of volgraph: KeyError at test_afr_faults.py:"
+LINE = "internal error: KeyError at test_afr_faults.py:"
 
 
 class Faulty:
@@ -56,7 +56,7 @@ async def test_the_background_healer_goes_on_and_tries_again_later(
         with anyio.fail_after(10):
             while not afr.crawler.trouble:
                 await bench.graph.next_change()
-        assert f"the healer has met: {LINE}" in afr.health
+        assert f"the healer failed: {LINE}" in afr.health
         assert bench.bricks[1].image()["/g"].content == b"new" * 30_000
         assert await bench.read("f") == b"new" * 30_000
         assert afr.state is State.UP

@@ -47,7 +47,7 @@ async def test_it_waits_for_the_copy_that_has_seen_all_changes(policy):
         report = await afr_of(bench).heal()
 
         assert files(bench, 0) == [NEW]
-        assert "the right one may be on b2, which cannot be asked now" in report.split_brain[0].reason
+        assert "may be on b2, which is offline" in report.split_brain[0].reason
         bench.all_on()
         await healed(bench)
         assert files(bench, 1) == [NEW]

@@ -161,10 +161,10 @@ def test_the_healer_meets_an_error_tells_of_it_and_tries_again(sick: str, backen
     async def play() -> None:
         async with stage(2, self_heal_daemon=True) as (one,):
             await missed_by_a_copy(one, sick)
-            assert one.afr.health == "up, the healer has met: Input/output error"
+            assert one.afr.health == "up, the healer failed: Input/output error"
             await anyio.sleep(10 * PAUSE_SECONDS_MAX)
             assert 10 <= one.connections[0].seen.count(sick) <= 30, "it goes on, and gives the disk time"
-            assert one.afr.health == "up, the healer has met: Input/output error"
+            assert one.afr.health == "up, the healer failed: Input/output error"
 
             one.connections[0].refuses.clear()
             await anyio.sleep(PAUSE_SECONDS_MAX + 1)

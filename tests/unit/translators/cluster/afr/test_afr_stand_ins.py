@@ -65,7 +65,7 @@ async def test_a_person_decides_about_bytes_only_while_a_copy_of_them_is_up() ->
         await bench.bricks[1].setxattr(bench.call, Loc(gfid), unfinished)
         with bench.without(0):
             (left,) = (await afr_of(bench).heal(gfid, policy=Policy("largest"))).pending
-            assert left.reason == "b0 must be up first: no copy here has all bytes"
+            assert left.reason.startswith("b0 must be online first: ")
         assert await bench.read("f") == b"hello"
 
 
@@ -239,7 +239,7 @@ async def test_fewer_copies_are_wanted_and_one_is_away() -> None:
     async with opened(stores, "*:1", off=(1,)) as bench:
         report = await afr_of(bench).heal()
 
-        assert [item.reason for item in report.pending] == ["surplus copies of files stay until b1 is back"]
+        assert [item.reason for item in report.pending] == ["surplus copies are kept until b1 is online"]
         assert sizes(bench, "x.txt") == [5, 5, 0]
 
 

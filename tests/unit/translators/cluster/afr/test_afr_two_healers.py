@@ -47,11 +47,11 @@ async def test_it_does_not_wait_for_ever() -> None:
             await anyio.sleep(1)
             report = await one.top.heal()
             tasks.cancel_scope.cancel()
-        assert [item.reason for item in report.pending] == ["another healer is at work: try again"]
+        assert [item.reason for item in report.pending] == ["another healer holds the lock; try again"]
 
 
 def test_a_long_wait_is_told_once(caplog) -> None:
     test_the_heal_waits_for_the_other_one("asyncio")
     assert "waiting" not in caplog.text
     test_it_does_not_wait_for_ever("asyncio")
-    assert caplog.text.count("waiting up to a minute for another program") == 1
+    assert caplog.text.count("waiting up to a minute") == 1

@@ -152,7 +152,7 @@ def test_a_change_for_which_too_few_copies_have_room_says_which_is_full_and_what
 
     assert one_away.error is not None
     assert all_full.error is not None
-    assert "2 of 3 copies must take a change" in str(one_away.error)
+    assert "2 of 3 replicas must apply a change" in str(one_away.error)
     assert "must take" not in str(all_full.error)
 
 
