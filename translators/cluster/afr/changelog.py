@@ -117,7 +117,7 @@ def added(counters: Counters, more: Counters) -> Counters:
     return counters[0] + more[0], counters[1] + more[1], counters[2] + more[2]
 
 
-def made_whole(source: Iatt) -> Counters:
+def created_by_heal_flag(source: Iatt) -> Counters:
     """Return the `incomplete` counters for a copy that a heal creates with the contents and times of `source`."""
     return CREATED_BY_HEAL, 0, source.mtime_ns % 2**31
 
@@ -456,7 +456,7 @@ class Changelog:
 
     def unchanged_since_heal(self, copy: Iatt) -> bool:
         """Return whether an unfinished heal created this copy and it has not been written since."""
-        return self.created_by_heal and self.incomplete[-1] == made_whole(copy)[-1]
+        return self.created_by_heal and self.incomplete[-1] == created_by_heal_flag(copy)[-1]
 
     @property
     def accuses(self) -> bool:

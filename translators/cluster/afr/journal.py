@@ -127,9 +127,9 @@ async def pre_images_at(afr: ReplicaSet, call: Call, gfid: Gfid, name: bytes) ->
     return _merged(await _read_all(afr, call, gfid, read)).get(name, {})
 
 
-async def is_stamped(afr: ReplicaSet, child: int, iatt: Iatt, stood: PreImage, may_be_newer: bool = False) -> bool:
+async def is_stamped(afr: ReplicaSet, child: int, iatt: Iatt, pre_image: PreImage, may_be_newer: bool = False) -> bool:
     """Ask a replica whether the volume itself last wrote its file, and apply `stamp_rules_out_edit`."""
-    facts = iatt, stood, child in afr.copies.unfilled, may_be_newer
+    facts = iatt, pre_image, child in afr.copies.unfilled, may_be_newer
     if not stamp_rules_out_edit(UNCHANGED, *facts):
         return False  # no reply would count
     try:
@@ -141,43 +141,49 @@ async def is_stamped(afr: ReplicaSet, child: int, iatt: Iatt, stood: PreImage, m
     return stamp_rules_out_edit((reply.xdata or {}).get(DRIFT_KEY), *facts)
 
 
-async def _is_unedited(afr: ReplicaSet, child: int, iatt: Iatt, stood: PreImage, may_be_newer: bool = False) -> bool:
+async def _is_unedited(
+    afr: ReplicaSet, child: int, iatt: Iatt, pre_image: PreImage, may_be_newer: bool = False
+) -> bool:
     """Return whether a replica holds the journaled object without an out-of-band edit.
 
     The comparison of size and mtime needs no round trip, and also covers unstamped files, older servers and GlusterFS.
     Callers that need to know which version a replica holds must use that comparison alone.
     """
-    return await afr.clocks.is_still(child, iatt, stood) or await is_stamped(afr, child, iatt, stood, may_be_newer)
+    return await afr.clocks.is_still(child, iatt, pre_image) or await is_stamped(
+        afr, child, iatt, pre_image, may_be_newer
+    )
 
 
-async def matches_journal(afr: ReplicaSet, child: int, copies: Mapping[int, Copy], stood: PreImage | None) -> bool:
+async def matches_journal(afr: ReplicaSet, child: int, copies: Mapping[int, Copy], pre_image: PreImage | None) -> bool:
     """Return whether a replica's file still holds what the volume left there, so that a heal may overwrite it.
 
-    `stood` is the journal entry for its contents. A heal may have created the file after that entry was written.
+    `pre_image` is the journal entry for its contents. A heal may have created the file after that entry was written.
     """
     copy = copies[child]
-    if stood is None or stood == UNKNOWN:
+    if pre_image is None or pre_image == UNKNOWN:
         return not copy.record.created_by_heal or copy.record.unchanged_since_heal(copy.iatt)
     # With a dirty flag, a later mtime is that of a write which the replica executed late.
     may_be_newer = child in later_than_accusers(copies) and not copy.record.dirty[Kind.DATA]
-    return copy.record.unchanged_since_heal(copy.iatt) or await _is_unedited(afr, child, copy.iatt, stood, may_be_newer)
+    return copy.record.unchanged_since_heal(copy.iatt) or await _is_unedited(
+        afr, child, copy.iatt, pre_image, may_be_newer
+    )
 
 
-async def holds_pre_image(afr: ReplicaSet, child: int, iatt: Iatt, stood: PreImage) -> bool:
+async def holds_pre_image(afr: ReplicaSet, child: int, iatt: Iatt, pre_image: PreImage) -> bool:
     """Return whether a replica still holds the journaled pre-image of a directory entry.
 
     The volume may have changed the file's contents on that replica since. In that case the file's own journal entry
     gives its state at removal, or the copy is flagged as created by a heal.
     """
-    if await _is_unedited(afr, child, iatt, stood):
+    if await _is_unedited(afr, child, iatt, pre_image):
         return True
-    if stood == LACKED:
+    if pre_image == LACKED:
         return False
     at_last = (await merged_journal(afr, afr.copies.own_call(), iatt.gfid)).get(CONTENTS, {}).get(child)
     if at_last is not None and await _is_unedited(afr, child, iatt, at_last):
         return True
-    is_on_record = at_last is not None or any(iatt.gfid == each.gfid for each in stood.each)
-    return iatt.is_file and is_on_record and await _unchanged_since_heal(afr, child, iatt.gfid)
+    is_journaled = at_last is not None or any(iatt.gfid == each.gfid for each in pre_image.each)
+    return iatt.is_file and is_journaled and await _unchanged_since_heal(afr, child, iatt.gfid)
 
 
 async def was_removed(afr: ReplicaSet, child: int, iatt: Iatt) -> bool:
@@ -437,12 +443,12 @@ async def names_to_remove(afr: ReplicaSet, directories: Sequence[Gfid]) -> Count
     for directory in directories[:DIRECTORIES_MAX]:
         missed = await first_journal_page(afr, afr.copies.own_call(), directory)
         for name, parts in islice(missed.items(), NAMES_MAX):
-            for child, stood in parts.items():
-                if child not in afr.copies.up or stood.gfid == NULL_GFID:
+            for child, pre_image in parts.items():
+                if child not in afr.copies.up or pre_image.gfid == NULL_GFID:
                     continue
                 others = sorted(afr.copies.up - parts.keys())
                 # If the name or the gfid still exists, the object was replaced or moved.
-                places = (Loc(parent=directory, name=name), Loc(stood.gfid))
+                places = (Loc(parent=directory, name=name), Loc(pre_image.gfid))
                 gone = [await _is_gone(afr, other, place) for other in others for place in places]
                 found[afr.copies.name_of(child)] += bool(gone) and all(gone)
     return +found

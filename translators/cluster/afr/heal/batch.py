@@ -64,8 +64,8 @@ from ..changelog import (
     Kind,
     Update,
     clear,
+    created_by_heal_flag,
     flag,
-    made_whole,
     settling,
     unpacked,
 )
@@ -676,14 +676,14 @@ class MissingFiles(Batch):
         source = healing.copies[min(need.sources)].iatt
         for sink in sinks:
             nothing = [NONE] * len(self.afr.copies.keys.pending)
-            healing.found[sink] = Copy(source, Changelog(nothing, incomplete=made_whole(source)))
+            healing.found[sink] = Copy(source, Changelog(nothing, incomplete=created_by_heal_flag(source)))
         healing.blamed |= sinks
         return True
 
     def _create(self, file: SmallFile, to: Answers[Any]) -> None:
         need, source = file.need, file.healing.copies[min(file.need.sources)].iatt
         new = InlineFile(need.data or b"", source.uid, source.gid, source.atime_ns, source.mtime_ns)
-        mark = {self.afr.copies.keys.incomplete: COUNTERS.pack(*made_whole(source))}
+        mark = {self.afr.copies.keys.incomplete: COUNTERS.pack(*created_by_heal_flag(source))}
         xattrs = {"gfid-req": source.gfid, **mark, **new.xdata}
         place = self._missing[source.gfid].place
         for child, own in sorted(need.xattrs.items()):
@@ -806,7 +806,7 @@ class DirectCopy:
             marks[child], first = blame, first or stored
         if first is None or first.iatt.mode & PROGRAM_BITS or may_have_holes(first.iatt, first.contents):
             return None
-        created = {keys.incomplete: COUNTERS.pack(*made_whole(first.iatt))}
+        created = {keys.incomplete: COUNTERS.pack(*created_by_heal_flag(first.iatt))}
         xattrs = {key: value for key, value in first.xattrs.items() if key not in keys.asked} | created
         for child in sinks:
             sessions[child].stage(missing.place, StoredFile(first.iatt, xattrs, first.contents))

@@ -241,26 +241,26 @@ NOTES = ("trusted.afr.", "trusted.volgraph.disk", *UPPER_LAYER_XATTRS)
 
 
 @frozen
-class Seen:
+class CopyAttributes:
     """The attributes of one copy."""
 
     iatt: Iatt
     xattrs: Xdata
 
 
-def has_all(keys: Keys, one: Seen, others: Iterable[Seen]) -> bool:
+def has_all(keys: Keys, one: CopyAttributes, others: Iterable[CopyAttributes]) -> bool:
     """Return whether the `others` equal this copy, or differ only by lacking translator xattrs."""
     return all(_lacks_only_translator_xattrs(keys, one, other) for other in others)
 
 
-def _lacks_only_translator_xattrs(keys: Keys, one: Seen, other: Seen) -> bool:
+def _lacks_only_translator_xattrs(keys: Keys, one: CopyAttributes, other: CopyAttributes) -> bool:
     have, left = xattrs_to_share(keys, one.xattrs, other.xattrs)
     expected = {key: value for key, value in have.items() if key in left or not key.startswith(NOTES)}
     same_object = device(one.iatt) == device(other.iatt) and not difference("", one.iatt, "", other.iatt)
     return same_object and left == expected
 
 
-def differ_only_in_afr_keys(keys: Keys, one: Seen, other: Seen) -> bool:
+def differ_only_in_afr_keys(keys: Keys, one: CopyAttributes, other: CopyAttributes) -> bool:
     """Return whether two replicas have equal attributes, apart from their times and the keys of mirrors above."""
     first, second = xattrs_to_share(keys, one.xattrs, other.xattrs)
     differing = (name for name in {*first, *second} if first.get(name) != second.get(name))

@@ -28,7 +28,7 @@ from ..read.inspection import copies_of, look
 from ..reconcile.queries import has_competing_versions
 from ..report import NOWHERE_WHOLE, difference
 from ..scan import walk
-from .compare import Seen, device, difference_of_xattrs, has_all, targets
+from .compare import CopyAttributes, device, difference_of_xattrs, has_all, targets
 from .history import history_of
 from .pending import LOOKED_AT_MAX, copies_with_counters, count
 
@@ -85,7 +85,7 @@ async def _versions(afr: Assembly, gfid: Gfid) -> Conflict:
     versions = {afr.children[child].name: copy.iatt for child, copy in (whole or parts or holding).items()}
     if contents:
         return Conflict.between("the versions differ" if whole else NOWHERE_WHOLE, versions)
-    found = {name: each for name, each in _seen(afr, outcomes).items() if name in versions}
+    found = {name: each for name, each in _attributes(afr, outcomes).items() if name in versions}
     return Conflict.between(_attribute_difference(afr, found) or "the attributes differ", versions, metadata=True)
 
 
@@ -111,7 +111,7 @@ async def attribute_conflict(afr: Assembly, gfid: Gfid) -> Conflict | None:
 
     Return None if the replicas agree, or if a heal can determine the right one.
     """
-    found = _seen(afr, await look(afr, afr.copies.own_call(), Loc(gfid), {"list-xattr": 1}))
+    found = _attributes(afr, await look(afr, afr.copies.own_call(), Loc(gfid), {"list-xattr": 1}))
     copies = {name: each.iatt for name, each in found.items()}
     if why := await _target_difference(afr, copies):
         return Conflict.between(why, copies)
@@ -121,16 +121,16 @@ async def attribute_conflict(afr: Assembly, gfid: Gfid) -> Conflict | None:
     return Conflict.between(why, copies, metadata=True) if why else None
 
 
-def _seen(afr: Assembly, outcomes: Mapping[int, Outcome[LookedUp]]) -> dict[str, Seen]:
+def _attributes(afr: Assembly, outcomes: Mapping[int, Outcome[LookedUp]]) -> dict[str, CopyAttributes]:
     """Return the attributes from each successful lookup, by child name."""
     return {
-        afr.children[child].name: Seen(outcome.value.iatt, outcome.value.xdata or {})
+        afr.children[child].name: CopyAttributes(outcome.value.iatt, outcome.value.xdata or {})
         for child, outcome in sorted(outcomes.items())
         if outcome.value is not None
     }
 
 
-def _attribute_difference(afr: Assembly, found: Mapping[str, Seen]) -> str:
+def _attribute_difference(afr: Assembly, found: Mapping[str, CopyAttributes]) -> str:
     """Describe how the replicas differ in owner, mode or extended attributes, or return ""."""
     for (one, first), (two, second) in pairwise(found.items()):
         why = difference(one, first.iatt, two, second.iatt)

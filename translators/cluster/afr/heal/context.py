@@ -162,7 +162,7 @@ def never() -> bool:
 
 
 def nothing(*_: object) -> None:
-    """Default for the callbacks `HealContext.rests` and `HealContext.on_healed_along`."""
+    """Default for the callbacks `HealContext.before_sync` and `HealContext.on_healed_along`."""
 
 
 @define(eq=False)
@@ -171,7 +171,7 @@ class Run:
 
     strays: dict[tuple[int, Gfid], Loc] = field(factory=dict)
     """The current location of each misplaced object, by child and gfid. It will be moved to its proper location."""
-    whereabouts: GfidLocator = field(factory=GfidLocator)
+    locator: GfidLocator = field(factory=GfidLocator)
     suspicious: set[Gfid] = field(factory=set)
     """Objects whose copies are compared even without changelog counters."""
     thorough: bool = False
@@ -259,7 +259,7 @@ class HealContext:
     gfid: Gfid
     call: Call
     run: Run = field(factory=Run)
-    rests: Callable[[], None] = nothing
+    before_sync: Callable[[], None] = nothing
     """Called before the heal waits for the disks. It changes no directory entries after that."""
     on_healed_along: Callable[[Collection[Gfid]], None] = nothing
     """Called with the files that are healed together with this directory."""
@@ -298,9 +298,9 @@ class HealContext:
 
     Each maps to the child that still had it, and counts once however many replicas receive it.
     """
-    made_whole: Sequence[HealedFile] = field(init=False, default=())
+    created_files: Sequence[HealedFile] = field(init=False, default=())
     """The missing files of this directory that were created with their contents and are now in sync."""
-    _on_record: Journal | None = field(init=False, default=None)
+    _journal: Journal | None = field(init=False, default=None)
     seconds_left: float = field(init=False, default=math.inf)
     """The estimated remaining time, while an old version of a file is being overwritten."""
     progress: bool = field(init=False, default=False)
@@ -337,7 +337,7 @@ class HealContext:
 
     async def place_on(self, child: int) -> Loc:
         """Return a location of the object on one child. Raises ENOENT if it has no name there."""
-        return await self.run.whereabouts.find(self.child(child), self.call, self.gfid)
+        return await self.run.locator.find(self.child(child), self.call, self.gfid)
 
     def chosen(self, versions: Mapping[int, Iatt], groups: Sequence[frozenset[int]]) -> frozenset[int]:
         """Return the copies that the policy chooses. Raises Undecided if there is no policy or it cannot decide.
@@ -367,9 +367,9 @@ class HealContext:
 
     def remark(self, name: bytes, text: str) -> None:
         """Add a message for the operator about what happened to an entry of this directory."""
-        told, remarks = f"{name.decode(errors='replace')}: {text}", self.run.remarks.setdefault(self.gfid, [])
-        if told not in remarks:  # an earlier pass may have added it
-            remarks.append(told)
+        line, remarks = f"{name.decode(errors='replace')}: {text}", self.run.remarks.setdefault(self.gfid, [])
+        if line not in remarks:  # an earlier pass may have added it
+            remarks.append(line)
 
     def request_comparison(self, gfid: Gfid) -> None:
         """Have the copies of an object compared when it is healed, even without changelog counters."""
@@ -627,7 +627,7 @@ class HealContext:
         healed |= filled & set(good)
         if kind is not Kind.DATA:
             await self._sync(healed)
-        if kind is Kind.ENTRY and len(await self.on_record()) > LONG:
+        if kind is Kind.ENTRY and len(await self.journal()) > LONG:
             await forget(self.afr, self.call, self.gfid, healed, records)
         for witness, record in records.items():
             marks = {keys.pending[other]: about(record.pending[other], kind) for other in good}
@@ -637,7 +637,7 @@ class HealContext:
             await self.store(clear(marks) | keys.blame(unblamed, [kind]) | missed, [witness])
         if kind is Kind.DATA:
             await self._clear_pending_on_unhealed(good)
-        if kind is Kind.ENTRY and not behind and await self.on_record():
+        if kind is Kind.ENTRY and not behind and await self.journal():
             for witness in records:
                 await delete_entry_index(self.afr.children[witness], self.call, self.gfid)
         await self._sync(
@@ -688,19 +688,19 @@ class HealContext:
             if just_decided or any(record.pending[child][kind] for record in records)
         }
 
-    async def on_record(self) -> Journal:
+    async def journal(self) -> Journal:
         """Return the change journal of this object, merged from all replicas. It is read only once."""
-        if self._on_record is None:
-            self._on_record = await merged_journal(self.afr, self.call, self.gfid)
-        return self._on_record
+        if self._journal is None:
+            self._journal = await merged_journal(self.afr, self.call, self.gfid)
+        return self._journal
 
     async def _held_by(self, away: Collection[int], kind: Kind) -> Journal:
-        """Return `on_record`, with further possible pre-images for the replicas in `away`.
+        """Return `journal`, with further possible pre-images for the replicas in `away`.
 
         Such a replica may also hold the same contents as a source that does not blame it: its accuser may have been
         offline while it was healed.
         """
-        missed = await self.on_record()
+        missed = await self.journal()
         if CONTENTS not in missed or kind is Kind.ENTRY:
             return missed
         contents, sources = dict(missed[CONTENTS]), self.directed(kind).sources
@@ -711,20 +711,20 @@ class HealContext:
                     break
         return {**missed, CONTENTS: contents}
 
-    async def record_preimage(self, stood: PreImage) -> None:
-        """Use `stood` as the pre-image of the file for non-participating replicas that have none.
+    async def record_preimage(self, pre_image: PreImage) -> None:
+        """Use `pre_image` as the pre-image of the file for non-participating replicas that have none.
 
         They have missed the decision just made, and `clear_pending` journals that.
         """
-        missed = await self.on_record()
+        missed = await self.journal()
         for child in (*self.away, *self.afr.copies.left_out):
-            missed.setdefault(CONTENTS, {}).setdefault(child, stood)
+            missed.setdefault(CONTENTS, {}).setdefault(child, pre_image)
 
     async def _sync(self, children: Collection[int]) -> None:
         """Make the object and its counters durable on these replicas."""
         if not self.afr.ensure_durability or not children:
             return
-        self.rests()
+        self.before_sync()
         iatt = self.found[min(children)].iatt
         outcomes: Mapping[int, Outcome[Any]]
         if iatt.is_file:

@@ -100,7 +100,7 @@ class Faults:
     _traced: set[str] = field(init=False, factory=set)
     """The errors whose traceback has been logged. The same one may recur for a million files."""
 
-    def tell(self, fault: Exception, what: object) -> str:
+    def report(self, fault: Exception, what: object) -> str:
         """Log an exception that kept `what` from being healed, and return a one-line message.
 
         The message must not contain a comma, because callers join such messages with commas.
@@ -120,7 +120,7 @@ class Faults:
         except (OSError, HealDeferred, SplitBrain):
             raise
         except Exception as fault:
-            raise OSError(errno.EIO, self.tell(fault, what)) from fault
+            raise OSError(errno.EIO, self.report(fault, what)) from fault
 
 
 # --- heal queue -------------------------------------------------------------------------------------------------------
@@ -181,7 +181,7 @@ class HealQueue:
     async def next(self) -> Gfid | None:
         """Return the next object to heal individually, or None if at most a batch of small files is left."""
         while not self.alone and (self._found or self.waiting):
-            await self._tell_apart(self._found or self.waiting)
+            await self._classify(self._found or self.waiting)
         if not self.alone and len(self.small) == 1:
             self.alone, self.small = self.small, {}
         first = next(iter(self.alone), None)
@@ -189,7 +189,7 @@ class HealQueue:
             del self.alone[first]
         return first
 
-    async def _tell_apart(self, unknown: dict[Gfid, None]) -> None:
+    async def _classify(self, unknown: dict[Gfid, None]) -> None:
         """Classify the next objects as small files or others, according to the first child that has each."""
         asked = list(islice(unknown, ASKED_AT_ONCE))
         for gfid in asked:
@@ -244,7 +244,7 @@ too, and the report.
 """
 
 
-def untold(item: object) -> None:
+def ignore(item: object) -> None:
     """Default callback, for callers that do not want to be notified of each object."""
 
 
@@ -260,15 +260,15 @@ class HealSweep(Run):
     """Objects that the current pass has left unhealed."""
     waiting: set[Gfid] = field(factory=set)
     """Objects that are unhealed only because other directories must be healed first."""
-    hindered: set[Gfid] = field(factory=set)
+    stuck: set[Gfid] = field(factory=set)
     """Directories that are unhealed for any other reason."""
-    mended: bool = False
+    progressed: bool = False
     """True if the current pass has made progress, even on a part of an object."""
     met_other_healer: bool = False
     """True if the current pass has skipped an object that another process is healing."""
     pauses: Iterator[float] = field(factory=lambda: iter(()))
     """The successive delays to wait while other processes are healing all that remains."""
-    told: Callable[[HealItem], object] = untold
+    on_healed: Callable[[HealItem], object] = ignore
     """Called with each object as soon as it is healed."""
     listed: float = math.inf
     """Once `outcome` has this many items, further healed objects are only counted."""
@@ -290,9 +290,9 @@ class HealSweep(Run):
         if self.at_work is not None:
             self.at_work.is_done(gfid, succeeded=result in (Result.HEALED, Result.NOTHING, Result.GONE))
         if result is Result.HEALED:
-            self.mended = True
+            self.progressed = True
             self.made.pop(gfid, None)
-            self.told(item)
+            self.on_healed(item)
         if result in (Result.PENDING, Result.FAILED, Result.SPLIT):
             self.unhealed.add(gfid)
         if result is Result.HEALED and len(self.outcome) >= self.listed:
@@ -454,7 +454,7 @@ class HealDaemon:
         full: bool,
         policy: Policy | None = None,
         name: bytes = b"",
-        told: Callable[[HealItem], object] = untold,
+        on_healed: Callable[[HealItem], object] = ignore,
         pace: Throttle | None = None,
         listed: float = math.inf,
         may_exit_soon: Callable[[], bool] = never,
@@ -466,7 +466,7 @@ class HealDaemon:
         so it yields to waiting heals after each object.
 
         - `policy` is the operator's decision about the entry `name` of directory `gfid`, or about all split-brains.
-        - `told` is called with each object as soon as it is healed. The report lists at most `listed` of them.
+        - `on_healed` is called with each object as soon as it is healed. The report lists at most `listed` of them.
         - `may_exit_soon` returns whether the process may exit at any moment; see `require_time`.
         - `waits_for_others` means that the operator wants everything healed, including what another process is healing
           now.
@@ -476,7 +476,9 @@ class HealDaemon:
 
         def new_run() -> HealSweep:
             usual = Policy.parse(self.afr.favorite_child_policy, [child.name for child in self.afr.children])
-            run = HealSweep(thorough=full, policy=policy or usual, resolving=policy is not None, name=name, told=told)
+            run = HealSweep(
+                thorough=full, policy=policy or usual, resolving=policy is not None, name=name, on_healed=on_healed
+            )
             run.about, run.default_policy = gfid, usual
             run.may_exit_soon, run.is_requested = may_exit_soon, waits_for_others
             run.pauses = iter(BUSY_RETRY_SECONDS if waits_for_others else ())
@@ -539,13 +541,13 @@ class HealDaemon:
             await self._turn.acquire()
             self.at_work = at_work
 
-    async def _rest(self, run: HealSweep, lets_others_go: bool) -> None:
-        """Throttle the heal, letting other heals run during the pause if `lets_others_go`.
+    async def _rest(self, run: HealSweep, yields_turn: bool) -> None:
+        """Throttle the heal, letting other heals run during the pause if `yields_turn`.
 
         A background scrub may pause for a minute after a large file. Changes that a replica is known to have missed
         must not wait for that.
         """
-        if not lets_others_go or self.afr.suspects.being_recopied:
+        if not yields_turn or self.afr.suspects.being_recopied:
             await run.pace.rest(self.afr)
             return
         at_work = self.at_work
@@ -586,10 +588,10 @@ class HealDaemon:
         if self.afr.copies.unfilled:
             await self._pass_once(run, marked, None)
         else:
-            turns = HealQueue(self.afr, run, dict.fromkeys(marked))
-            while turns.overlap and turns:
-                if await turns.next() is None and turns.small:
-                    await self._heal_batch(run, turns)
+            queue = HealQueue(self.afr, run, dict.fromkeys(marked))
+            while queue.overlap and queue:
+                if await queue.next() is None and queue.small:
+                    await self._heal_batch(run, queue)
         run.thorough = True
 
     async def _heal(self, gfid: Gfid | None, run: HealSweep) -> HealReport:
@@ -644,10 +646,10 @@ class HealDaemon:
     async def _forget_moved_out_files(self, run: HealSweep) -> None:
         """Give up on waiting files that were moved out of their bricks.
 
-        The search reads the whole tree. While a directory is `hindered`, files may merely be waiting for it, so only a
+        The search reads the whole tree. While a directory is `stuck`, files may merely be waiting for it, so only a
         scrub searches then: it reads the tree anyway.
         """
-        if run.waiting and (run.thorough or not run.hindered):
+        if run.waiting and (run.thorough or not run.stuck):
             for gfid in await forget_moved_out_files(self.afr, run, run.waiting - unplaced_objects(run)):
                 run.waiting.discard(gfid)
                 run.outcome.pop(gfid, None)
@@ -659,9 +661,9 @@ class HealDaemon:
         replica decide.
         """
         up = sorted(self.afr.copies.up)
-        while (run.waiting or run.hindered) and len(up) == len(self.afr.children):
+        while (run.waiting or run.stuck) and len(up) == len(self.afr.children):
             gfids = unplaced_objects(run)
-            if run.hindered:
+            if run.stuck:
                 gfids = await self._beside_conflicts(run, gfids)
                 if not gfids:
                     return
@@ -680,9 +682,9 @@ class HealDaemon:
         Until then no path leads to them. They are those that are not at or below an entry in split-brain, and
         directories that were moved into each other.
         """
-        if any(gfid not in run.outcome or run.outcome[gfid][0] is not Result.SPLIT for gfid in run.hindered):
+        if any(gfid not in run.outcome or run.outcome[gfid][0] is not Result.SPLIT for gfid in run.stuck):
             return set()
-        names = {(gfid, each.name) for gfid in run.hindered for each in run.outcome[gfid][1].conflicts}
+        names = {(gfid, each.name) for gfid in run.stuck for each in run.outcome[gfid][1].conflicts}
         crossed = run.crossed | await all_ancestors(
             self.afr, run, product(sorted(self.afr.copies.up), sorted(run.crossed))
         )
@@ -717,11 +719,11 @@ class HealDaemon:
             run.edits.counting = False
             if not order:
                 break
-            if run.met_other_healer and not run.mended and (pause := next(run.pauses, None)) is not None:
+            if run.met_other_healer and not run.progressed and (pause := next(run.pauses, None)) is not None:
                 if pause == LOGGED_PAUSE_SECONDS:
                     log.warning("%s: %s", self.afr.name, WAITS_FOR_ANOTHER_HEALER)
                 await self.afr.seams.clock.sleep(pause)
-            elif not (run.mended or counted):
+            elif not (run.progressed or counted):
                 if run.searches_places or not run.with_two_places:
                     break
                 run.searches_places = True
@@ -729,39 +731,39 @@ class HealDaemon:
             await comparison.ended()
 
     async def _pass_once(self, run: HealSweep, order: Iterable[Gfid], comparison: ScrubCursor | None) -> None:
-        run.unhealed, run.mended, run.with_two_places, run.met_other_healer = set(), False, set(), False
+        run.unhealed, run.progressed, run.with_two_places, run.met_other_healer = set(), False, set(), False
         generation = self.afr.copies.generation
-        turns = HealQueue(self.afr, run, dict.fromkeys(order))
+        queue = HealQueue(self.afr, run, dict.fromkeys(order))
         if run.at_work is not None:
-            run.at_work.begin_pass(turns)
+            run.at_work.begin_pass(queue)
         async with HealPipeline.heals() as heals:
-            while turns or await heals.wait_for_oldest():
+            while queue or await heals.wait_for_oldest():
                 await anyio.lowlevel.checkpoint()  # yield, since local bricks may never suspend
-                await self._rest(run, lets_others_go=comparison is not None)
-                each = await turns.next()
-                if each is not None and turns.overlap:
-                    await heals.start(each, partial(self._heal_one, each, run, turns))
+                await self._rest(run, yields_turn=comparison is not None)
+                each = await queue.next()
+                if each is not None and queue.overlap:
+                    await heals.start(each, partial(self._heal_one, each, run, queue))
                 elif each is not None:
                     if comparison is not None:
                         await self._yield_to_waiters()
                         await comparison.reached(each)
-                    await self._heal_one(each, run, turns)
-                elif turns.small:
-                    await self._heal_batch(run, turns)
+                    await self._heal_one(each, run, queue)
+                elif queue.small:
+                    await self._heal_batch(run, queue)
         if self.afr.copies.generation != generation:  # membership changed, which is all that some objects wait for
-            run.mended = True
+            run.progressed = True
 
-    async def _heal_batch(self, run: HealSweep, turns: HealQueue) -> None:
+    async def _heal_batch(self, run: HealSweep, queue: HealQueue) -> None:
         """Heal a batch of small files."""
-        waiting = list(turns.small)
+        waiting = list(queue.small)
         try:
-            healed, left = await run_shielded(self.afr, heal_batch(self.afr, run, turns.small), lambda: BATCH_SECONDS)
+            healed, left = await run_shielded(self.afr, heal_batch(self.afr, run, queue.small), lambda: BATCH_SECONDS)
         except OSError:
             raise
         except Exception as fault:
-            self._faults.tell(fault, "a batch of small files")
-            healed, left = [], [gfid for gfid in waiting if gfid not in turns.small]
-        turns.alone.update(dict.fromkeys(left))
+            self._faults.report(fault, "a batch of small files")
+            healed, left = [], [gfid for gfid in waiting if gfid not in queue.small]
+        queue.alone.update(dict.fromkeys(left))
         self._note_files(healed, run)
 
     def _note_files(self, healed: Iterable[HealedFile], run: HealSweep) -> None:
@@ -775,18 +777,18 @@ class HealDaemon:
             run.names.pop(file.gfid, None)  # the item has its path, and a file is never an ancestor
 
     async def _heal_one(
-        self, gfid: Gfid, run: HealSweep, turns: HealQueue, rests: Callable[[], None] = nothing
+        self, gfid: Gfid, run: HealSweep, queue: HealQueue, before_sync: Callable[[], None] = nothing
     ) -> None:
-        """Heal one object, and add to `turns` the objects that need healing as a result."""
+        """Heal one object, and add to `queue` the objects that need healing as a result."""
         # The attributes in replies to changes are not used.
         call = attrs.evolve(self.afr.copies.own_call(), attributes=False)
-        healing = HealContext(self.afr, gfid, call, run, rests=rests, on_healed_along=turns.forget)
+        healing = HealContext(self.afr, gfid, call, run, before_sync=before_sync, on_healed_along=queue.forget)
         reason, conflicts, damaged = "", tuple[Conflict, ...](), frozenset[int]()
         code, errors = HealCode.NONE, tuple[tuple[str, int], ...]()
         run.waiting.discard(gfid)
-        run.hindered.discard(gfid)
+        run.stuck.discard(gfid)
         try:
-            result = await run_shielded(self.afr, heal_object(healing, turns.add), lambda: healing.seconds_left)
+            result = await run_shielded(self.afr, heal_object(healing, queue.add), lambda: healing.seconds_left)
         except HealDeferred as error:
             result, reason, errors = Result.PENDING, str(error), replica_errors(error)
             run.met_other_healer = run.met_other_healer or isinstance(error, HealBusy)
@@ -801,13 +803,13 @@ class HealDaemon:
         except OSError as error:
             result, reason, errors = Result.FAILED, _failure(error), replica_errors(error)
         except Exception as fault:
-            run.fault = self._faults.tell(fault, run.path_of(gfid) or gfid)
+            run.fault = self._faults.report(fault, run.path_of(gfid) or gfid)
             result, reason = Result.FAILED, run.fault
         except anyio.get_cancelled_exc_class():  # a short command is exiting; the next heal could not report this
             if came_back := healing.name_changes()[1]:
                 self._log_reappeared(run.path_of(gfid), came_back)
             raise
-        self._note_files(healing.made_whole, run)
+        self._note_files(healing.created_files, run)
         item = self._item(healing)
         item.damaged = self._named(tuple(map(healing.name, sorted(damaged))))
         item.blamed = self._named(tuple(sorted({*item.blamed, *item.damaged})))
@@ -824,14 +826,14 @@ class HealDaemon:
         item.reason, item.conflicts, item.code, item.errors = reason, conflicts, code, errors
         run.note(result, item)
         if gfid in run.unhealed and gfid not in run.waiting and healing.may_be_directory:
-            run.hindered.add(gfid)
-        run.mended = run.mended or healing.progress
+            run.stuck.add(gfid)
+        run.progressed = run.progressed or healing.progress
         if has_move_counters(healing):
             run.moved.add(gfid)
         elif result in (Result.GONE, Result.NOTHING) and not run.thorough:
-            await self._drop_stale(gfid, result)
+            await self._drop_from_indices(gfid, result)
 
-    async def _drop_stale(self, gfid: Gfid, result: Result) -> None:
+    async def _drop_from_indices(self, gfid: Gfid, result: Result) -> None:
         """Remove an object without changelog counters from the indices.
 
         - If no child has the object, its index entry is unlinked.
@@ -858,12 +860,12 @@ class HealDaemon:
         path = os.fsdecode(directory or b"a directory")
         names = ", ".join(repr(os.fsdecode(each.path)) for each in came_back[:NAMES_IN_MESSAGE])
         more = len(came_back) - NAMES_IN_MESSAGE
-        told = f"{names} and {more:,} more" if more > 0 else names
+        listed = f"{names} and {more:,} more" if more > 0 else names
         log.warning(
             "%s: in %s, the heal restored %s\nhint: remove again any entry that was removed on purpose",
             self.afr.name,
             path,
-            told,
+            listed,
         )
 
     def _item(self, healing: HealContext) -> HealItem:
@@ -946,7 +948,7 @@ class HealDaemon:
         healing.followed = True
         # The other copies are already blamed, so the next heal continues after a failure.
         with suppress(OSError, HealDeferred, SplitBrain), self._faults.as_errors(edited.gfid):
-            await heal_object(healing, untold)
+            await heal_object(healing, ignore)
 
     async def keep_edits(self, gfid: Gfid) -> None:
         """Before a file is removed, save the out-of-band edits made on a replica that was offline as conflict copies.
@@ -978,7 +980,7 @@ class HealDaemon:
         with suppress(OSError, HealDeferred, SplitBrain), self._faults.as_errors(gfid):
             await healing.inspect()
             if healing.size <= QUICK_BYTES_MAX:
-                await heal_object(healing, untold)
+                await heal_object(healing, ignore)
                 return
         self.wake()
 
@@ -1002,14 +1004,14 @@ class HealDaemon:
                 raise fail(errno.EBUSY, str(error)) from None
 
     async def apply_replica_counts(
-        self, report: HealReport, compares: bool, told: Callable[[HealItem], object], pace: Throttle | None
+        self, report: HealReport, compares: bool, on_healed: Callable[[HealItem], object], pace: Throttle | None
     ) -> None:
         """After a clean heal, give each file its configured replica count and add the results to `report`.
 
         Unless `compares` is set, this is done only if the configuration has changed.
         """
         with self._faults.as_errors("the replica counts"):
-            await self._apply_replica_counts(report, compares, told, pace)
+            await self._apply_replica_counts(report, compares, on_healed, pace)
 
     async def drop_unwanted_copies(self, failed: Sequence[HealItem], compares: bool) -> bool:
         """Drop the unfinished copies of `failed` files that a lowered replica count no longer requires.
@@ -1028,7 +1030,7 @@ class HealDaemon:
         return any_given_up
 
     async def _apply_replica_counts(
-        self, report: HealReport, compares: bool, told: Callable[[HealItem], object], pace: Throttle | None
+        self, report: HealReport, compares: bool, on_healed: Callable[[HealItem], object], pace: Throttle | None
     ) -> None:
         numbers = NumberOfCopies(self.afr)
         if await numbers.is_settled() and (self.afr.wanted_copies.everywhere or not compares):
@@ -1043,15 +1045,15 @@ class HealDaemon:
             except HealDeferred as error:
                 report.pending.append(HealItem(gfid, reason=str(error)))
         if missing:
-            report.add(await self.heal(None, False, told=told, pace=pace))
+            report.add(await self.heal(None, False, on_healed=on_healed, pace=pace))
         if report.clean:
             surplus = {gfid: file.wanted for gfid, file in wrong.items() if file.has_surplus(len(self.afr.children))}
-            await self._remove_surplus(report, surplus, told)
+            await self._remove_surplus(report, surplus, on_healed)
         if report.clean:
             await numbers.settled()
 
     async def _remove_surplus(
-        self, report: HealReport, surplus: Mapping[Gfid, int], told: Callable[[HealItem], object]
+        self, report: HealReport, surplus: Mapping[Gfid, int], on_healed: Callable[[HealItem], object]
     ) -> None:
         """Remove surplus copies. `surplus` maps each file to the number of copies to keep."""
         away = [child.name for number, child in enumerate(self.afr.children) if number not in self.afr.copies.up]
@@ -1070,7 +1072,7 @@ class HealDaemon:
             if removed:  # otherwise the replicas merely disagreed about the arbiters
                 item.reason = f"copy removed from {' and '.join(map(self.afr.copies.name_of, sorted(removed)))}"
                 report.healed.append(item)
-                told(item)
+                on_healed(item)
 
     async def settle(self, directory: Gfid, name: bytes, frees: bool = False) -> bool:
         """Heal one directory entry, or all if `name` is empty, while a caller waits.
@@ -1097,7 +1099,7 @@ class HealDaemon:
         run = Run()
         with suppress(OSError), self._faults.as_errors("an object that a client is waiting for"):
             marked = {*directories, *(await self.marked([UNDER_CHANGE]) or ())}
-            await settle_in_doubt(self.afr, run, marked, untold, waits)
+            await settle_in_doubt(self.afr, run, marked, ignore, waits)
             for gfid, remarks in run.remarks.items():
                 await self._log_remarks(gfid, remarks)
         self.wake()
@@ -1108,7 +1110,7 @@ class HealDaemon:
         What cannot be done now stays pending, and the contents of a directory's entries follow in the background.
         """
         with suppress(OSError, HealDeferred, SplitBrain), self._faults.as_errors(gfid):
-            await heal_object(HealContext(self.afr, gfid, self.afr.copies.own_call()), untold)
+            await heal_object(HealContext(self.afr, gfid, self.afr.copies.own_call()), ignore)
         self.wake()
 
     async def settle_location(self, parent: Gfid, directory: Gfid) -> bool:
@@ -1142,7 +1144,7 @@ class HealDaemon:
                     await self._log_remarks(directory, remarks)
                 return settled
         except MembershipChanged:
-            run.whereabouts, run.used_alone = GfidLocator(), {}  # cached for the former membership
+            run.locator, run.used_alone = GfidLocator(), {}  # cached for the former membership
             return await self._settle(run, directory, name, frees)
         except (OSError, HealDeferred, SplitBrain):
             return False

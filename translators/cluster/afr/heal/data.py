@@ -92,7 +92,7 @@ STAYS_SECONDS = 30.0
 """A process that has had the volume open for this long will probably keep running."""
 EXIT_DELAY_SECONDS = 10.0
 """The longest that a heal may delay the exit of a process."""
-TOLD_SECONDS = 1.0
+LOGGED_DELAY_SECONDS = 1.0
 """A longer delay is logged."""
 
 
@@ -124,7 +124,7 @@ async def run_shielded(afr: ReplicaSet, heal: Coroutine[Any, Any, R], seconds_le
                 await ended
         except anyio.get_cancelled_exc_class():
             left = seconds_left()
-            if TOLD_SECONDS < left <= EXIT_DELAY_SECONDS:
+            if LOGGED_DELAY_SECONDS < left <= EXIT_DELAY_SECONDS:
                 log.warning("%s: finishing the heal of a file first, which takes about %.0f s", afr.name, left)
             scope.deadline = anyio.current_time() + (EXIT_DELAY_SECONDS if left <= EXIT_DELAY_SECONDS else 0)
             raise
@@ -265,11 +265,11 @@ async def _awaiting_resync(healing: HealContext) -> frozenset[int]:
     They blame no other copy and are journaled as heal targets. The result is empty if there is no other copy, since
     they are then all that the operator can choose from.
     """
-    stood = (await healing.on_record()).get(CONTENTS, {})
+    pre_images = (await healing.journal()).get(CONTENTS, {})
     found = frozenset(
         child
         for child in healing.copies.keys() & healing.afr.copies.unfilled
-        if child in stood and stood[child].is_ours and not healing.copies[child].record.accuses
+        if child in pre_images and pre_images[child].is_ours and not healing.copies[child].record.accuses
     )
     return found if found < healing.copies.keys() else frozenset()
 
@@ -279,11 +279,11 @@ async def _check_edited_sinks(healing: HealContext, source: int, sinks: Collecti
 
     Return those that were edited out of band, and those that are identical to the source.
     """
-    stood = (await healing.on_record()).get(CONTENTS, {})
+    pre_images = (await healing.journal()).get(CONTENTS, {})
     edited, equal = list[int](), set[int]()
     for child in sorted(sinks):
         files = {each: healing.copies[each].iatt for each in (source, child)}
-        if not await matches_journal(healing.afr, child, healing.copies, stood.get(child)):
+        if not await matches_journal(healing.afr, child, healing.copies, pre_images.get(child)):
             compared = await compare_bytes(healing.afr, healing.call, files)
             if compared.alike:
                 equal.add(child)
@@ -410,7 +410,7 @@ class DataCopier:
             if end < after and self.sinks:
                 await self._yield_lock(partial(self.healing.run.pace.rest, self.healing.afr))
                 long = True
-        self.healing.rests()
+        self.healing.before_sync()
         if long:  # this sync may be slow, but leaves little for the final one
             await self._yield_lock(self._sync)
         for child in sorted(self.sinks):

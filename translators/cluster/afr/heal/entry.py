@@ -116,9 +116,9 @@ async def journal_damaged_entries(healing: HealContext, damaged: Mapping[bytes, 
     All other entries are in sync by now, so the earlier counters may be cleared afterwards. Return False if exactly
     this is journaled already.
     """
-    keys, on_record = healing.afr.copies.keys, await healing.on_record()
+    keys, journal = healing.afr.copies.keys, await healing.journal()
     wanted = {child: {name for name in damaged if child in damaged[name]} for child in healing.found}
-    known = {child: {name for name, copies in on_record.items() if child in copies} for child in healing.found}
+    known = {child: {name for name, copies in journal.items() if child in copies} for child in healing.found}
     if wanted == known and not any(
         any(copy.record.dirty) or any(copy.record.pending[child]) != bool(wanted[child])
         for witness, copy in healing.found.items()
@@ -129,7 +129,7 @@ async def journal_damaged_entries(healing: HealContext, damaged: Mapping[bytes, 
         witnesses = sorted(healing.found.keys() - {child}) if names else []
         await forget(healing.afr, healing.call, healing.gfid, [child], witnesses)
         # Keep the pre-images, from which the next heal can tell whether the entries are unchanged.
-        stood = {name: on_record.get(name, {}).get(child, LACKED) for name in sorted(names)}
+        stood = {name: journal.get(name, {}).get(child, LACKED) for name in sorted(names)}
         await healing.store(keys.blame([child], [Kind.ENTRY], stood), witnesses)
     return True
 
@@ -169,7 +169,7 @@ class HealProber(Prober):
 
     async def _search(self, child: int, gfid: Gfid) -> Loc | None:
         try:
-            return await self.healing.run.whereabouts.find(self.healing.child(child), self.call, gfid)
+            return await self.healing.run.locator.find(self.healing.child(child), self.call, gfid)
         except OSError as error:
             if error.errno not in ABSENT:
                 raise
@@ -411,12 +411,12 @@ async def heal_entries(healing: HealContext, found: Callable[[Gfid], None]) -> b
         await names.heal(batches)
         for batch in batches:
             if batch.files:
-                healing.rests()
+                healing.before_sync()
                 await batch.end()
     finally:
         for batch in batches:
             await batch.unlock_all()
-            healing.made_whole = [*healing.made_whole, *batch.healed]
+            healing.created_files = [*healing.created_files, *batch.healed]
             for gfid in batch.begun - {file.gfid for file in batch.healed}:
                 found(gfid)
     standing = {name: each.iatt for name, each in names.winners.items()}
@@ -438,7 +438,7 @@ async def heal_entries(healing: HealContext, found: Callable[[Gfid], None]) -> b
     source = min(names.directory.sources)
     all_may_differ = names.directory.in_doubt or direction.split
     await healing.restore_times(source, (everyone if all_may_differ else direction.sinks) - {source})
-    await forget_removed_directories(healing, await healing.on_record(), everyone)
+    await forget_removed_directories(healing, await healing.journal(), everyone)
     await healing.clear_pending(Kind.ENTRY, everyone)
     return names.changed or not names.damaged
 
@@ -467,7 +467,7 @@ async def _names_of(healing: HealContext, found: Callable[[Gfid], None]) -> Name
     if await protect_if_archived(healing):
         journal = await merged_journal(healing.afr, healing.call, healing.gfid)
     else:
-        journal = await healing.on_record()
+        journal = await healing.journal()
     return Names(healing, found, HealProber(healing, JournalIndex(journal)))
 
 
@@ -892,7 +892,7 @@ class Names:
         if not afr.files.is_written(gfid):
             return
         had_a_copy = any(at == name and child in holders for (at, _), holders in self._cleared.items())
-        if had_a_copy or await healing.run.whereabouts.find_bounded(healing.child(child), healing.call, gfid) is None:
+        if had_a_copy or await healing.run.locator.find_bounded(healing.child(child), healing.call, gfid) is None:
             afr.files.stop_writers(gfid)
             await afr.transactions.close(gfid)
 
@@ -905,7 +905,7 @@ class Names:
         healing, gfid, holders = self.healing, plan.iatt.gfid, plan.holders
         own = copies_of(healing.afr.copies.keys, await look(healing.afr, healing.call, Loc(gfid))).get(child)
         is_newer = own is not None and all(own.record.pending[holder][Kind.DATA] for holder in holders)
-        if is_newer and await healing.run.whereabouts.find_bounded(healing.child(child), healing.call, gfid) is None:
+        if is_newer and await healing.run.locator.find_bounded(healing.child(child), healing.call, gfid) is None:
             self.plans[name] = Absent()  # keep this pass from filling the name
             healing.afr.copies.parted.add(gfid)
             self.found(gfid)

@@ -63,7 +63,7 @@ async def name_it_lacks(healing: HealContext, source: int, sinks: Collection[int
     if not local or healing.copies[source].iatt.nlink > 1 or healing.gfid in healing.run.renamed:
         return None
     with suppress(OSError):
-        place = await healing.run.whereabouts.find_bounded(healing.child(source), healing.call, healing.gfid)
+        place = await healing.run.locator.find_bounded(healing.child(source), healing.call, healing.gfid)
         for child in local:
             if place is not None and not await stands(child, healing.call, place, healing.gfid):
                 return place
@@ -96,7 +96,7 @@ async def _diverging_ancestors(
     """
     way, call = [directory], healing.call
     while way[0] != ROOT_GFID:
-        place = await healing.run.whereabouts.find_bounded(healing.child(source), call, way[0])
+        place = await healing.run.locator.find_bounded(healing.child(source), call, way[0])
         if place is None or all([await stands(healing.child(sink), call, place, way[0]) for sink in sorted(sinks)]):
             break
         way.insert(0, place.parent)
@@ -114,7 +114,7 @@ async def was_renamed_out_of_band(healing: HealContext, child: int, gfid: Gfid) 
         return False
     if not _is_local(node) and not await was_used_alone(healing, child):
         return False
-    place = await healing.run.whereabouts.find_bounded(node, call, gfid)
+    place = await healing.run.locator.find_bounded(node, call, gfid)
     if place is None or place.name.startswith(PARKED_PREFIX) or not await stands(node, call, place, gfid):
         return False
     others = [other for other in healing.members if other != child]
@@ -175,7 +175,7 @@ async def ancestors_on(afr: ReplicaSet, run: Run, child: int, gfid: Gfid) -> lis
     call, way = afr.copies.own_call(), list[Gfid]()
     with suppress(OSError):  # the child lacks it, or the next heal retries
         while gfid != ROOT_GFID:
-            gfid = (await run.whereabouts.find(afr.children[child], call, gfid)).parent
+            gfid = (await run.locator.find(afr.children[child], call, gfid)).parent
             way.append(gfid)
     return way
 
@@ -186,7 +186,7 @@ async def is_below(afr: ReplicaSet, run: Run, gfid: Gfid, names: Collection[tupl
         here = gfid
         with suppress(OSError):  # the child lacks it, or the next heal retries
             while here != ROOT_GFID:
-                place = await run.whereabouts.find(afr.children[child], afr.copies.own_call(), here)
+                place = await run.locator.find(afr.children[child], afr.copies.own_call(), here)
                 if (place.parent, place.name) in names:
                     return True
                 here = place.parent

@@ -32,7 +32,7 @@ from ..changelog import CONTENTS, Kind, clear, flag
 from ..heal.compare import (
     BLOCK_BYTES,
     READ_ERRNOS,
-    Seen,
+    CopyAttributes,
     checksums,
     compare_bytes,
     device,
@@ -367,12 +367,12 @@ async def _was_read_to_the_end(healing: HealContext, states: Mapping[int, Baseli
     return all(each.value is not None and each.value.iatt.size == size for each in now.values())
 
 
-async def _blame(healing: HealContext, good: Collection[int], others: Collection[int], stood: PreImage) -> None:
-    """Make the `good` copies blame the `others` for data, with the pre-image `stood`.
+async def _blame(healing: HealContext, good: Collection[int], others: Collection[int], pre_image: PreImage) -> None:
+    """Make the `good` copies blame the `others` for data, with the pre-image `pre_image`.
 
     With `ours` the heal overwrites the others; with `NOTHING` it compares them first.
     """
-    await healing.store(healing.keys.blame(others, [Kind.DATA], {CONTENTS: stood}), good)
+    await healing.store(healing.keys.blame(others, [Kind.DATA], {CONTENTS: pre_image}), good)
     await healing.refresh()
     healing.afr.copies.missed(healing.gfid, others)
 
@@ -508,7 +508,7 @@ async def examine_attributes(healing: HealContext) -> None:
 
 def _with_all_translator_xattrs(healing: HealContext, groups: Sequence[frozenset[int]]) -> frozenset[int] | None:
     """Return the group from which the others differ only by lacking translator xattrs, or None."""
-    seen = {child: Seen(copy.iatt, healing.xattrs[child]) for child, copy in healing.copies.items()}
+    seen = {child: CopyAttributes(copy.iatt, healing.xattrs[child]) for child, copy in healing.copies.items()}
     firsts = [seen[min(group)] for group in groups]
     return next((group for group in groups if has_all(healing.afr.copies.keys, seen[min(group)], firsts)), None)
 
@@ -553,7 +553,7 @@ def latest_of_equal_directories(healing: HealContext) -> frozenset[int] | None:
     copies = healing.copies
     if healing.away or healing.right or not copies[min(copies)].iatt.is_dir:
         return None
-    first, *others = (Seen(copy.iatt, healing.xattrs[child]) for child, copy in copies.items())
+    first, *others = (CopyAttributes(copy.iatt, healing.xattrs[child]) for child, copy in copies.items())
     if not all(differ_only_in_afr_keys(healing.afr.copies.keys, first, other) for other in others):
         return None
     return frozenset((max(sorted(copies), key=lambda child: copies[child].iatt.mtime_ns),))
@@ -609,8 +609,8 @@ async def detect_restored_counters(healing: HealContext, quick: bool = False) ->
     later = later_than_accusers(copies) - afr.copies.unfilled - afr.choice.shared
     if not later:
         return
-    on_record = (await merged_journal(afr, healing.call, healing.gfid)).get(CONTENTS, {})
-    for child in sorted(later - on_record.keys()):
+    journal = (await merged_journal(afr, healing.call, healing.gfid)).get(CONTENTS, {})
+    for child in sorted(later - journal.keys()):
         blaming = sorted(accusers(copies, child))
         if not all([await keeps_journal(healing.child(each), healing.call) for each in blaming]):
             continue
