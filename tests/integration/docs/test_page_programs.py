@@ -1,4 +1,4 @@
-"""The programs in docs/survives.md, docs/python.md and docs/architecture.md print what their pages show."""
+"""The programs in docs/survives.md, docs/python.md and docs/design/failures.md print what their pages show."""
 
 from pathlib import Path
 
@@ -21,8 +21,8 @@ def test_the_page_on_python_prints_what_it_says(tmp_path: Path) -> None:
     assert shell("python page.py", tmp_path) == "".join(text for kind, text in blocks if kind == "text")
 
 
-def test_a_lost_reply_does_what_the_page_on_architecture_says(tmp_path: Path) -> None:
-    blocks = dict(code_blocks("docs/architecture.md"))
+def test_a_lost_reply_does_what_the_page_on_failures_says(tmp_path: Path) -> None:
+    blocks = dict(code_blocks("docs/design/failures.md"))
     (tmp_path / "lost_reply.py").write_text(blocks["python"])
 
     assert shell("python lost_reply.py", tmp_path) == blocks["text"]
