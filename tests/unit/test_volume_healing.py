@@ -11,7 +11,7 @@ import pytest
 
 import volgraph
 from volgraph import Translator, Volume, fail
-from volgraph.admin import accept
+from volgraph.admin import admin_of
 from volgraph.graph import ChildDown, ChildUp
 from volgraph.translators import Afr, Memory, Posix
 from volgraph.translators.cluster.afr.heal import daemon
@@ -206,7 +206,7 @@ async def test_what_the_healer_in_the_background_does_for_an_accepted_copy_is_in
     async with volgraph.open(Afr("m", [Memory("a", store=full), Memory("b")])) as vol:
         await vol.write_bytes("/x", b"text")
     async with volgraph.open(Afr("m", [Memory("a", store=full), Memory("b", store=new)])) as vol:
-        await accept(vol.graph, "b")
+        await admin_of(vol.graph).accept("b")
         (afr,) = vol.graph.find(Afr)
         await afr.crawler.rest()
         assert "/x" in new.image()

@@ -12,22 +12,8 @@ pools        consistency checks, drain and balance of pools such as `cluster/uni
 encoding     heal reports as JSON, for other processes
 """
 
-from .heal import add_restored_entries, entries_only_on, without_self_heal
+from .heal import without_self_heal
 from .interface import Admin
 from .local import LocalAdmin, admin_of
-from .membership import accept, eject, forget
-from .pools import drain, look_over
 
-__all__ = [
-    "Admin",
-    "LocalAdmin",
-    "accept",
-    "add_restored_entries",
-    "admin_of",
-    "drain",
-    "eject",
-    "entries_only_on",
-    "forget",
-    "look_over",
-    "without_self_heal",
-]
+__all__ = ["Admin", "LocalAdmin", "admin_of", "without_self_heal"]

@@ -65,13 +65,6 @@ async def check(
     ]
 
 
-look_over = check
-
-
-async def drain(graph: Graph, name: str, progress: MigrationProgress = lambda report: None) -> MigrationReport:
-    return await pool_of(graph, name).drain(name, progress)
-
-
 async def _restore_from_mirrors(graph: Graph) -> None:
     """Restore the files that a pool has lost and another replica still has, so that they are not discarded."""
     clusters = find_all((node for node in graph.nodes if node.state is State.UP), Healable).values()

@@ -17,7 +17,7 @@ from tests.support.waiting import HANG_SECONDS
 from volgraph import HealItem, HealReport
 from volgraph.admin.encoding import report_as_json, report_from_json
 from volgraph.graph import Gfid
-from volgraph.translators.cluster.afr.report import Conflict, NameChange, Version
+from volgraph.graph.healing import Conflict, NameChange, Version
 from volgraph.vfs import bricks
 
 SMALL_PARTS = "from volgraph.sharing import server; server.PART_BYTES = 7"

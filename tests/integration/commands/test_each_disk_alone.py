@@ -12,7 +12,7 @@ import pytest
 
 import volgraph
 from tests.support.attaching.scene import write_mirror_spec
-from volgraph.admin.membership import eject
+from volgraph.admin import admin_of
 from volgraph.command import main
 from volgraph.graph import ROOT_GFID, Call, Loc
 from volgraph.translators.cluster.afr.heal import conflict_copies
@@ -306,7 +306,7 @@ def test_eject_names_the_conflict_that_no_heal_ends(spec, alone, change):
     with volgraph.open_sync(spec) as vol:
         assert vol.heal().split_brain
         with pytest.raises(OSError, match="a has a version of a file that is in conflict"):
-            vol._portal.call(eject, vol.graph, "a")
+            vol._portal.call(admin_of(vol.graph).eject, "a")
 
 
 def test_a_decision_that_finds_no_room_names_the_disk_and_is_typed_again(spec, alone, capsys, monkeypatch):

@@ -12,7 +12,7 @@ from tests.support.attaching.scene import program, write_mirror_spec
 from tests.support.commands import command
 from tests.support.mirrors import memory_mirror
 from tests.support.waiting import wait_until
-from volgraph.admin import eject
+from volgraph.admin import admin_of
 from volgraph.graph import Graph
 from volgraph.translators import Afr, Posix
 
@@ -24,12 +24,12 @@ async def test_work_goes_on_and_the_disk_gets_what_it_missed(tmp_path: Path) -> 
     async with volgraph.open(spec) as vol:
         async with vol.open("/open", "wb") as file:
             await file.write(b"before, ")
-            assert await eject(vol.graph, "b") == [] or os.path.ismount(tmp_path)
+            assert await admin_of(vol.graph).eject("b") == [] or os.path.ismount(tmp_path)
             assert (tmp_path / "b" / "open").read_bytes() == b"before, "
             await file.write(b"after")
         assert (tmp_path / "b" / "open").read_bytes() == b"before, "
 
-        await eject(vol.graph, "b", undo=True)
+        await admin_of(vol.graph).eject("b", undo=True)
         await vol.heal()
         assert (tmp_path / "b" / "open").read_bytes() == b"before, after"
 
@@ -40,25 +40,25 @@ async def test_the_last_whole_copy_stays(tmp_path: Path) -> None:
         (tmp_path / name).mkdir()
     mirror = Afr("mirror", [a, b], self_heal_daemon=False)
     async with volgraph.open(mirror) as vol:
-        await eject(vol.graph, "a")
+        await admin_of(vol.graph).eject("a")
         with pytest.raises(OSError, match="mirror needs b") as refused:
-            await eject(vol.graph, "b")
+            await admin_of(vol.graph).eject("b")
         assert refused.value.errno == errno.EBUSY
         await vol.write_bytes("/new", b"only on b")
-        await eject(vol.graph, "a", undo=True)
+        await admin_of(vol.graph).eject("a", undo=True)
         with pytest.raises(OSError, match="run: volgraph heal"):
-            await eject(vol.graph, "b")
+            await admin_of(vol.graph).eject("b")
         await vol.heal()
-        await eject(vol.graph, "b")
+        await admin_of(vol.graph).eject("b")
         assert await vol.read_bytes("/new") == b"only on b"
 
 
 async def test_only_a_disk_of_this_machine_can_be_ejected(tmp_path: Path) -> None:
     async with Graph(memory_mirror()) as graph:
         with pytest.raises(OSError, match="b has no disk on this machine"):
-            await eject(graph, "b")
+            await admin_of(graph).eject("b")
         with pytest.raises(OSError, match="one of a, b"):
-            await eject(graph, "c")
+            await admin_of(graph).eject("c")
 
 
 def test_the_command_says_once_that_the_copy_goes(tmp_path: Path) -> None:

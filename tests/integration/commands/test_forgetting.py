@@ -9,7 +9,7 @@ import pytest
 from tests.support.cluster.bench import Bench, afr_of
 from tests.support.cluster.identity_bench import disks, mirror_of_stores
 from tests.support.status import health_of
-from volgraph.admin import accept, forget
+from volgraph.admin import admin_of
 from volgraph.graph import State, fail
 
 pytestmark = pytest.mark.anyio
@@ -30,11 +30,11 @@ async def lose_the_only_whole_copy(bench: Bench) -> None:
 async def test_the_only_whole_copy_is_not_given_up_while_a_program_waits_for_it() -> None:
     async with mirror_of_stores(disks(2), self_heal_daemon=True) as bench:
         await lose_the_only_whole_copy(bench)
-        left = await forget(bench.graph, "b0", anyway=False)
+        left = await admin_of(bench.graph).forget("b0", anyway=False)
 
         assert left.incomplete == {"b1": [b"/new"]}
         assert afr_of(bench).state is State.DOWN, "nothing was done"
-        await forget(bench.graph, "b0", anyway=True)
+        await admin_of(bench.graph).forget("b0", anyway=True)
         assert await bench.read("old") == b"old"
 
 
@@ -45,7 +45,7 @@ async def test_a_program_knows_that_a_copy_misses_something_though_nothing_of_it
         await bench.write("f", b"new")
         bench.switches[0].turn(False)
         bench.switches[1].turn(True)
-        left = await forget(bench.graph, "b0", anyway=False)
+        left = await admin_of(bench.graph).forget("b0", anyway=False)
 
         assert left.incomplete == {"b1": []}
         health = await health_of(bench.graph, "m.vol")
@@ -58,7 +58,7 @@ async def test_a_mirror_below_its_quorum_is_looked_at_too() -> None:
         await lose_the_only_whole_copy(bench)
     async with mirror_of_stores(stores, off=[0], quorum_type="fixed", quorum_count=2) as bench:
         assert afr_of(bench).state is State.DOWN
-        left = await forget(bench.graph, "b0", anyway=False)
+        left = await admin_of(bench.graph).forget("b0", anyway=False)
 
         assert left.incomplete == {"b1": [b"/new"]}
 
@@ -87,9 +87,9 @@ async def test_a_new_disk_is_not_filled_by_mistake_from_a_copy_that_is_known_to_
             bench.bricks[0].store = disks(1)[0]
         bench.switches[1].turn(True)
         with pytest.raises(OSError, match="--accept b0 --anyway") as refusal:
-            await accept(bench.graph, "b0", anyway=False)
+            await admin_of(bench.graph).accept("b0", anyway=False)
 
         assert (refusal.value.errno, afr_of(bench).state) == (errno.ENODATA, State.DOWN)
-        await accept(bench.graph, "b0", anyway=True)
+        await admin_of(bench.graph).accept("b0", anyway=True)
         await afr_of(bench).monitor.quiet()
         assert await bench.read("f") == b"old"

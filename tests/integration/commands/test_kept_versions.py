@@ -16,7 +16,7 @@ import volgraph
 from tests.support.commands import command
 from tests.support.mirrors import disk_mirror, memory_mirror, mirror_volfile
 from volgraph import Volume
-from volgraph.admin import accept
+from volgraph.admin import admin_of
 from volgraph.admin.health import judge
 from volgraph.graph import ROOT_LOC, Call, Translator, fail
 from volgraph.graph.status.tree import NodeStatus, node_as_json, node_from_json
@@ -123,7 +123,7 @@ async def test_a_new_disk_knows_of_it_when_the_old_ones_are_lost(disks: Path) ->
     shutil.rmtree(disks / "b")
     (disks / "b").mkdir()
     async with volgraph.open(over(disks)) as vol:
-        await accept(vol.graph, "b")
+        await admin_of(vol.graph).accept("b")
         await vol.heal(verify=True)
     shutil.rmtree(disks / "a")
 

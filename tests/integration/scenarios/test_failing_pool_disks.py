@@ -12,7 +12,7 @@ import volgraph
 from tests.proofs.power_loss.failing_disk import HangingDisk, SickDisk
 from tests.support.scenarios.damaged_disk import DamagedDisk
 from tests.support.storage.sick import seams_with
-from volgraph.admin import look_over
+from volgraph.admin import admin_of
 from volgraph.command import main
 from volgraph.graph import Space
 
@@ -80,7 +80,7 @@ def test_a_file_that_has_lost_only_its_name_on_its_disk_comes_back(capsys: pytes
 def test_a_damaged_file_is_no_stray() -> None:
     (disk := DamagedDisk()).damage(one_on("a"))
     with volgraph.open_sync("p.vol", seams=seams_with(disk)) as vol:
-        (found,) = vol._portal.call(look_over, vol.graph)
+        (found,) = vol._portal.call(admin_of(vol.graph).check)
         with pytest.raises(OSError, match="run fsck"):
             vol.read_bytes(found.path)
     assert (found.kind, found.children) == ("failed", ("a",))
@@ -164,7 +164,7 @@ def test_a_file_on_a_full_disk_replaces_one_in_a_directory_that_the_disk_lacks()
         vol.rename(f"/d/e/{source}", "/out/t")
         assert vol.read_bytes("/out/t") == f"/d/e/{source}".encode()
         assert [entry.stat(follow_symlinks=False).st_size for entry in vol.scandir("/out")] == [7]
-        found = vol._portal.call(partial(look_over, vol.graph, adopt=True))
+        found = vol._portal.call(partial(admin_of(vol.graph).check, adopt=True))
         assert ("failed", b"/out/t") in [(each.kind, each.path) for each in found]
         assert not vol.exists(f"/d/e/{source}")
     assert main(["heal", "p.vol"]) == 0

@@ -16,7 +16,7 @@ from tests.proofs.power_loss.failing_disk import HangingDisk
 from tests.support.scenarios.file_clock import advance_file_clock
 from tests.support.status import findings, health_of
 from tests.support.storage.sick import seams_with, told
-from volgraph.admin import drain, look_over
+from volgraph.admin import admin_of
 from volgraph.graph import ROOT_GFID, Call, Loc, State, Translator
 from volgraph.translators import Afr, Locks, Posix, Unify
 from volgraph.translators.cluster.unify.intents import Intent, write_intent
@@ -72,7 +72,7 @@ def failing(disks: str = "ab", **how: Any) -> Iterator[Any]:
 
 def drained(vol: Any) -> dict[str, str]:
     """What stays, and why."""
-    return {each.path.decode(): each.why for each in vol._portal.call(drain, vol.graph, "a").left}
+    return {each.path.decode(): each.why for each in vol._portal.call(admin_of(vol.graph).drain, "a").left}
 
 
 def contents(vol: Any) -> dict[str, bytes]:
@@ -82,7 +82,7 @@ def contents(vol: Any) -> dict[str, bytes]:
 def assert_tidy_when_it_is_back(expected: dict[str, bytes]) -> None:
     with volgraph.open_sync(pool()) as vol:
         assert contents(vol) == expected
-        assert vol._portal.call(look_over, vol.graph) == []
+        assert vol._portal.call(admin_of(vol.graph).check) == []
     assert os.listdir("a/d") == []
 
 
@@ -266,7 +266,7 @@ def test_an_old_copy_is_not_read_until_a_heal_has_named_it() -> None:
         for name in ("/d/0", "/d/renamed"):
             with pytest.raises(OSError, match="old version"):
                 vol.read_bytes(name)
-        found = vol._portal.call(look_over, vol.graph)
+        found = vol._portal.call(admin_of(vol.graph).check)
         assert sorted((each.kind, each.path) for each in found) == [("older", b"/d/0"), ("older", b"/d/renamed")]
         assert vol.read_bytes("/d/renamed") == FILES["/d/1"]
         assert ("drained", "pool") not in findings(vol._portal.call(health_of, vol.graph))
@@ -292,7 +292,7 @@ def test_an_edit_on_the_repaired_disk_stays() -> None:
     for name in ("a/d/0", "a/d/1"):
         Path(name).write_text("precious")
     with volgraph.open_sync(pool()) as vol:
-        found = vol._portal.call(look_over, vol.graph)
+        found = vol._portal.call(admin_of(vol.graph).check)
     assert sorted((each.kind, each.path) for each in found) == [("double", b"/d/0"), ("stray", b"/d/1")]
 
 

@@ -11,7 +11,7 @@ import pytest
 
 import volgraph
 from tests.support.commands import Run, command
-from volgraph.admin import drain, look_over
+from volgraph.admin import admin_of
 from volgraph.command import main
 from volgraph.translators import Afr, Posix, Unify
 
@@ -80,7 +80,7 @@ def test_a_file_that_is_saved_anew_on_its_disk_is_the_file(folder: Path, backup:
             assert {entry.name: entry.stat().st_size for entry in volume.scandir("/")}[name] == len(b"saved anew")
         if first != "heal":
             assert volume.read_bytes(name) == b"saved anew"
-        found = volume._portal.call(look_over, volume.graph)
+        found = volume._portal.call(admin_of(volume.graph).check)
         told = [("adopted", f"/{name}")] * (first == "heal") + [("stray", f"/{name}~")] * backup
         assert sorted((each.kind, each.path.decode()) for each in found) == told
         assert (volume.read_bytes(name), volume.stat(name).st_mode & 0o777) == (b"saved anew", 0o640)
@@ -105,12 +105,12 @@ def test_a_stray_on_another_disk_does_not_take_the_name_of_a_file(folder: Path) 
     name = on_b(folder)[0]
     (folder / "a" / name).write_bytes(b"a stray")
     with volgraph.open_sync(joined(folder)) as volume:
-        assert [each.kind for each in volume._portal.call(look_over, volume.graph)] == ["stray"]
+        assert [each.kind for each in volume._portal.call(admin_of(volume.graph).check)] == ["stray"]
         assert volume.read_bytes(name) == name.encode()
 
 
 def kinds(volume: volgraph.VolumeSync, **how: bool) -> list[str]:
-    return [each.kind for each in volume._portal.call(partial(look_over, volume.graph, **how))]
+    return [each.kind for each in volume._portal.call(partial(admin_of(volume.graph).check, **how))]
 
 
 def test_an_old_double_does_not_win_over_a_file_that_was_saved_anew(folder: Path) -> None:
@@ -150,7 +150,7 @@ def test_a_disk_is_not_empty_if_a_person_has_saved_a_file_there_during_the_drain
             (folder / "b" / (name if what == "saved anew" else "new")).write_bytes(b"by hand")
 
     with volgraph.open_sync(joined(folder)) as volume:
-        moved = volume._portal.call(drain, volume.graph, "b", save)
+        moved = volume._portal.call(admin_of(volume.graph).drain, "b", save)
         assert f"/{name if what == 'saved anew' else 'new'}".encode() in {each.path for each in moved.left}
 
 
@@ -356,9 +356,9 @@ def test_a_conflict_in_a_mirror_below_is_no_stray(tmp_path: Path) -> None:
 
     async def found_by_heals() -> list[str]:
         async with volgraph.open(home()) as volume:
-            await look_over(volume.graph, adopt=True)
+            await admin_of(volume.graph).check(adopt=True)
             assert (await volume.heal()).split_brain
-            return [each.kind for each in await look_over(volume.graph)]
+            return [each.kind for each in await admin_of(volume.graph).check()]
 
     assert anyio.run(found_by_heals) == []
 

@@ -28,7 +28,7 @@ import volgraph
 from tests.support.cases import soak
 from tests.support.models.killed_client import Life, Mortal
 from volgraph import Volume
-from volgraph.admin import accept, kept_out
+from volgraph.admin import admin_of, kept_out
 from volgraph.graph import Graph
 from volgraph.translators import Afr, Posix
 from volgraph.translators.cluster.afr.reconcile import inode
@@ -277,11 +277,11 @@ async def ended(world: World) -> None:
             copy = max(out)
             note(f"accept {copy}: {out}")
             try:
-                await accept(graph, copy)
+                await admin_of(graph).accept(copy)
             except OSError as error:  # each disk has begun a mirror of its own: do as the message says
                 if error.errno != errno.ENOTEMPTY:
                     raise
-                await accept(graph, copy, join=True)
+                await admin_of(graph).accept(copy, join=True)
             await afr.monitor.quiet()
     vol = await world.opened()
     for _ in range(8):

@@ -14,7 +14,6 @@ from tests.support.mirrors import disk_mirror
 from tests.support.scenarios.damaged_disk import DamagedDisk
 from tests.support.scenarios.histories import away
 from tests.support.storage.sick import seams_with
-from volgraph.admin import kept_out
 from volgraph.cli.heal_output import obstacles
 from volgraph.sync.volume import VolumeSync
 
@@ -69,7 +68,7 @@ def test_a_heal_goes_on_with_all_others_and_names_the_damaged_file(damaged: Dama
         assert (b / "d" / "x").read_bytes() == b"edited on a"
         assert (b / "d" / "new").read_bytes() == b"new on a"
         health = vol.health()
-        assert health.sentence == "degraded: copy b cannot read /d/bad: its file system is damaged"
+        assert health.sentence == "degraded: replica b cannot read /d/bad: its file system is damaged"
         assert [each.line.split()[0] for each in health.commands] == ["fsck", "volgraph"]
         assert said(vol) == {"/d/bad": "damaged on the disk of b"}  # without an end of heals that change nothing
     damaged.fsck()
@@ -102,7 +101,7 @@ def test_what_was_changed_meanwhile_stays_so(
         wanted = {name: vol.read_bytes(f"/d/{name}") for name in vol.listdir("/d")}
     a.rename(a.with_name("away"))
     with opened(damaged, a, b) as vol:
-        assert not kept_out(vol.graph)
+        assert not [child for child in vol.status().children if child.kept_out]
         assert vol.read_bytes("/d/x") == b"old"
     a.with_name("away").rename(a)
     damaged.fsck()

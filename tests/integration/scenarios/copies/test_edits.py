@@ -30,7 +30,7 @@ from tests.support.scenarios.histories import (
 )
 from tests.support.scenarios.serving import Served, client
 from volgraph import HealReport
-from volgraph.admin import forget
+from volgraph.admin import admin_of
 from volgraph.graph import ROOT_GFID
 from volgraph.graph.runtime.seams import Clock
 from volgraph.translators import Afr, Posix
@@ -155,7 +155,7 @@ def test_a_disk_that_is_accepted_keeps_the_last_good_bytes(a: Path, b: Path, dam
     shutil.rmtree(b)
     if left_by == "being forgotten":
         with open_disk_mirror(a, b) as vol:
-            vol._portal.call(forget, vol.graph, "b")
+            vol._portal.call(admin_of(vol.graph).forget, "b")
     in_place(a / "x", damaged)
     os.utime(a / "x", ns=(before.st_atime_ns, before.st_mtime_ns))
     backup.rename(b)

@@ -10,7 +10,7 @@ import volgraph
 from tests.support.mirrors import disk_mirror
 from tests.support.scenarios.histories import common, files, healed, open_disk_mirror, synced
 from tests.support.waiting import HANG_SECONDS
-from volgraph.admin import accept
+from volgraph.admin import admin_of
 from volgraph.graph import Graph
 from volgraph.graph.status import remedies_of
 from volgraph.translators import Afr, Posix, Unify
@@ -41,7 +41,7 @@ def accepted(a: Path, b: Path, join: bool = False) -> None:
     async def accepting() -> None:
         async with Graph(disk_mirror(a, b, self_heal_daemon=False)) as graph:
             await graph.heard_from_all(HANG_SECONDS)
-            await accept(graph, "b", join)
+            await admin_of(graph).accept("b", join)
 
     anyio.run(accepting)
 

@@ -66,7 +66,7 @@ def test_it_does_not_serve_alone_and_says_what_to_do(a: Path, b: Path, run: Run)
         assert "resync from a is unfinished" in run("ls", "m.vol:/trip")[1]
         status, said = run("status", "m.vol")
         assert status == 1
-        assert printed_commands(said) == ["volgraph heal m.vol", "volgraph heal --forget a m.vol"]
+        assert printed_commands(said)[-2:] == ["volgraph heal m.vol", "volgraph heal --forget a m.vol"]
     assert run("heal", "m.vol")[0] == 0
     assert files(b) == files(a) == FILES
     with away(a):

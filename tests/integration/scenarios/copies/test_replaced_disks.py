@@ -15,7 +15,7 @@ from tests.support.scenarios.serving import Served, mirror_of
 from tests.support.status import findings, health_of
 from tests.support.waiting import HANG_SECONDS
 from volgraph import Health, VolumeSync
-from volgraph.admin import accept
+from volgraph.admin import admin_of
 from volgraph.graph import Graph
 from volgraph.graph.status.diagnosis import absences
 
@@ -78,7 +78,7 @@ def command(run: str, a: Path, b: Path) -> Health | None:
             await graph.heard_from_all(HANG_SECONDS)
             if run == "status":
                 return await health_of(graph)
-            await accept(graph, run, join=True)
+            await admin_of(graph).accept(run, join=True)
             return None
 
     return anyio.run(running)

@@ -13,7 +13,7 @@ import pytest
 from tests.support.scenarios.file_clock import advance_file_clock
 from tests.support.scenarios.histories import SAVING, Save, away, common, files, open_disk_mirror, synced
 from tests.support.status import findings
-from volgraph.admin import accept, forget
+from volgraph.admin import admin_of
 from volgraph.translators.cluster.afr.membership import outdated
 from volgraph.translators.common.baseline import QUIESCENT_NS
 from volgraph.translators.common.missed_changes import ALIKE_NS, CLOCKS_DIFFER_NS
@@ -141,7 +141,7 @@ def test_a_disk_that_was_forgotten_leaves_only_edits_beside(a: Path, b: Path) ->
     synced(a, b, edited=b"old", changed=b"old", saved=b"old", same=b"same")
     with away(b):
         with open_disk_mirror(a, b) as vol:
-            vol._portal.call(forget, vol.graph, "b")
+            vol._portal.call(admin_of(vol.graph).forget, "b")
         with open_disk_mirror(a) as vol:
             vol.write_bytes("/changed", b"new")
             vol.write_bytes("/saving", b"new")
@@ -361,7 +361,7 @@ def test_a_backup_without_xattrs_and_times_never_hides_what_the_volume_has(a: Pa
     subprocess.run(["cp", "-r", "--no-preserve=all", backup, b], check=True)
     with open_disk_mirror(a, b) as vol:
         if looked_up:
-            vol._portal.call(accept, vol.graph, "b")
+            vol._portal.call(admin_of(vol.graph).accept, "b")
             assert {name: vol.read_bytes(f"/{name}") for name in now} == now
         report = vol.heal(verify=True) if looked_up else vol.heal(accept="b")
         assert report.clean, report

@@ -11,7 +11,8 @@ import pytest
 import volgraph
 from tests.support.protocol.simulated import PORT, both_backends
 from volgraph import Volume
-from volgraph.admin import accept, add_restored_entries, entries_only_on, forget
+from volgraph.admin import LocalAdmin, admin_of
+from volgraph.admin.heal import add_restored_entries, entries_only_on
 from volgraph.graph import Graph
 from volgraph.testing.runtime.loop import run
 from volgraph.testing.runtime.network import SimNetwork, simulated
@@ -95,12 +96,12 @@ def test_a_copy_that_an_old_spec_leaves_out_is_not_forgotten_while_a_program_use
                 await present.write_bytes("/f", b"one")
                 async with client(network, "ab", "laptop") as old:
                     with pytest.raises(OSError, match=r"replica c is in use") as caught:
-                        await forget(old.graph, "c")
+                        await admin_of(old.graph).forget("c")
                     assert caught.value.errno == errno.EBUSY
                 await present.write_bytes("/f", b"two")
                 assert bricks[2].image() == bricks[0].image()
             async with client(network, "ab", "one") as one, client(network, "ab", "two") as two:
-                await forget(one.graph, "c")
+                await admin_of(one.graph).forget("c")
                 await two.write_bytes("/f", b"three")
 
     run(main, 1, backend)
@@ -116,12 +117,12 @@ def test_a_new_server_is_filled_once_a_dead_one_is_forgotten(backend: str) -> No
             await vol.write_bytes("/f", b"one")
         bricks = [Memory("a"), Memory("c", store=stores["c"])]
         async with serving(network, bricks):
-            for step, name in ((forget, "b"), (accept, "a")):
+            for step, name in ((LocalAdmin.forget, "b"), (LocalAdmin.accept, "a")):
                 where = {"remote_port": PORT}
                 top = Afr("mirror", [Client(c, remote_host=f"host-{c}", remote_subvolume=c, **where) for c in "abc"])
                 async with Graph(top, simulated(2, "admin", network)) as graph:
                     await graph.heard_from_all(5)
-                    await step(graph, name)
+                    await step(LocalAdmin(graph), name)
             async with client(network, "abc") as vol:
                 assert (await vol.heal(full=True)).failed == []
                 assert bricks[0].image()["/f"].content == await vol.read_bytes("/f") == b"one"
@@ -150,7 +151,7 @@ def test_all_that_comes_back_from_an_old_disk_is_listed_whoever_heals_it(backend
         async with served(), client(network, "ab", "healer", self_heal_daemon=True) as other:
             async with client(network, "ab") as vol:
                 old = await entries_only_on(vol.graph, "b")
-                await accept(vol.graph, "b")
+                await admin_of(vol.graph).accept("b")
                 await anyio.sleep(30)
                 report = await vol.heal()
                 assert not report.healed, "the other program was faster"

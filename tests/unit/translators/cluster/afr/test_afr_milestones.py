@@ -14,7 +14,7 @@ import pytest
 from tests.support.cluster.bench import Bench, Gate, Switch, afr_of
 from tests.support.cluster.identity_bench import disks, filled, mirror_of_stores, rejected, used
 from tests.support.cluster.lock_play import in_virtual_time
-from volgraph.admin import accept
+from volgraph.admin import admin_of
 from volgraph.daemon.schedule import start_heal_triggers
 from volgraph.graph import (
     ROOT_GFID,
@@ -401,8 +401,8 @@ async def test_what_a_disk_has_noted_counts_while_another_one_is_in_its_place(th
             assert await bench.read("d/f") == b"today"
         elif there == "an empty disk":
             with pytest.raises(OSError, match="b1 would lack changes that only the former disk of b0"):
-                await accept(bench.graph, "b0", anyway=False)
-            await accept(bench.graph, "b0", anyway=True)
+                await admin_of(bench.graph).accept("b0", anyway=False)
+            await admin_of(bench.graph).accept("b0", anyway=True)
             await afr.monitor.quiet()
             assert afr.copies.up == {0, 1}
 

@@ -8,7 +8,7 @@ import pytest
 
 from tests.support.cluster.bench import afr_of
 from tests.support.cluster.identity_bench import mirror_of_stores, used
-from volgraph.translators.cluster.afr.report import NameChange
+from volgraph.graph.healing import NameChange
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 

@@ -13,7 +13,7 @@ import volgraph
 from tests.proofs.power_loss.failing_disk import FailingDisk, SickDisk
 from tests.support.cluster.unify_bench import pool
 from tests.support.storage.sick import seams_with
-from volgraph.admin import look_over
+from volgraph.admin import admin_of
 from volgraph.translators.storage.posix.disk.diagnose import CHANGING_CALLS
 
 pytestmark = pytest.mark.anyio
@@ -36,7 +36,7 @@ async def whole_files(vol: Any) -> set[str]:
             await vol.read_bytes(f"/{name}")
         except FileNotFoundError:  # this lookup has undone the create
             names.remove(name)
-    assert await look_over(vol.graph) == []
+    assert await admin_of(vol.graph).check() == []
     assert set(await vol.listdir("/")) == names
     return names - {"first"}
 

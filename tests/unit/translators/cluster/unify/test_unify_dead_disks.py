@@ -13,7 +13,7 @@ import volgraph
 from tests.proofs.power_loss.failing_disk import SickDisk
 from tests.support.cluster.unify_bench import pool
 from tests.support.storage.sick import seams_with
-from volgraph.admin import look_over
+from volgraph.admin import admin_of
 
 pytestmark = pytest.mark.anyio
 
@@ -72,8 +72,8 @@ async def test_programs_go_on_at_once_and_the_disk_follows_when_it_is_back(tmp_p
         assert top.children[1].fault
         disk.dead = None
     async with volgraph.open(pool(tmp_path)) as vol:
-        await look_over(vol.graph)
-        assert await look_over(vol.graph) == []
+        await admin_of(vol.graph).check()
+        assert await admin_of(vol.graph).check() == []
         assert sorted(each.name for each in (tmp_path / "b").glob("[!.]*")) == names
         folder = "moved" if "moved" in names else "full"
         assert [await vol.read_text(f"/{folder}/{name}") for name in FILES] == FILES

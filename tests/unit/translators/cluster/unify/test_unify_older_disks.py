@@ -18,8 +18,7 @@ import volgraph
 from tests.support.cluster.unify_bench import Disks, Plan, error_of, unified
 from tests.support.status import findings
 from volgraph import Translator, Volume
-from volgraph.admin.membership import accept, forget
-from volgraph.admin.pools import look_over
+from volgraph.admin import admin_of
 from volgraph.graph import ROOT_LOC
 from volgraph.testing.runtime.loop import run
 from volgraph.translators import Afr, Posix, Unify
@@ -51,7 +50,7 @@ async def write(spec: Unify | Afr, **files: bytes) -> None:
 
 async def adopt(spec: Unify) -> None:
     async with volgraph.open(spec) as vol:
-        await look_over(vol.graph, adopt=True)
+        await admin_of(vol.graph).check(adopt=True)
 
 
 def backup(folder: Path, name: str) -> None:
@@ -65,7 +64,7 @@ def swap(folder: Path, name: str) -> None:
 
 async def assert_namespace_is_refused(spec: Unify) -> None:
     async with volgraph.open(spec) as vol:
-        for attempt in (vol.listdir("/"), vol.write_bytes("new.a", b""), look_over(vol.graph, adopt=True)):
+        for attempt in (vol.listdir("/"), vol.write_bytes("new.a", b""), admin_of(vol.graph).check(adopt=True)):
             assert await error_of(attempt) == errno.EIO
         health = await vol.health()
         assert ("namespace-rolled-back", "pool") in findings(health)
@@ -89,7 +88,7 @@ async def test_a_disk_from_a_backup_is_not_read_until_a_person_accepts_it(tmp_pa
 
     swap(tmp_path, "b")
     async with volgraph.open(pool(tmp_path)) as vol:
-        await accept(vol.graph, "b")
+        await admin_of(vol.graph).accept("b")
         assert findings(await vol.health()) == [("lost-files", "pool")]
     async with volgraph.open(pool(tmp_path)) as vol:
         assert await vol.read_bytes("x.b") == b"old"
@@ -173,8 +172,8 @@ async def test_two_copies_of_a_mirror_are_not_adopted_as_two_disks(tmp_path: Pat
     await write(mirror_of_members(tmp_path, "ab"), photo=b"twice")
     async with volgraph.open(pool(tmp_path, *"abc")) as vol:
         with pytest.raises(OSError, match=r"b is quarantined: .* same mirror as a"):
-            await look_over(vol.graph, adopt=True)
-        assert await error_of(accept(vol.graph, "b")) == errno.EINVAL
+            await admin_of(vol.graph).check(adopt=True)
+        assert await error_of(admin_of(vol.graph).accept("b")) == errno.EINVAL
         assert await error_of(vol.listdir("/")) == errno.EIO
     async with volgraph.open(mirror_of_members(tmp_path, "ab")) as vol:
         assert (await vol.heal(verify=True)).clean
@@ -188,7 +187,7 @@ async def test_the_second_copy_is_kept_out_if_it_is_added_later(tmp_path: Path) 
     await write(mirror_of_members(tmp_path, "ab"), photo=b"twice")
     await adopt(pool(tmp_path, "b", "c"))
     async with volgraph.open(pool(tmp_path, *"abc")) as vol:
-        await look_over(vol.graph)
+        await admin_of(vol.graph).check()
         assert ("same-mirror", "a") in findings(await vol.health())
     assert [(tmp_path / name / "photo").read_bytes() for name in "ab"] == [b"twice"] * 2
 
@@ -203,8 +202,8 @@ async def test_a_disk_that_another_was_copied_onto_keeps_its_own_files(tmp_path:
         assert findings(health) == [("cloned", "b")]
         assert "empty" not in health.sentence
         assert [each.line for each in health.commands] == ["volgraph heal --accept b SPEC"]
-        await accept(vol.graph, "b")
-        await look_over(vol.graph)
+        await admin_of(vol.graph).accept("b")
+        await admin_of(vol.graph).check()
     async with volgraph.open(pool(tmp_path)) as vol:
         assert [await vol.read_bytes(name) for name in ("x.a", "y.b")] == [b"on a", b"only on b"]
         assert (await vol.health()).verdict == "healthy"
@@ -217,7 +216,7 @@ async def test_a_second_route_to_one_disk_is_not_accepted_as_a_copy_of_it(tmp_pa
     a = brick(tmp_path, "a")
     async with volgraph.open(Unify("pool", [a, Translator("b", [a])], namespace=brick(tmp_path, "names"))) as vol:
         with pytest.raises(OSError, match="b: it has the same disk as a"):
-            await accept(vol.graph, "b")
+            await admin_of(vol.graph).accept("b")
     async with volgraph.open(pool(tmp_path)) as vol:
         assert (await vol.read_bytes("x.a"), (await vol.health()).verdict) == (b"on a", "healthy")
 
@@ -296,16 +295,16 @@ async def test_an_old_copy_under_an_old_name_becomes_a_file_of_its_own(tmp_path:
     swap(tmp_path, "b")
     before = (tmp_path / "b/scan.b").stat()
     async with volgraph.open(pool(tmp_path)) as vol:
-        await accept(vol.graph, "b")
-        (stray,) = await look_over(vol.graph)
+        await admin_of(vol.graph).accept("b")
+        (stray,) = await admin_of(vol.graph).check()
         assert stray.note == "a possibly stale copy of a file that a has under another name"
-        assert [each.kind for each in await look_over(vol.graph, adopt=True)] == ["adopted"]
+        assert [each.kind for each in await admin_of(vol.graph).check(adopt=True)] == ["adopted"]
         assert await vol.read_bytes("scan.b") == b"first"
         after = await vol.stat("scan.b")
         assert (after.st_mode, after.st_mtime_ns, after.st_nlink) == (before.st_mode, before.st_mtime_ns, 1)
         await vol.write_bytes("scan.b", b"another one")
         assert await vol.read_bytes("final.a") == today
-        assert not await look_over(vol.graph)
+        assert not await admin_of(vol.graph).check()
     assert on_disk(tmp_path / "b") == {"scan.b"}
 
 
@@ -323,8 +322,8 @@ async def test_a_decision_about_a_double_counts_for_all_its_names(tmp_path: Path
         await vol.write_bytes(old, b"second")
     swap(tmp_path, "b")
     async with volgraph.open(pool(tmp_path)) as vol:
-        await accept(vol.graph, "b")
-        assert not await look_over(vol.graph, old, keep="b")
+        await admin_of(vol.graph).accept("b")
+        assert not await admin_of(vol.graph).check(old, keep="b")
         assert on_disk(tmp_path / "a") == {"d"}
         await vol.write_bytes(link, b"third")
         await vol.unlink(old)
@@ -352,8 +351,8 @@ async def test_a_restored_disk_gets_its_directories_to_their_present_places(tmp_
     swap(tmp_path, "b")
     assert on_disk(tmp_path / "b") != today
     async with volgraph.open(pool(tmp_path)) as vol:
-        await accept(vol.graph, "b")
-        assert not await look_over(vol.graph)
+        await admin_of(vol.graph).accept("b")
+        assert not await admin_of(vol.graph).check()
     assert on_disk(tmp_path / "b") == today
 
 
@@ -390,12 +389,12 @@ async def test_a_disk_that_has_become_a_copy_of_the_mirror_is_missed_no_more(tmp
     if disk == "empty":
         shutil.rmtree(tmp_path / "b")
     async with volgraph.open(spec := pool(tmp_path, mirror_of_members(tmp_path, "cdb"), "e")) as vol:
-        await accept(vol.graph, "b", join=disk != "empty")
+        await admin_of(vol.graph).accept("b", join=disk != "empty")
         if disk == "empty":
             assert spec.members.left_out == {"b"}
-            await forget(vol.graph, "b")
+            await admin_of(vol.graph).forget("b")
         await vol.heal(full=True)
-        await look_over(vol.graph, discard=True)
+        await admin_of(vol.graph).check(discard=True)
         assert await vol.listdir("/") == (["x.a"] if disk == "empty" else ["x.a", "x.b"])
         assert (await vol.health()).verdict == "healthy"
 
@@ -415,7 +414,7 @@ async def test_a_folder_that_both_copies_of_a_mirror_have_got_alone_is_no_confli
         (tmp_path / "away").rename(tmp_path / away)
     async with volgraph.open(spec()) as vol:
         assert (await vol.heal()).clean
-        assert not await look_over(vol.graph)
+        assert not await admin_of(vol.graph).check()
         assert sorted(await vol.listdir("new")) == ["without-c.a", "without-d.a"]
 
 
@@ -433,7 +432,7 @@ async def on_both_disks_without_names(
         await change(vol)
     swap(folder, "a")
     async with volgraph.open(pool(folder)) as vol:
-        await accept(vol.graph, "a")
+        await admin_of(vol.graph).accept("a")
     shutil.rmtree(folder / "names")
 
 
@@ -465,8 +464,8 @@ async def test_a_double_with_other_attributes_is_left_to_a_person(tmp_path: Path
     await on_both_disks_without_names(tmp_path, write_long_ago, change)
     mode = (tmp_path / "b/x.b").stat().st_mode
     async with volgraph.open(pool(tmp_path)) as vol:
-        assert f"same contents, different {what}" in (await look_over(vol.graph, adopt=True))[-1].note
-        assert not await look_over(vol.graph, "x.b", keep="b")
+        assert f"same contents, different {what}" in (await admin_of(vol.graph).check(adopt=True))[-1].note
+        assert not await admin_of(vol.graph).check("x.b", keep="b")
         assert (await vol.stat("x.b")).st_mode == mode
         assert await vol.listxattr("x.b") == ([] if "mode" in what else ["user.tag"])
 
@@ -488,10 +487,10 @@ async def test_a_heal_that_is_broken_off_leaves_the_older_files_to_the_next(
     await write(pool(tmp_path), x_b=b"newer")
     swap(tmp_path, "b")
     async with volgraph.open(pool(tmp_path)) as vol:
-        await accept(vol.graph, "b")
+        await admin_of(vol.graph).accept("b")
         with monkeypatch.context() as patch:
             patch.setattr(ConsistencyCheck, "_fix_missing_files", AsyncMock(side_effect=InterruptedError))
             with pytest.raises(InterruptedError):
-                await look_over(vol.graph)
-        assert [each.kind for each in await look_over(vol.graph)] == ["older"]
-        assert not await look_over(vol.graph)
+                await admin_of(vol.graph).check()
+        assert [each.kind for each in await admin_of(vol.graph).check()] == ["older"]
+        assert not await admin_of(vol.graph).check()
