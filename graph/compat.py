@@ -40,7 +40,7 @@ is_in_doubt = is_outcome_unknown
 
 ADDED_HOOKS = {"features": "inherited", "implementation": "protocol", "wrap_fops": "fops"}
 """The name of each hook's only parameter."""
-ADDED_MEMBERS = frozenset(ADDED_HOOKS)
+ADDED_MEMBERS = frozenset((*ADDED_HOOKS, "exclusive", "listens"))
 
 
 def find_hook(node: object, name: str) -> tuple[Callable[[Any], Any], type]:

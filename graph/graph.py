@@ -23,7 +23,7 @@ from .reply_checks import watched
 from .runtime.futures import ReplyFuture
 from .runtime.seams import Seams
 from .runtime.tasks import Tasks, discard
-from .translator import FopTable, GraphServices, OpenOptions, ParentDown, ParentUp, State, Translator
+from .translator import FopTable, GraphServices, OpenOptions, ParentDown, ParentUp, State, Translator, is_server
 
 if TYPE_CHECKING:
     from volgraph.volspec import Spec
@@ -137,7 +137,7 @@ def exported_volume(top: Translator) -> Translator:
     An export that is part of another export does not count, such as a brick that is served beside its mirror. A server
     with several independent exports is returned itself.
     """
-    while top.listens:
+    while is_server(top):
         parts = {node for child in top.children for node in children_first(child) if node is not child}
         whole = [child for child in top.children if child not in parts]
         if len(whole) != 1:

@@ -17,7 +17,7 @@ from .graph import Graph, children_first, exported_volume
 from .redaction import record_parameters, secret_options
 from .registry import DATA_LAYOUT_TYPES, KNOWN_TO_GLUSTERFS, USE_GLUSTERFS, Types
 from .runtime.seams import Seams
-from .translator import EVERYTHING, Capability, Translator
+from .translator import EVERYTHING, Capability, Translator, is_exclusive
 
 # --- validation -------------------------------------------------------------------------------------------------------
 
@@ -61,7 +61,7 @@ def shared_volumes(nodes: Sequence[Translator]) -> Iterator[tuple[Translator, Tr
     """
     owners: dict[Translator, Translator] = {}  # the nearest exclusive node above each node
     for parent in reversed(nodes):
-        owner = parent if parent.exclusive else owners.get(parent)
+        owner = parent if is_exclusive(parent) else owners.get(parent)
         if owner is None:
             continue
         for child in parent.below:

@@ -156,7 +156,8 @@ class Translator(Fops, RetiredHooks):
     exclusive: ClassVar[bool] = False
     """True if the node keeps state on the volumes below it that a second such node would corrupt, as a mirror does.
 
-    A graph in which two such nodes share a volume is rejected, unless one uses it only through the other.
+    A graph in which two such nodes share a volume is rejected, unless one uses it only through the other. Callers
+    use `is_exclusive`.
     """
     leaf_capabilities: ClassVar[frozenset[Capability]] = frozenset()
     """Capabilities of a node without children."""
@@ -165,7 +166,7 @@ class Translator(Fops, RetiredHooks):
     remote: ClassVar[bool] = False
     """True if another process serves the fops, possibly on another machine."""
     listens: ClassVar[bool] = False
-    """True if the node binds a port and exports the volumes below it to other machines."""
+    """True if the node binds a port and exports the volumes below it. Callers use `is_server`."""
     exchanges_child: ClassVar[bool] = False
     """True if the node may replace its only child while the graph is open."""
     has_other_users: ClassVar[bool] = False
@@ -294,12 +295,6 @@ class Translator(Fops, RetiredHooks):
                 node.notify(attrs.evolve(event, source=self))
 
     @property
-    def exported_by(self) -> Translator | None:
-        """The server above this node if it is part of an exported volume, otherwise None."""
-        above = (parent if parent.listens else parent.exported_by for parent in self.parents)
-        return next((server for server in above if server is not None), None)
-
-    @property
     def served_volume(self) -> tuple[str, str] | None:
         """The server and the remote volume that this node represents, or None."""
         return None
@@ -372,6 +367,22 @@ class Translator(Fops, RetiredHooks):
         """Release the locks of a disconnected client, and cancel its pending lock requests."""
         for node in self.below:
             node.disconnect(client)
+
+
+def is_server(node: Translator | type[Translator]) -> bool:
+    """Return `listens` as the class declares it. A released plugin may have a member of its own with that name."""
+    return (node if isinstance(node, type) else type(node)).listens is True
+
+
+def is_exclusive(node: Translator) -> bool:
+    """Return `exclusive` as the class declares it, like `is_server`."""
+    return type(node).exclusive is True
+
+
+def exporting_server(node: Translator) -> Translator | None:
+    """Return the server above a node that is part of an exported volume, or None."""
+    above = (parent if is_server(parent) else exporting_server(parent) for parent in node.parents)
+    return next((server for server in above if server is not None), None)
 
 
 def implementation_of(node: Translator, protocol: type[P]) -> P | None:

@@ -234,7 +234,7 @@ async def linked(
         fetch = fetched if wait is None else fetch_with_retry
         source = await fetch(source, seconds(wait), params, types, dialect, seams)
     graph = graph_of(source, top, params, types, dialect, seams)
-    graph.patient = wait is not None
+    graph.options.wait_for_servers = wait is not None
     return graph
 
 
@@ -256,7 +256,7 @@ async def started(graph: Graph, wait: float, brief: bool = False) -> AsyncIterat
 @asynccontextmanager
 async def entered(graph: Graph, wait: float, brief: bool = False) -> AsyncIterator[Graph]:
     """Like `started`, but the volume may be down."""
-    graph.brief = brief
+    graph.options.one_shot = brief
     async with AsyncExitStack() as stack:
         if bricks_of(graph):
             from .sharing.acquire import enter_or_attach

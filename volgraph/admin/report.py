@@ -21,6 +21,7 @@ from volgraph.graph import (
 )
 from volgraph.graph.admin import Healable, find_all
 from volgraph.graph.healing import HealCode, HealItem, HealReport, NamedPath
+from volgraph.graph.translator import is_server
 from volgraph.graph.walk import fill_paths, visit_tree
 
 from ..errors import StrPath
@@ -50,7 +51,7 @@ def unhealable(graph: Graph) -> list[HealItem]:
             code=HealCode.UNSUPPORTED,
         )
         for node in graph.nodes
-        if len(node.children) > 1 and not node.listens and node not in healable
+        if len(node.children) > 1 and not is_server(node) and node not in healable
     ]
 
 

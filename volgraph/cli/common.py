@@ -31,6 +31,7 @@ from volgraph.graph.render import ASCII, Strokes
 from volgraph.graph.status import Remedy, SpecWords
 from volgraph.graph.status.diagnosis import blank_clusters
 from volgraph.graph.status.text import UNNAMED, hints, other_notes, remedies_of, with_remedies
+from volgraph.graph.translator import is_server
 from volgraph.volspec import Spec, SpecError, load, parse
 from volgraph.volspec.errors import printable
 from volgraph.volspec.reading import SCHEME, in_cluster, not_found
@@ -344,7 +345,7 @@ async def linked(args: argparse.Namespace, spec: str, serve: bool = False) -> Gr
             error.strerror = "is a mount point, not a spec"
             with_remedies(error, [Remedy(f"name its spec instead: {quoted(point.source)}")])
         raise
-    graph.patient = patient(args)
+    graph.options.wait_for_servers = patient(args)
     args.opened = SpecWords(spec, spec_options_of(args))  # for the hints of an error that ends the command
     return graph
 
@@ -365,7 +366,7 @@ def from_stdin(args: argparse.Namespace) -> Graph:
 
 def one_volume(graph: Graph, spec: str) -> Graph:
     """Return the graph, or raise `UsageError` if its top is a server with several independent exports."""
-    if graph.top.listens:
+    if is_server(graph.top):
         names = ", ".join(child.name for child in graph.top.children)
         raise UsageError(f"{spec}: {graph.top.name} exports several volumes", f"choose one with --top: {names}")
     return graph

@@ -17,6 +17,7 @@ import anyio
 
 from volgraph.graph import Graph, Types
 from volgraph.graph.options import duration
+from volgraph.graph.translator import is_server
 
 from .common import (
     WAIT_SECONDS,
@@ -118,7 +119,7 @@ async def keep(args: argparse.Namespace) -> int:
 def _describes_server(graph: Graph, types: Types) -> bool:
     """Return whether the spec has a server, which need not be part of the linked graph."""
     names = set() if graph.spec is None else {volume.type.text for volume in graph.spec.volumes.values()}
-    return any(name in types and types[name].listens for name in names)
+    return any(name in types and is_server(types[name]) for name in names)
 
 
 async def _wait_for_ownership(args: argparse.Namespace, graph: Graph, signals: AsyncIterator[signal.Signals]) -> bool:

@@ -19,6 +19,7 @@ from volgraph.graph._attrs import frozen
 from volgraph.graph.admin import Listening, Membership, SelfHealing, find_all, members_of
 from volgraph.graph.status import Code, Problem, Remedy, one_line
 from volgraph.graph.status.diagnosis import causes, quarantines, remedies_in
+from volgraph.graph.translator import exporting_server
 
 from ..admin.report import unhealable
 from ..sharing.successor import is_wanted
@@ -60,7 +61,7 @@ async def log_state_changes(graph: Graph, spec: SpecWords, changed: Callable[[],
 
 def _log_quarantine(mirror: Translator, problem: Problem, spec: SpecWords) -> None:
     """Log a quarantine with its remedies, since only the operator can end it."""
-    host = "" if mirror.exported_by is None else os.uname().nodename
+    host = "" if exporting_server(mirror) is None else os.uname().nodename
     remedies = [attrs.evolve(remedy, host=remedy.host or host) for remedy in problem.remedies]
     # The event names the decision, such as `heal --accept b`, and not a plain `heal` or `status` that precedes it.
     commands = sorted((each.argv for each in remedies if each.argv), key=lambda argv: problem.node not in argv)

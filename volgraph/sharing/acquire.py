@@ -103,7 +103,7 @@ def _pid(busy: DiskBusy) -> int:
 
 def prepare_sharing(graph: Graph) -> None:
     """Prepare a graph for sharing. Call it before the start: it records the settings that clients compare with."""
-    graph.has_door = True
+    graph.options.control_socket = True
     for node in graph.nodes:
         settings_of(node)
 

@@ -1,13 +1,17 @@
 """Plugins written for a release keep working: with retired hooks, and with names that `Translator` has added since."""
 
+import attrs
 import pytest
 
 import volgraph
 from volgraph import testing
-from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Graph, Loc, ReadyReply, Translator, in_full
+from volgraph.graph import NULL_GFID, ROOT_GFID, Call, Graph, Loc, ReadyReply, Translator, in_full, option
+from volgraph.graph.admin import Diagnosable, LocalDisk, find, find_all
 from volgraph.graph.features import NO_OBJECT, PathQuery, features_of, lookup_path, resolve
+from volgraph.graph.options import text
+from volgraph.graph.translator import exporting_server
 from volgraph.testing.conformance import contracts
-from volgraph.translators import Memory, Posix
+from volgraph.translators import Afr, Memory, Posix
 
 pytestmark = pytest.mark.anyio
 
@@ -162,3 +166,45 @@ def test_the_conformance_faults_reach_a_brick_with_detours():
     about_fsync = [contract for contract in contracts() if "fsync" in contract.name]
     with pytest.raises(AssertionError, match="fsync"):
         testing.check(lambda child: HidesErrors("top", [child]), brick=lambda: Detouring("brick"), only=about_fsync)
+
+
+# --- added members ----------------------------------------------------------------------------------------------------
+
+ADDED = ["features", "resolve", "implementation", "wrap_fops", "exclusive", "listens", "exported_by"]
+
+
+def never(*args):
+    raise AssertionError("the framework used an attribute of the plugin")
+
+
+def with_own(name, kind):
+    if kind in ("option", "slotless option"):
+        body = {name: option(text, default="its own", help="of the plugin"), "__annotations__": {name: str}}
+        return attrs.define(eq=False, slots=kind == "option")(type("Own", (Translator,), body))
+    members = {
+        "method": {name: lambda self, key: never()},
+        "method without arguments": {name: lambda self: never()},
+        "property": {name: property(never)},
+        "attribute": {"__attrs_post_init__": lambda self: setattr(self, name, "its own")},
+    }
+    return type("Own", (Translator,), members[kind])
+
+
+@pytest.mark.parametrize("name", ADDED)
+@pytest.mark.parametrize(
+    "kind", ["option", "slotless option", "method", "method without arguments", "property", "attribute"]
+)
+async def test_a_plugin_keeps_a_name_that_translator_has_added(name, kind, tmp_path):
+    cls, brick = with_own(name, kind), Posix("brick", directory=str(tmp_path))
+    own = cls("own", [brick])
+    top = cls("top", [Afr("mirror", [own, Memory("other")])])
+    async with volgraph.open(top) as vol:
+        await vol.write_bytes("/f", b"text")
+        assert await vol.read_bytes("/f") == b"text"
+        assert (await vol.heal()).clean
+        assert vol.graph.top is top
+        assert find(own, LocalDisk) is brick
+        assert own not in find_all(vol.graph.nodes, Diagnosable)
+        assert exporting_server(brick) is None
+    if "option" in kind or kind == "attribute":
+        assert getattr(own, name) == "its own"

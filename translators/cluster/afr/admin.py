@@ -26,6 +26,7 @@ from volgraph.graph.admin import (
 )
 from volgraph.graph.healing import Backlog, HealHistory, HealItem, HealProgress, HealReport, HealRequest
 from volgraph.graph.status import SPEC, Remedy, refusal
+from volgraph.graph.translator import implementation_of
 from volgraph.graph.walk import fill_paths, visit_tree
 
 from .assembly import Assembly
@@ -87,7 +88,9 @@ class AfrAdmin(SelfHealing, Replicating, Membership, Handover, EagerLocking):
     async def conflict_copies(self) -> int:
         """A pool's namespace has none, because its entries stand for files in other mirrors."""
         afr = self.afr
-        is_namespace = any(parent.implementation(Checkable) and afr not in parent.children for parent in afr.parents)
+        is_namespace = any(
+            implementation_of(parent, Checkable) and afr not in parent.children for parent in afr.parents
+        )
         return 0 if is_namespace else await count_conflict_copies(afr)
 
     async def explain(self, report: HealReport, compare: Collection[Gfid] = ()) -> HealReport:

@@ -65,6 +65,7 @@ from volgraph.graph.features import (
 from volgraph.graph.runtime.seams import monotonic_here
 from volgraph.graph.status import SPEC, Code, Impact, Problem, Remedy, cause_of
 from volgraph.graph.status.text import advice
+from volgraph.graph.translator import exporting_server
 from volgraph.graph.xdata import MISSED_KEY, WAY_KEY
 
 from ..auth import CA_LIST, CLEARTEXT_PASSWORD, OWN_CERT, PRIVATE_KEY, UNUSED, is_local, missing_files, tls_context
@@ -447,7 +448,7 @@ class Client(Translator, Remote, Diagnosable):
             "client-version": "volgraph",
             handshake.LATER_CLIENT_KEY: "1",
         }
-        if self.ping_timeout and self.exported_by is not None:
+        if self.ping_timeout and exporting_server(self) is not None:
             options[handshake.LEASE_KEY] = str(math.ceil(self.ping_timeout))
         if self.username is not None:
             options["username"] = self.username
@@ -742,12 +743,8 @@ class Client(Translator, Remote, Diagnosable):
             BY_FOP["lookup"], call.with_xdata({**(call.xdata or {}), WAY_KEY: encode_path_hint(way)}), way[-1]
         )
 
-    @property
-    def chains(self) -> bool:
-        return self._ready is not None and self._ready.limits.chain
-
     def chain(self, steps: Sequence[Step]) -> Awaitable[Sequence[Outcome[Any]]]:
-        """Send a compound request (see `Chaining`).
+        """Send a compound request (see `send_compound`).
 
         Only callers within this graph may use it, because the locks of served clients must be tracked individually.
         """

@@ -42,6 +42,7 @@ from volgraph.graph.net.base import Connection
 from volgraph.graph.reply_checks import describe_fault
 from volgraph.graph.runtime.seams import Seams
 from volgraph.graph.runtime.tasks import Tasks
+from volgraph.graph.translator import exporting_server, is_exclusive
 from volgraph.graph.xdata import (
     CHECKED_CREATE_KEY,
     CLIENTS_KEY,
@@ -297,7 +298,7 @@ def serve_virtual_xattr(volume: Translator, call: Call, args: Sequence[Any]) -> 
 
 def heals_on_request(volume: Translator) -> bool:
     """True if the volume contains a mirror, or a client that may lead to one."""
-    return any(node.exclusive or node.remote for node in children_first(volume))
+    return any(is_exclusive(node) or node.remote for node in children_first(volume))
 
 
 async def _heal(volume: Translator, call: Call) -> Xattrs:
@@ -342,7 +343,7 @@ async def _status(volume: Translator) -> bytes:
 
 def _spec_words(volume: Translator) -> tuple[str, ...]:
     """Return the command-line arguments that open the volume on this machine, or () if it has no spec file."""
-    server = volume.exported_by
+    server = exporting_server(volume)
     words: tuple[str, ...] = getattr(server, "spec_words", ())
     if server is None or not words or exported_volume(server) is volume:
         return words
