@@ -28,8 +28,9 @@ import volgraph
 from tests.support.cases import soak
 from tests.support.models.killed_client import Life, Mortal
 from volgraph import Volume
-from volgraph.admin import admin_of, kept_out
+from volgraph.admin import admin_of
 from volgraph.graph import Graph
+from volgraph.graph.status.diagnosis import quarantines
 from volgraph.translators import Afr, Posix
 from volgraph.translators.cluster.afr.reconcile import inode
 
@@ -273,7 +274,7 @@ async def ended(world: World) -> None:
     afr = world.mirror(world.names)
     async with Graph(afr) as graph:
         await graph.heard_from_all(5)
-        while out := kept_out(graph):
+        while out := [name for node in graph.nodes for name in quarantines(node)]:
             copy = max(out)
             note(f"accept {copy}: {out}")
             try:
