@@ -19,7 +19,7 @@ from ..admin import Checkable, Diagnosable, Healable, Rebalancing, Remote, find_
 from ..features import features_of
 from ..graph import children_first
 from ..healing import Backlog, HealHistory
-from ..translator import State, Translator, implementation_of
+from ..translator import State, Translator, implementation_of, is_server
 from ..types import ROOT_LOC, Call
 from ..xdata import STATUS_KEY, SUSPECT_KEY
 from . import diagnosis
@@ -120,7 +120,7 @@ def status_of(top: Translator, backlogs: Mapping[str, Backlog], probes: Mapping[
         name, is_up = node.name, node.state is State.UP
         backlog, probed = backlogs.get(name), probes.get(name) or Probe()
         history = probed.history or HealHistory()
-        healer, remote = implementation_of(node, Healable), node.implementation(Remote)
+        healer, remote = implementation_of(node, Healable), implementation_of(node, Remote)
         is_pool = implementation_of(node, Rebalancing) is not None
         status = NodeStatus(
             name=name,
@@ -165,10 +165,7 @@ def _problems_by_node(nodes: Sequence[Translator], probes: Mapping[str, Probe]) 
         found[node.name] += _unchecked(node)
         for problem in (*diagnosis.diagnose(node), *(probes[node.name].problems if node.name in probes else ())):
             known = found[problem.node if problem.node in found else node.name]
-            if not any(
-                each == problem or (each.code == problem.code and each.code in FLAGS and each.impact is problem.impact)
-                for each in known
-            ):
+            if not any(_is_same(each, problem) for each in known):
                 known.append(problem)
     return found
 
@@ -181,7 +178,7 @@ def _is_same(one: Problem, other: Problem) -> bool:
 def _unchecked(node: Translator) -> list[Problem]:
     """Return a notice for a cluster that has no way to report that its children disagree."""
     speaks = any(implementation_of(node, protocol) is not None for protocol in (Diagnosable, Healable, Checkable))
-    if speaks or len(node.children) < 2 or node.listens:
+    if speaks or len(node.children) < 2 or is_server(node):
         return []
     message = f"volgraph cannot check or heal {node.name}: {node.type_name} does not implement Healable"
     return [Problem(Code.UNCHECKED, node.name, message, impact=Impact.NOTICE)]
@@ -193,6 +190,10 @@ def with_problems(node: NodeStatus, problems: Iterable[Problem]) -> NodeStatus:
     node = attrs.evolve(node, problems=tuple(kept))
     warnings = [each for each in node.problems_of(Impact.DEGRADED) if each.code not in STALE_READS]
     health = [str(each.code) if each.code in FLAGS else one_line(each.message, each.remedies) for each in warnings]
+    if node.is_mirror:
+        health += [
+            f"{each.name} quarantined: {each.kept_out}" for each in node.children if each.is_up and each.kept_out
+        ]
     blocking = [*node.problems_of(Impact.OFFLINE), *(each for each in warnings if each.code == Code.READ_ONLY)]
     return attrs.evolve(
         node,

@@ -31,7 +31,7 @@ class NodeStatus:
       `health` and `kept_out` are the same facts as text.
     - `way_back`: the remedies for a node that is down or read-only.
     - `health`: warnings. A stale replica has `misses N`. A brick that is up may be `suspect` (its machine went down
-      while it was in use), `full` or `read-only`.
+      while it was in use), `full` or `read-only`. A mirror also lists its quarantined replicas.
 
     For a leaf:
 

@@ -287,7 +287,9 @@ def _outage(nodes: Sequence[NodeStatus]) -> Iterator[Problem]:
 
 
 def _because(node: NodeStatus) -> str:
-    return f" ({node.reason})" if node.reason else ""
+    """Return why a node is offline. A cluster's `reason` may repeat those of its children, and its problem does not."""
+    reason = next((problem.message for problem in node.problems_of(Impact.OFFLINE)), "") or node.reason
+    return f" ({reason})" if reason else ""
 
 
 def _last_resorts(mirror: NodeStatus, replica: NodeStatus) -> Iterator[Remedy]:

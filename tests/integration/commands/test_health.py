@@ -433,6 +433,18 @@ def test_json_keeps_the_keys_of_the_top_node() -> None:
     assert [(finding["code"], finding["node"]) for finding in told["findings"]] == [("full", "b")]
 
 
+def test_the_text_fields_repeat_the_problems() -> None:
+    b = quarantined(brick("b"), Code.BLANK, accept("b"))
+    top = with_problems(mirror(brick("a", Code.READ_ONLY, REMOUNT, misses=2), b, unreachable("c")), [])
+    a, b, c = top.children
+
+    assert a.health == ("read-only", "misses 2")
+    assert a.way_back.endswith("mount -o remount,rw '/mnt/my disk'")
+    assert b.kept_out.endswith("volgraph heal --accept b SPEC")
+    assert c.way_back.endswith("volgraph serve SPEC")
+    assert [b.kept_out in entry for entry in top.health] == [True]
+
+
 def test_an_older_or_newer_program_is_understood() -> None:
     assert Health.from_json({"verdict": "healthy", "news": 1}).sentence == "healthy"
 

@@ -14,6 +14,7 @@ import pytest
 import volgraph
 from tests.support.commands import command, command_process
 from tests.support.scenarios.serving import Served, client
+from tests.support.status import status as status_of_spec
 from tests.support.waiting import wait_until
 from volgraph.translators import Afr, Client
 
@@ -73,7 +74,7 @@ class Site:
         shutil.rmtree(self.folder / "one")
         (self.folder / "one").mkdir()
         self.servers["one"].start()
-        self.status_with("kept out")
+        self.status_with("quarantined")
 
 
 @pytest.fixture
@@ -107,26 +108,25 @@ async def test_a_standby_takes_over_in_mid_write(site: Site, fault: str) -> None
 def test_the_suggested_command_fills_a_new_leaf_beside_the_inner_server(site: Site) -> None:
     site.replace_a_leaf()
     accept = f"volgraph heal --accept one {site.folder}/east.vol"
-    (line,) = [line for line in site.status_with("To type next").splitlines() if line.strip().startswith(accept)]
-    assert "# on 127.0.0.1: only if the disk of one was replaced" in line
-    assert "volgraph heal top.vol" in site.status_with("To type next")
+    hosts = {each.line: each.host for each in status_of_spec("top.vol", cwd=site.folder).commands}
+    assert (hosts[accept], hosts["volgraph heal top.vol"]) == ("127.0.0.1", "")
 
     status, output = site.run("heal", "--accept", "one", "top.vol")
     assert status == 1
-    assert f"Run: {accept} (on 127.0.0.1: for one of east)" in output
+    assert f"run on 127.0.0.1: {accept}" in output
 
     status, output = site.run("heal", "--verify", "top.vol")
     assert status == 1
     assert f"behind east at 127.0.0.1:{site.servers['east'].port}: one of east is quarantined" in output
     assert accept in output
 
-    hint = f"To type next, on {socket.gethostname()}: volgraph heal --accept one"
+    hint = f"run on {socket.gethostname()}: volgraph heal --accept one"
     wait_until(lambda: hint in (site.folder / "east.log").read_text(), "the hint in the server's log")
     log = (site.folder / "east.log").read_text()
     assert "2 replicas allows split-brain" in log
     assert "quorum-count" not in log
 
-    status, output = site.run(*shlex.split(line, comments=True)[1:], cwd=site.folder / "two")
+    status, output = site.run(*shlex.split(accept)[1:], cwd=site.folder / "two")
     assert status == 0, output
     assert (site.folder / "one/folder").is_dir()
     wait_until(lambda: site.run("heal", "top.vol")[0] == 0, "the running server to admit the leaf")
@@ -147,7 +147,7 @@ def test_commands_use_the_export_of_a_spec_without_binding_its_port(site: Site) 
         assert command_process("keep", "--until-idle", "0.1", "part.vol", cwd=site.folder).returncode == 0
         status, output = site.run("ls", "two.vol:/")
         assert status == 2
-        assert "name one with --top: c, mirror" in output
+        assert "with --top: c, mirror" in output
 
     site.serve("part", mirror + server_of("a", "mirror"))
     assert site.run("mkdir", "part.vol:/second") == (0, "")
@@ -164,4 +164,4 @@ def test_heal_fails_while_an_inner_server_is_offline(site: Site) -> None:
     site.servers["west"].kill()
     status, output = site.run("heal", "top.vol")
     assert status == 1
-    assert "away         copy west" in output
+    assert "replica west is offline" in output
