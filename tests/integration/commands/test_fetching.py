@@ -105,7 +105,7 @@ async def test_a_server_without_the_spec_says_which_option_is_missing(anyio_back
     network = SimNetwork(seed=1, delay=(0.0, 0.0))
     top = Server("server", (Memory("brick"),), listen_port=24007, auth={"brick": "*"})
     async with Graph(top, Seams(network=network.at("server"))):
-        with pytest.raises(FileNotFoundError, match=r"no spec with the id any .*volume-filename"):
+        with pytest.raises(FileNotFoundError, match=r"no spec with the id any.*\nhint: .*volume-filename"):
             async with volgraph.open("gluster://server/any", seams=Seams(network=network.at("client"))):
                 pass
 
