@@ -11,8 +11,16 @@ name.
 | `Diagnosable` | its own problems and remedies in `status` | `diagnose` |
 
 Every node appears in `status` as up or down, and a cluster with a child that is down as degraded. So a new mirror needs
-three methods: those of `Healable` and `Membership`. `examples/plugin_mirror.py` is a complete one. The other protocols
-serve pools, bricks and volumes that several processes share.
+three methods: those of `Healable` and `Membership`. `examples/plugin_mirror.py` is a complete one.
+
+The other protocols are for special nodes:
+
+| protocol | node |
+|---|---|
+| `SelfHealing`, `Replicating` | a mirror with its own background healer; a mirror that a pool may be built on |
+| `Checkable`, `Rebalancing` | a pool with a namespace to check; one that moves files for `drain` and `balance` |
+| `Handover`, `Attached`, `EagerLocking` | nodes of a volume that several processes share |
+| `Remote`, `Listening`, `LocalDisk` | a client, a server, a brick |
 """
 
 from __future__ import annotations
@@ -127,6 +135,11 @@ class Healable(ABC):
         return
 
 
+def mirrors_in(nodes: Iterable[Translator]) -> dict[Translator, Healable]:
+    """Return the `Healable` nodes whose children are replicas, in the order of `nodes`."""
+    return {node: healable for node, healable in find_all(nodes, Healable).items() if healable.is_mirror}
+
+
 HealListener: TypeAlias = Callable[[Gfid | None, bool, HealReport], object]
 """Receives a finished heal: its object (None for the whole volume), whether it compared contents, and the report."""
 
@@ -214,8 +227,6 @@ class MemberInfo:
     """False if the cluster remembers the member and the spec omits it."""
     offline_since: float | None = None
     """When it was last seen to become inactive, in seconds since the epoch."""
-    may_be_newer: bool = False
-    """It is missing, and may have been written on its own without the active members knowing."""
     disk_id: str = ""
     """The identifier that the cluster has stored on its disk, if any."""
 
@@ -425,9 +436,6 @@ class EagerLocking(ABC):
     @abstractmethod
     def release_locks(self) -> None:
         """Start releasing the idle locks, because the event loop is about to block and could not reply."""
-
-
-# --- servers ----------------------------------------------------------------------------------------------------------
 
 
 # --- clients and servers ----------------------------------------------------------------------------------------------

@@ -27,7 +27,7 @@ from volgraph.graph import (
     fan_out,
 )
 from volgraph.graph._attrs import define, field, frozen
-from volgraph.graph.admin import Checkable, Healable, SelfHealing, find_all, members_of
+from volgraph.graph.admin import Checkable, Healable, SelfHealing, find_all, members_of, mirrors_in
 from volgraph.graph.healing import (
     HealCode,
     HealItem,
@@ -68,7 +68,7 @@ def parse_resolution(graph: Graph, rule: str | None, discard: bool = False) -> R
         if discard:
             raise OSError(errno.EINVAL, "discard needs resolve, which selects the version to keep")
         return None
-    mirrors = [node for node, healable in find_all(graph.nodes, Healable).items() if healable.is_mirror]
+    mirrors = mirrors_in(graph.nodes)
     if not mirrors:
         raise OSError(errno.EINVAL, "there is nothing to resolve: the volume has no mirror")
     children = sorted({child.name for node in mirrors for child in node.children})
@@ -350,14 +350,9 @@ class OldDiskEntries:
 async def entries_only_on(graph: Graph, replica: str) -> Sequence[OldDiskEntries]:
     """List the entries that only one replica has. Return none if it is active, or no other client can heal it."""
     found = list[OldDiskEntries]()
-    for mirror, healable in find_all(graph.nodes, Healable).items():
+    for mirror in mirrors_in(graph.nodes):
         old, others = next((child for child in mirror.children if child.name == replica), None), _active(mirror)
-        if (
-            not healable.is_mirror
-            or old is None
-            or old in others
-            or not any(node.remote for node in children_first(old))
-        ):
+        if old is None or old in others or not any(node.remote for node in children_first(old)):
             continue
         directories = [ROOT_GFID]
         while directories:

@@ -7,7 +7,7 @@ import os
 from collections.abc import Collection
 
 from volgraph.graph import Graph, Translator, children_first
-from volgraph.graph.admin import Healable, LocalDisk, Membership, Remaining, find_all, members_of
+from volgraph.graph.admin import LocalDisk, Membership, Remaining, find_all, members_of, mirrors_in
 from volgraph.graph.healing import HealReport
 from volgraph.graph.runtime.mounts import types_by_mount_point
 from volgraph.graph.runtime.syscalls import Disk
@@ -19,8 +19,12 @@ from .health import on_server
 
 
 def children_of_mirrors(graph: Graph) -> list[str]:
-    mirrors = [node for node, healable in find_all(graph.nodes, Healable).items() if healable.is_mirror]
-    return sorted({child.name for node in mirrors for child in node.children})
+    return sorted({child.name for node in mirrors_in(graph.nodes) for child in node.children})
+
+
+def children_of_pools(graph: Graph) -> list[str]:
+    pools = find_all(graph.nodes, Membership).keys() - mirrors_in(graph.nodes)
+    return sorted({child.name for node in pools for child in node.children})
 
 
 def _parents_of(graph: Graph, name: str) -> list[Membership]:
@@ -66,19 +70,15 @@ def _former_parents(graph: Graph, name: str) -> list[Membership]:
     """Return the pools that miss a disk although it is now an active replica of a mirror below them."""
 
     def is_replica_below(pool: Translator) -> bool:
-        below = [members_of(node).get(name) for node in children_first(pool) if _is_mirror(node)]
+        below = [members_of(node).get(name) for node in mirrors_in(children_first(pool))]
         return any(member is not None and member.active for member in below)
 
     return [
         cluster
         for node, cluster in find_all(graph.nodes, Membership).items()
-        if not _is_mirror(node) and any(each.name == name and not each.configured for each in cluster.members())
+        if not mirrors_in([node]) and any(each.name == name and not each.configured for each in cluster.members())
         if is_replica_below(node)
     ]
-
-
-def _is_mirror(node: Translator) -> bool:
-    return any(healable.is_mirror for healable in find_all([node], Healable).values())
 
 
 async def forget(graph: Graph, name: str, anyway: bool = True) -> Remaining:
@@ -90,7 +90,7 @@ async def forget(graph: Graph, name: str, anyway: bool = True) -> Remaining:
         await _refuse_if_behind_server(graph, name, "--forget")
         raise _unknown(name, set[str]().union(*known.values()))
     # A pool also remembers a disk that has since become a replica of a mirror. Only one of them is meant.
-    chosen = _former_parents(graph, name) or [clusters[node] for node in list(filter(_is_mirror, owners)) or owners]
+    chosen = _former_parents(graph, name) or [clusters[node] for node in mirrors_in(owners) or owners]
     left = Remaining()
     for cluster in chosen:
         found = await cluster.remaining_without(name)
@@ -144,9 +144,3 @@ def _mount_point(disk: LocalDisk) -> str:
     while path != "/" and os.fsencode(path) not in points:
         path = os.path.dirname(path)
     return path
-
-
-def children_of_unifies(graph: Graph) -> list[str]:
-    return sorted(
-        {child.name for node in find_all(graph.nodes, Membership) if not _is_mirror(node) for child in node.children}
-    )

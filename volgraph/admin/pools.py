@@ -14,6 +14,7 @@ from volgraph.graph.admin import (
     MigrationReport,
     Rebalancing,
     find_all,
+    mirrors_in,
 )
 from volgraph.graph.healing import HealItem, HealRequest
 from volgraph.graph.status import Remedy, refusal
@@ -25,8 +26,7 @@ from ..vfs.resolver import as_bytes, components
 
 
 def has_mirrored_pools(graph: Graph) -> bool:
-    mirrors = [node for node, healable in find_all(graph.nodes, Healable).items() if healable.is_mirror]
-    return any(find_all(children_first(mirror), Checkable) for mirror in mirrors)
+    return any(find_all(children_first(mirror), Checkable) for mirror in mirrors_in(graph.nodes))
 
 
 async def unknown_to_unify(graph: Graph, mirror: str, healed: Collection[HealItem]) -> list[HealItem]:

@@ -19,7 +19,7 @@ from volgraph.graph import (
     copies_below,
     fail,
 )
-from volgraph.graph.admin import Healable, find_all
+from volgraph.graph.admin import Healable, find_all, mirrors_in
 from volgraph.graph.healing import HealCode, HealItem, HealReport, NamedPath
 from volgraph.graph.translator import is_server
 from volgraph.graph.walk import fill_paths, visit_tree
@@ -37,7 +37,7 @@ def healables_up(nodes: Iterable[Translator]) -> dict[Translator, Healable]:
 
 def mirrors_up(graph: Graph) -> dict[Translator, Healable]:
     """Return the mirrors that are up, lowest first."""
-    return {node: healable for node, healable in healables_up(graph.nodes).items() if healable.is_mirror}
+    return mirrors_in(node for node in graph.nodes if node.state is State.UP)
 
 
 def unhealable(graph: Graph) -> list[HealItem]:

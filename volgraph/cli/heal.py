@@ -31,7 +31,7 @@ from volgraph.volspec.errors import printable
 from ..admin import admin_of, without_self_heal
 from ..admin.heal import OldDiskEntries, add_restored_entries, entries_only_on
 from ..admin.health import is_tiered, missing_children, progress_of, remedies_on_servers
-from ..admin.membership import children_of_mirrors, children_of_unifies
+from ..admin.membership import children_of_mirrors, children_of_pools
 from ..admin.pools import has_mirrored_pools
 from ..admin.report import latest_change
 from ..opening import entered, started, warn_of_missing_replicas
@@ -100,7 +100,7 @@ async def heal_forget(args: argparse.Namespace, where: VolumePath) -> int:
         raise _refused(name, left)
     remove = Remedy(f"remove {name} from {SPEC}")
     print(printable(f"{name} is forgotten"))
-    if name in children_of_unifies(in_spec) or not replicas:
+    if name in children_of_pools(in_spec) or not replicas:
         _print_hints(spec, remove, run_heal("if it had files, their entries remain; to list them"))
         return 0
     print(printable(f"warning: {name} may have newer files{f': {last_change}' if last_change else ''}"))

@@ -15,7 +15,7 @@ import anyio
 
 from volgraph.graph import Graph, State, Translator
 from volgraph.graph._attrs import define, field
-from volgraph.graph.admin import Healable, HealListener, SelfHealing, find_all, members_of
+from volgraph.graph.admin import Healable, HealListener, SelfHealing, members_of, mirrors_in
 from volgraph.graph.healing import HealHistory, HealReport, HealRequest
 
 from .events import log_event
@@ -97,8 +97,7 @@ def healers_of(graph: Graph) -> dict[Translator, SelfHealing]:
     """Return a healer for each mirror: its own, or a `PollingHealer`."""
     return {
         node: mirror if isinstance(mirror, SelfHealing) else PollingHealer(node, mirror)
-        for node, mirror in find_all(graph.nodes, Healable).items()
-        if mirror.is_mirror
+        for node, mirror in mirrors_in(graph.nodes).items()
     }
 
 

@@ -26,7 +26,8 @@ Packages:
     heal           self-heal
 """
 
+from volgraph.graph.healing import HealItem, HealReport
+
 from .afr import Afr
-from .report import HealItem, HealReport
 
 __all__ = ["Afr", "HealItem", "HealReport"]

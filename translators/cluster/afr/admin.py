@@ -227,7 +227,8 @@ class RequestedHeal:
     async def run(self) -> HealReport:
         afr, request, scope = self.afr, self.request, self.request.scope
         self._throttle = Throttle(request.rate)
-        policy = request.resolve and Policy(request.resolve.rule, request.resolve.source, request.resolve.discard)
+        chosen = request.resolve
+        policy = None if chosen is None else Policy(chosen.rule, chosen.source, chosen.discard)
         since_accept, afr.crawler.after_accept = afr.crawler.after_accept or (), None
         self.report.healed += [item for each in since_accept for item in each.healed if self._in_scope(item.gfid)]
         for gfid in request.conflicts:

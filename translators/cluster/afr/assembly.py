@@ -25,6 +25,7 @@ from volgraph.graph import (
     fail,
 )
 from volgraph.graph.admin import Diagnosable
+from volgraph.graph.healing import HealItem, HealReport
 
 from .changelog import DEFAULT_DIRTY_KEY, Field, Keys
 from .heal.daemon import HealDaemon, ignore
@@ -42,7 +43,6 @@ from .membership.state import State as MemberState
 from .reconcile.policy import Policy
 from .replica_set import ReadChoice, ReplicaSet
 from .replicas import Clocks, Copies, OfflineLog, OutdatedReplicas, UncleanReplicas
-from .report import HealItem, HealReport
 from .scan import JoinedIndices
 from .status import AfrStatus, as_text
 from .txn.dir_write import EntryWriter

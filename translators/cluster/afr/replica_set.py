@@ -18,6 +18,7 @@ from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import Checkable, find_all
 from volgraph.graph.features import features_of
 from volgraph.graph.graph import own_nodes, reached_only_through
+from volgraph.graph.healing import HealReport
 from volgraph.translators.storage.drift import MirrorClients
 
 from .changelog import Counters
@@ -25,7 +26,6 @@ from .listing import ListingCache
 from .membership.fencing import Fencing
 from .options import AfrSettings
 from .replicas import Clocks, Copies, OutdatedReplicas, UncleanReplicas
-from .report import HealReport
 
 # --- read replica selection -------------------------------------------------------------------------------------------
 

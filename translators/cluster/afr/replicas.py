@@ -21,6 +21,7 @@ import attrs
 
 from volgraph.graph import Call, Gfid, Iatt, Inodes, Outcome, Translator, Xdata, copies_below, fail
 from volgraph.graph._attrs import define, field
+from volgraph.graph.healing import HealReport
 from volgraph.graph.helpers import clocks_below
 from volgraph.graph.runtime.seams import Clock
 from volgraph.graph.xdata import SUSPECT_KEY
@@ -30,7 +31,6 @@ from . import superblock
 from .changelog import NOBODY, NONE, Counters, Keys, Kind, added, one_miss
 from .membership.state import Members
 from .quorum import Copy, Quorum, combined_error, contents_of, readable, stand_ins, unblamed
-from .report import HealReport
 
 R = TypeVar("R")
 

@@ -6,10 +6,7 @@ from collections.abc import Iterable
 from typing import TypeVar
 
 from volgraph.graph import Iatt
-from volgraph.graph.healing import Conflict, HealItem, HealReport, NameChange, NamedPath, Version
 from volgraph.graph.status import SPEC, Remedy
-
-__all__ = ["Conflict", "HealItem", "HealReport", "NameChange", "NamedPath", "Version"]
 
 DAMAGED_ON = "damaged on the disk of"
 """The prefix of the reason for an object that a replica's file system cannot read."""

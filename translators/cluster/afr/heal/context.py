@@ -38,6 +38,7 @@ from volgraph.graph import (
 from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import DAMAGED
 from volgraph.graph.fops import stamped
+from volgraph.graph.healing import Conflict, NameChange, NamedPath
 from volgraph.graph.xdata import BATCH_FSYNC_KEY
 from volgraph.translators.common.cluster import NEVER_SYNCED
 from volgraph.translators.common.missed_changes import PreImage
@@ -66,7 +67,7 @@ from ..quorum import Copy, Direction, conflict, direction, naming_full_replica, 
 from ..read.inspection import ABSENT, copies_of, look
 from ..reconcile.policy import Policy, Undecided
 from ..replica_set import ReplicaSet
-from ..report import DAMAGED_ON, Conflict, NameChange, NamedPath, on_replicas
+from ..report import DAMAGED_ON, on_replicas
 from ..scan import GfidLocator, find_on
 from .throttle import HealProgress, Throttle
 

@@ -21,6 +21,7 @@ import attrs
 from volgraph.graph import NULL_GFID, Entry, Gfid, Iatt, Loc, ObjectsChanged
 from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import DAMAGED, UNUSABLE
+from volgraph.graph.healing import Conflict
 from volgraph.graph.replies import FILE
 from volgraph.translators.common.cluster import is_conflict_copy
 from volgraph.translators.common.missed_changes import LACKED, PreImage
@@ -53,7 +54,7 @@ from ..reconcile.inode import was_written_later
 from ..reconcile.policy import Undecided
 from ..reconcile.queries import Prober, directory_state
 from ..replica_set import ReplicaSet
-from ..report import MOVED_ELSEWHERE, Conflict, on_replicas, replica_errors
+from ..report import MOVED_ELSEWHERE, on_replicas, replica_errors
 from ..scan import path_of_directory
 from .batch import BYTES_MAX, DirectCopy, MissingFile, MissingFiles, can_create_with_data
 from .compare import compare_bytes

@@ -17,6 +17,7 @@ import attrs
 from volgraph.graph import Gfid, Iatt, Loc
 from volgraph.graph._attrs import define, field
 from volgraph.graph.fops import Stamp, stamped
+from volgraph.graph.healing import NameChange
 from volgraph.translators.common.missed_changes import LACKED, PreImage, ours
 
 from ..changelog import CONTENTS, Kind, packed
@@ -30,7 +31,6 @@ from ..journal import (
 )
 from ..listing import PARKED_PREFIX, entries_of, list_all, parked_name
 from ..quorum import contents_of, naming_full_replica
-from ..report import NameChange
 from ..scan import find_on, walk
 from .conflict_copies import rename_to_free_name
 from .context import HealBlocked, HealContext

@@ -15,6 +15,7 @@ from contextlib import aclosing, suppress
 from volgraph.graph import ROOT_GFID, ROOT_LOC, Gfid, Iatt, Loc, Translator, children_first
 from volgraph.graph._attrs import define, field, frozen
 from volgraph.graph.errors import ReplicasDiffer
+from volgraph.graph.healing import HealReport
 from volgraph.graph.xdata import HANDLE_TIME_KEY
 from volgraph.translators.common.cluster import synced
 from volgraph.translators.common.missed_changes import (
@@ -37,7 +38,6 @@ from ..quorum import direction
 from ..read.inspection import ABSENT, copies_of, look, nothing_is_pending
 from ..read.lookup import disagree, lookup
 from ..replica_set import ReplicaSet
-from ..report import HealReport
 from ..scan import probe, walk
 from ..superblock import ResyncMarker
 
