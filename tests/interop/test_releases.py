@@ -10,6 +10,9 @@ import json
 import os
 import re
 import stat
+import subprocess
+import sys
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import cache, reduce
 from importlib import import_module, metadata
@@ -478,6 +481,46 @@ def test_json_output_keeps_its_keys(releases, command, status, tmp_path):
     old, new = (key_paths(json.loads(each.command(*arguments, status=status))) for each in (release, CURRENT))
     assert len(old) > 10
     assert old - new == set()
+
+
+# --- the control socket ----------------------------------------------------------------------------------------------
+
+OWNER = "import sys, volgraph\nwith volgraph.open_sync(sys.argv[1]):\n    print(flush=True)\n    sys.stdin.read()"
+
+
+@contextmanager
+def owned_by(checkout, spec):
+    """Keep a volume open in a process of one version."""
+    command = [sys.executable, "-c", OWNER, spec]
+    with subprocess.Popen(command, cwd=checkout.directory, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as owner:
+        assert owner.stdout.readline()
+        yield
+
+
+@pytest.fixture(params=["old owner", "old client"])
+def owner_and_client(request, releases):
+    """0.1.0 has no control socket."""
+    return (releases(SECOND), CURRENT)[:: 1 if request.param == "old owner" else -1]
+
+
+def test_a_mirror_is_managed_through_an_owner_of_another_version(owner_and_client, tmp_path):
+    (owner, client), spec = owner_and_client, MIRROR.create(tmp_path, "sidecar")
+    owner.play(session(spec, writes({"f": b"old"})), session(spec, writes({"f": b"new"}), "b"))
+    with owned_by(owner, spec):
+        assert json.loads(client.command("status", "--format", "json", spec))["pending"] == 1
+        client.command("eject", spec, "a", status=1)
+        healed = json.loads(client.command("heal", "--format", "json", spec))["healed"]
+        assert [(item["path"], item["blamed"]) for item in healed] == [("/t/f", ["b"])]
+        client.command("eject", spec, "b")
+        assert "b is forgotten" in client.command("heal", "--forget", "b", spec)
+
+
+def test_a_pool_is_drained_through_an_owner_of_another_version(owner_and_client, tmp_path):
+    (owner, client), spec = owner_and_client, POOL.create(tmp_path, "sidecar")
+    owner.play(session(spec, writes(dict.fromkeys("1234", b"data"))))
+    with owned_by(owner, spec):
+        client.command("drain", spec, "b")
+    assert sorted(os.listdir(tmp_path / "a/t")) == list("1234")
 
 
 # --- clients and servers ---------------------------------------------------------------------------------------------

@@ -17,7 +17,8 @@ from tests.support.waiting import HANG_SECONDS
 from volgraph import HealItem, HealReport
 from volgraph.admin.encoding import report_as_json, report_from_json
 from volgraph.graph import Gfid
-from volgraph.graph.healing import Conflict, NameChange, Version
+from volgraph.graph.healing import Conflict, HealCode, NameChange, Version
+from volgraph.graph.status import remedies_of
 from volgraph.vfs import bricks
 
 SMALL_PARTS = "from volgraph.sharing import server; server.PART_BYTES = 7"
@@ -73,6 +74,9 @@ def test_the_errors_of_the_owner_are_those_of_the_call(spec: str, owner: Program
         assert caught.value.errno == errno.EINVAL
         with pytest.raises(FileNotFoundError):
             vol.pending("/nowhere")
+        with pytest.raises(OSError) as caught:
+            vol.heal(accept="c")
+        assert ["a, b" in remedy.purpose for remedy in remedies_of(caught.value)] == [True]
 
 
 def test_what_makes_no_sense_is_refused_and_harms_nothing(spec: str, owner: Program, tmp_path: Path) -> None:
@@ -88,8 +92,9 @@ def test_what_makes_no_sense_is_refused_and_harms_nothing(spec: str, owner: Prog
 
 
 def test_a_report_is_the_same_after_its_way() -> None:
-    conflict = Conflict("they differ", (Version("a", 1, 2), Version("b", 3, 4, "directory")), b"\xff")
+    conflict = Conflict("they differ", (Version("a", 1, 2), Version("b", 3, 4, "directory")), b"\xff", metadata=True)
     item = HealItem(Gfid(bytes(range(16))), ("a",), ("b",), "why", b"/\xff", (conflict,), (NameChange("b", b"\xff/x"),))
+    item.code, item.errors, item.damaged = HealCode.DAMAGED, (("b", errno.EIO),), ("b",)
     report = HealReport([item], [item, item], [], [HealItem(Gfid(bytes(16)))])
 
     assert report_from_json(json.loads(json.dumps(report_as_json(report)))) == report
