@@ -24,7 +24,7 @@ class Field(dict[str, Any]):
 
 
 FIRST = ("__init__", "__attrs_attrs__", "__match_args__", "__getstate__", "__setstate__")
-APART = ("__repr__", "__eq__", "__hash__")
+ON_DEMAND = ("__repr__", "__eq__", "__hash__")
 """Generated separately, on demand: few classes are printed or compared, and these take longest to compile."""
 OF_FROZEN = ("__setattr__", "__delattr__")
 
@@ -41,7 +41,7 @@ class _LazyAttribute:
         self.cls, self.name = cls, name
 
     def __get__(self, instance: object, _: type | None = None) -> Any:
-        how = self.how if self.name in APART else {**self.how, "eq": False, "repr": False}
+        how = self.how if self.name in ON_DEMAND else {**self.how, "eq": False, "repr": False}
         for name, value in list(vars(self.written).items()):
             if isinstance(value, Field):
                 setattr(self.written, name, attrs.field(**value))

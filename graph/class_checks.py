@@ -39,7 +39,7 @@ _DECORATED: set[type] = set()
 """Classes that passed the check, cached because it runs for every new translator."""
 
 
-def refuse_undecorated(cls: type) -> None:
+def reject_undecorated(cls: type) -> None:
     """Reject a class that declares options or fields but lacks the attrs decorator."""
     if cls in _DECORATED:
         return
@@ -67,8 +67,8 @@ def warn_of_misspelt_fops(cls: type[Fops]) -> None:
     if cls in _CHECKED_CLASSES:
         return
     _CHECKED_CLASSES.add(cls)
-    for method, said in misspelt_fops(cls):
-        warnings.warn_explicit(said, UserWarning, method.__code__.co_filename, method.__code__.co_firstlineno)
+    for method, message in misspelt_fops(cls):
+        warnings.warn_explicit(message, UserWarning, method.__code__.co_filename, method.__code__.co_firstlineno)
 
 
 def misspelt_fops(cls: type[Fops]) -> Iterator[tuple[FunctionType, str]]:

@@ -19,8 +19,8 @@ from .features import (
     PathHint,
     PathQuery,
     Resolved,
+    lookup_components,
     lookup_path,
-    lookup_with_hint,
     masked_features,
     unresolved,
 )
@@ -148,7 +148,7 @@ class RetiredHooks:
 
     def lookup_along(self: Any, call: Call, way: PathHint) -> Awaitable[LookedUp]:
         # `lookup_path` would lead an override that calls `super()` back to itself.
-        return (lookup_with_hint if _overrides(self, "lookup_along") else lookup_path)(self, call, way)
+        return (lookup_components if _overrides(self, "lookup_along") else lookup_path)(self, call, way)
 
     def detours(self) -> Mapping[str, Callable[..., Awaitable[Any]]]:
         fops = {name: getattr(self, name) for name in FOPS}

@@ -56,11 +56,11 @@ class Answers(Generic[R]):
     `all()` again without losing a reply.
     """
 
-    __slots__ = ("_bug", "_on_the_way", "flawless", "outcomes")
+    __slots__ = ("_bug", "_in_flight", "flawless", "outcomes")
 
     def __init__(self) -> None:
         self.outcomes: list[Outcome[R]] = []
-        self._on_the_way: list[tuple[Outcome[R], Awaitable[R]]] = []
+        self._in_flight: list[tuple[Outcome[R], Awaitable[R]]] = []
         self._bug: Exception | None = None
         self.flawless = True
         """True if every child succeeded synchronously."""
@@ -68,12 +68,12 @@ class Answers(Generic[R]):
     @property
     def complete(self) -> bool:
         """True once `all` or `missing` has collected the outcome of every child."""
-        return not self._on_the_way
+        return not self._in_flight
 
     @property
     def ready(self) -> bool:
         """True if `all` would neither wait nor raise."""
-        return not self._on_the_way and self._bug is None
+        return not self._in_flight and self._bug is None
 
     def wind(self, children: Sequence[Translator], fop: Fop[P, R], *args: P.args, **kwargs: P.kwargs) -> None:
         """Call the fop on these children too, without awaiting."""
@@ -105,7 +105,7 @@ class Answers(Generic[R]):
     def _await(self, outcome: Outcome[R], answer: Awaitable[R]) -> None:
         self.flawless = False
         coming = answer if isinstance(answer, ReplyFuture) else started(answer, outcome.child.tasks)
-        self._on_the_way.append((outcome, coming))
+        self._in_flight.append((outcome, coming))
 
     def expect(self, child: Translator, answer: Awaitable[R]) -> None:
         """Add a child whose fop was called elsewhere and returned `answer`."""
@@ -118,20 +118,20 @@ class Answers(Generic[R]):
 
     def missing(self) -> list[tuple[Outcome[R], ReplyFuture[R]]]:
         """Collect the replies that have arrived, without waiting. Return the pending outcomes with their futures."""
-        on_the_way, self._on_the_way = self._on_the_way, []
+        in_flight, self._in_flight = self._in_flight, []
         missing: list[tuple[Outcome[R], ReplyFuture[R]]] = []
-        for outcome, answer in on_the_way:
+        for outcome, answer in in_flight:
             future = outcome.child.tasks.coming(answer)
             if future.settled:
                 self._take(outcome, future)
             else:
                 missing.append((outcome, future))
-        self._on_the_way += missing
+        self._in_flight += missing
         return missing
 
     def give_up(self) -> list[tuple[Outcome[R], ReplyFuture[R]]]:
         """Stop waiting for the missing replies, and return them. The caller must fill in their outcomes."""
-        missing, self._on_the_way = self.missing(), []
+        missing, self._in_flight = self.missing(), []
         return missing
 
     async def all(self) -> list[Outcome[R]]:
@@ -140,8 +140,8 @@ class Answers(Generic[R]):
         An OSError is an outcome. Any other exception is a bug in the child: it is raised after all have replied, and
         appears as EIO in `outcomes`.
         """
-        while self._on_the_way:
-            outcome, answer = self._on_the_way[0]
+        while self._in_flight:
+            outcome, answer = self._in_flight[0]
             if not isinstance(answer, ReplyFuture):
                 try:
                     outcome.value = await answer
@@ -150,9 +150,9 @@ class Answers(Generic[R]):
             elif answer.settled:
                 self._take(outcome, answer)
             else:  # wake once: each wake-up resumes the task's whole coroutine stack
-                await all_settled([each for _, each in self._on_the_way if isinstance(each, ReplyFuture)])
+                await all_settled([each for _, each in self._in_flight if isinstance(each, ReplyFuture)])
                 continue
-            del self._on_the_way[0]
+            del self._in_flight[0]
         if self._bug is not None:
             raise self._bug
         return self.outcomes
@@ -202,12 +202,12 @@ def wind_fast(children: Sequence[Translator], name: str, args: Sequence[Any]) ->
         try:
             answer = getattr(child, name)(*args)
         except Exception as error:
-            answers = _begun(children, replies)
+            answers = _with_replies(children, replies)
             answers.outcomes.append(Outcome(child))
             answers._failed(answers.outcomes[-1], error)
             break
         if type(answer) is not ReadyReply:
-            answers = _begun(children, replies)
+            answers = _with_replies(children, replies)
             answers.expect(child, answer)
             break
         replies.append(answer.value)
@@ -219,10 +219,10 @@ def wind_fast(children: Sequence[Translator], name: str, args: Sequence[Any]) ->
 
 def answers_of(children: Sequence[Translator], replies: list[Any] | Answers[Any]) -> Answers[Any]:
     """Convert the result of `wind_fast` to `Answers`."""
-    return replies if isinstance(replies, Answers) else _begun(children, replies)
+    return replies if isinstance(replies, Answers) else _with_replies(children, replies)
 
 
-def _begun(children: Sequence[Translator], replies: list[Any]) -> Answers[Any]:
+def _with_replies(children: Sequence[Translator], replies: list[Any]) -> Answers[Any]:
     """Return `Answers` in which the first children have given these replies."""
     answers: Answers[Any] = Answers()
     answers.outcomes += map(Outcome, children, replies)

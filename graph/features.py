@@ -249,12 +249,12 @@ class HintedLoc(Loc):
 def lookup_path(node: Node, call: Call, hint: PathHint) -> Awaitable[LookedUp]:
     """Look up the last component of a path hint, verifying the directories that lead to it."""
     if not features_of(node).checked_lookup:
-        return lookup_with_hint(node, call, hint)
+        return lookup_components(node, call, hint)
     last = hint[-1]
     return node.lookup(call, HintedLoc(last.gfid, last.parent, last.name, hint))
 
 
-def lookup_with_hint(node: Node, call: Call, hint: PathHint) -> Awaitable[LookedUp]:
+def lookup_components(node: Node, call: Call, hint: PathHint) -> Awaitable[LookedUp]:
     """Implement `lookup_path` by plain lookups, which are sent concurrently."""
     *ancestors, last = hint
     if not ancestors:

@@ -19,7 +19,7 @@ from ._attrs import define, field
 from .compat import RetiredOptions, fop_wrapper, hinted_lookup_wrapper
 from .errors import fail
 from .fops import FOPS
-from .reply_checks import watched
+from .reply_checks import checked_fops
 from .runtime.futures import ReplyFuture
 from .runtime.seams import Seams
 from .runtime.tasks import Tasks, discard
@@ -198,7 +198,7 @@ def bind(node: Translator, entered: bool) -> None:
         child = node.children[0]
         for name in inherited_fops(type(node)):
             node.__dict__[name] = getattr(child, name)
-    node.__dict__.update(watched(node))
+    node.__dict__.update(checked_fops(node))
     if entered:
         for wrap in (fop_wrapper(node), *node._fop_interceptors):
             node.__dict__.update(wrap({name: getattr(node, name) for name in FOPS}))

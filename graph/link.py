@@ -230,7 +230,7 @@ class _Linker:
         if cls.warning:
             self._has_no_effect(volume, f"{volume.type.text}: {cls.warning}")
         reported = bad or volume.name.text in self.flawed  # a missing option may be one that failed to parse
-        absent = [] if reported else list(self._absent(volume, cls))
+        absent = [] if reported else list(self._missing_parts(volume, cls))
         for message, hint in absent:
             self._problem(volume, volume.name, message, hint)
         self._fill_in_nodes(volume, cls, fields, written)
@@ -266,19 +266,19 @@ class _Linker:
             hint = f"if you mean GlusterFS's type, remove the volume; {OWN_TYPE}"
             self._problem(volume, volume.type, f"type '{name}' is known to GlusterFS, not supported here", hint)
             return None
-        close = self._like(name)
+        close = self._similar_type(name)
         hint = f"did you mean '{close}'?" if close else f"volgraph explain lists the types; {OWN_TYPE}"
         self._problem(volume, volume.type, f"unknown type '{name}'", hint)
         return None
 
-    def _like(self, name: str) -> str | None:
+    def _similar_type(self, name: str) -> str | None:
         """Return the installed type that was probably meant. A matching category alone is not enough."""
         close = options.nearest(name, list(self.types))
         if close is None or options.nearest(name.rpartition("/")[2], [close.rpartition("/")[2]]) is None:
             return None
         return close
 
-    def _absent(self, volume: Volume, cls: type[Translator]) -> Iterator[tuple[str, str]]:
+    def _missing_parts(self, volume: Volume, cls: type[Translator]) -> Iterator[tuple[str, str]]:
         """Yield a message and a hint for each missing required option, and for a wrong number of subvolumes."""
         name, source = volume.type.text, self.spec.source
         for option in options.missing(cls, volume.option_map):

@@ -18,7 +18,7 @@ from typing import Any
 import attrs
 
 from ._attrs import frozen
-from .class_checks import refuse_undecorated
+from .class_checks import reject_undecorated
 from .translator import Translator, as_node
 
 METADATA_KEY = "volgraph.option"
@@ -127,7 +127,7 @@ def options_of(cls: type[Translator]) -> tuple[Option, ...]:
 
 
 def _declared(cls: type[Translator]) -> Iterator[Option]:
-    refuse_undecorated(cls)
+    reject_undecorated(cls)
     for field in attrs.fields(cls):
         declared = field.metadata.get(METADATA_KEY)
         if declared is not None:
@@ -339,7 +339,7 @@ volume = OptionType("volume", _text, as_node)
 
 
 @frozen
-class Wrong:
+class OptionError:
     """An error in one option of a spec. `in_value` is true if the value is at fault rather than the key."""
 
     message: str
@@ -349,23 +349,23 @@ class Wrong:
 
 def read_text(
     cls: type[Translator], given: Mapping[str, str], folder: str | None = None
-) -> tuple[dict[str, Any], dict[str, Wrong]]:
+) -> tuple[dict[str, Any], dict[str, OptionError]]:
     """Parse the options of a volume. Return the translator's fields, and the errors by key as written.
 
     Relative paths start at `folder`, the spec's directory. If that is None, they are rejected.
     """
     declared = options_of(cls)
     fields: dict[str, Any] = {}
-    wrong: dict[str, Wrong] = {}
+    wrong: dict[str, OptionError] = {}
     seen: dict[str, str] = {}
     for key, value in given.items():
         known = next((each for each in declared if each.matches(key)), None)
         if known is None:
             if not _is_ignored(cls, key):
-                wrong[key] = Wrong(f"unknown option '{key}'", _hint(cls, key, declared))
+                wrong[key] = OptionError(f"unknown option '{key}'", _hint(cls, key, declared))
             continue
         if not known.is_family and known.field in seen:
-            wrong[key] = Wrong(f"'{key}' is an alias of '{seen[known.field]}', given before", "keep one of them")
+            wrong[key] = OptionError(f"'{key}' is an alias of '{seen[known.field]}', given before", "keep one of them")
             continue
         seen[known.field] = key
         try:
@@ -373,7 +373,7 @@ def read_text(
         except ValueError as error:
             hint = NO_BASE_DIR_HINT if known.type is path and folder is None else f"it takes: {known.type.name}"
             reason = "the secret is not valid" if known.secret else error
-            wrong[key] = Wrong(f"option '{key}': {reason}", hint, in_value=True)
+            wrong[key] = OptionError(f"option '{key}': {reason}", hint, in_value=True)
             continue
         if known.is_family:
             fields.setdefault(known.field, {})[known.member(key)] = read

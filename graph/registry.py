@@ -11,7 +11,7 @@ from functools import cache
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from .class_checks import TranslatorClassError, refuse_undecorated
+from .class_checks import TranslatorClassError, reject_undecorated
 from .translator import Translator
 
 if TYPE_CHECKING:
@@ -98,8 +98,8 @@ class Types(Mapping[str, type[Translator]]):
         try:
             self._own = dict(own or {})
         except (TypeError, ValueError):
-            said = f"types must map type names to classes: write {{'my/type': MyClass}}, not {own!r:.80}"
-            raise TypeError(said) from None
+            message = f"types must map type names to classes: write {{'my/type': MyClass}}, not {own!r:.80}"
+            raise TypeError(message) from None
 
     def __getitem__(self, name: str) -> type[Translator]:
         own = self._own.get(name)
@@ -171,7 +171,7 @@ def _is_translator_class(value: object) -> bool:
 
 def _checked(cls: type[Translator]) -> type[Translator]:
     try:
-        refuse_undecorated(cls)
+        reject_undecorated(cls)
     except TranslatorClassError as error:
         raise ValueError(str(error)) from None
     return cls
@@ -179,10 +179,10 @@ def _checked(cls: type[Translator]) -> type[Translator]:
 
 def _in_one_line(error: Exception) -> str:
     """Describe a plugin's exception in one line, with the place where it was raised."""
-    said = (str(error) or type(error).__name__).splitlines()[0]
+    message = (str(error) or type(error).__name__).splitlines()[0]
     if isinstance(
         error, ImportError | AttributeError | SyntaxError | TranslatorClassError
     ):  # their messages name the place
-        return said
+        return message
     place = traceback.extract_tb(error.__traceback__)[-1]
-    return f"{type(error).__name__}: {said} ({place.filename}:{place.lineno})"
+    return f"{type(error).__name__}: {message} ({place.filename}:{place.lineno})"

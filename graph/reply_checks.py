@@ -37,14 +37,14 @@ def describe_fault(bug: BaseException) -> str:
     """Describe an unexpected exception in one line, naming the innermost plugin method in its traceback, if any."""
     if isinstance(bug, InvalidReply):
         return str(bug)
-    what = said = f"{type(bug).__name__}: {bug}"
+    what = message = f"{type(bug).__name__}: {bug}"
     for frame, line in walk_tb(bug.__traceback__):
         if is_plugin(frame.f_globals.get("__name__", "")) and isinstance(
             node := frame.f_locals.get("self"), Translator
         ):
             code = frame.f_code
-            said = f"{node.name}: {code.co_name} of {type(node).__name__} raised {what} ({code.co_filename}:{line})"
-    return said
+            message = f"{node.name}: {code.co_name} of {type(node).__name__} raised {what} ({code.co_filename}:{line})"
+    return message
 
 
 # --- leaked locks -----------------------------------------------------------------------------------------------------
@@ -59,7 +59,7 @@ def may_leave_lock(name: str, error: Exception) -> bool:
     return name in INTERNAL_LOCK_FOPS and not isinstance(error, OSError)
 
 
-async def give_back(
+async def release_leaked_lock(
     node: Translator, name: str, method: Callable[..., Awaitable[Any]], args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> None:
     """Release the lock that a failed call of `method` may have left.
@@ -114,30 +114,30 @@ class NoReply:
 Fop = Callable[..., Any]
 
 
-def watched(node: Translator) -> dict[str, Callable[..., Awaitable[Any]]]:
+def checked_fops(node: Translator) -> dict[str, Callable[..., Awaitable[Any]]]:
     """Return checking wrappers, by fop name, for the fops that plugin code implements.
 
     Each wrapper is one small object, because searches build thousands of graphs.
     """
-    looks: dict[str, Callable[..., Awaitable[Any]]] = {}
+    wrappers: dict[str, Callable[..., Awaitable[Any]]] = {}
     cls = type(node)
     for name in FOPS if plugin_classes(cls) else ():
         method = getattr(cls, name)
         if method is getattr(Translator, name):
             method = cls.relay  # it receives every fop that the class does not override
-        if isinstance(method, FunctionType) and (watch := _wrapper_for(method)):
-            looks[name] = partial(watch, node, name, getattr(node, name))
-    return looks
+        if isinstance(method, FunctionType) and (check := _wrapper_for(method)):
+            wrappers[name] = partial(check, node, name, getattr(node, name))
+    return wrappers
 
 
 @lru_cache(maxsize=1024)
 def _wrapper_for(method: FunctionType) -> Fop | None:
     if not is_plugin(method.__module__):
         return None
-    return _watched if iscoroutinefunction(method) else _plain
+    return _check_async if iscoroutinefunction(method) else _check_sync
 
 
-async def _watched(node: Translator, name: str, method: Fop, /, *args: Any, **kwargs: Any) -> Any:
+async def _check_async(node: Translator, name: str, method: Fop, /, *args: Any, **kwargs: Any) -> Any:
     try:
         reply = await method(*args, **kwargs)
     except Exception as error:
@@ -147,7 +147,7 @@ async def _watched(node: Translator, name: str, method: Fop, /, *args: Any, **kw
     return _checked_reply(node, name, reply)
 
 
-def _plain(node: Translator, name: str, method: Fop, /, *args: Any, **kwargs: Any) -> Any:
+def _check_sync(node: Translator, name: str, method: Fop, /, *args: Any, **kwargs: Any) -> Any:
     """Check a fop written as a plain `def`, which may return a child's awaitable."""
     try:
         answer = method(*args, **kwargs)
@@ -159,11 +159,13 @@ def _plain(node: Translator, name: str, method: Fop, /, *args: Any, **kwargs: An
         reply = _checked_reply(node, name, answer.value)
         return answer if reply is answer.value else ReadyReply(reply)
     if type(answer) is CoroutineType and _is_of_plugin(answer):
-        return _later(answer, node, name, method, args, kwargs)
+        return _check_awaited(answer, node, name, method, args, kwargs)
     return answer if isawaitable(answer) else NoReply(_why(node, name, _kind(answer), "async"))
 
 
-async def _later(answer: Awaitable[object], node: Translator, name: str, method: Fop, args: Any, kwargs: Any) -> object:
+async def _check_awaited(
+    answer: Awaitable[object], node: Translator, name: str, method: Fop, args: Any, kwargs: Any
+) -> object:
     try:
         return _checked_reply(node, name, await answer)
     except Exception as error:
@@ -175,14 +177,14 @@ async def _later(answer: Awaitable[object], node: Translator, name: str, method:
 async def _unlock_and_raise(
     bug: Exception, node: Translator, name: str, method: Fop, args: Any, kwargs: Any
 ) -> NoReturn:
-    await node.tasks.start(give_back(node, name, method, args, kwargs))
+    await node.tasks.start(release_leaked_lock(node, name, method, args, kwargs))
     raise bug
 
 
 def _checked_reply(node: Translator, name: str, reply: object) -> object:
     wanted, is_right = _EXPECTED[name]
     right = isinstance(reply, wanted) and (is_right is None or is_right(reply))
-    return reply if right else _unusual(node, name, reply)
+    return reply if right else _recover_or_reject(node, name, reply)
 
 
 def _is_of_plugin(work: CoroutineType[Any, Any, Any]) -> bool:
@@ -221,7 +223,7 @@ _IS_RIGHT: Mapping[type[Any], Callable[[Any], bool]] = {
 }
 """For each reply class, a check of its first field, which holds the result."""
 _EXPECTED = {name: (_reply_class(name), _IS_RIGHT.get(_reply_class(name))) for name in FOPS}
-_IN_WORDS = {
+_EXPECTED_TYPES = {
     "data": "bytes",
     "target": "bytes",
     "count": "an int",
@@ -236,7 +238,7 @@ def _is_flat(data: object) -> bool:
     return isinstance(data, memoryview) and as_buffer(data) is data
 
 
-def _unusual(node: Translator, name: str, reply: Any) -> Any:
+def _recover_or_reject(node: Translator, name: str, reply: Any) -> Any:
     """Return what the caller gets for a reply that failed the quick check: a usable reply, or a `NoReply`."""
     if isinstance(reply, NoReply):  # from a node below, which it already names
         return reply
@@ -253,7 +255,7 @@ def _unusual(node: Translator, name: str, reply: Any) -> Any:
         return replies.Data.with_data(reply, data)
     return NoReply(
         f"{node.name}: {name} of {type(node).__name__} returned {wanted.__name__} with {_kind(first)} as"
-        f" {fields[0]}: it must be {_IN_WORDS[fields[0]]}"
+        f" {fields[0]}: it must be {_EXPECTED_TYPES[fields[0]]}"
     )
 
 
@@ -263,7 +265,7 @@ def _kind(value: object) -> str:
 
 def _why(node: Translator, name: str, returned: str, forgotten: str = "") -> str:
     wanted = _reply_class(name).__name__
-    said = f"{node.name}: {name} of {type(node).__name__} returned {returned}, and must return {wanted}"
+    message = f"{node.name}: {name} of {type(node).__name__} returned {returned}, and must return {wanted}"
     if forgotten:
-        return f"{said}: is `{forgotten}` forgotten?"
-    return f"{said}: write `return reply.with_data(...)`" if name == "readv" else said
+        return f"{message}: is `{forgotten}` forgotten?"
+    return f"{message}: write `return reply.with_data(...)`" if name == "readv" else message

@@ -14,7 +14,7 @@ from typing import Any, ClassVar, Protocol, Self, TypeAlias, TypeVar
 import attrs
 
 from ._attrs import define, field, frozen
-from .class_checks import refuse_undecorated, reject_shadowing_fields, remember_source, warn_of_misspelt_fops
+from .class_checks import reject_shadowing_fields, reject_undecorated, remember_source, warn_of_misspelt_fops
 from .compat import ADDED_MEMBERS, RetiredHooks, find_hook, retired_overrides, with_retired_hooks
 from .features import NO_FEATURES, Features, fast_paths, masked_features
 from .fops import Fops
@@ -103,9 +103,9 @@ def _as_tuple(children: Iterable[Translator]) -> tuple[Translator, ...]:
     return tuple(map(as_node, children))
 
 
-def _is_text(node: Any, attribute: Any, name: Any) -> None:
+def _validate_name(node: Any, attribute: Any, name: Any) -> None:
     """Validate a new node's class and name early, because later errors need the name."""
-    refuse_undecorated(type(node))
+    reject_undecorated(type(node))
     warn_of_misspelt_fops(type(node))
     if not isinstance(name, str):
         kind = type(node).__name__
@@ -131,7 +131,7 @@ class _FeatureSource:
 class Translator(Fops, RetiredHooks):
     """A node of the graph. Decorate a subclass with `@attrs.define(eq=False)` if it declares options or fields."""
 
-    name: str = attrs.field(validator=_is_text)
+    name: str = attrs.field(validator=_validate_name)
     children: tuple[Translator, ...] = attrs.field(default=(), converter=_as_tuple)
 
     parents: list[Translator] = attrs.field(init=False, factory=list, repr=False)

@@ -42,8 +42,8 @@ class TlsConnection:
 
     def __init__(self, context: ssl.SSLContext, host: str | None) -> None:
         """`host` is the name expected in the server's certificate, or None on the server side."""
-        self._arriving, self._leaving = ssl.MemoryBIO(), ssl.MemoryBIO()
-        self._tls = context.wrap_bio(self._arriving, self._leaving, host is None, host)
+        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._tls = context.wrap_bio(self._incoming, self._outgoing, host is None, host)
         self._below: Connection | None = None
         self._waiting: list[Buffer] = []
         """Data passed to `send` before the handshake completed."""
@@ -63,14 +63,14 @@ class TlsConnection:
 
     def begin(self, below: Connection) -> None:
         self._below, self.peer, self.process = below, below.peer, below.process
-        self._go_on()
+        self._advance()
 
     # --- the `Receiver` interface -------------------------------------------------------------------------------------
 
     def received(self, data: Buffer) -> None:
         if not self._closed:
-            self._arriving.write(data)
-            self._go_on()
+            self._incoming.write(data)
+            self._advance()
 
     def drained(self) -> None:
         self.receiver.drained()
@@ -80,7 +80,7 @@ class TlsConnection:
         self.ready.reject(error or OSError(errno.ECONNRESET, "the peer has closed the connection"))
         self.receiver.lost(error)
 
-    def _go_on(self) -> None:
+    def _advance(self) -> None:
         """Process received data: complete the handshake, then decrypt for the receiver."""
         try:
             if not self._secure:
@@ -149,8 +149,8 @@ class TlsConnection:
             self._below.close()
 
     def _flush(self) -> None:
-        if self._below is not None and self._leaving.pending:
-            self._below.send((self._leaving.read(),))
+        if self._below is not None and self._outgoing.pending:
+            self._below.send((self._outgoing.read(),))
 
 
 class TlsError(OSError):

@@ -55,14 +55,14 @@ class TrioListener:
         drop_on_fork(socket.fileno())
         self._accept = accept
         self._scope = trio.CancelScope()
-        lowlevel.spawn_system_task(self._take_connections)
+        lowlevel.spawn_system_task(self._accept_loop)
 
     def close(self) -> None:
         self._scope.cancel()
         unregister_socket(self._socket.fileno())
         self._socket.close()
 
-    async def _take_connections(self) -> None:
+    async def _accept_loop(self) -> None:
         with self._scope:
             while True:
                 try:
@@ -118,7 +118,7 @@ class TrioConnection:
         self._outgoing += buffers
         self._unsent += sum(map(len, buffers))
         if self._unsent > SEND_BUFFER_BYTES_MAX:
-            self._give_up(fail(errno.ENOBUFS, self.peer))
+            self._abort(fail(errno.ENOBUFS, self.peer))
         else:
             self._wake_sender()
 
@@ -187,7 +187,7 @@ class TrioConnection:
                         much = False
                         receiver.drained()
         except OSError as error:
-            self._give_up(error)
+            self._abort(error)
 
     async def _wait_for_more(self) -> None:
         def abort(_: object) -> lowlevel.Abort:
@@ -202,6 +202,6 @@ class TrioConnection:
             sender, self._sender = self._sender, None
             lowlevel.reschedule(sender)
 
-    def _give_up(self, error: OSError) -> None:
+    def _abort(self, error: OSError) -> None:
         self._error = self._error or error
         self._scope.cancel()

@@ -49,13 +49,13 @@ class Pool:
         self._threads: list[threading.Thread] = []
         self._todo: queue.SimpleQueue[Work | None] = queue.SimpleQueue()
         self._finished: deque[tuple[ReplyFuture[Any], Any, BaseException | None]] = deque()
-        self._unanswered = 0
+        self._in_flight = 0
         self._waking = False
         self._wake: Callable[[], None] | None = None
 
     def run(self, call: Callable[..., R], *args: object) -> Awaitable[R]:
-        self._unanswered += 1
-        if len(self._threads) < min(self._unanswered, self._threads_max):
+        self._in_flight += 1
+        if len(self._threads) < min(self._in_flight, self._threads_max):
             self._start_thread()
         future: ReplyFuture[R] = ReplyFuture()
         self._todo.put((future, call, args))
@@ -70,7 +70,7 @@ class Pool:
         for _ in self._threads:
             self._todo.put(None)
         self._threads.clear()
-        self._unanswered = 0
+        self._in_flight = 0
 
     def _start_thread(self) -> None:
         if not self._threads:
@@ -105,7 +105,7 @@ class Pool:
         self._waking = False  # reset first, so that a result arriving meanwhile wakes the loop again
         while self._finished:
             future, value, error = self._finished.popleft()
-            self._unanswered = max(0, self._unanswered - 1)  # `close` may have reset it to 0
+            self._in_flight = max(0, self._in_flight - 1)  # `close` may have reset it to 0
             if error is None:
                 future.resolve(value)
             else:

@@ -295,15 +295,15 @@ async def _awaited(answer: Awaitable[R]) -> R:
 
 
 @coroutine
-def rest_of(work: Coroutine[Any, Any, R], awaited: Any) -> Generator[Any, Any, R]:
+def resume(work: Coroutine[Any, Any, R], awaited: Any) -> Generator[Any, Any, R]:
     """Resume a coroutine that has already taken its first step and yielded `awaited`."""
     while True:
         try:
-            news = yield awaited
+            value = yield awaited
         except BaseException as error:
             step = partial(work.throw, error)
         else:
-            step = partial(work.send, news)
+            step = partial(work.send, value)
         try:
             awaited = step()
         except StopIteration as end:

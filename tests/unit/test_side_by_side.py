@@ -74,7 +74,7 @@ def test_the_waits_overlap(tree):
     async def main():
         async with far() as (vol, brick):
             assert await rounds(vol.copy_in(tree, "/tree")) < len(FILES)
-            assert brick.most == run_concurrently.AT_ONCE
+            assert brick.most == run_concurrently.CONCURRENCY
             assert await rounds(vol.copy_out("/tree", tree.parent / "back")) < len(FILES)
             assert await rounds(vol.rmtree("/tree")) < len(FILES)
             assert await vol.listdir("/") == []

@@ -43,7 +43,7 @@ from volgraph.graph import (
 )
 from volgraph.graph import options as kinds
 from volgraph.graph.admin import Diagnosable
-from volgraph.graph.features import Features, HintedLoc, features_of, lookup_with_hint
+from volgraph.graph.features import Features, HintedLoc, features_of, lookup_components
 from volgraph.graph.graph import inherited_fops
 from volgraph.graph.render import options_set
 from volgraph.graph.status import Impact, Problem, Remedy, remedies_of
@@ -132,7 +132,7 @@ class Exchange(Translator):
     async def lookup(self, call: Call, loc: Loc) -> LookedUp:
         await self._wait_for_child("lookup", ())
         if isinstance(loc, HintedLoc) and not features_of(self.child).checked_lookup:  # the child has been replaced
-            return await lookup_with_hint(self, call, loc.hint)
+            return await lookup_components(self, call, loc.hint)
         reply: LookedUp = await self._forward("lookup", (call, loc), {})
         return reply
 

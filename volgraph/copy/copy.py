@@ -292,7 +292,7 @@ class Copy:
     async def _file(self, item: _Item) -> None:
         async with self.source.reading(item.here, item.is_top) as reader:
             try:
-                if not await self._create_whole(item, reader):
+                if not await self._create_inline(item, reader):
                     await refuse_aliased_source(
                         item.st, self.source.named(item.here), self.target, item.there, item.is_top
                     )
@@ -326,7 +326,7 @@ class Copy:
             return offset == st.st_size
         return False
 
-    async def _create_whole(self, item: _Item, reader: Reader) -> bool:
+    async def _create_inline(self, item: _Item, reader: Reader) -> bool:
         """Create a small file atomically if the target supports that. Return whether it was created."""
         st, most = item.st, self.target.whole_max
         if st.st_size > most or st.st_blocks * 512 < st.st_size:
@@ -399,9 +399,9 @@ class Copy:
 
     async def _range(self, item: _Item, reader: Reader, writer: Writer, start: int, end: int | None) -> int:
         """Copy the bytes from `start` to `end`, or to the end of the file. Return the offset that was reached."""
-        offset, at_once = start, writer.write_size
+        offset, size_max = start, writer.write_size
         while end is None or offset < end:
-            size = at_once if end is None else min(end - offset, at_once)
+            size = size_max if end is None else min(end - offset, size_max)
             data = await reader.read(size, offset)
             if not data:
                 break

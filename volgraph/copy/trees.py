@@ -524,7 +524,7 @@ class VolumeTree:
 
     @property
     def is_remote(self) -> bool:
-        return self.volume._caller.waits_for_others
+        return self.volume._caller.has_remote
 
     async def stat(self, path: str, follow: bool) -> os.stat_result:
         return await self.volume.stat(path, follow_symlinks=follow)
@@ -635,7 +635,7 @@ class VolumeTree:
         uid, gid = owner or (None, None)
         file = InlineFile(contents, uid, gid, st.st_atime_ns, st.st_mtime_ns)
         try:
-            return await self.volume._create_whole(path, file, mode, wanted, follow)
+            return await self.volume._create_inline(path, file, mode, wanted, follow)
         except PermissionError:  # the owner or an xattr was refused: fall back to a copy without it
             return False
 

@@ -444,17 +444,17 @@ class VolumeFileSystem(NamespaceOps, metaclass=Remembered):
     @on_volume_loop
     async def _pipe_file(self, path: str, value: bytes, mode: str = "overwrite", **kwargs: Any) -> None:
         data = octets(value)
-        if not await self._create_whole(path, data):
+        if not await self._create_inline(path, data):
             async with self._copying_to(path, len(data), mode) as file:
                 await file.write(data)
 
-    async def _create_whole(self, path: str, data: memoryview) -> bool:
+    async def _create_inline(self, path: str, data: memoryview) -> bool:
         """Create a small new file in one fop. Return False if it must be written the normal way."""
         if self._intrans:
             return False
         vol = self._vol
         try:
-            return await vol._create_whole(self._strip_protocol(path), InlineFile(data), 0o666 & ~vol._caller.umask)
+            return await vol._create_inline(self._strip_protocol(path), InlineFile(data), 0o666 & ~vol._caller.umask)
         except FileNotFoundError:  # its parent may have to be created first
             return False
 
@@ -470,7 +470,7 @@ class VolumeFileSystem(NamespaceOps, metaclass=Remembered):
         if data is None:
             await self._makedirs(path2, exist_ok=True)
             return
-        if data and await self._create_whole(path2, memoryview(data)):
+        if data and await self._create_inline(path2, memoryview(data)):
             return
         async with self._vol.open(self._strip_protocol(path1)) as source:
             found = await source.stat()
@@ -513,7 +513,7 @@ class VolumeFileSystem(NamespaceOps, metaclass=Remembered):
         with open(lpath, "rb") as source:
             size = os.fstat(source.fileno()).st_size
             callback.set_size(size)
-            if size <= INLINE_BYTES_MAX and await self._create_whole(
+            if size <= INLINE_BYTES_MAX and await self._create_inline(
                 rpath, memoryview(data := source.read(INLINE_BYTES_MAX + 1))
             ):
                 callback.relative_update(len(data))

@@ -22,7 +22,7 @@ from volgraph.graph import Buffer, ReplyFuture
 from volgraph.graph._attrs import define, field
 from volgraph.graph.errors import ReplicasDiffer, errno_of
 from volgraph.graph.reply_checks import describe_fault
-from volgraph.graph.runtime.tasks import rest_of
+from volgraph.graph.runtime.tasks import resume
 from volgraph.volspec.errors import printable
 
 from . import abi
@@ -257,7 +257,7 @@ class Device:
                 await asyncio.sleep(0)
             else:
                 self._start_leader()
-                await rest_of(work, awaited)
+                await resume(work, awaited)
                 return
             turn_ends, left = now() + SECONDS_AT_ONCE, REQUESTS_BEFORE_YIELD
 

@@ -26,7 +26,7 @@ from volgraph.graph.status.tree import NodeStatus, node_as_json, node_from_json,
 from ..admin import LocalAdmin
 from ..admin.encoding import report_as_json, report_from_json
 from ..admin.membership import children_of_mirrors
-from ..vfs.client import what_is_down
+from ..vfs.client import down_reasons
 from .fingerprint import described
 from .successor import make_way
 
@@ -120,7 +120,7 @@ async def _absences(admin: LocalAdmin) -> list[Problem]:
 
 
 async def _why_down(admin: LocalAdmin) -> str:
-    return what_is_down(admin.graph)
+    return down_reasons(admin.graph)
 
 
 async def _replicas(admin: LocalAdmin) -> Any:

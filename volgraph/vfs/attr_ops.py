@@ -12,7 +12,7 @@ from volgraph.graph import NOW_NS, Graph, Iatt, NewAttributes, fail
 from ..errors import StrPath, at_path, retry_stale
 from .client import Caller, is_mode, process_umask
 from .dirs import stat_result
-from .resolver import Paths
+from .resolver import PathResolver
 
 HIDDEN_KEYS = "trusted.afr."
 """The prefix of the changelog xattrs of `cluster/afr`. Applications can neither see nor set them."""
@@ -33,7 +33,7 @@ class VolumeAttributes:
         """Wrap a running graph. `umask` defaults to the process's. With `label`, errors name `label:path`."""
         self.graph = graph
         self._caller = Caller(graph, process_umask() if umask is None else umask, label)
-        self._paths = Paths(self._caller)
+        self._paths = PathResolver(self._caller)
 
     @retry_stale
     async def _find(self, path: StrPath, follow: bool) -> Iatt:

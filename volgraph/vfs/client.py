@@ -35,7 +35,7 @@ FOPS_BEFORE_YIELD = 64
 SECONDS_BEFORE_YIELD = 500e-6
 
 
-def what_is_down(graph: Graph) -> str:
+def down_reasons(graph: Graph) -> str:
     """List the nodes that are down, with their reasons, or return ""."""
     down = [node for node in graph.nodes if node.state is State.DOWN and _has_own_reason(node)]
     return "; ".join(f"{node.name}: {node.down_reason or 'down'}" for node in down)
@@ -64,13 +64,13 @@ class Caller:
     """If set, errors name paths as `label:path`."""
     client: str = field(init=False)
     call: Call = field(init=False)
-    waits_for_others: bool = field(init=False)
+    has_remote: bool = field(init=False)
     """Some fops go to another process, and so have latency."""
-    waits_always: bool = field(init=False)
+    all_remote: bool = field(init=False)
     """All fops go to other processes, so other tasks run during each of them."""
     files: dict[Fd, ref[Any]] = field(init=False, factory=dict)
     """The open files. `forget` is called when one is garbage-collected."""
-    forgotten: deque[tuple[Call, Fd]] = field(init=False, factory=deque)
+    leaked: deque[tuple[Call, Fd]] = field(init=False, factory=deque)
     """The fds of files that were collected while open, each with the call that owns its locks."""
     _fops: int = field(init=False, default=0)
     _yield_at: float = field(init=False, default=0.0)
@@ -85,8 +85,8 @@ class Caller:
         random = self.graph.seams.random
         self._now = monotonic_here(self.graph.seams.clock)
         self.checkpoint = anyio.lowlevel.checkpoint if running_loop() is None else partial(asyncio.sleep, 0)
-        self.waits_for_others = any(node.remote for node in self.graph.nodes)
-        self.waits_always = all(node.remote or node.below for node in self.graph.nodes)
+        self.has_remote = any(node.remote for node in self.graph.nodes)
+        self.all_remote = all(node.remote or node.below for node in self.graph.nodes)
         self.client = f"volume-{random.getrandbits(64):016x}"
         self.call = Call(os.geteuid(), os.getegid(), tuple(os.getgroups()), os.getpid(), self.new_owner(), self.client)
         self.call.attributes = False  # no method here needs pre-op or post-op attributes
@@ -115,7 +115,7 @@ class Caller:
             if attached is not None and attached.why_read_only:
                 error.strerror = f"{error.strerror} ({attached.why_read_only})"
         if error.errno == errno.ENOTCONN and error.strerror == os.strerror(errno.ENOTCONN):
-            reasons = what_is_down(self.graph)
+            reasons = down_reasons(self.graph)
             error.strerror += f" ({reasons})" if reasons else ""
         return error
 
@@ -147,7 +147,7 @@ class Caller:
         self._fops += 1
         if self._fops >= FOPS_BEFORE_YIELD or get_ident() != self._thread:
             return True
-        return not self.waits_always and self._now() > self._yield_at
+        return not self.all_remote and self._now() > self._yield_at
 
     async def yield_now(self) -> None:
         if self._ended:
@@ -179,19 +179,19 @@ class Caller:
         A cancelled fop runs to completion before the fd is released. Otherwise a brick could open the file after the
         release and leak it.
         """
-        if self.forgotten:
+        if self.leaked:
             self.release_leaked()
         if self.yield_due():
             await self.yield_now()
         answer = fop(*args, **kwargs)
         if isinstance(answer, ReadyReply):
             return await answer
-        coming = started(answer, self.graph.tasks)
+        reply = started(answer, self.graph.tasks)
         try:
-            return await coming
+            return await reply
         except BaseException:
-            if isinstance(coming, ReplyFuture):
-                coming.when_settled(lambda: self.top.release(fd))
+            if isinstance(reply, ReplyFuture):
+                reply.when_settled(lambda: self.top.release(fd))
             else:
                 self.top.release(fd)
             raise
@@ -199,13 +199,13 @@ class Caller:
     def forget(self, call: Call, fd: Fd, name: StrPath, _: ref[Any]) -> None:
         """Queue the fd of a garbage-collected file for release by the volume. This may run in any thread."""
         if self.files.pop(fd, None) is not None:
-            self.forgotten.append((call, fd))
+            self.leaked.append((call, fd))
             warnings.warn(f"unclosed <open File {name!r}>", ResourceWarning, stacklevel=1)
 
     def release_leaked(self) -> None:
         """Release each leaked fd, after a flush that drops its locks."""
-        while self.forgotten:
-            self.graph.tasks.start(self._flush_and_release(*self.forgotten.popleft()))
+        while self.leaked:
+            self.graph.tasks.start(self._flush_and_release(*self.leaked.popleft()))
 
     async def _flush_and_release(self, call: Call, fd: Fd) -> None:
         try:
@@ -240,12 +240,12 @@ def is_mode(mode: int) -> bool:
 
 T = TypeVar("T")
 
-AT_ONCE = 16
+CONCURRENCY = 16
 """The number of items processed concurrently."""
 
 
 async def run_concurrently(work: Callable[[T], Awaitable[object]], items: Sequence[T]) -> None:
-    """Run `work` on each item, starting them in order, `AT_ONCE` at a time.
+    """Run `work` on each item, starting them in order, `CONCURRENCY` at a time.
 
     After an error no more items start, and those running finish. The first error is then raised directly, not in an
     exception group. It gets the notes of the others, which say what was left behind.
@@ -253,7 +253,7 @@ async def run_concurrently(work: Callable[[T], Awaitable[object]], items: Sequen
     left, cancelled = iter(items), anyio.get_cancelled_exc_class()
     errors: list[BaseException] = []
 
-    async def one_after_the_other() -> None:
+    async def worker() -> None:
         try:
             for item in left:
                 if errors:
@@ -265,8 +265,8 @@ async def run_concurrently(work: Callable[[T], Awaitable[object]], items: Sequen
             errors.append(error)
 
     async with anyio.create_task_group() as group:
-        for _ in range(min(AT_ONCE, len(items))):
-            group.start_soon(one_after_the_other)
+        for _ in range(min(CONCURRENCY, len(items))):
+            group.start_soon(worker)
     for later in errors[1:]:
         for note in [*getattr(later, "__notes__", ())]:
             if note not in getattr(errors[0], "__notes__", ()):

@@ -13,7 +13,7 @@ from volgraph.graph.errors import DAMAGED, UNUSABLE
 from volgraph.graph.features import features_of
 
 from .client import Caller
-from .resolver import Paths
+from .resolver import PathResolver
 
 T = TypeVar("T")
 
@@ -152,20 +152,20 @@ async def with_attributes(caller: Caller, directory: Gfid) -> Listed[tuple[bytes
     Such entries are looked up, and omitted if they have vanished. For one that is in conflict, damaged, unusable or on
     an offline disk, only the type is known.
     """
-    listed, paths = await entries(caller, directory), Paths(caller)
-    at_once = CONCURRENT_LOOKUPS if caller.waits_for_others else 1
+    listed, paths = await entries(caller, directory), PathResolver(caller)
+    concurrency = CONCURRENT_LOOKUPS if caller.has_remote else 1
     found: dict[bytes, Iatt | None] = {entry.name: entry.iatt for entry in listed.entries}
     unknown = [entry for entry in listed.entries if entry.iatt is None or entry.iatt.gfid == NULL_GFID]
-    for start in range(0, len(unknown), at_once):
-        part = unknown[start : start + at_once]
-        work = [_looked_up(paths, directory, entry) for entry in part]
-        coming: Sequence[Awaitable[Iatt | None]] = work if at_once == 1 else [*map(caller.graph.tasks.start, work)]
-        for entry, answer in zip(part, coming, strict=True):
+    for start in range(0, len(unknown), concurrency):
+        part = unknown[start : start + concurrency]
+        work = [_attributes_of(paths, directory, entry) for entry in part]
+        lookups: Sequence[Awaitable[Iatt | None]] = work if concurrency == 1 else [*map(caller.graph.tasks.start, work)]
+        for entry, answer in zip(part, lookups, strict=True):
             found[entry.name] = await answer
     return Listed([(name, iatt) for name, iatt in found.items() if iatt is not None], listed.error)
 
 
-async def _looked_up(paths: Paths, directory: Gfid, entry: Entry) -> Iatt | None:
+async def _attributes_of(paths: PathResolver, directory: Gfid, entry: Entry) -> Iatt | None:
     """Look up an entry's attributes. Return None if it has vanished."""
     try:
         return (await paths.child(directory, entry.name)).iatt

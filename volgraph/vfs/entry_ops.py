@@ -163,7 +163,7 @@ class VolumeEntries(VolumeAttributes):
         caller = self._caller
         if not is_mode(index(mode)):
             raise fail(errno.EINVAL)
-        place = await self._paths.to_make(path, directory=True)
+        place = await self._paths.place_to_create(path, directory=True)
         allowed = mode & 0o1777 & ~caller.umask  # like mkdir(2), ignore the set-id bits
         await caller.wind(caller.top.mkdir, caller.making(), place.loc, allowed, caller.umask)
 
@@ -196,7 +196,7 @@ class VolumeEntries(VolumeAttributes):
         a device unless the caller is root.
         """
         caller, mode, device = self._caller, index(mode), index(device)
-        place = await self._paths.to_make(path)
+        place = await self._paths.place_to_create(path)
         mode = mode if mode_bits.S_IFMT(mode) else mode | mode_bits.S_IFREG
         await caller.wind(caller.top.mknod, caller.making(), place.loc, mode & ~caller.umask, device, caller.umask)
 
@@ -207,7 +207,7 @@ class VolumeEntries(VolumeAttributes):
         Raise EEXIST if `new` exists, EPERM if `old` is a directory, and EMLINK if it has too many links.
         """
         source = await self._paths.find(old, follow=False)
-        target = await self._paths.to_make(new)
+        target = await self._paths.place_to_create(new)
         if source.found.is_dir:
             raise fail(errno.EPERM)
         await self._caller.wind(self._caller.top.link, self._caller.call, source.loc, target.loc)
@@ -222,7 +222,7 @@ class VolumeEntries(VolumeAttributes):
     @retry_stale
     async def _symlink(self, path: StrPath, target: bytes) -> None:
         caller = self._caller
-        place = await self._paths.to_make(path)
+        place = await self._paths.place_to_create(path)
         await caller.wind(caller.top.symlink, caller.making(), target, place.loc, caller.umask)
 
     async def readlink(self, path: AnyStr | os.PathLike[AnyStr]) -> AnyStr:
@@ -247,7 +247,7 @@ class VolumeEntries(VolumeAttributes):
         either path is the root or ends in `.` or `..`.
         """
         caller, paths = self._caller, self._paths
-        source, target = await paths.to_move(old, new)
+        source, target = await paths.places_to_rename(old, new)
         if target.iatt is not None and target.iatt.gfid == source.found.gfid:
             if (await paths.place(old)).found.gfid != source.found.gfid:  # ENOENT if another client just moved it
                 raise fail(errno.ESTALE)
@@ -266,9 +266,9 @@ class VolumeEntries(VolumeAttributes):
     async def unlink(self, path: StrPath) -> None:
         """Remove a file or any other non-directory. Raise ENOENT if it is absent, and EISDIR for a directory."""
         caller = self._caller
-        if await self._paths.nameless(path):
+        if await self._paths.names_no_entry(path):
             raise fail(errno.EISDIR)
-        place = await self._paths.to_remove(path)
+        place = await self._paths.place_to_remove(path)
         if place.found.is_dir:
             raise fail(errno.EISDIR)
         await caller.graph.top.unlink(caller.call, place.loc)
@@ -280,10 +280,10 @@ class VolumeEntries(VolumeAttributes):
         Raise ENOENT if it is absent, ENOTDIR if it is not a directory, ENOTEMPTY if it has entries or the path ends in
         `..`, EINVAL if the path ends in `.`, and EBUSY for the root.
         """
-        if await self._paths.nameless(path):
+        if await self._paths.names_no_entry(path):
             last = as_bytes(path).rstrip(b"/").rpartition(b"/")[2]
             raise fail({b"..": errno.ENOTEMPTY, b".": errno.EINVAL}.get(last, errno.EBUSY))
-        place = await self._paths.to_remove(path)
+        place = await self._paths.place_to_remove(path)
         if not place.found.is_dir:
             raise fail(errno.ENOTDIR)
         await self._caller.wind(self._caller.top.rmdir, self._caller.call, place.loc)
@@ -314,7 +314,7 @@ class VolumeEntries(VolumeAttributes):
         # a vanished directory may have been renamed
         async for above, _, others in self.walk(top, topdown=False, onerror=_raise):
             files = [os.path.join(above, name) for name in others]
-            if self._caller.waits_for_others:
+            if self._caller.has_remote:
                 await run_concurrently(self.unlink, files)
             else:
                 for file in files:

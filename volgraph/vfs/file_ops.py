@@ -32,7 +32,7 @@ class VolumeFiles(Unpicklable, VolumeEntries):
     def __init__(self, graph: Graph, umask: int | None = None, label: str = "") -> None:
         super().__init__(graph, umask, label)
         _callers.add(self._caller)
-        if self._caller.waits_for_others:
+        if self._caller.has_remote:
             track_eager_locks(graph)
 
     async def write_bytes(self, path: StrPath, data: bytes | bytearray | memoryview) -> int:
@@ -42,7 +42,7 @@ class VolumeFiles(Unpicklable, VolumeEntries):
         missing, EISDIR for a directory, ENOSPC if the volume is full, and TypeError if `data` is not bytes-like.
         """
         view = octets(data)
-        if await self._create_whole(path, InlineFile(view), 0o666 & ~self._caller.umask):
+        if await self._create_inline(path, InlineFile(view), 0o666 & ~self._caller.umask):
             return len(view)
         async with self.open(path, "wb") as file:
             return await file.write(view)
@@ -109,7 +109,7 @@ class VolumeFiles(Unpicklable, VolumeEntries):
     async def _open(self, path: StrPath, mode: Mode, permissions: int, follow: bool = True) -> File:
         """Open or create a file. If `follow` is false, a symlink raises ELOOP."""
         follow = follow and not mode.exclusive
-        if mode.create and (free := self._paths.likely_free(path)):
+        if mode.create and (free := self._paths.checked_create_args(path)):
             with _unless_declined():
                 return await self._create(path, mode, permissions, *free)
         if mode.exclusive and await self._paths.nameless(path):
@@ -124,9 +124,9 @@ class VolumeFiles(Unpicklable, VolumeEntries):
                 place = await self._paths.place(path, follow=True)  # another client created it first: open that file
         elif mode.exclusive:
             raise fail(errno.EEXIST)
-        return await self._open_there(path, place, mode)
+        return await self._open_resolved(path, place, mode)
 
-    async def _open_there(self, path: StrPath, place: Place, mode: Mode) -> File:
+    async def _open_resolved(self, path: StrPath, place: Place, mode: Mode) -> File:
         """Open the file that a path resolved to. Raise ENOENT, EISDIR, ENOTDIR or ELOOP."""
         if place.found.is_dir:
             raise fail(errno.EISDIR)
@@ -137,11 +137,11 @@ class VolumeFiles(Unpicklable, VolumeEntries):
         file = await self._open_found(path, place.found.gfid, mode)
         file.size_at_open = place.found.size  # a small file then needs no large buffer
         if mode.append:
-            await self._or_drop(file, file.seek(0, os.SEEK_END))
+            await self._drop_on_error(file, file.seek(0, os.SEEK_END))
         return file
 
     @retry_stale
-    async def _create_whole(
+    async def _create_inline(
         self, path: StrPath, file: InlineFile, mode: int, xattrs: Mapping[str, bytes] = NO_XATTRS, follow: bool = True
     ) -> bool:
         """Create a small file with its contents in one atomic fop. May raise ENOENT or ENOSPC.
@@ -152,7 +152,7 @@ class VolumeFiles(Unpicklable, VolumeEntries):
         if len(file.contents) > INLINE_BYTES_MAX or not features_of(caller.top).inline_contents:
             return False
         mode |= mode_bits.S_IFREG
-        if free := self._paths.likely_free(path):
+        if free := self._paths.checked_create_args(path):
             loc, check = free
             with _unless_declined():
                 await caller.wind(caller.top.mknod, caller.making({**file.xdata, **xattrs, **check}), loc, mode, 0, 0)
@@ -178,7 +178,7 @@ class VolumeFiles(Unpicklable, VolumeEntries):
             reply = await caller.top.readv(caller.call, Fd(small.gfid), small.size + 1, 0)
             if len(reply.data) == small.size:  # otherwise it changed concurrently
                 return bytes(reply.data)
-        async with await self._open_there(path, place, READ) as file:
+        async with await self._open_resolved(path, place, READ) as file:
             return await file.read()
 
     async def _create(self, path: StrPath, mode: Mode, permissions: int, loc: Loc, xdata: Xdata = NO_XDATA) -> File:
@@ -194,10 +194,10 @@ class VolumeFiles(Unpicklable, VolumeEntries):
         await self._caller.wind_open(fd, self._caller.top.open, self._caller.call, Loc(gfid), mode.flags, fd)
         file = self._file(path, fd, mode)
         if mode.truncate:
-            await self._or_drop(file, file.truncate(0))
+            await self._drop_on_error(file, file.truncate(0))
         return file
 
-    async def _or_drop(self, file: File, step: Awaitable[object]) -> None:
+    async def _drop_on_error(self, file: File, step: Awaitable[object]) -> None:
         """Await the last step of an open, and release the file if it fails."""
         try:
             await step
@@ -222,8 +222,8 @@ class VolumeFiles(Unpicklable, VolumeEntries):
         """
         for file in self._files:
             file.drop()
-        while self._caller.forgotten:
-            self.graph.top.release(self._caller.forgotten.popleft()[1])
+        while self._caller.leaked:
+            self.graph.top.release(self._caller.leaked.popleft()[1])
         self.graph.top.disconnect(self._caller.client)
 
     async def __aenter__(self) -> Self:

@@ -52,7 +52,7 @@ def release_eager_locks(loop: AbstractEventLoop) -> None:
 P = ParamSpec("P")
 R = TypeVar("R")
 
-LOOK_SECONDS = 1.0
+POLL_SECONDS = 1.0
 """How often a waiting thread checks whether the loop has ended."""
 
 
@@ -116,7 +116,7 @@ class OtherLoop:
                 results.append(task.result())
             ended.release()
 
-        def give_up() -> None:
+        def cancel() -> None:
             if tasks:
                 tasks[0].cancel()
 
@@ -128,7 +128,7 @@ class OtherLoop:
             if (blocked := running_loop()) is not None:
                 release_eager_locks(blocked)
             self._soon(start)
-            while not ended.acquire(timeout=LOOK_SECONDS):
+            while not ended.acquire(timeout=POLL_SECONDS):
                 if self.loop.is_closed():
                     raise OSError(errno.ENOTCONN, CLOSED)
         except BaseException:
@@ -137,7 +137,7 @@ class OtherLoop:
                     task.get_coro().close()
             elif os.getpid() == self.process and running_loop() is not self.loop:
                 with suppress(OSError):  # an interrupt; a signal handler may raise any exception
-                    self._soon(give_up)
+                    self._soon(cancel)
             raise
         if errors:
             raise errors.pop()  # pop to avoid a reference cycle with this frame
@@ -237,21 +237,21 @@ class calling_back(blocking[A, P, R]):
 
         @functools.wraps(self._method)
         def call(*args: P.args, **kwargs: P.kwargs) -> R:
-            leaving: list[BaseException] = []
-            guard = functools.partial(_guarded, leaving)
+            exits: list[BaseException] = []
+            guard = functools.partial(_guarded, exits)
             try:
                 answer = waiting(*map(guard, args), **{name: guard(value) for name, value in kwargs.items()})
             except Exception:
-                if not leaving:
+                if not exits:
                     raise
-            if leaving:
-                raise leaving[0]
+            if exits:
+                raise exits[0]
             return answer
 
         return call
 
 
-def _guarded(leaving: list[BaseException], argument: object) -> object:
+def _guarded(exits: list[BaseException], argument: object) -> object:
     if not callable(argument):
         return argument
 
@@ -259,7 +259,7 @@ def _guarded(leaving: list[BaseException], argument: object) -> object:
         try:
             return argument(*args)
         except (SystemExit, KeyboardInterrupt) as error:
-            leaving.append(error)
+            exits.append(error)
             raise _CallbackExit from None
 
     return callback

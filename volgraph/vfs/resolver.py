@@ -177,7 +177,7 @@ def plain(path: bytes) -> bytes:
 
 
 @define(eq=False)
-class Paths:
+class PathResolver:
     """Resolves paths from the root of the volume."""
 
     caller: Caller
@@ -209,11 +209,11 @@ class Paths:
         raw = as_bytes(path)
         place = await self._resolve_whole(raw, follow)
         place = place or await self._walk(raw, follow, file)
-        if file and self.caller.waits_for_others:
+        if file and self.caller.has_remote:
             self._filling = place.parent if place.iatt is None else None
         return place
 
-    def likely_free(self, path: StrPath) -> tuple[Loc, Xdata] | None:
+    def checked_create_args(self, path: StrPath) -> tuple[Loc, Xdata] | None:
         """Return the loc and xdata for a checked create, in which the servers verify the path without a lookup.
 
         Return None if the caller must look it up. A wrong guess costs a round trip, so this is tried only in a
@@ -226,7 +226,7 @@ class Paths:
 
     async def _place_both(self, old: StrPath, new: StrPath) -> tuple[Place, Place]:
         """Resolve two paths, concurrently if servers are involved."""
-        if not self.caller.waits_for_others:
+        if not self.caller.has_remote:
             return await self.place(old), await self.place(new)
         raw_old, raw_new = as_bytes(old), as_bytes(new)
         if self._batcher.is_supported and (one := self._remote_query(raw_old)) and (two := self._remote_query(raw_new)):
@@ -241,10 +241,10 @@ class Paths:
         caller, place = self.caller, None
         if caller.yield_due():
             await caller.yield_now()
-        if caller.waits_for_others and self._batcher.is_supported:
+        if caller.has_remote and self._batcher.is_supported:
             if (query := self._remote_query(raw)) and (iatt := await self._batcher.resolve(query)):
                 place = self._cache_result(query, iatt)
-        elif not caller.waits_always and (path := plain(raw)):
+        elif not caller.all_remote and (path := plain(raw)):
             place = self._resolve_local(path)
         return None if follow and place is not None and place.is_symlink else place
 
@@ -276,7 +276,7 @@ class Paths:
 
     async def _walk(self, raw: bytes, follow: bool, file: bool) -> Place:
         """Like `place`, one component at a time."""
-        path = plain(raw) if self.caller.waits_for_others else b""
+        path = plain(raw) if self.caller.has_remote else b""
         depth = path.count(b"/")
         directories, found = await self._lookup_cached_path(path) if depth else ([], None)
         if found is not None and len(directories) == depth and not (follow and found.is_symlink):
@@ -376,7 +376,7 @@ class Paths:
         if self.caller.call.uid and directory.gfid != ROOT_GFID:
             await self.caller.wind(self.caller.top.access, self.caller.call, Loc(directory.gfid), os.X_OK)
 
-    async def nameless(self, path: StrPath) -> bool:
+    async def names_no_entry(self, path: StrPath) -> bool:
         """Return whether a path is the root or ends in `.` or `..`, and so names no entry to create, move or remove.
 
         Such a path is still resolved, which may raise ENOENT, ENOTDIR or ELOOP.
@@ -387,12 +387,12 @@ class Paths:
         await self.find(raw)
         return True
 
-    async def to_make(self, path: StrPath, *, directory: bool = False) -> Place:
+    async def place_to_create(self, path: StrPath, *, directory: bool = False) -> Place:
         """Resolve a path to a free name for a new object.
 
         Raise EEXIST if it is taken, and ENOENT if an ancestor is missing or a non-directory has a trailing slash.
         """
-        if await self.nameless(path):
+        if await self.names_no_entry(path):
             raise fail(errno.EEXIST)
         place = await self.place(path)
         if place.iatt is not None:
@@ -401,7 +401,7 @@ class Paths:
             raise fail(errno.ENOENT)
         return place
 
-    async def to_remove(self, path: StrPath) -> Place:
+    async def place_to_remove(self, path: StrPath) -> Place:
         """Resolve a path to an entry to remove. Raise ENOENT or ENOTDIR."""
         place = await self.place(path)
         if wants_directory(as_bytes(path)) and not place.found.is_dir:
@@ -409,11 +409,11 @@ class Paths:
         place.found  # noqa: B018 (raises ENOENT)
         return place
 
-    async def to_move(self, old: StrPath, new: StrPath) -> tuple[Place, Place]:
-        """Resolve both paths of a rename. Raise ENOENT or ENOTDIR, or EBUSY if either is `nameless`."""
-        nameless = await self.nameless(old)
+    async def places_to_rename(self, old: StrPath, new: StrPath) -> tuple[Place, Place]:
+        """Resolve both paths of a rename. Raise ENOENT or ENOTDIR, or EBUSY if either is `names_no_entry`."""
+        names_no_entry = await self.names_no_entry(old)
         source, target = await self._place_both(old, new)
-        if await self.nameless(new) or nameless:
+        if await self.names_no_entry(new) or names_no_entry:
             raise fail(errno.EBUSY)
         if (wants_directory(as_bytes(old)) or wants_directory(as_bytes(new))) and not source.found.is_dir:
             raise fail(errno.ENOTDIR)

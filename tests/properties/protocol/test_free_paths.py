@@ -18,7 +18,7 @@ from volgraph.graph import ROOT_GFID, Graph, Loc, Translator
 from volgraph.graph.features import features_of
 from volgraph.graph.xdata import CHECKED_CREATE_KEY
 from volgraph.translators import Afr, Client, Memory, Posix, Server
-from volgraph.vfs.resolver import Paths
+from volgraph.vfs.resolver import PathResolver
 
 
 async def by_open(mode, vol, path):
@@ -131,7 +131,7 @@ async def test_a_change_on_the_disks_has_the_same_end_as_after_a_look(tmp_path, 
             await vol.fsync("/d")
             for name in disks:
                 BY_HAND.get(change, lambda disk: os.unlink(disk / "d/x"))(folder / name)
-            guessed = vol._paths.likely_free("/d/x") is not None
+            guessed = vol._paths.checked_create_args("/d/x") is not None
             told, before = await outcome(MAKERS[make](vol, "/d/x")), files_below(folder)
             report = await vol.heal()
             await vol.fsync("/")
@@ -139,7 +139,7 @@ async def test_a_change_on_the_disks_has_the_same_end_as_after_a_look(tmp_path, 
             return guessed, (told, before, report.clean, files_below(folder))
 
     guessed, end = await story(tmp_path / "guessing")
-    monkeypatch.setattr(Paths, "likely_free", lambda *_: None)
+    monkeypatch.setattr(PathResolver, "checked_create_args", lambda *_: None)
     assert (guessed, end) == (True, (await story(tmp_path / "looking"))[1])
 
 
@@ -155,7 +155,7 @@ def test_what_another_client_has_done_counts_though_a_copy_has_missed_it(change,
                 network.partition("other", away)
                 await anyio.sleep(30)
             await (other.write_bytes("/d/e/x", b"old") if change == "made" else other.rename("/d", "/moved"))
-            assert vol._paths.likely_free("/d/e/x")
+            assert vol._paths.checked_create_args("/d/e/x")
             told = await outcome(make(vol, "/d/e/x"))
             assert (await vol.heal()).clean
             if change == "made":

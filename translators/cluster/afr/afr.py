@@ -63,7 +63,7 @@ from .quorum import with_agreed_drift
 from .read.fast_path import afr_features
 from .read.inode_read import read
 from .read.inspection import nothing_is_pending, readable_copies
-from .read.lookup import lookup, lookup_along, lookup_settled, object_at
+from .read.lookup import hinted_lookup, lookup, lookup_settled, object_at
 from .read.readdir import Ask, Compare, JoinedListing, compare_listed
 from .replicas import QUICK_BYTES_MAX
 from .scan import INDEX_AT, INDICES
@@ -107,7 +107,7 @@ class Afr(Assembly):
 
     async def lookup(self, call: Call, loc: Loc) -> LookedUp:
         if isinstance(loc, HintedLoc):
-            return await lookup_along(self, call, loc.hint)
+            return await hinted_lookup(self, call, loc.hint)
         if call.xdata:
             self.mirrors_above.observe(call, call.xdata)
             self.is_inner = self.is_inner or call.client in self.mirrors_above

@@ -31,7 +31,7 @@ from volgraph.graph import (
 )
 from volgraph.graph._attrs import define
 from volgraph.graph.errors import with_errno
-from volgraph.graph.features import PathHint, lookup_path, lookup_with_hint
+from volgraph.graph.features import PathHint, lookup_components, lookup_path
 from volgraph.graph.status import Remedy, refusal
 from volgraph.translators.common.cluster import version_of
 
@@ -394,7 +394,7 @@ async def hinted_lookup(children: Children, call: Call, way: PathHint) -> Looked
     if len(way) > 1 and directory is not None and directory.layout is not None:
         hashed = child_for(directory.layout, children.hash_of(last.name))
     if hashed is None or hashed.state is not State.UP:
-        return await lookup_with_hint(children.node, call, way)
+        return await lookup_components(children.node, call, way)
     reported: Outcome[LookedUp] = Outcome(hashed)
     try:
         reported.value = await lookup_path(hashed, asking(call), way)
@@ -403,7 +403,7 @@ async def hinted_lookup(children: Children, call: Call, way: PathHint) -> Looked
     except OSError as error:
         if error.errno != errno.ENOTCONN:
             raise
-        return await lookup_with_hint(children.node, call, way)
+        return await lookup_components(children.node, call, way)
     if reported.value is not None and (answer := reply_from_hashed(children, hashed, reported.value)) is not None:
         return answer
     return (await find(children, call, last, answers={hashed: reported})).answer

@@ -59,7 +59,7 @@ from volgraph.graph.features import (
     PathQuery,
     Resolved,
     Step,
-    lookup_with_hint,
+    lookup_components,
     unresolved,
 )
 from volgraph.graph.runtime.seams import monotonic_here
@@ -736,7 +736,7 @@ class Client(Translator, Remote, Diagnosable):
     def _lookup_path(self, call: Call, way: PathHint) -> Awaitable[LookedUp]:
         """Look up a path with its path hint, in one message if the server supports that."""
         if self._ready is None or self._ready.connection is None or len(way) < 2:
-            return lookup_with_hint(self, call, way)
+            return lookup_components(self, call, way)
         if not self._ready.limits.ways or len(way) > PLACES_MAX:
             return self._lookups.along(self._ready.connection, call, way)
         return self._wind(

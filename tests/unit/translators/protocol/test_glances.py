@@ -60,7 +60,7 @@ def test_another_client_takes_the_new_name_of_a_rename_after_it_was_seen_free(is
     async def main():
         async with served(testing.SimNetwork(1), "one", "two") as [vol, other]:
             await with_files(vol, 4)
-            old, new = await vol._paths.to_move("/d/e/3", "/d/e/new")
+            old, new = await vol._paths.places_to_rename("/d/e/3", "/d/e/new")
             await (other.mkdir("/d/e/new") if is_directory else other.write_bytes("/d/e/new", b"other"))
             with pytest.raises(IsADirectoryError) if is_directory else nullcontext():
                 await vol.graph.top.rename(CALL, old.loc, new.loc)

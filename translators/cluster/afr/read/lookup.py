@@ -32,7 +32,7 @@ from volgraph.graph import (
 )
 from volgraph.graph._attrs import frozen
 from volgraph.graph.errors import DAMAGED, UNUSABLE, ReplicasDiffer
-from volgraph.graph.features import PathHint, lookup_with_hint
+from volgraph.graph.features import PathHint, lookup_components
 from volgraph.graph.xdata import SETTLE_KEY
 from volgraph.translators.common.missed_changes import LACKED, UNKNOWN
 
@@ -700,7 +700,7 @@ def _answer(afr: ReplicaSet, outcomes: dict[int, Outcome[LookedUp]], good: Colle
 # A whole path is resolved with one call to each replica.
 
 
-async def lookup_along(afr: ReplicaSet, call: Call, way: PathHint) -> LookedUp:
+async def hinted_lookup(afr: ReplicaSet, call: Call, way: PathHint) -> LookedUp:
     """Look up a `HintedLoc`.
 
     In a component-by-component lookup, only the good copies of each directory decide its entries. So every online
@@ -710,5 +710,5 @@ async def lookup_along(afr: ReplicaSet, call: Call, way: PathHint) -> LookedUp:
     known_readable, up = afr.copies.known_readable, afr.copies.up
     for place in way:
         if afr.strict_reads or known_readable(place.parent) != up:
-            return await lookup_with_hint(afr, call, way)
+            return await lookup_components(afr, call, way)
     return await lookup(afr, call, way[-1], way=way)
