@@ -23,7 +23,6 @@ from .runtime.futures import ReadyReply, ReplyFuture
 from .runtime.tasks import Tasks
 from .types import NULL_GFID, ROOT_GFID, Buffer, Call, Gfid, Iatt, Loc, NewAttributes, Stat, Xdata
 from .xdata import ATTRIBUTES_KEY, CONTENTS_KEY
-from .xdata import CHECKED_CREATE_KEY as CHECKED_CREATE_KEY
 
 R = TypeVar("R")
 

@@ -19,7 +19,7 @@ from typing import Protocol
 
 from volgraph.graph._attrs import frozen
 from volgraph.graph.errors import fail
-from volgraph.graph.xdata import BASELINE_KEY as BASELINE_KEY
+from volgraph.graph.xdata import BASELINE_KEY
 
 CHECKSUM_BYTES = 16
 

@@ -30,8 +30,7 @@ import attrs
 from volgraph.graph._attrs import field, frozen
 from volgraph.graph.errors import fail
 from volgraph.graph.types import NULL_GFID, Call, Gfid, Iatt
-from volgraph.graph.xdata import MISSED_KEY as MISSED_KEY
-from volgraph.graph.xdata import PRE_IMAGE_KEY
+from volgraph.graph.xdata import MISSED_KEY, PRE_IMAGE_KEY
 
 MOVED = b"moved"
 """Used as the name of the object that a rename moved."""

@@ -43,17 +43,8 @@ import attrs
 
 from volgraph.graph import Answers, Call, Fd, Gfid, Iatt, Loc, Translator, XattropKind, Xattrs, Xdata, fail
 from volgraph.graph._attrs import define, frozen
-from volgraph.graph.xdata import SETTLE_KEY
-from volgraph.translators.common.baseline import BASELINE_KEY
-from volgraph.translators.common.missed_changes import (
-    MISSED_KEY,
-    NOTHING,
-    MissedChange,
-    PreImage,
-    ours,
-    pack,
-    replica_tag,
-)
+from volgraph.graph.xdata import BASELINE_KEY, MISSED_KEY, SETTLE_KEY
+from volgraph.translators.common.missed_changes import NOTHING, MissedChange, PreImage, ours, pack, replica_tag
 from volgraph.translators.storage.changelog import AFR_PREFIX, DIRTY, GENERATION_SUFFIX, index_of
 from volgraph.translators.storage.changelog import ARBITER_MARKER as ARBITER_MARKER
 

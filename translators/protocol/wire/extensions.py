@@ -26,7 +26,6 @@ from volgraph.graph.features import (
     Resolved,
     within_path_limits,
 )
-from volgraph.graph.xdata import WAY_KEY as WAY_KEY
 
 from . import codecs
 from . import codecs as iatts
