@@ -167,7 +167,7 @@ class TlsError(OSError):
 
 def _reason(error: ssl.SSLError) -> str:
     if isinstance(error, ssl.SSLCertVerificationError):
-        return f"the certificate of the peer is refused: {error.verify_message}"
+        return f"the peer's certificate was rejected: {error.verify_message}"
     return (error.reason or str(error)).lower().replace("_", " ")
 
 

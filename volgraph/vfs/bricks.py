@@ -49,7 +49,7 @@ def same_exports(graph: Graph) -> Iterator[str]:
     for node in graph.nodes:
         if (served := node.served_volume) and (other := found.setdefault(served, node.name)) != node.name:
             what = f"{served[1]} of {served[0]}"
-            yield f"volume {node.name}: it reaches {what}, as {other} does: in a mirror that would be one copy, not two"
+            yield f"volume {node.name}: it reaches {what}, as {other} does: a mirror would store only one replica"
 
 
 def _identity(path: str) -> object:

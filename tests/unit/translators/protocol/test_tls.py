@@ -150,7 +150,7 @@ async def test_strangers_get_in_on_neither_side(
         assert problem.code == "certificate-refused"
         assert mixed["own-cert"] in problem.remedies[0].purpose
         assert not server.clients
-    assert "may not attach: TLS: the certificate of the peer is refused: unable to get local issuer" in caplog.text
+    assert "may not attach: TLS: the peer's certificate was rejected: unable to get local issuer" in caplog.text
 
 
 async def test_the_name_in_a_certificate_can_be_asked_for(authority: Authority) -> None:
