@@ -112,7 +112,7 @@ class VolumeFiles(Unpicklable, VolumeEntries):
         if mode.create and (free := self._paths.checked_create_args(path)):
             with _unless_declined():
                 return await self._create(path, mode, permissions, *free)
-        if mode.exclusive and await self._paths.nameless(path):
+        if mode.exclusive and await self._paths.names_no_entry(path):
             raise fail(errno.EEXIST)
         place = await self._paths.place(path, follow=follow, file=mode.create)
         if place.iatt is None and mode.create:

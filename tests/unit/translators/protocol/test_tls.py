@@ -143,7 +143,7 @@ async def test_strangers_get_in_on_neither_side(
     stranger.signed("server", HERE)
     mixed = {**stranger.signed("client"), "ca-list": authority.options("client")["ca-list"]}
     async with serving(authority.options("server")) as server:
-        assert "certificate of the peer is refused" in await reason(client(server, stranger.options("client")))
+        assert "certificate was rejected" in await reason(client(server, stranger.options("client")))
         refused = client(server, mixed)
         assert "TLS: " in await reason(refused)
         (problem,) = refused.diagnose()
