@@ -23,7 +23,7 @@ from volgraph.translators.cluster.afr.heal import compare as comparing
 from volgraph.translators.cluster.afr.heal import data as healing_contents
 from volgraph.translators.cluster.afr.heal import entry as entry_heal
 from volgraph.translators.cluster.afr.heal.context import HealContext
-from volgraph.translators.cluster.afr.heal.entry_actions import Places
+from volgraph.translators.cluster.afr.heal.entry_actions import EntryActions
 from volgraph.translators.cluster.afr.listing import PARKED_PREFIX
 from volgraph.translators.cluster.afr.membership import generations, monitor
 from volgraph.translators.cluster.afr.membership.generations import Generations
@@ -132,7 +132,7 @@ async def a_file_that_only_the_second_copy_has() -> None:
 
 
 def equal_gfids_are_hard_links() -> AbstractContextManager[object]:
-    return nothing_of(Places, "renamed_out_of_band", False)
+    return nothing_of(EntryActions, "renamed_out_of_band", False)
 
 
 async def a_file_renamed_on_one_copy() -> None:
@@ -145,10 +145,10 @@ async def a_file_renamed_on_one_copy() -> None:
 
 
 def what_a_killed_heal_has_hidden_may_go() -> AbstractContextManager[object]:
-    async def stays(self: Places, child: int, name: bytes, iatt: object) -> bytes:
+    async def stays(self: EntryActions, child: int, name: bytes, iatt: object) -> bytes:
         return name
 
-    return mock.patch.object(Places, "bring_back", stays)
+    return mock.patch.object(EntryActions, "unpark", stays)
 
 
 async def a_file_that_only_a_killed_heal_has_left() -> None:

@@ -295,7 +295,7 @@ class HealContext:
     removed: list[NameChange] = field(init=False, factory=list)
     """The entries removed in and below this directory, except those that another object replaces."""
     came_back: dict[bytes, int] = field(init=False, factory=dict)
-    """Restored entries of this directory that may have been removed on purpose (see `Names._comes_back`).
+    """Restored entries of this directory that may have been removed on purpose (see `DirectoryHeal._may_resurrect`).
 
     Each maps to the child that still had it, and counts once however many replicas receive it.
     """

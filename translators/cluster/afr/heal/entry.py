@@ -2,7 +2,7 @@
 
 Objects that were created out of band are first assigned a gfid (see `Adoption`). `reconcile.entry.plan_entry` then
 decides each name separately. Finally the plans are carried out: objects that are in the way are moved or removed, and
-missing ones are put in place (see `Places`). A damaged object counts neither as a version nor as a deletion.
+missing ones are put in place (see `EntryActions`). A damaged object counts neither as a version nor as a deletion.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ from .batch import BYTES_MAX, DirectCopy, MissingFile, MissingFiles, can_create_
 from .compare import compare_bytes
 from .conflict_copies import give_own_gfid, has_more_blocks, record_conflict_copies, save_entry_as_conflict
 from .context import HealBlocked, HealContext, HealDeferred, MembershipChanged, Run, SplitBrain, lacking
-from .entry_actions import Places
+from .entry_actions import EntryActions
 from .renames import (
     forget_removed_directories,
     forget_tree,
@@ -130,8 +130,8 @@ async def journal_damaged_entries(healing: HealContext, damaged: Mapping[bytes, 
         witnesses = sorted(healing.found.keys() - {child}) if names else []
         await forget(healing.afr, healing.call, healing.gfid, [child], witnesses)
         # Keep the pre-images, from which the next heal can tell whether the entries are unchanged.
-        stood = {name: journal.get(name, {}).get(child, LACKED) for name in sorted(names)}
-        await healing.store(keys.blame([child], [Kind.ENTRY], stood), witnesses)
+        pre_image = {name: journal.get(name, {}).get(child, LACKED) for name in sorted(names)}
+        await healing.store(keys.blame([child], [Kind.ENTRY], pre_image), witnesses)
     return True
 
 
@@ -230,7 +230,7 @@ class Adoption:
         """Return each child's object at every name, assigning gfids to those that have none."""
         healing = self.healing
         holders: dict[bytes, dict[int, Iatt]] = {}
-        nameless: dict[bytes, dict[int, int]] = {}
+        without_gfid: dict[bytes, dict[int, int]] = {}
         for child in healing.members:
             for entry in await self._listed(child):
                 place = Loc(parent=healing.gfid, name=entry.name)
@@ -252,10 +252,10 @@ class Adoption:
                         raise
                     continue
                 if iatt is None:
-                    nameless.setdefault(entry.name, {})[child] = entry.kind
+                    without_gfid.setdefault(entry.name, {})[child] = entry.kind
                 else:
                     holders.setdefault(entry.name, {})[child] = iatt
-        for name, kinds in nameless.items():
+        for name, kinds in without_gfid.items():
             if name in self.damaged or name in self.unusable:
                 self.without_gfid.add(name)
                 continue
@@ -328,18 +328,18 @@ class Adoption:
             kind = own_kind if kind is None else kind
             alike = own_kind == kind
             holders = [each for each, iatt in holding.items() if iatt.gfid == shared]
-            stood = list[PreImage]()
+            pre_image = list[PreImage]()
             if alike and (entry.is_outdated(child) or await self._is_blamed(child, shared)):
-                stood = await self._preimages(name, child, shared)
+                pre_image = await self._preimages(name, child, shared)
                 await blame_contents(self.healing.afr, self.healing.call, shared, child, holders)
             if alike and holders and own_kind == FILE:
                 self.healing.afr.copies.saved_anew.add(shared)
                 self.healing.afr.copies.ask_again(shared)
-            iatt = await self._give(child, name, shared if alike else self._new_gfid())
-            if iatt is not None and await self._is_one_of(child, iatt, stood):
+            iatt = await self._request_gfid(child, name, shared if alike else self._new_gfid())
+            if iatt is not None and await self._is_one_of(child, iatt, pre_image):
                 await self.healing.journal_heal_targets(shared, holders, [child])
             if iatt is None:  # the replica has that gfid under another name: moved or copied out of band
-                iatt = await self._give(child, name, self._new_gfid())
+                iatt = await self._request_gfid(child, name, self._new_gfid())
             if iatt is not None:
                 holding[child] = iatt
                 self.changed = self.healing.progress = True
@@ -350,12 +350,12 @@ class Adoption:
         """Return this replica's pre-images: the file that the volume replaced, and the current file's old state."""
         contents = await merged_journal(self.healing.afr, self.healing.call, gfid)
         found = [record.get(child) for record in (self.judge.missed.get(name, {}), contents.get(b"", {}))]
-        return [stood for stood in found if stood is not None and stood.size >= 0]
+        return [pre_image for pre_image in found if pre_image is not None and pre_image.size >= 0]
 
     async def _is_one_of(self, child: int, iatt: Iatt, files: Sequence[PreImage]) -> bool:
         """Return whether the replica's file matches one of these pre-images, ignoring the gfid."""
-        for stood in files:
-            if await self.healing.afr.clocks.is_still(child, iatt, attrs.evolve(stood, gfid=iatt.gfid)):
+        for pre_image in files:
+            if await self.healing.afr.clocks.is_still(child, iatt, attrs.evolve(pre_image, gfid=iatt.gfid)):
                 return True
         return False
 
@@ -371,7 +371,7 @@ class Adoption:
     def _new_gfid(self) -> Gfid:
         return self.healing.afr.seams.new_gfid()
 
-    async def _give(self, child: int, name: bytes, gfid: Gfid) -> Iatt | None:
+    async def _request_gfid(self, child: int, name: bytes, gfid: Gfid) -> Iatt | None:
         """Ask a brick to assign this gfid to the object at a name.
 
         Return None if the brick refuses because another object has the gfid, or if the entry was removed out of band.
@@ -400,16 +400,16 @@ QUICK_STEP = 1 / 8
 async def heal_entries(healing: HealContext, found: Callable[[Gfid], None]) -> bool:
     """Heal all entries of a directory. Return whether there was anything to heal.
 
-    If one entry cannot be healed, the others still are. The directory then keeps its counters, and NotNow or SplitBrain
+    If one entry cannot be healed, the others still are. The directory then keeps its counters, and HealDeferred or SplitBrain
     is raised with the remaining names.
     """
     direction, everyone = healing.directed(Kind.ENTRY), frozenset(healing.members)
-    names = await _names_of(healing, found)
-    await names.read()
+    entries = await _begin(healing, found)
+    await entries.plan()
     batches = _batches(healing)
     try:
-        names.report_two_successors()
-        await names.heal(batches)
+        entries.report_replaced_on_both()
+        await entries.apply(batches)
         for batch in batches:
             if batch.files:
                 healing.before_sync()
@@ -420,28 +420,28 @@ async def heal_entries(healing: HealContext, found: Callable[[Gfid], None]) -> b
             healing.created_files = [*healing.created_files, *batch.healed]
             for gfid in batch.begun - {file.gfid for file in batch.healed}:
                 found(gfid)
-    standing = {name: each.iatt for name, each in names.winners.items()}
-    healing.run.names |= {iatt.gfid: (healing.gfid, name) for name, iatt in standing.items()}
-    if names.split:
-        if not names.problems:
-            await names.put_on_record()
+    winners = {name: each.iatt for name, each in entries.winners.items()}
+    healing.run.names |= {iatt.gfid: (healing.gfid, name) for name, iatt in winners.items()}
+    if entries.split:
+        if not entries.problems:
+            await entries.journal_split_brains()
             await healing.clear_dirty_flags(Kind.ENTRY)
-        raise SplitBrain(*names.split)
-    if names.problems:
-        reason = "; ".join(names.problems[:PROBLEMS_IN_MESSAGE])
-        raise on_replicas((HealDeferred if names.met_errors else HealBlocked)(reason), names.errors)
-    if names.damaged:
-        healing.damaged_names = await names.damage()
-        if not await journal_damaged_entries(healing, names.damaged):
-            return names.changed
-    elif not names.changed and not healing.marked(Kind.ENTRY):
+        raise SplitBrain(*entries.split)
+    if entries.problems:
+        reason = "; ".join(entries.problems[:PROBLEMS_IN_MESSAGE])
+        raise on_replicas((HealDeferred if entries.met_errors else HealBlocked)(reason), entries.errors)
+    if entries.damaged:
+        healing.damaged_names = await entries.damage()
+        if not await journal_damaged_entries(healing, entries.damaged):
+            return entries.changed
+    elif not entries.changed and not healing.marked(Kind.ENTRY):
         return False
-    source = min(names.directory.sources)
-    all_may_differ = names.directory.in_doubt or direction.split
+    source = min(entries.directory.sources)
+    all_may_differ = entries.directory.in_doubt or direction.split
     await healing.restore_times(source, (everyone if all_may_differ else direction.sinks) - {source})
     await forget_removed_directories(healing, await healing.journal(), everyone)
     await healing.clear_pending(Kind.ENTRY, everyone)
-    return names.changed or not names.damaged
+    return entries.changed or not entries.damaged
 
 
 def _batches(healing: HealContext) -> Sequence[DirectCopy | MissingFiles]:
@@ -453,27 +453,27 @@ def _batches(healing: HealContext) -> Sequence[DirectCopy | MissingFiles]:
 async def heal_one_entry(healing: HealContext, name: bytes, found: Callable[[Gfid], None], frees: bool = False) -> bool:
     """Heal one entry, or all if `name` is empty, while a caller waits. Return whether anything changed.
 
-    For `frees`, see `Names.frees_names`.
+    For `frees`, see `DirectoryHeal.frees_names`.
     """
-    names = await _names_of(healing, found)
-    names.frees_names = frees
-    await names.read(name)
-    await names.heal()
-    if names.split and not healing.marked(Kind.ENTRY):
-        await names.put_on_record()
-    return names.changed
+    entries = await _begin(healing, found)
+    entries.frees_names = frees
+    await entries.plan(name)
+    await entries.apply()
+    if entries.split and not healing.marked(Kind.ENTRY):
+        await entries.journal_split_brains()
+    return entries.changed
 
 
-async def _names_of(healing: HealContext, found: Callable[[Gfid], None]) -> Names:
+async def _begin(healing: HealContext, found: Callable[[Gfid], None]) -> DirectoryHeal:
     if await protect_if_archived(healing):
         journal = await merged_journal(healing.afr, healing.call, healing.gfid)
     else:
         journal = await healing.journal()
-    return Names(healing, found, HealProber(healing, JournalIndex(journal)))
+    return DirectoryHeal(healing, found, HealProber(healing, JournalIndex(journal)))
 
 
 @define(eq=False)
-class Names:
+class DirectoryHeal:
     """The entries of one directory on all replicas."""
 
     healing: HealContext
@@ -482,7 +482,7 @@ class Names:
     holders: dict[bytes, dict[int, Iatt]] = field(init=False, factory=dict)
     """By name, the object that each child has there."""
     plans: dict[bytes, Keep | Absent] = field(init=False, factory=dict)
-    places: Places = field(init=False)
+    actions: EntryActions = field(init=False)
     problems: list[str] = field(init=False, factory=list)
     """Messages that explain why entries could not be healed."""
     errors: list[tuple[str, int]] = field(init=False, factory=list)
@@ -495,7 +495,7 @@ class Names:
     """The object that each replica has at those names."""
     damaged: dict[bytes, set[int]] = field(init=False, factory=dict)
     """By name, the children on which the object that is or belongs there is damaged."""
-    beside_damaged: dict[bytes, dict[int, Iatt]] = field(init=False, factory=dict)
+    next_to_damaged: dict[bytes, dict[int, Iatt]] = field(init=False, factory=dict)
     """The objects that the other children have at those names."""
     left: set[tuple[bytes, int]] = field(init=False, factory=set)
     """The (name, child) pairs in `damaged` that are not damaged themselves (see `_leave`)."""
@@ -504,12 +504,12 @@ class Names:
     changed: bool = field(init=False, default=False)
     _cleared: dict[tuple[bytes, Gfid], frozenset[int]] = field(init=False, factory=dict)
     """By name and by object that has to leave it, the replicas that initially had it there."""
-    _beside: dict[tuple[bytes, Gfid], bytes] = field(init=False, factory=dict)
+    _conflict_names: dict[tuple[bytes, Gfid], bytes] = field(init=False, factory=dict)
     """By name and object, the name of its conflict copy."""
     _steps: float = field(init=False, default=0)
 
     def __attrs_post_init__(self) -> None:
-        self.places = Places(self.healing, self.directory.sources)
+        self.actions = EntryActions(self.healing, self.directory.sources)
 
     @property
     def directory(self) -> Directory:
@@ -519,19 +519,19 @@ class Names:
     def winners(self) -> dict[bytes, Keep]:
         return {name: plan for name, plan in self.plans.items() if isinstance(plan, Keep)}
 
-    async def read(self, name: bytes = b"") -> None:
+    async def plan(self, name: bytes = b"") -> None:
         """Decide every entry, or only `name`. An entry that cannot be decided is left unchanged."""
         adoption = Adoption(self.healing, self.judge, self.found)
         self.holders = {name: await adoption.at(name)} if name else await adoption.names()
         self.changed, self.damaged = adoption.changed, adoption.damaged
         await self._skip_unusable(adoption)
-        self.beside_damaged = {name: self.holders.pop(name) for name in self.damaged if name in self.holders}
-        await self._bring_back()
+        self.next_to_damaged = {name: self.holders.pop(name) for name in self.damaged if name in self.holders}
+        await self._unpark()
         await self._drop_dataless_files()
         for name, holding in list(self.holders.items()):
             await self._let_other_tasks_run(QUICK_STEP if len(holding) == 1 else 1)
             if len(holding) > 1:
-                await self._tell_apart(name, holding)
+                await self._separate_gfids(name, holding)
             plan = await self.judge.run(plan_entry(self.judge.entry(name, holding)))
             if isinstance(plan, Split):
                 self.undecided[name] = self.holders.pop(name)
@@ -540,7 +540,7 @@ class Names:
                 self.split.append(Conflict.between(why, versions, name))
             else:
                 self.plans[name] = plan
-        for name, holding in self.beside_damaged.items():
+        for name, holding in self.next_to_damaged.items():
             self._decide_damaged_name(name, holding)
 
     async def _skip_unusable(self, adoption: Adoption) -> None:
@@ -575,7 +575,7 @@ class Names:
         if iatts and not conflict(iatts) and not self.directory.in_doubt and holding.keys() <= self.directory.sources:
             self.holders[name], self.plans[name] = holding, Keep(iatts[0], frozenset(holding))
 
-    def report_two_successors(self) -> None:
+    def report_replaced_on_both(self) -> None:
         """Add a remark if two replicas each removed the same file and created new ones while the other was offline.
 
         An application may have replaced the parts of a data set on each. The merged directory then shows both versions
@@ -587,14 +587,14 @@ class Names:
         makers = {plan.holders for plan in self.winners.values()}
         ahead = {(one, other) for by in makers for one in by for other in members if other not in by}
         for one, other in sorted(pair for pair in ahead if pair[::-1] in ahead):
-            for name, stood in sorted(self.judge.missed.items()):
-                gone = {stood[child].gfid if child in stood else NULL_GFID for child in (one, other)}
+            for name, pre_image in sorted(self.judge.missed.items()):
+                gone = {pre_image[child].gfid if child in pre_image else NULL_GFID for child in (one, other)}
                 if name and name not in self.holders and len(gone) == 1 and NULL_GFID not in gone:
                     both = f"{self.healing.name(one)} and {self.healing.name(other)}"
                     self.healing.remark(name, f"{both} have each put other names in its place: now all are here")
                     return
 
-    async def put_on_record(self) -> None:
+    async def journal_split_brains(self) -> None:
         """Make the replicas blame each other for the entries in split-brain, so that `status` and heals find them.
 
         All other entries must be healed or free of counters, because every replica counts as a source from now on.
@@ -612,11 +612,11 @@ class Names:
                     await self.healing.store(keys.blame(others, [Kind.ENTRY], held), [witness])
         self.healing.afr.copies.ask_again(self.healing.gfid)
 
-    async def _bring_back(self) -> None:
+    async def _unpark(self) -> None:
         """Unpark the objects that survive only where a killed heal has parked them."""
         for name in [each for each in self.holders if each.startswith(PARKED_PREFIX)]:
             for child, iatt in sorted(self.holders.pop(name).items()):
-                now = await self.places.bring_back(child, name, iatt)
+                now = await self.actions.unpark(child, name, iatt)
                 self.holders.setdefault(now, {})[child] = iatt
                 self.changed = self.changed or now != name
 
@@ -630,13 +630,13 @@ class Names:
                 having = [child for child in sorted(holding) if holding[child].gfid == gfid]
                 if len(having) < len(self.healing.members) and await only_arbiters_have(self.healing, gfid):
                     for child in having:
-                        await self.healing.child(child).unlink(self.healing.call, self.places.at(name))
+                        await self.healing.child(child).unlink(self.healing.call, self.actions.at(name))
                         del holding[child]
                     self.changed = self.healing.progress = True
             if not holding:
                 del self.holders[name]
 
-    async def heal(self, batches: Sequence[DirectCopy | MissingFiles] = ()) -> None:
+    async def apply(self, batches: Sequence[DirectCopy | MissingFiles] = ()) -> None:
         """Remove what is in the way at any name, then put the missing objects in place.
 
         Small files are created with their contents by the first of the `batches` that accepts them.
@@ -652,9 +652,9 @@ class Names:
                 self.holders[name][child] = self.holders[name][min(self.holders[name])]
                 self.changed = self.healing.progress = True
             self.healing.on_healed_along(batch.begun)
-        if self._lacked():
-            await self._for_each(self._part, filter(self._is_lacked, self._new_names_first()))
-            await self._for_each(self._fill, filter(self._is_lacked, sorted(self.holders)))
+        if self._missing_names():
+            await self._for_each(self._split_renamed_file, filter(self._is_missing, self._new_names_first()))
+            await self._for_each(self._fill, filter(self._is_missing, sorted(self.holders)))
         if versions := list(filter(is_conflict_copy, self.holders)):
             await record_conflict_copies(self.healing.afr, self.healing.gfid, versions)
         for (child, gfid), place in self.healing.strays.items():
@@ -671,10 +671,10 @@ class Names:
             if plan.by_policy and plan.iatt.is_dir and not await healing.any_has(others, plan.iatt.gfid):
                 await forget_tree(healing, plan.iatt.gfid, plan.holders)
 
-    def _is_lacked(self, name: bytes) -> bool:
+    def _is_missing(self, name: bytes) -> bool:
         return not self.holders[name].keys() >= set(self.healing.members)
 
-    def _lacked(self) -> list[bytes]:
+    def _missing_names(self) -> list[bytes]:
         """Return the sorted names that some replica lacks."""
         everyone = set(self.healing.members)
         return sorted([name for name, holding in self.holders.items() if not holding.keys() >= everyone])
@@ -698,7 +698,7 @@ class Names:
         Entries that may have been removed on purpose are skipped, because they have to be reported.
         """
         healing, everyone = self.healing, frozenset(self.healing.members)
-        for name in self._lacked():
+        for name in self._missing_names():
             holding, plan = self.holders[name], self.plans[name]
             if isinstance(plan, Absent) or plan.holders != holding.keys() or name in self.damaged:
                 continue
@@ -706,11 +706,11 @@ class Names:
             if not iatt.is_file or iatt.nlink != 1 or iatt.size > BYTES_MAX or not without:
                 continue
             if not any(
-                (child, iatt.gfid) in healing.strays or self._comes_back(name, plan, child) for child in without
+                (child, iatt.gfid) in healing.strays or self._may_resurrect(name, plan, child) for child in without
             ):
-                yield MissingFile(iatt.gfid, self.places.at(name), without)
+                yield MissingFile(iatt.gfid, self.actions.at(name), without)
 
-    def _comes_back(self, name: bytes, plan: Keep, child: int) -> bool:
+    def _may_resurrect(self, name: bytes, plan: Keep, child: int) -> bool:
         """Return whether the child is about to get an entry that may have been removed on purpose.
 
         There are four cases:
@@ -730,7 +730,7 @@ class Names:
         is_unjournaled = holders.isdisjoint(directory.sources) and not any(map(directory.is_fully_journaled, holders))
         return is_unjournaled or child in self.healing.afr.choice.shared - directory.resyncing
 
-    async def _tell_apart(self, name: bytes, holding: dict[int, Iatt]) -> None:
+    async def _separate_gfids(self, name: bytes, holding: dict[int, Iatt]) -> None:
         """Give the files at a name a new gfid if another replica has a directory with the same gfid there.
 
         This happens if both were created out of band and the first lookup assigned one gfid to all of them.
@@ -753,13 +753,13 @@ class Names:
         """
         found = dict[bytes, set[int]]()
         for name, copies in self.damaged.items():
-            gfids = {iatt.gfid for iatt in (self.beside_damaged.get(name) or self.holders.get(name, {})).values()}
+            gfids = {iatt.gfid for iatt in (self.next_to_damaged.get(name) or self.holders.get(name, {})).values()}
             for child in copies:
-                if (name, child) not in self.left and not await self._is_told(child, gfids):
+                if (name, child) not in self.left and not await self._is_reported_elsewhere(child, gfids):
                     found.setdefault(name, set()).add(child)
         return found
 
-    async def _is_told(self, child: int, gfids: Collection[Gfid]) -> bool:
+    async def _is_reported_elsewhere(self, child: int, gfids: Collection[Gfid]) -> bool:
         try:
             return bool(gfids) and not await self.healing.any_has([child], min(gfids))
         except OSError as error:
@@ -797,7 +797,7 @@ class Names:
         if there is None:
             return
         if child not in plan.losers:
-            self.places.is_right(child, name, there)
+            self.actions.confirm_location(child, name, there)
             return
         if isinstance(plan, Absent) and child in self.healing.run.out_of_reach.get(there.gfid, ()):
             self._leave(name, child)
@@ -811,17 +811,17 @@ class Names:
             case Action.REMOVE:
                 if isinstance(plan, Keep):
                     await protect_archive(self.healing, child, there, plan.holders)
-                await self.places.take_away(child, name, there, needed, holders)
+                await self.actions.remove(child, name, there, needed, holders)
             case Action.RELOCATE:
-                await self.places.set_aside(child, self.places.at(name), there, stays=not needed)
+                await self.actions.mark_misplaced(child, self.actions.at(name), there, stays=not needed)
             case Action.SAVE:
                 if isinstance(plan, Keep) and plan.by_policy and there.is_dir:
-                    await self.places.take_out_of(child, there, plan.holders)
+                    await self.actions.park_shared_objects(child, there, plan.holders)
                 await self._save_as_conflict(name, child, there)
                 self.healing.progress = True
             case Action.MERGE:
                 assert isinstance(plan, Keep)
-                await self.places.become(child, name, there, plan.iatt)
+                await self.actions.merge(child, name, there, plan.iatt)
                 self.found(plan.iatt.gfid)
                 self.healing.request_comparison(plan.iatt.gfid)
                 self.changed = self.healing.progress = True
@@ -832,15 +832,15 @@ class Names:
 
     async def _save_as_conflict(self, name: bytes, child: int, iatt: Iatt) -> None:
         """Rename an object to a conflict name, the same on all replicas that have it. The others receive it there."""
-        new = self._beside.get((name, iatt.gfid))
+        new = self._conflict_names.get((name, iatt.gfid))
         if new is None:
-            new = self._beside[name, iatt.gfid] = await save_entry_as_conflict(self.healing, child, name)
+            new = self._conflict_names[name, iatt.gfid] = await save_entry_as_conflict(self.healing, child, name)
             # Nobody reads the report. Log it now, since a script may exit before the heal ends.
             if not self.healing.run.is_requested:
                 names = self.healing.afr.name, self.healing.name(child), os.fsdecode(name), os.fsdecode(new)
                 log.warning("%s: %s had another version of %r: it is kept beside, as %r", *names)
         else:
-            await self.healing.child(child).rename(self.healing.call, self.places.at(name), self.places.at(new))
+            await self.healing.child(child).rename(self.healing.call, self.actions.at(name), self.actions.at(new))
         self.holders.setdefault(new, {})[child] = iatt
         self.plans[new] = Keep(iatt, frozenset(self.holders[new]))
 
@@ -849,19 +849,19 @@ class Names:
         plan = self.plans[name]
         if isinstance(plan, Absent) or child in self.holders[name] or child in self.damaged.get(name, ()):
             return
-        by_hand = not self.judge.entry(name).may_be_outdated(child)
+        out_of_band = not self.judge.entry(name).may_be_outdated(child)
         if plan.iatt.is_dir:
             await self._keep_renamed_tree(name, child, plan.iatt.gfid, plan.holders)
         else:
             self.found(plan.iatt.gfid)
-        await self.places.put(child, name, plan.iatt, sorted(plan.holders), by_hand)
+        await self.actions.put(child, name, plan.iatt, sorted(plan.holders), out_of_band)
         if plan.iatt.is_dir:  # only now, or two that cannot be nested would queue each other forever
             self.found(plan.iatt.gfid)
-        if self._comes_back(name, plan, child) and not is_conflict_copy(name):
+        if self._may_resurrect(name, plan, child) and not is_conflict_copy(name):
             self.healing.came_back[name] = min(plan.holders)
         self.changed = self.healing.progress = True
 
-    async def _part(self, name: bytes, child: int) -> None:
+    async def _split_renamed_file(self, name: bytes, child: int) -> None:
         """Split a file in two if the child lacks this name and has the file under one given out of band.
 
         This must happen before any child gets the name, or it would get the old gfid.
@@ -874,7 +874,7 @@ class Names:
         is_journaled = directory.is_fully_journaled(child) and child not in directory.interrupted
         if has_missed_move and (directory.in_doubt or not is_journaled):
             return
-        if await self.places.renamed_out_of_band(child, plan.iatt) and (
+        if await self.actions.renamed_out_of_band(child, plan.iatt) and (
             not has_missed_move or await was_renamed_out_of_band(self.healing, child, plan.iatt.gfid)
         ):
             if await has_more_blocks(self.healing, min(plan.holders), plan.iatt.gfid):
@@ -898,7 +898,7 @@ class Names:
             await afr.transactions.close(gfid)
 
     async def _require_latest_bytes(self, name: bytes, child: int, plan: Keep) -> None:
-        """Raise AfterOthers if the only copy with the latest writes was moved out of its brick.
+        """Raise HealBlocked if the only copy with the latest writes was moved out of its brick.
 
         The other replicas must receive those writes first, or the name would keep an old version. Until then no caller
         may write to the file.
@@ -943,7 +943,7 @@ class Names:
             copies = copies_of(healing.afr.copies.keys, await look(healing.afr, healing.call, Loc(iatt.gfid)))
             good = holders - lacking(copies) or holders
             for child in sorted(holders - good):
-                await healing.child(child).unlink(healing.call, self.places.at(name))
+                await healing.child(child).unlink(healing.call, self.actions.at(name))
                 del self.holders[name][child]
             holders = good
         for child in sorted(holders):

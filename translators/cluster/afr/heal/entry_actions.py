@@ -40,7 +40,7 @@ GFID_DIGITS = 32
 
 
 @define(eq=False)
-class Places:
+class EntryActions:
     """Performs entry operations in one directory. `sources` are the replicas that decide its entries."""
 
     healing: HealContext
@@ -51,19 +51,19 @@ class Places:
     def at(self, name: bytes) -> Loc:
         return Loc(parent=self.healing.gfid, name=name)
 
-    async def put(self, child: int, name: bytes, iatt: Iatt, holders: Sequence[int], by_hand: bool = False) -> None:
-        """Put an object at a free name. `by_hand` means that the child has missed no change of that name.
+    async def put(self, child: int, name: bytes, iatt: Iatt, holders: Sequence[int], out_of_band: bool = False) -> None:
+        """Put an object at a free name. `out_of_band` means that the child has missed no change of that name.
 
         The cases, in order:
 
         1. The child is known to have it misplaced: it is moved from there.
         2. The child does not have it: it is created.
-        3. The child has the directory elsewhere: AfterOthers is raised, since that location must be healed first.
+        3. The child has the directory elsewhere: HealBlocked is raised, since that location must be healed first.
         4. The child has the file elsewhere: this name is linked to it.
         """
         healing, node = self.healing, self.healing.child(child)
         stray = healing.strays.get((child, iatt.gfid))
-        if stray is not None and await self._stands_at(child, stray, iatt.gfid):
+        if stray is not None and await self._is_at(child, stray, iatt.gfid):
             await self._move(child, stray, name, iatt, holders)
             del healing.strays[child, iatt.gfid]  # only now, or re-adding it would count as progress in each pass
             return
@@ -72,7 +72,7 @@ class Places:
         is_lacking = (child, iatt.gfid) in self._lacking and len(holders) + 1 == len(healing.members)
         self._lacking.discard((child, iatt.gfid))
         if is_lacking or not await healing.has(child, iatt.gfid):
-            await self._make(child, name, iatt, holders, by_hand)
+            await self._create(child, name, iatt, holders, out_of_band)
         elif iatt.is_dir:
             healing.run.with_two_places.add(iatt.gfid)
             raise HealBlocked(f"its other name on {healing.name(child)} must be healed first")
@@ -81,7 +81,7 @@ class Places:
 
     async def _move(self, child: int, old: Loc, name: bytes, iatt: Iatt, holders: Sequence[int]) -> None:
         """Move an object to its proper name. Add a remark if that undoes a directory move on this replica."""
-        healing, former = self.healing, _former(old.name) or old.name
+        healing, former = self.healing, _original_name(old.name) or old.name
         missed = await pre_images_at(healing.afr, healing.call, old.parent, former) if iatt.is_dir else {}
         try:
             await healing.child(child).rename(healing.call, old, self.at(name))
@@ -96,7 +96,7 @@ class Places:
         elif child in healing.afr.copies.unfilled and former != name:  # users may look for it under that name
             healing.remark(name, f"on {healing.name(child)} it was called {former.decode(errors='replace')}")
 
-    def is_right(self, child: int, name: bytes, iatt: Iatt) -> None:
+    def confirm_location(self, child: int, name: bytes, iatt: Iatt) -> None:
         """Record that the object is at its proper location, which an earlier pass may have considered wrong."""
         if self.healing.strays.get((child, iatt.gfid)) == self.at(name):
             del self.healing.strays[child, iatt.gfid]
@@ -112,7 +112,7 @@ class Places:
             self._lacking.add((child, iatt.gfid))
         return has
 
-    async def _to_record(self, witness: int, sink: int, iatt: Iatt, by_hand: bool) -> dict[bytes, PreImage]:
+    async def _pre_images_for(self, witness: int, sink: int, iatt: Iatt, out_of_band: bool) -> dict[bytes, PreImage]:
         """Return the pre-images that accompany the blame for a new object.
 
         - A file is journaled as a heal target.
@@ -121,14 +121,14 @@ class Places:
           links to the moved files. One name is enough. It must not overwrite a change that the sink really missed.
         """
         healing = self.healing
-        if iatt.is_dir and by_hand:
+        if iatt.is_dir and out_of_band:
             entries = await entries_of(healing.child(witness), healing.call, iatt.gfid)
             journal = await merged_journal(healing.afr, healing.call, iatt.gfid)
             names = [entry.name for entry in entries if journal.get(entry.name, {}).get(sink, LACKED) == LACKED]
             return dict.fromkeys(names[:1], LACKED)
         return {CONTENTS: ours(iatt.gfid)} if iatt.is_file else {}
 
-    async def _make(self, sink: int, name: bytes, iatt: Iatt, holders: Sequence[int], by_hand: bool) -> None:
+    async def _create(self, sink: int, name: bytes, iatt: Iatt, holders: Sequence[int], out_of_band: bool) -> None:
         """Create an object on a sink.
 
         The holders blame the new copy first, so that its contents and attributes are healed next. An unclean replica
@@ -136,7 +136,7 @@ class Places:
         """
         healing, node = self.healing, self.healing.child(sink)
         for witness in holders if sink not in healing.afr.suspects.being_recopied else ():
-            held = await self._to_record(witness, sink, iatt, by_hand)
+            held = await self._pre_images_for(witness, sink, iatt, out_of_band)
             await healing.store(healing.keys.blame([sink], contents_of(iatt), held), [witness], iatt.gfid)
         healing.afr.copies.ask_again(iatt.gfid)
         asked: dict[str, Any] = {"gfid-req": iatt.gfid}
@@ -154,7 +154,7 @@ class Places:
                 await node.mknod(making, self.at(name), iatt.mode, iatt.rdev, 0)
                 healing.run.made.setdefault(iatt.gfid, set()).add(sink)
 
-    async def take_away(self, child: int, name: bytes, iatt: Iatt, needed: bool, holders: Collection[int]) -> None:
+    async def remove(self, child: int, name: bytes, iatt: Iatt, needed: bool, holders: Collection[int]) -> None:
         """Remove a wrong object from a name, with everything below it. The `holders` all have it there.
 
         Only an object that no other replica has (see `HealContext.witnesses`) is deleted. Any other is moved to its
@@ -168,9 +168,9 @@ class Places:
         """By path, whether the removal succeeded. A disk that cannot be written refuses it."""
 
         async def remove(place: Loc, iatt: Iatt) -> bool:
-            """Unlink or set aside one object. Return True instead if it is a directory that has to be emptied."""
+            """Unlink or set new_place one object. Return True instead if it is a directory that has to be emptied."""
             if await self.healing.any_has(self.healing.witnesses(holders, self.sources), iatt.gfid):
-                await self.set_aside(child, place, iatt, stays=place.parent == self.healing.gfid and not needed)
+                await self.mark_misplaced(child, place, iatt, stays=place.parent == self.healing.gfid and not needed)
                 return False
             self.healing.strays.pop((child, iatt.gfid), None)
             path = paths[iatt.gfid] = os.path.join(paths[place.parent], place.name)
@@ -202,7 +202,7 @@ class Places:
                 gone.pop(name, None)
             self.healing.removed += [NameChange(self.healing.name(child), path) for path in gone if gone[path]]
 
-    async def take_out_of(self, child: int, loser: Iatt, winners: Collection[int]) -> None:
+    async def park_shared_objects(self, child: int, loser: Iatt, winners: Collection[int]) -> None:
         """Park the objects in a losing directory that the `winners` have elsewhere, before it becomes a conflict copy.
 
         They belong at those other locations, and must not be discarded with the losing version.
@@ -212,19 +212,21 @@ class Places:
             entries, directory.entries = directory.entries, []
             for entry in entries:
                 if entry.iatt is not None and await healing.any_has(winners, entry.iatt.gfid):
-                    await self.set_aside(child, Loc(parent=directory.gfid, name=entry.name), entry.iatt, stays=False)
+                    await self.mark_misplaced(
+                        child, Loc(parent=directory.gfid, name=entry.name), entry.iatt, stays=False
+                    )
                 else:
                     directory.entries.append(entry)
 
-    async def become(self, child: int, name: bytes, iatt: Iatt, wanted: Iatt) -> None:
+    async def merge(self, child: int, name: bytes, iatt: Iatt, wanted: Iatt) -> None:
         """Give a directory the gfid that it has on other replicas, after it was created on several independently.
 
         No fop changes a gfid, so its entries and its change journal are moved into a new directory.
         """
         healing, node, call = self.healing, self.healing.child(child), self.healing.call
         below = await list_all(node, call, iatt.gfid, needs_all=True)  # before anything is moved
-        new = await self._hidden(child, name, wanted.gfid)
-        if not await self._stands_at(child, new, wanted.gfid):  # otherwise a killed heal has created it
+        new = await self._parking_place(child, name, wanted.gfid)
+        if not await self._is_at(child, new, wanted.gfid):  # otherwise a killed heal has created it
             making = call.with_xdata({"gfid-req": wanted.gfid})
             await node.mkdir(making, new, stat.S_IMODE(iatt.mode), 0)
         others = [other for other in range(len(healing.afr.copies.keys.pending)) if other != child]
@@ -241,7 +243,7 @@ class Places:
         await forget(healing.afr, call, iatt.gfid, others, [child])
         healing.remark(name, f"it was also made on {healing.name(child)}: now it has the names of both")
 
-    async def set_aside(self, child: int, place: Loc, iatt: Iatt, stays: bool) -> None:
+    async def mark_misplaced(self, child: int, place: Loc, iatt: Iatt, stays: bool) -> None:
         """Record the location of a misplaced object, which will be moved to its proper location later.
 
         1. A file with several links: this link is removed, and the others keep the file.
@@ -254,25 +256,25 @@ class Places:
             healing.strays.pop((child, iatt.gfid), None)
             healing.progress = True
             return
-        aside = place if stays else await self._hidden(child, place.name, iatt.gfid)
-        if aside != place:
-            await node.rename(healing.call, place, aside)
-        if healing.strays.get((child, iatt.gfid)) != aside:
-            healing.strays[child, iatt.gfid] = aside
+        new_place = place if stays else await self._parking_place(child, place.name, iatt.gfid)
+        if new_place != place:
+            await node.rename(healing.call, place, new_place)
+        if healing.strays.get((child, iatt.gfid)) != new_place:
+            healing.strays[child, iatt.gfid] = new_place
             healing.progress = True
 
-    async def _hidden(self, child: int, name: bytes, gfid: Gfid) -> Loc:
+    async def _parking_place(self, child: int, name: bytes, gfid: Gfid) -> Loc:
         """Return a hidden name in this directory for parking an object.
 
         The replica is blamed first, so that the next heal looks here if the healer is killed.
         """
-        healing, former = self.healing, _former(name) or name
+        healing, former = self.healing, _original_name(name) or name
         await healing.blame(
             Kind.ENTRY, (self.sources or frozenset(healing.members)) - {child}, [child], {former: LACKED}
         )
         return self.at(parked_name(former, gfid))
 
-    async def bring_back(self, child: int, name: bytes, iatt: Iatt) -> bytes:
+    async def unpark(self, child: int, name: bytes, iatt: Iatt) -> bytes:
         """Give a parked object a visible name if no other replica shows it. Return its resulting name.
 
         Three kinds of object stay parked, and are then removed:
@@ -282,28 +284,28 @@ class Places:
         - a file whose own journal shows that the volume has since removed it.
         """
         healing, others = self.healing, [other for other in self.healing.members if other != child]
-        hidden = {other for other in others if self._hides(other, iatt.gfid)}
+        hidden = {other for other in others if self._has_parked(other, iatt.gfid)}
         is_leader = healing.run.leaders.get(iatt.gfid) == child
         if not is_leader and await healing.any_has(set(others) - hidden, iatt.gfid):
             return name
         if iatt.is_dir:
             empty = not await entries_of(healing.child(child), healing.call, iatt.gfid)
         else:
-            empty = self._hides(child, iatt.gfid) or await was_removed(healing.afr, child, iatt)
+            empty = self._has_parked(child, iatt.gfid) or await was_removed(healing.afr, child, iatt)
         if empty and not hidden and not is_leader:
             return name
         healing.strays.pop((child, iatt.gfid), None)
-        return await rename_to_free_name(healing, child, name, _former(name) or iatt.gfid.text.encode())
+        return await rename_to_free_name(healing, child, name, _original_name(name) or iatt.gfid.text.encode())
 
-    def _hides(self, child: int, gfid: Gfid) -> bool:
+    def _has_parked(self, child: int, gfid: Gfid) -> bool:
         place = self.healing.strays.get((child, gfid))
         return place is not None and place.name.startswith(PARKED_PREFIX)
 
-    async def _stands_at(self, child: int, place: Loc, gfid: Gfid) -> bool:
+    async def _is_at(self, child: int, place: Loc, gfid: Gfid) -> bool:
         found = await find_on(self.healing.child(child), self.healing.call, place)
         return found is not None and found.iatt.gfid == gfid
 
 
-def _former(name: bytes) -> bytes:
+def _original_name(name: bytes) -> bytes:
     """Return the name that an object had before it was parked, or `b""` if that is not known."""
     return name[len(PARKED_PREFIX) + GFID_DIGITS + 1 :] if name.startswith(PARKED_PREFIX) else b""

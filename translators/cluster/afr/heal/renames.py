@@ -73,7 +73,7 @@ async def name_it_lacks(healing: HealContext, source: int, sinks: Collection[int
 async def require_same_name(
     healing: HealContext, source: int, sinks: Collection[int], found: Callable[[Gfid], None]
 ) -> None:
-    """Raise AfterOthers, once per heal, if a sink has the file under another name.
+    """Raise HealBlocked, once per heal, if a sink has the file under another name.
 
     A partial copy is not a version worth keeping. It is completed first, and the directory is healed afterwards.
     """
@@ -258,17 +258,17 @@ async def clear_move_counters(
     everywhere, domain = range(len(afr.children)), f"{afr.name}:moves"
     try:
         async with held(afr, everywhere, call, InodeLock.for_metadata(ROOT_LOC), domain, wait=False):
-            marks = {gfid: await _marks_of(afr, call, gfid) for gfid in sorted(gfids)}
+            marks = {gfid: await _move_counters_of(afr, call, gfid) for gfid in sorted(gfids)}
             if await heal_the_rest():
                 for gfid, records in marks.items():
                     for child, record in records.items():
-                        await _take_back(afr, call, gfid, child, record)
+                        await _subtract(afr, call, gfid, child, record)
     except OSError as error:
         if error.errno != errno.EAGAIN:
             raise
 
 
-async def _marks_of(afr: ReplicaSet, call: Call, gfid: Gfid) -> dict[int, Changelog]:
+async def _move_counters_of(afr: ReplicaSet, call: Call, gfid: Gfid) -> dict[int, Changelog]:
     """Return the move counters of an object on each child that has any."""
     outcomes = await lookup_move_counters(afr, call, gfid)
     for outcome in outcomes.values():
@@ -277,7 +277,7 @@ async def _marks_of(afr: ReplicaSet, call: Call, gfid: Gfid) -> dict[int, Change
     return {child: copy.record for child, copy in moved_copies(afr.copies.keys, outcomes).items() if copy.record.marked}
 
 
-async def _take_back(afr: ReplicaSet, call: Call, gfid: Gfid, child: int, record: Changelog) -> None:
+async def _subtract(afr: ReplicaSet, call: Call, gfid: Gfid, child: int, record: Changelog) -> None:
     update = clear(dict(zip(afr.copies.keys.moved, record.pending, strict=True)))
     try:
         await update.store(afr.children[child], call, Loc(gfid))
@@ -336,10 +336,10 @@ async def forget_tree(healing: HealContext, gfid: Gfid, holders: Collection[int]
 def _directories(names: Journal, copies: Collection[int]) -> list[tuple[Gfid, int]]:
     """Return the directories among the pre-images, each with the replica that missed the change."""
     return [
-        (stood.gfid, child)
+        (pre_image.gfid, child)
         for name, parts in names.items()
-        for child, stood in parts.items()
-        if name and stood.is_directory and child in copies
+        for child, pre_image in parts.items()
+        if name and pre_image.is_directory and child in copies
     ]
 
 
@@ -396,8 +396,8 @@ async def _archived(healing: HealContext, other: int, child: int) -> Gfid | None
             place = Loc(parent=parent, name=name)
             own, others = [(await healing.child(each).lookup(call, place)).iatt.gfid for each in (child, other)]
             if own != others:
-                stood = (await pre_images_at(healing.afr, call, parent, name)).get(child, LACKED)
-                return own if stood.gfid == own else None
+                pre_image = (await pre_images_at(healing.afr, call, parent, name)).get(child, LACKED)
+                return own if pre_image.gfid == own else None
             parent = own
     return None
 
@@ -424,10 +424,10 @@ async def _protect_entries(healing: HealContext, child: int, directory: Gfid, ot
     if not top or not (path + b"/").startswith(top + b"/"):
         return False
     moved = f"{healing.name(other)} has moved it to {path.decode(errors='replace')}"
-    told = f"{moved}, so that is where the changes are that {healing.name(child)} has made in it"
-    healing.remark(await _path_on(healing, child, directory), told)  # new entries are merged into the archive
-    stood = [each.stood for each in entries if each.name and each.stood.gfid != NULL_GFID]
-    gone = [each for each in stood if not await healing.has(child, each.gfid)]
+    remark = f"{moved}, so that is where the changes are that {healing.name(child)} has made in it"
+    healing.remark(await _path_on(healing, child, directory), remark)  # new entries are merged into the archive
+    pre_image = [each.stood for each in entries if each.name and each.stood.gfid != NULL_GFID]
+    gone = [each for each in pre_image if not await healing.has(child, each.gfid)]
     for each in gone:
         await forget_tree(healing, each.gfid, [other])
     files = {each.gfid for each in gone if not each.is_directory}

@@ -34,8 +34,8 @@ from volgraph.graph import (
 from volgraph.graph._attrs import define, field
 from volgraph.graph.replies import DIRECTORY, FILE
 
-from ..changelog import Changelog, Kind
-from ..journal import Journal, blame_missing_entries, merged_journal
+from ..changelog import Changelog, Journal, Kind
+from ..journal import blame_missing_entries, merged_journal
 from ..listing import HIDDEN, PARKED_PREFIX, entries_of
 from ..quorum import Copy
 from ..reconcile.entry import DirEntry
