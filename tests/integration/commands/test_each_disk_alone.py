@@ -189,7 +189,7 @@ def test_an_edit_of_the_disk_itself_is_kept_beside_and_the_program_says_so(spec,
         vol._portal.call(vol.graph.top.heal)
         assert vol.read_bytes("/file") == b"monday"
 
-    assert "b had another version of 'file': it is kept beside, as 'file.conflict-b-" in caplog.text
+    assert "b had another version of 'file', saved as 'file.conflict-b-" in caplog.text
 
 
 def files_of(spec):

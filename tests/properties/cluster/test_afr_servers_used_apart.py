@@ -83,7 +83,7 @@ def test_nor_does_a_change_of_names_in_it(change, order, first):
 
 
 def test_the_heal_says_that_new_files_have_gone_into_the_archive():
-    told = "/d: to-b has moved it to /old, so that is where the changes are that to-a has made in it"
+    told = "/d: to-b moved it to /old, so the changes made on to-a were applied there"
     assert "/old/new" in healed("ab", ["rename d old", "mkdir d"], ["write_bytes d/new"], told=told)
 
 

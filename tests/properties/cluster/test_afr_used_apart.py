@@ -405,15 +405,15 @@ def test_the_same_new_folder_on_both_disks_has_what_was_moved_into_either(mover:
 
 
 def test_people_are_told_of_folders_that_were_joined_and_of_a_move_that_was_undone() -> None:
-    joined = ["/: s: it was also made on b1: now it has the names of both"]
+    joined = ["/: s: merged with the directory created on b1"]
     assert told_after("only 0; mkdir s; only 1; mkdir s") == joined
-    assert told_after("only 0; rename q s; only 1; rename q r") == ["/: r: it was also moved on b0, to s"]
+    assert told_after("only 0; rename q s; only 1; rename q r") == ["/: r: the move to s on b0 was undone"]
     assert told_after("only 0; rename q s") == []
 
 
 def test_people_are_told_of_a_file_that_each_disk_has_replaced_with_others() -> None:
     """As pyarrow replaces a part of a table: each time under a new name."""
-    told = "1: b0 and b1 have each put other names in its place: now all are here"
+    told = "1: b0 and b1 each replaced it with new entries; all were kept"
     assert told_after("only 0; unlink q/1; write q/x; only 1; unlink q/1; write q/y") == [f"/q: {told}"]
     assert told_after("only 0; unlink q/1; write q/x; only 1; unlink q/2; write q/y") == []
     assert told_after("only 0; unlink q/1; write q/x; only 1; unlink q/1") == []
@@ -427,7 +427,7 @@ def test_a_heal_in_the_background_logs_what_it_has_joined(
     assert "has healed" not in caplog.text, "a person who has asked for the heal reads its report"
     monkeypatch.setattr(Afr, "heal", lambda afr, full: afr.crawler.heal(None, full))
     after(history)
-    assert "mirror has healed /p/r (s: it was also made on b1: now it has the names of both)" in caplog.messages
+    assert "mirror has healed /p/r (s: merged with the directory created on b1)" in caplog.messages
 
 
 @pytest.mark.parametrize(

@@ -400,4 +400,4 @@ def test_a_rename_that_an_accept_undoes_is_told(a: Path, b: Path) -> None:
         vol.rename("/x", "/y")
     restored(backup, b)
     with open_disk_mirror(a, b) as vol:
-        assert "y: on b it was called x" in [item.reason for item in vol.heal(accept="b").healed]
+        assert "y: its name on b was x" in [item.reason for item in vol.heal(accept="b").healed]

@@ -130,8 +130,8 @@ async def journal_damaged_entries(healing: HealContext, damaged: Mapping[bytes, 
         witnesses = sorted(healing.found.keys() - {child}) if names else []
         await forget(healing.afr, healing.call, healing.gfid, [child], witnesses)
         # Keep the pre-images, from which the next heal can tell whether the entries are unchanged.
-        pre_image = {name: journal.get(name, {}).get(child, LACKED) for name in sorted(names)}
-        await healing.store(keys.blame([child], [Kind.ENTRY], pre_image), witnesses)
+        held = {name: journal.get(name, {}).get(child, LACKED) for name in sorted(names)}
+        await healing.store(keys.blame([child], [Kind.ENTRY], held), witnesses)
     return True
 
 
@@ -328,15 +328,15 @@ class Adoption:
             kind = own_kind if kind is None else kind
             alike = own_kind == kind
             holders = [each for each, iatt in holding.items() if iatt.gfid == shared]
-            pre_image = list[PreImage]()
+            pre_images = list[PreImage]()
             if alike and (entry.is_outdated(child) or await self._is_blamed(child, shared)):
-                pre_image = await self._preimages(name, child, shared)
+                pre_images = await self._preimages(name, child, shared)
                 await blame_contents(self.healing.afr, self.healing.call, shared, child, holders)
             if alike and holders and own_kind == FILE:
                 self.healing.afr.copies.saved_anew.add(shared)
                 self.healing.afr.copies.ask_again(shared)
             iatt = await self._request_gfid(child, name, shared if alike else self._new_gfid())
-            if iatt is not None and await self._is_one_of(child, iatt, pre_image):
+            if iatt is not None and await self._is_one_of(child, iatt, pre_images):
                 await self.healing.journal_heal_targets(shared, holders, [child])
             if iatt is None:  # the replica has that gfid under another name: moved or copied out of band
                 iatt = await self._request_gfid(child, name, self._new_gfid())
@@ -400,8 +400,8 @@ QUICK_STEP = 1 / 8
 async def heal_entries(healing: HealContext, found: Callable[[Gfid], None]) -> bool:
     """Heal all entries of a directory. Return whether there was anything to heal.
 
-    If one entry cannot be healed, the others still are. The directory then keeps its counters, and HealDeferred or SplitBrain
-    is raised with the remaining names.
+    If one entry cannot be healed, the others still are. The directory then keeps its counters, and HealDeferred or
+    SplitBrain is raised with the remaining names.
     """
     direction, everyone = healing.directed(Kind.ENTRY), frozenset(healing.members)
     entries = await _begin(healing, found)
@@ -587,11 +587,11 @@ class DirectoryHeal:
         makers = {plan.holders for plan in self.winners.values()}
         ahead = {(one, other) for by in makers for one in by for other in members if other not in by}
         for one, other in sorted(pair for pair in ahead if pair[::-1] in ahead):
-            for name, pre_image in sorted(self.judge.missed.items()):
-                gone = {pre_image[child].gfid if child in pre_image else NULL_GFID for child in (one, other)}
+            for name, missed in sorted(self.judge.missed.items()):
+                gone = {missed[child].gfid if child in missed else NULL_GFID for child in (one, other)}
                 if name and name not in self.holders and len(gone) == 1 and NULL_GFID not in gone:
                     both = f"{self.healing.name(one)} and {self.healing.name(other)}"
-                    self.healing.remark(name, f"{both} have each put other names in its place: now all are here")
+                    self.healing.remark(name, f"{both} each replaced it with new entries; all were kept")
                     return
 
     async def journal_split_brains(self) -> None:
@@ -838,7 +838,7 @@ class DirectoryHeal:
             # Nobody reads the report. Log it now, since a script may exit before the heal ends.
             if not self.healing.run.is_requested:
                 names = self.healing.afr.name, self.healing.name(child), os.fsdecode(name), os.fsdecode(new)
-                log.warning("%s: %s had another version of %r: it is kept beside, as %r", *names)
+                log.warning("%s: replica %s had another version of %r, saved as %r", *names)
         else:
             await self.healing.child(child).rename(self.healing.call, self.actions.at(name), self.actions.at(new))
         self.holders.setdefault(new, {})[child] = iatt
@@ -878,7 +878,7 @@ class DirectoryHeal:
             not has_missed_move or await was_renamed_out_of_band(self.healing, child, plan.iatt.gfid)
         ):
             if await has_more_blocks(self.healing, min(plan.holders), plan.iatt.gfid):
-                self.healing.remark(name, "it is cut into blocks, so it stays one file with two names")
+                self.healing.remark(name, "the file is sharded, so both names remain hard links")
                 return
             await self._require_latest_bytes(name, child, plan)
             await self._stop_writers(name, child, plan.iatt.gfid)

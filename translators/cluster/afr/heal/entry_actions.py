@@ -88,13 +88,13 @@ class EntryActions:
         except OSError as error:
             if error.errno == errno.EINVAL and iatt.is_dir:
                 healing.run.crossed.add(iatt.gfid)
-                raise HealBlocked(f"on {healing.name(child)} it holds the directory that it moved to") from error
+                raise HealBlocked(f"on {healing.name(child)} it contains its own new parent") from error
             raise
         if child not in missed and any(missed.get(holder, LACKED) != LACKED for holder in holders):
             where = former.decode(errors="replace") if old.parent == healing.gfid else "another directory"
-            healing.remark(name, f"it was also moved on {healing.name(child)}, to {where}")
+            healing.remark(name, f"the move to {where} on {healing.name(child)} was undone")
         elif child in healing.afr.copies.unfilled and former != name:  # users may look for it under that name
-            healing.remark(name, f"on {healing.name(child)} it was called {former.decode(errors='replace')}")
+            healing.remark(name, f"its name on {healing.name(child)} was {former.decode(errors='replace')}")
 
     def confirm_location(self, child: int, name: bytes, iatt: Iatt) -> None:
         """Record that the object is at its proper location, which an earlier pass may have considered wrong."""
@@ -241,7 +241,7 @@ class EntryActions:
         await node.rename(call, new, self.at(name))
         healing.strays.pop((child, wanted.gfid), None)
         await forget(healing.afr, call, iatt.gfid, others, [child])
-        healing.remark(name, f"it was also made on {healing.name(child)}: now it has the names of both")
+        healing.remark(name, f"merged with the directory created on {healing.name(child)}")
 
     async def mark_misplaced(self, child: int, place: Loc, iatt: Iatt, stays: bool) -> None:
         """Record the location of a misplaced object, which will be moved to its proper location later.

@@ -84,7 +84,7 @@ async def require_same_name(
             found(directory)
         if any(map(healing.has_version, sinks)):
             healing.progress = True
-            raise HealBlocked("a copy has it at another name: its directory must be healed first")
+            raise HealBlocked("a replica has it under another name; its directory must be healed first")
 
 
 async def _diverging_ancestors(
@@ -423,11 +423,11 @@ async def _protect_entries(healing: HealContext, child: int, directory: Gfid, ot
     top, path = [await _path_on(healing, other, each) for each in (archive, directory)]
     if not top or not (path + b"/").startswith(top + b"/"):
         return False
-    moved = f"{healing.name(other)} has moved it to {path.decode(errors='replace')}"
-    remark = f"{moved}, so that is where the changes are that {healing.name(child)} has made in it"
+    moved = f"{healing.name(other)} moved it to {path.decode(errors='replace')}"
+    remark = f"{moved}, so the changes made on {healing.name(child)} were applied there"
     healing.remark(await _path_on(healing, child, directory), remark)  # new entries are merged into the archive
-    pre_image = [each.stood for each in entries if each.name and each.stood.gfid != NULL_GFID]
-    gone = [each for each in pre_image if not await healing.has(child, each.gfid)]
+    pre_images = [each.stood for each in entries if each.name and each.stood.gfid != NULL_GFID]
+    gone = [each for each in pre_images if not await healing.has(child, each.gfid)]
     for each in gone:
         await forget_tree(healing, each.gfid, [other])
     files = {each.gfid for each in gone if not each.is_directory}
