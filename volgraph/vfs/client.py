@@ -185,7 +185,8 @@ class Caller:
             await self.yield_now()
         answer = fop(*args, **kwargs)
         if isinstance(answer, ReadyReply):
-            return await answer
+            value: R = answer.value
+            return value
         reply = started(answer, self.graph.tasks)
         try:
             return await reply

@@ -206,5 +206,6 @@ async def test_a_plugin_keeps_a_name_that_translator_has_added(name, kind, tmp_p
         assert find(own, LocalDisk) is brick
         assert own not in find_all(vol.graph.nodes, Diagnosable)
         assert exporting_server(brick) is None
+        assert vol.status().name == "top"
     if "option" in kind or kind == "attribute":
         assert getattr(own, name) == "its own"
