@@ -130,7 +130,7 @@ def test_a_file_of_which_only_stand_ins_are_here_is_out_of_reach_each_time(disks
     (disks.folder / "a").rename(disks.folder / "away")
     with volgraph.open_sync(disks.spec) as vol:
         for _ in range(3):
-            with pytest.raises(OSError, match="only a has") as caught:
+            with pytest.raises(OSError, match="is only on a,") as caught:
                 vol.stat("/linux.iso")
             assert caught.value.errno == errno.ENOTCONN
 

@@ -311,7 +311,7 @@ def test_a_file_restored_from_a_backup_is_a_conflict(a: Path, b: Path, longer: b
     os.utime(b / "x", (time.time() - 7 * 86400,) * 2)
     report = compared(a, b)
     assert conflicts(report) == ["/x"]
-    assert "restored from a backup?" in report.split_brain[0].reason
+    assert "restored from a backup" in report.split_brain[0].reason
     assert files(a) == {"x": b"today"}
 
 
