@@ -157,7 +157,7 @@ async def _settle_backup(afr: ReplicaSet, loc: Loc, file: Iatt, child: int) -> N
     if file.size <= QUICK_BYTES_MAX:
         await afr.healer.settle(loc.parent, b"")
     if await _still_lacks_gfid(afr, loc, child):
-        raise ReplicasDiffer(f"{afr.name}: a person has saved this file anew on one copy: run volgraph heal --verify")
+        raise ReplicasDiffer(f"{afr.name}: the file was replaced out of band; run volgraph heal --verify")
     await afr.healer.examine(file.gfid)
 
 
@@ -169,9 +169,7 @@ async def _settle_successor(afr: ReplicaSet, loc: Loc, directory: Iatt, child: i
     """
     await afr.healer.settle_location(loc.parent, directory.gfid)
     if await _still_lacks_gfid(afr, loc, child):
-        raise ReplicasDiffer(
-            f"{afr.name}: a person has replaced this directory on one copy: run volgraph heal --verify"
-        )
+        raise ReplicasDiffer(f"{afr.name}: the directory was replaced out of band; run volgraph heal --verify")
 
 
 async def _still_lacks_gfid(afr: ReplicaSet, loc: Loc, child: int) -> bool:
@@ -389,10 +387,10 @@ async def lookup(
     """
     settled = settled or call.pid < 0
     if loc.name.startswith(GLUSTERFS_OWN) and call.pid >= 0:
-        raise fail(errno.EPERM, f"{afr.name}: this directory is the healer's own")
+        raise fail(errno.EPERM, f"{afr.name}: the name is reserved for GlusterFS's healer")
     voters = await good_copies(afr, call, loc.parent) if loc.name else frozenset(afr.copies.up)
     if not afr.copies.quorum.met(afr.copies.up):
-        raise fail(errno.ENOTCONN, f"{afr.name}: too few children are up")
+        raise fail(errno.ENOTCONN, f"{afr.name}: quorum is not met")
     if not settled and may_differ_on_absent_server(afr, loc.parent) and await is_abandoned(afr, loc.parent):
         await afr.healer.settle_in_doubt((loc.parent,), waits=False)
     generation, moment = afr.copies.generation, afr.copies.moment
