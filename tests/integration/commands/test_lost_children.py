@@ -126,7 +126,7 @@ async def test_a_program_that_has_read_the_newer_disk_does_not_go_on_with_the_ol
         await lose(a)
         bring_back(b)
         if written:
-            with pytest.raises(OSError, match="b misses changes that a has: bring that back"):
+            with pytest.raises(OSError, match="b: it lacks changes that a has"):
                 await vol.read_bytes("/f")
             bring_back(a)
             assert (await vol.heal()).clean
@@ -145,8 +145,8 @@ async def test_a_heal_of_a_mirror_that_is_down_fails_and_names_the_copy_to_bring
         await lose(a)
         bring_back(b)
         b._watch.check_soon()  # unlike a fop, a heal does not look for disks
-        await until(lambda: "b misses" in vol.graph.top.down_reason)
-        with pytest.raises(OSError, match="b misses changes that a has: bring that back"):
+        await until(lambda: "b: it lacks" in vol.graph.top.down_reason)
+        with pytest.raises(OSError, match="b: it lacks changes that a has"):
             await vol.heal()
         bring_back(a)
         a._watch.check_soon()

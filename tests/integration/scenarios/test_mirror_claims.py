@@ -152,7 +152,7 @@ async def test_servers_are_restarted_in_turn_as_soon_as_status_is_healthy(serve:
         async with volume_on(healer, HANG_SECONDS) as other:
             await heal(other)
             health = await health_of(other.graph)
-            assert health.sentence == "degraded: mirror: a running program does not count on c1 yet"
+            assert [(each.code, each.node) for each in health.findings] == [("not-in-use", "c1")]
             assert [each.line for each in health.commands] == ["volgraph status SPEC"]
             slow.remote_subvolume = "brick"
             with anyio.fail_after(HANG_SECONDS):
@@ -209,10 +209,10 @@ async def test_a_program_that_starts_beside_an_older_copy_is_told_by_one_that_kn
         two.start()
         await until_state(volume, "c2", State.UP)
         with anyio.fail_after(HANG_SECONDS):
-            while "misses changes" not in volume.graph.top.down_reason:
+            while "lacks changes" not in volume.graph.top.down_reason:
                 await volume.graph.next_change()
         with anyio.fail_after(HANG_SECONDS):
-            while "c2 misses changes that c1 has: bring that back" not in await refusal_of(client_mirror(one, two)):
+            while "c2: it lacks changes that c1 has" not in await refusal_of(client_mirror(one, two)):
                 pass  # it has given up before c2 answered
         one.start()
         async with volgraph.open(client_mirror(one, two)) as other:
@@ -238,7 +238,7 @@ async def test_a_program_that_meets_the_older_copy_first_is_told_too(serve: Serv
             two.start()
             await until_state(reader, "c2", State.UP)
             await reader.graph.top.monitor.quiet()
-            with pytest.raises(OSError, match="c2 misses changes that c1 has"):
+            with pytest.raises(OSError, match="c2: it lacks changes that c1 has"):
                 await reader.read_bytes("/f")
 
 

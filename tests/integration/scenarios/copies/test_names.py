@@ -182,7 +182,7 @@ def test_an_emptied_disk_is_kept_out_until_it_is_accepted(a: Path, b: Path) -> N
     b.mkdir()
     with open_disk_mirror(a, b) as vol:
         assert vol.read_bytes("/x") == b"old"
-        assert vol.status().health[0].startswith("b kept out")
+        assert vol.status().children[1].kept_out
         assert files(b) == {}
         assert vol.heal(accept="b").clean
     assert common(a, b) == {"x": b"old"}
