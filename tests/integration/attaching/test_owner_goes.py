@@ -256,7 +256,7 @@ def test_volgraph_keep_learns_from_the_clients_which_replica_is_stale(
             first.tell("vol.write_bytes('/f', b'new')")
         (first.kill if killed else first.end)()
         swap_in_the_stale_disk(tmp_path)
-        with pytest.raises(OSError, match="b misses changes that a has") as caught:
+        with pytest.raises(OSError, match="b: it lacks changes that a has") as caught:
             # The next owner may have opened a before the swap. It serves that brick until its next health check.
             wait_until(lambda: vol.read_bytes("/f") != b"new", "a is found missing")
         assert caught.value.errno == errno.ENOTCONN

@@ -253,7 +253,7 @@ def is_used_alone(alone, disk, tmp_path):
             return True
     except OSError as error:
         (tmp_path / "away").rename(tmp_path / "ab".replace(disk, ""))
-        if "misses changes" not in str(error):
+        if "lacks changes" not in str(error):
             raise
         return False
 
