@@ -39,7 +39,7 @@ Objects: TypeAlias = Mapping[int, Iatt]
 
 
 class Rule(Enum):
-    """Why an object loses its name, or why nothing wins. The table "Names" in docs/healing.md refers to these."""
+    """Why an object loses its name, or why nothing wins. docs/design/healing.md has a row for each."""
 
     PARKED = auto()
     """A killed heal has left it under a hidden name."""

@@ -275,7 +275,7 @@ class Transaction:
     good_in_all: frozenset[int] = field(init=False)
     """The good replicas that are not blamed for any kind of change, so their replies have correct attributes."""
     behind: frozenset[int] = field(init=False, default=NOBODY)
-    """For entry operations: participating replicas that are stale for this directory (see docs/replication.md)."""
+    """For entry operations: participating replicas that are stale for this directory (docs/design/replication.md)."""
     blamed: frozenset[int] = field(init=False, default=frozenset())
     """The replicas that missed a successful change."""
     recorded: frozenset[int] = field(init=False, default=frozenset())
