@@ -192,9 +192,12 @@ def difference_of_xattrs(keys: Keys, one: str, first: Xdata, two: str, second: X
 
 
 def _siblings(key: str, one: Mapping[str, bytes], two: Mapping[str, bytes]) -> bool:
-    """Return whether two replicas have different UUIDs within the same replica set."""
+    """Return whether two replicas have different UUIDs within the same replica set.
+
+    Other superblock keys have the same suffix. One that holds a single tombstone decodes as an identity without a list.
+    """
     first, second = Identity.decode(one[key]), Identity.decode(two.get(key, b""))
-    return first.own != second.own and first.everyone == second.everyone
+    return bool(first.everyone) and first.own != second.own and first.everyone == second.everyone
 
 
 # --- unreadable copies ------------------------------------------------------------------------------------------------

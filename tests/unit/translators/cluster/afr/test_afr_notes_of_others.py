@@ -7,6 +7,9 @@ import pytest
 from tests.support.cluster.bench import afr_of
 from tests.support.cluster.identity_bench import filled, mirror_of_stores, used
 from volgraph.graph import ROOT_LOC, Call, Loc, XattropKind
+from volgraph.translators.cluster.afr import superblock
+from volgraph.translators.cluster.afr.changelog import Keys
+from volgraph.translators.cluster.afr.heal.compare import xattrs_to_share
 from volgraph.translators.cluster.distribute.layout import LINKTO_KEY
 from volgraph.translators.features.shard.sizes import SIZE_KEY
 from volgraph.translators.storage.memory import MemoryStore
@@ -58,3 +61,11 @@ async def test_marks_of_a_mirror_above_are_not_lost_where_a_copy_lacks_them() ->
         assert (await afr_of(bench).heal(full=True)).clean
         for brick in bench.bricks:
             assert (await brick.getxattr(Call(), loc, "trusted.afr.above")).values == {"trusted.afr.above": COUNTED}
+
+
+@pytest.mark.parametrize("on_sink", [{}, superblock.encode("above", predecessors=[])], ids=["new disk", "old value"])
+async def test_a_single_tombstone_or_predecessor_of_a_mirror_above_is_healed(on_sink: dict[str, bytes]) -> None:
+    keys = Keys.of("inner", ("trusted.afr.a", "trusted.afr.b"), "trusted.afr.dirty")
+    on_source = superblock.encode("above", tombstones={b"t" * 8: 7}, predecessors=[b"p" * 16])
+
+    assert xattrs_to_share(keys, on_source, on_sink) == (on_source, on_sink)
