@@ -40,12 +40,12 @@ from ..replica_set import ReplicaSet
 from ..replicas import Copies
 from ..report import difference, heal_command
 from ..scan import find_on, probe, walk, walk_objects
-from ..superblock import NO_ID, Identity, Tombstones
+from ..superblock import NO_ID, Identity, Superblock, Tombstones
 from .admission import agreeing, is_on_no_list, was_removed
 from .clients import require_known_to_all, require_used_by_none, warn_of_first_release
 from .monitor import MembershipMonitor
 from .outdated import OlderDisk, ResyncMarkers, last_use
-from .state import Reject, State
+from .state import Member, Reject, State
 
 # --- empty replicas ---------------------------------------------------------------------------------------------------
 
@@ -351,18 +351,25 @@ async def _admit_rejected(
 ) -> None:
     """Accept a rejected child: blame it, mark it as resyncing, and write the member lists."""
     members, member = afr.copies.members, afr.copies.members[child]
-    rolled_back, older = member.rolled_back, None
+    identity, rolled_back, older = _superblock_of(member).identity, member.rolled_back, None
     if removed := was_removed(child, members.identities):
         await flag_possible_conflicts(afr, child, others)
     is_retired = removed or member.is_rejected(Reject.SUPERSEDED)
     tombstones = await _tombstones(afr, others)
-    own_id, number = member.identity.own if member.identity else NO_ID, monitor.generations.own_number(child)
-    replaced = {each for other in others for each in members[other].predecessors}
+    own_id, number = identity.own if identity else NO_ID, monitor.generations.own_number(child)
+    replaced = {each for other in others for each in _superblock_of(members[other]).predecessors}
     if rolled_back or (is_retired and not superblock.may_have_unseen_writes(tombstones, own_id, number, replaced)):
         older = OlderDisk(afr, child, others, await last_use(afr, child))
     await blame_everything(afr, child, others, drop_its_blame=not removed, older=older)
     await markers.begin(child, others, all_blamed=True)
     await _write_lists(afr, monitor, child, others, rolled_back, tombstones, {own_id: number} if removed else {})
+
+
+def _superblock_of(member: Member) -> Superblock:
+    """Return the superblock of a replica that was connected when the command began. Raise ENOTCONN if it has gone."""
+    if member.superblock is None:
+        raise fail(errno.ENOTCONN, f"replica {member.name} went offline")
+    return member.superblock
 
 
 async def _tombstones(afr: ReplicaSet, children: Collection[int]) -> Tombstones:
@@ -401,7 +408,7 @@ async def _write_lists(
     ids, before = {replica: identity.at(replica) for replica in listed}, identity.at(child)
     if not rolled_back:  # a rolled-back disk keeps its UUID, so a later rollback is recognized too
         ids[child] = monitor.new_id(child)
-    known = [members[other].predecessors for other in sorted(others)]
+    known = [_superblock_of(members[other]).predecessors for other in sorted(others)]
     predecessors = superblock.add_predecessor(known, before, ids.values())
     numbers = generations.for_accepted(child, keeps_id=ids[child] == before)
     numbers = {listed.index(replica): number for replica, number in numbers.items() if replica in ids}
@@ -653,7 +660,7 @@ async def _remove_from_lists(
     """
     tombstones = await _tombstones(afr, others)
     for child in others:
-        identity = afr.copies.members[child].identity
+        identity = _superblock_of(afr.copies.members[child]).identity
         if identity is None:
             continue
         root, before = afr.copies.root(child), monitor.positions_on(child)

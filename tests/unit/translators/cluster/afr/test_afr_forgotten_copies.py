@@ -8,7 +8,7 @@ import pytest
 
 from tests.support.cluster.bench import afr_of
 from tests.support.cluster.identity_bench import filled, mirror_of_stores, rejected, used
-from volgraph.graph import State
+from volgraph.graph import State, fail
 from volgraph.translators.cluster.afr.membership.state import Reject
 from volgraph.translators.cluster.afr.reconcile.policy import Policy
 from volgraph.translators.storage.memory import MemoryStore
@@ -90,3 +90,32 @@ async def test_a_forgotten_copy_that_knew_nothing_better_is_filled() -> None:
     async with mirror_of_stores(stores) as bench:
         await filled(bench, "b1")
         assert await bench.read("d/g") == b"new"
+
+
+async def test_forgetting_fails_if_a_remaining_replica_goes_offline() -> None:
+    async with mirror_of_stores(await used(3), off=[2]) as bench:
+        bench.switches[0].refuse = lambda fop, args: bench.switches[1].turn(False) if fop == "setxattr" else None
+        with pytest.raises(OSError) as caught:
+            await afr_of(bench).take_out("b2")
+        assert caught.value.errno == errno.ENOTCONN
+
+
+async def test_a_removed_replica_whose_probe_fails_during_accept_keeps_its_blame() -> None:
+    """Without its superblock it would pass for a new disk, whose counters are cleared."""
+    async with mirror_of_stores(await with_a_newer_copy_forgotten()) as bench:
+        removed, source = bench.switches[:2]
+        before, usual = bench.marks()[0], removed.refuse
+
+        def reconnect(fop: str, args: object) -> None:
+            if fop == "readdirp":
+                source.refuse, removed.refuse = usual, lambda fop, args: fail(errno.EIO)
+                removed.turn(False)
+                removed.turn(True)
+                removed.refuse = usual
+
+        source.refuse = reconnect
+        with pytest.raises(OSError) as caught:
+            await afr_of(bench).accept("b0")
+        assert caught.value.errno == errno.ENOTCONN
+        assert before
+        assert bench.marks()[0] == before
