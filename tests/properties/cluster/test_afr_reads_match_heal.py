@@ -28,7 +28,7 @@ from tests.support.cases import soak
 from tests.support.cluster.bench import Switch
 from tests.support.cluster.by_path import Paths
 from tests.support.mirrors import disk_mirror
-from volgraph.graph import Graph, fail
+from volgraph.graph import ROOT_GFID, Graph, fail
 from volgraph.testing.runtime.loop import run
 from volgraph.testing.runtime.network import simulated
 from volgraph.translators.cluster.afr import Afr
@@ -249,3 +249,56 @@ def test_a_reader_finds_a_file_that_was_written_in_a_removed_directory(tmp_path:
         before = vol.read_bytes("/d/x"), vol.listdir("/d")
         assert vol.heal().clean
         assert before == (vol.read_bytes("/d/x"), vol.listdir("/d")) == (b"new work", ["x"])
+
+
+async def after_change(history: str, step: str, heals_first: str) -> list[Tree]:
+    """Play a history, heal "nothing", the "root" or "everything", apply one more step, and return the healed trees."""
+    switches = [Switch(f"b{number}", (Memory(f"m{number}"),)) for number in range(2)]
+    afr = Afr("mirror", switches, self_heal_daemon=False, quorum_type="none")
+    async with Graph(afr, simulated(1)) as graph:
+        mirror = Mirror(Paths(graph, afr), afr, switches)
+        for each in f"{SETUP}; {history}; online 01".split("; "):
+            await mirror.apply(each)
+        if heals_first == "root":
+            await afr.healer.settle(ROOT_GFID, b"")
+        elif heals_first == "everything":
+            await afr.heal()
+        await mirror.apply(step)
+        assert (await afr.heal()).clean
+        return mirror.trees()
+
+
+@pytest.mark.parametrize("heals_first", ["nothing", "root"])
+@pytest.mark.parametrize(
+    ("history", "step"),
+    [
+        *(
+            ("online 0; remove p; online 1; write p/3", step)
+            for step in ("write p/1", "mkdir p/1", "mkdir p/r", "link 1 p/1", "rename 1 p/1", "remove p")
+        ),
+        ("online 0; remove p/1; remove p/r; online 1; remove p/2", "remove p"),
+    ],
+)
+def test_a_removed_entry_that_readers_hide_is_not_in_the_way(history: str, step: str, heals_first: str) -> None:
+    expected = run(partial(after_change, history, step, "everything"), 1).value
+
+    assert run(partial(after_change, history, step, heals_first), 1).value == expected
+
+
+def test_a_stale_replica_that_cannot_read_its_journal_fails_no_reader() -> None:
+    async def read() -> tuple[Result, Result, Result]:
+        switches = [Switch(f"b{number}", (Memory(f"m{number}"),)) for number in range(2)]
+        afr = Afr("mirror", switches, self_heal_daemon=False)
+        async with Graph(afr, simulated(1)) as graph:
+            mirror = Mirror(Paths(graph, afr), afr, switches)
+            for step in ("mkdir p", "write p/1", "online 0", "write p/2", "remove p/1", "online 01"):
+                await mirror.apply(step)
+            switches[1].refuse = lambda fop, args: fail(errno.EIO) if fop == "getxattr" else None
+            return await mirror.resolve("p"), await mirror.resolve("p/2"), await mirror.resolve("p/1")
+
+    listing, new, removed = run(read, 1).value
+
+    assert isinstance(listing, frozenset)
+    assert "2" in listing
+    assert new == b"0001"
+    assert isinstance(removed, Failed)

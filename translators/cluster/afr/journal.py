@@ -68,9 +68,9 @@ AppliedEntry: TypeAlias = tuple[MissedChange, Sequence[int]]
 """A journal entry and the replicas it applies to."""
 
 
-async def merged_journal(afr: ReplicaSet, call: Call, gfid: Gfid) -> Journal:
-    """Return an object's journal, merged from all online replicas."""
-    return _merged(await _read_all(afr, call, gfid, read_journal))
+async def merged_journal(afr: ReplicaSet, call: Call, gfid: Gfid, optional: Collection[int] = ()) -> Journal:
+    """Return an object's journal, merged from all online replicas. The `optional` ones are skipped if they fail."""
+    return _merged(await _read_all(afr, call, gfid, read_journal, optional))
 
 
 async def first_journal_page(afr: ReplicaSet, call: Call, gfid: Gfid) -> Journal:
@@ -88,12 +88,16 @@ def _merged(entries: Sequence[AppliedEntry]) -> Journal:
 
 
 async def _read_all(
-    afr: ReplicaSet, call: Call, gfid: Gfid, read: Callable[[Translator, Call, Gfid], Awaitable[list[MissedChange]]]
+    afr: ReplicaSet,
+    call: Call,
+    gfid: Gfid,
+    read: Callable[[Translator, Call, Gfid], Awaitable[list[MissedChange]]],
+    optional: Collection[int] = (),
 ) -> list[AppliedEntry]:
     """Read the journal entries of all online replicas.
 
     A replica that goes offline meanwhile is skipped while a quorum remains, so that a directory listing does not fail
-    because of it.
+    because of it. So is an `optional` one that fails: a client must not depend on the disk of a stale replica.
     """
     found = list[AppliedEntry]()
     for witness in sorted(afr.copies.up):
@@ -101,7 +105,8 @@ async def _read_all(
             entries = await read(afr.children[witness], call, gfid)
             found += await _applied(afr, call, gfid, witness, entries)
         except OSError:
-            if witness in afr.copies.up or not afr.copies.quorum.met(afr.copies.up):
+            is_needed = witness in afr.copies.up and witness not in optional
+            if is_needed or not afr.copies.quorum.met(afr.copies.up):
                 raise
     return found
 
@@ -115,8 +120,10 @@ def contents_pre_images(pages: Iterable[Xattrs]) -> dict[str, PreImage]:
     return found
 
 
-async def pre_images_at(afr: ReplicaSet, call: Call, gfid: Gfid, name: bytes) -> Mapping[int, PreImage]:
-    """Return the journaled pre-images of one directory entry, by replica."""
+async def pre_images_at(
+    afr: ReplicaSet, call: Call, gfid: Gfid, name: bytes, optional: Collection[int] = ()
+) -> Mapping[int, PreImage]:
+    """Return the journaled pre-images of one directory entry, by replica. `optional` is as for `merged_journal`."""
     before = MissedChange(
         name[:-1] + bytes((name[-1] - 1,)) + b"\xff" * (NAME_BYTES_MAX - len(name)), ALL_REPLICAS, NOTHING
     )
@@ -124,7 +131,7 @@ async def pre_images_at(afr: ReplicaSet, call: Call, gfid: Gfid, name: bytes) ->
     async def read(node: Translator, call: Call, gfid: Gfid) -> list[MissedChange]:
         return [entry for entry in await _page(node, call, gfid, before, name) if entry.name == name]
 
-    return _merged(await _read_all(afr, call, gfid, read)).get(name, {})
+    return _merged(await _read_all(afr, call, gfid, read, optional)).get(name, {})
 
 
 async def is_stamped(afr: ReplicaSet, child: int, iatt: Iatt, pre_image: PreImage, may_be_newer: bool = False) -> bool:

@@ -287,6 +287,18 @@ class Copies:
         valid = state is not None and state.generation in (self.generation, NO_EPOCH)
         return state.readable if state is not None and valid else frozenset()
 
+    def last_stale(self, gfid: Gfid) -> set[int]:
+        """Return the online replicas that were stale, or lacked the object, at the last inspection."""
+        return self.up - (self.last_readable(gfid) or self.up)
+
+    def may_hold_removed(self, directory: Gfid) -> bool:
+        """Return whether even a good replica of a directory may have entries that the volume has removed.
+
+        That is so if all replicas are blamed, or if the others had removed the directory itself.
+        """
+        state = self.inodes.known(directory)
+        return state is not None and (state.split or bool(state.readable and self.up - state.readable))
+
     def stand_ins(self, gfid: Gfid) -> frozenset[int]:
         """Return the object's arbiters, as far as this client knows."""
         state = self.inodes.known(gfid)

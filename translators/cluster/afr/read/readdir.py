@@ -119,16 +119,12 @@ class JoinedListing:
         return attrs.evolve(reply, end=False) if reply.entries else self.rest(size, offset)
 
     async def _visible(self, call: Call, gfid: Gfid, entries: list[Entry]) -> list[Entry]:
-        """Drop the healer's own entries from a page of the first replica, and those that the volume has removed.
-
-        Even a good replica has removed entries if all replicas are blamed, or if the others had removed the directory.
-        """
+        """Drop the healer's own entries from a page of the first replica, and those that the volume has removed."""
         afr = self.afr
         if [entry for entry in entries if entry.name.startswith(HIDDEN)]:
             hidden = await self._hidden_from(call, gfid)
             entries = [entry for entry in entries if not entry.name.startswith(hidden)]
-        state = afr.copies.inodes.known(gfid)
-        if state is None or not (state.split or afr.copies.up - state.readable):
+        if not afr.copies.may_hold_removed(gfid):
             return entries
         journal, visible = await self._read_journal(gfid), []
         for entry in entries:
@@ -142,7 +138,8 @@ class JoinedListing:
 
     async def _read_journal(self, gfid: Gfid) -> Journal:
         if self._journal is None:
-            self._journal = await merged_journal(self.afr, self.afr.copies.own_call(), gfid)
+            copies = self.afr.copies
+            self._journal = await merged_journal(self.afr, copies.own_call(), gfid, copies.last_stale(gfid))
         return self._journal
 
     async def _hidden_from(self, call: Call, gfid: Gfid) -> tuple[bytes, ...]:

@@ -198,8 +198,9 @@ def reader_view(afr: ReplicaSet, gfid: Gfid, parent: Inspection, members: Collec
 
 async def read_entry(prober: Prober, name: bytes, objects: Objects) -> DirEntry:
     """Read the journal entries of one name in a `reader_view`."""
-    directory = prober.directory
-    entry = DirEntry(directory, name, objects, await pre_images_at(prober.afr, prober.call, directory.gfid, name))
+    afr, directory = prober.afr, prober.directory
+    missed = await pre_images_at(afr, prober.call, directory.gfid, name, afr.copies.last_stale(directory.gfid))
+    entry = DirEntry(directory, name, objects, missed)
     directory.journaled = directory.journaled.union(entry.missed)
     if not entry.is_undisputed and objects.keys() - directory.sources - entry.missed.keys():
         directory.journaled = (await prober.own_journal()).replicas  # has it missed other names, or is nothing known?

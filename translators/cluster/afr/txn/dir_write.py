@@ -41,6 +41,7 @@ from volgraph.graph._attrs import define, field
 from volgraph.graph.fanout import answers_of, wind_fast
 from volgraph.graph.xdata import CHECKED_CREATE_KEY, CONTENTS_KEY, PRE_IMAGE_KEY
 from volgraph.translators.common.missed_changes import (
+    LACKED,
     MOVED,
     NOTHING,
     UNKNOWN,
@@ -53,9 +54,10 @@ from volgraph.translators.common.missed_changes import (
 )
 
 from ..changelog import NOBODY, Keys, Kind
+from ..journal import merged_journal, pre_images_at
 from ..locks.internal import EntryLock
 from ..read.inode_read import read
-from ..read.inspection import look, readable_for
+from ..read.inspection import inspect, look, readable_for
 from ..read.lookup import disagree, lookup
 from ..replica_set import ReplicaSet
 from ..replicas import NO_EPOCH
@@ -421,6 +423,10 @@ class EntryWriter:
         An entry that was added out of band may exist only on a replica that is blamed for other entries. A lookup shows
         it, but the good replicas cannot remove or move it. Then the entry is healed and the change is retried.
         """
+        if fop not in (Translator.unlink, Translator.rmdir):
+            await self._free_name(touched[-1])
+        if emptied is not None:
+            await self._empty_directory(call, emptied.gfid)
         try:
             return await self._change(touched, emptied, seen, fop, call, args)
         except FileNotFoundError as error:
@@ -429,6 +435,31 @@ class EntryWriter:
             if not await self._settle(touched[:1]):
                 raise
         return await self._change(touched, emptied, seen, fop, call, args)
+
+    async def _free_name(self, loc: Loc) -> None:
+        """Heal a new name if a good replica still has a removed object there, which lookups hide.
+
+        Otherwise that replica would refuse the operation, or a `create` would open the removed file.
+        """
+        afr, copies = self._afr, self._afr.copies
+        if not copies.may_hold_removed(loc.parent) or not (stale := copies.last_stale(loc.parent)):
+            return  # if all replicas are blamed, every touched name is healed anyway
+        outcomes = await look(afr, copies.own_call(), Loc(parent=loc.parent, name=loc.name))
+        if holders := [child for child, outcome in outcomes.items() if outcome.ok and child not in stale]:
+            missed = await pre_images_at(afr, copies.own_call(), loc.parent, loc.name, stale)
+            if any(missed.get(child, LACKED) != LACKED for child in holders):
+                await afr.healer.settle_ancestors(loc.parent)
+                await self._settle([loc])
+
+    async def _empty_directory(self, call: Call, gfid: Gfid) -> None:
+        """Heal a directory that is about to be removed, if a good replica has removed entries, which listings hide."""
+        afr, copies = self._afr, self._afr.copies
+        if copies.may_hold_removed(gfid):
+            good = (await inspect(afr, call, gfid)).readable
+            journal = await merged_journal(afr, copies.own_call(), gfid, copies.last_stale(gfid))
+            if any(missed.get(child, LACKED) != LACKED for missed in journal.values() for child in good):
+                await afr.healer.settle_ancestors(gfid)
+                await afr.healer.settle(gfid, b"")
 
     async def _change(
         self,
