@@ -30,7 +30,7 @@ from .common import (
     strokes,
     table,
 )
-from .pages import children_of, default_of, fops_of, listed, page, summary_of
+from .pages import default_of, facts_of, page, summary_of
 
 FORMATS = ("tree", "mermaid", "dot", "json", "vol", "yaml")
 SPEC_HELP = "a spec file, or gluster://HOST[:PORT]/ID"
@@ -173,20 +173,13 @@ def _summary(types: Types, name: str) -> str:
 def _explain(name: str, cls: type[Translator]) -> None:
     print(f"{name}  ({cls.__module__}:{cls.__qualname__})\n")
     print(inspect.getdoc(cls) or "No description.", end="\n\n")
-    for title, text in (
-        ("subvolumes", children_of(cls)),
-        ("can", listed(cls.leaf_capabilities)),
-        ("needs", listed(cls.needs)),
-        ("cannot", listed(cls.loses)),
-        ("handles", fops_of(cls)),
-        ("ignores", ", ".join(sorted(cls.ignored_options))),
-    ):
+    for title, text in (*facts_of(cls), ("ignores", ", ".join(sorted(cls.ignored_options)))):
         if text:
             print(_wrapped(title, text))
     declared = options_of(cls)
     if declared:
         print()
-        table(("OPTION", "TYPE", "DEFAULT", "MEANING"), [_row(option) for option in declared])
+        table(("OPTION", "PYTHON KEYWORD", "TYPE", "DEFAULT", "MEANING"), [_row(option) for option in declared])
 
 
 def _wrapped(title: str, text: str) -> str:
@@ -194,6 +187,6 @@ def _wrapped(title: str, text: str) -> str:
     return textwrap.fill(text, 110, initial_indent=first, subsequent_indent=rest, break_on_hyphens=False)
 
 
-def _row(option: Option) -> tuple[str, str, str, str]:
+def _row(option: Option) -> tuple[str, ...]:
     also = f" (also {', '.join(option.aliases)})" if option.aliases else ""
-    return option.key, option.type.name, default_of(option), option.help + also
+    return option.key, option.field, option.type.name, default_of(option), option.help + also

@@ -1,0 +1,269 @@
+"""Write the reference pages that derive from the code: commands, fops, contracts and translators.
+
+Run it with `make reference`. The pages are committed, so that they can be read and linked without building the site.
+"""
+
+import argparse
+import inspect
+import re
+import textwrap
+from collections.abc import Iterator
+from importlib import import_module
+from pathlib import Path
+
+from volgraph.cli import COMMAND_ALIASES, COMMANDS
+from volgraph.cli import pages as translator_pages
+from volgraph.cli.pages import GENERATED, cell
+from volgraph.graph import FOPS, FopKind, fops
+from volgraph.testing.conformance import catalog
+
+REFERENCE = Path(__file__).parents[1] / "reference"
+
+
+def prose(text: str) -> str:
+    return textwrap.fill(text, 120, break_on_hyphens=False, break_long_words=False) + "\n"
+
+
+def table(headers: tuple[str, ...], rows: list[tuple[str, ...]]) -> str:
+    first, *others = (f"| {' | '.join(row)} |\n" for row in (headers, *rows))
+    return f"{first}{'|---' * len(headers)}|\n{''.join(others)}"
+
+
+# --- commands ---------------------------------------------------------------------------------------------------------
+
+COMMANDS_INTRODUCTION = """\
+# Commands
+
+`SPEC` is the path of a spec file, or `gluster://HOST[:PORT]/ID` to fetch the spec from a server. `SPEC:/path` is a path
+inside its volume. `volgraph COMMAND --help` prints the text of each section, and `volgraph --version` the version.
+The [command line guide](../guide/command-line.md) has examples.
+"""
+
+EXIT_STATUS = """\
+## Exit status
+
+| Status | Meaning |
+|---|---|
+| 0 | success |
+| 1 | an invalid spec, an I/O error, or a condition that the command's section names |
+| 2 | an invalid command line |
+| 128 + N | signal N stopped the command; Ctrl-C gives 130 |
+"""
+
+EXIT_CONDITIONS = {
+    "check": ("every spec is valid, even with warnings", "one has an error or cannot be read"),
+    "show": ("the graph or spec was printed", "the spec has an error or cannot be read"),
+    "explain": ("the description was printed", None),
+    "new": ("the package was created", "it could not be written"),
+    "ls": ("every path was listed", "one could not be"),
+    "tree": ("every directory was listed", "one could not be"),
+    "cat": ("every file was printed", "one could not be read"),
+    "stat": ("every path was found", "one was not"),
+    "mkdir": ("every directory was created", "one could not be"),
+    "rm": ("every path was removed", "one could not be"),
+    "mv": ("the entry was moved", "it could not be"),
+    "cp": ("everything was copied", "an entry could not be"),
+    "df": ("every volume reported its space", "one did not"),
+    "mount": ("the volume was unmounted, or with `--background` is mounted", "it could not be mounted"),
+    "unmount": ("the volume was unmounted", "it is in use, or `DIR` is not a volgraph mount"),
+    "serve": ("SIGTERM or SIGINT stopped the running server", "it could not start"),
+    "keep": ("SIGTERM, SIGINT or `--until-idle` stopped it", "it could not start"),
+    "status": (
+        "the volume is up",
+        "it is down; with `--check` also if it is not healthy, and with `--strict` also if it has conflict copies",
+    ),
+    "heal": (
+        "nothing is left to do",
+        "something is pending, in conflict, failed or offline, or if `--accept` or `--forget` is refused",
+    ),
+    "drain": ("the disk is empty, or `--undo` succeeded", "files remain on it"),
+    "balance": ("every selected file was moved", "one could not be"),
+    "eject": ("the disk is released, or `--undo` succeeded", "the volume needs the disk or cannot release it"),
+    "demo": ("all checks passed", "one failed, or the demo cannot run on this machine"),
+}
+"""When each command exits with 0, and when with 1."""
+
+SHARED_GROUP = "spec options"
+
+
+def parsers() -> dict[str, argparse.ArgumentParser]:
+    commands = argparse.ArgumentParser(prog="volgraph").add_subparsers()
+    for module in dict.fromkeys(command.module for command in COMMANDS.values()):
+        import_module(f"volgraph.cli.{module}").register(commands)
+    return {name: commands.choices[name] for name in COMMANDS}
+
+
+def arguments(parser: argparse.ArgumentParser, *, shared: bool) -> list[argparse.Action]:
+    """Return a command's own arguments, or those of `SHARED_GROUP`."""
+    groups = [group for group in parser._action_groups if (group.title == SHARED_GROUP) == shared]
+    actions = [action for group in groups for action in group._group_actions]
+    return [action for action in actions if action.help != argparse.SUPPRESS and action.dest != "help"]
+
+
+def syntax(action: argparse.Action) -> str:
+    """Format an argument. The output of argparse's own formatter differs between Python versions."""
+    value = action.metavar or (f"{{{','.join(action.choices)}}}" if action.choices else action.dest.upper())
+    if action.option_strings:
+        return ", ".join(action.option_strings) + ("" if action.nargs == 0 else f" {value}")
+    return {"?": f"[{value}]", "+": f"{value}...", "*": f"[{value}...]"}.get(action.nargs, value)
+
+
+def with_code_spans(text: str) -> str:
+    """Mark the options and environment variables in a help text as code."""
+    words = r"`[^`]*`|((?<![\w-])--[a-z][a-z-]*|(?<![\w-])-[a-zA-Z]\b|\$\{\w+\}|VOLGRAPH_\w+|\S*<[\w-]+>)"
+    return re.sub(words, lambda found: f"`{found[1]}`" if found[1] else found[0], text)
+
+
+def argument_table(actions: list[argparse.Action]) -> str:
+    rows = [(f"`{syntax(action)}`", cell(with_code_spans(action.help % vars(action)))) for action in actions]
+    return table(("Argument", "Description"), rows)
+
+
+def command_section(name: str, parser: argparse.ArgumentParser) -> Iterator[str]:
+    own, shared = arguments(parser, shared=False), arguments(parser, shared=True)
+    options = ["[options]"] if any(action.option_strings for action in own + shared) else []
+    usage = ["volgraph", name, *options, *(syntax(action) for action in own if not action.option_strings)]
+    yield f"## {name}\n"
+    yield f"```text\n{' '.join(usage)}\n```\n"
+    yield prose(with_code_spans(parser.description))
+    yield from (f"Alias: `{alias}`.\n" for alias, command in COMMAND_ALIASES.items() if command == name)
+    yield argument_table(own)
+    if shared:
+        names = ", ".join(f"`{action.option_strings[0]}`" for action in shared)
+        yield f"[Spec options](#spec-options): {names}.\n"
+    success, failure = EXIT_CONDITIONS[name]
+    yield prose(f"**Exit status:** 0 if {success}{f'; 1 if {failure}' if failure else ''}.")
+
+
+def commands_page() -> Iterator[str]:
+    commands = parsers()
+    yield COMMANDS_INTRODUCTION
+    yield table(("Command", "Summary"), [(f"[`{name}`](#{name})", each.help) for name, each in COMMANDS.items()])
+    yield EXIT_STATUS
+    yield "## Spec options\n"
+    yield "The commands that read a spec share these options.\n"
+    yield argument_table(arguments(commands["ls"], shared=True))
+    for name, parser in commands.items():
+        yield from command_section(name, parser)
+
+
+# --- fops -------------------------------------------------------------------------------------------------------------
+
+FOPS_INTRODUCTION = """\
+# Fops
+
+A *fop* (file operation) is a method of every translator. This page lists those of [graph/fops.py](../../graph/fops.py)
+by their `FopKind`. Their [argument and reply types](api/types.md) are exported by `volgraph.graph`.
+"""
+
+FOP_HEADINGS = {
+    FopKind.READ: "Reads",
+    FopKind.LIST: "Directory listings",
+    FopKind.DATA: "Data changes",
+    FopKind.METADATA: "Metadata changes",
+    FopKind.ENTRY: "Entry changes",
+    FopKind.LOCK: "Locks",
+    FopKind.OTHER: "Other fops",
+}
+
+
+def fop_signature(name: str) -> str:
+    """Return the signature as a translator would write it in an override."""
+    signature = inspect.signature(getattr(fops.Fops, name))
+    parameters = [
+        f"{each.name}: {each.annotation}" + ("" if each.default is each.empty else f" = {each.default}")
+        for each in list(signature.parameters.values())[1:]
+    ]
+    reply = re.fullmatch(r"Awaitable\[(\w+)\]", signature.return_annotation)[1]
+    line = f"async def {name}({', '.join(['self', *parameters])}) -> {reply}"
+    if len(line) <= 92:
+        return line
+    wrapped = textwrap.fill(" ".join(f"{each},".replace(" ", "\0") for each in ["self", *parameters]), 88)
+    return f"async def {name}(\n{textwrap.indent(wrapped, '    ')}\n) -> {reply}".replace("\0", " ")
+
+
+def fop_section(name: str) -> Iterator[str]:
+    text = " ".join(inspect.getdoc(getattr(fops.Fops, name)).split())
+    description, _, errors = text.partition(" Errors: ")
+    yield f"### {name}\n"
+    yield f"```python\n{fop_signature(name)}\n```\n"
+    yield prose(description)
+    errors = re.sub(r"\bE[A-Z]+\b", r"`\g<0>`", errors) or "only the [common errors](#conventions)."
+    yield prose(f"**Errors:** {errors}")
+
+
+def fops_page() -> Iterator[str]:
+    by_kind = {kind: [name for name in FOPS if FOPS[name] is kind] for kind in FopKind}
+    yield FOPS_INTRODUCTION
+    rows = [(f"`{kind.name}`", ", ".join(f"[{name}](#{name})" for name in names)) for kind, names in by_kind.items()]
+    yield table(("Kind", "Fops"), rows)
+    yield "## Conventions\n"
+    yield inspect.getdoc(fops).partition("\n\n")[2] + "\n"
+    for kind, names in by_kind.items():
+        yield f"## {FOP_HEADINGS[kind]}\n"
+        for name in names:
+            yield from fop_section(name)
+
+
+# --- contracts --------------------------------------------------------------------------------------------------------
+
+CONTRACTS_INTRODUCTION = """\
+# Conformance contracts
+
+A *contract* is a rule that every translator must follow. It is a small function that calls fops directly, and its name
+states the rule. `volgraph.testing.check` runs all {count}, reports the violated ones by name, and takes the same
+names in `without=`. The [testing kit guide](../guide/testing-kit.md) shows how to use it.
+
+A contract applies unconditionally unless it has one of these labels:
+
+| Label | Meaning |
+|---|---|
+| a capability, such as `XATTRS` | A translator that lacks it may fail with EOPNOTSUPP. |
+| optional | Any translator may fail with EOPNOTSUPP. |
+| brick | It applies to bricks, and to translators over a single brick. `contracts(brick=False)` omits it. |
+"""
+
+CHAPTER_HEADINGS = {
+    catalog.names: "Directory entries",
+    catalog.directories: "Listings",
+    catalog.contents: "File contents",
+    catalog.sizes: "Sizes and ranges",
+    catalog.attributes: "Attributes",
+    catalog.drift: "Out-of-band changes",
+    catalog.xattrs: "Extended attributes",
+    catalog.permissions: "Permissions",
+    catalog.locks: "Locks",
+    catalog.together: "Concurrency",
+    catalog.failures: "Disk failures",
+    catalog.fast_paths: "Fast paths",
+}
+
+
+def contracts_page() -> Iterator[str]:
+    yield CONTRACTS_INTRODUCTION.format(count=len(catalog.contracts()))
+    for chapter in catalog.CHAPTERS:
+        source = chapter.contracts[0].run.__module__.replace(".", "/") + ".py"
+        orders = f" Each runs under {chapter.orders} interleavings." if chapter.orders > 1 else ""
+        faults = " Each injects a fault into all bricks." if chapter.faults else ""
+        yield f"## {CHAPTER_HEADINGS[chapter]}\n"
+        yield f"Defined in [{Path(source).name}](../../{source}).{orders}{faults}\n"
+        lines = []
+        for each in chapter.contracts:
+            needs = [f"`{each.needs.name}`"] if each.needs else []
+            labels = ", ".join([*needs, *["optional"] * each.optional, *["brick"] * each.brick])
+            lines.append(f"- `{each.name}`{f' ({labels})' if labels else ''}\n")
+        yield "".join(lines)
+
+
+def pages() -> dict[str, str]:
+    """Return the text of every generated page, by its path below `REFERENCE`."""
+    own = {"commands.md": commands_page(), "fops.md": fops_page(), "contracts.md": contracts_page()}
+    return {
+        **{name: GENERATED + "\n".join(parts) for name, parts in own.items()},
+        **{f"translators/{name}": text for name, text in translator_pages.pages().items()},
+    }
+
+
+if __name__ == "__main__":
+    for path, page in pages().items():
+        (REFERENCE / path).write_text(page)
