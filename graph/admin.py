@@ -11,7 +11,7 @@ name.
 | `Diagnosable` | its own problems and remedies in `status` | `diagnose` |
 
 Every node appears in `status` as up or down, and a cluster with a child that is down as degraded. So a new mirror needs
-three methods: those of `Healable` and `Membership`. `examples/plugin_mirror.py` is a complete one.
+three methods: those of `Healable` and `Membership`.
 
 The other protocols are for special nodes:
 

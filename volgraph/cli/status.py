@@ -41,8 +41,9 @@ def register(commands: Any) -> None:
     parser = add_command(
         commands,
         "status",
-        "The output has the verdict (healthy, degraded, healing, conflicts or down), each problem with"
-        " its hints, and the state of each node. Nothing is changed. The exit status is 1 if the volume is down.",
+        "The output begins with the verdict: healthy, degraded, healing, down, or a number of conflicts such as"
+        " `1 conflict` (`conflicts` in JSON). Each problem follows with its hints, and then the state of each node."
+        " Nothing is changed. The exit status is 1 if the volume is down.",
     )
     parser.add_argument("spec", metavar="SPEC", help="a spec file, gluster://HOST[:PORT]/ID, or a mount point")
     parser.add_argument("--format", choices=("tree", "json"), default="tree", help="output format (default tree)")

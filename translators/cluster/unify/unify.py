@@ -132,7 +132,7 @@ class Unify(FileOps):
     scheduler: str = option(
         kinds.OptionType(" | ".join(POLICIES), _scheduler_known),
         default="free",
-        help="the placement policy for new files (see unify.md), or an entry point in the group `volgraph.schedulers`",
+        help="the placement policy for new files, or an entry point in the group `volgraph.schedulers`",
     )
     local: tuple[str, ...] = option(
         kinds.words(),

@@ -111,9 +111,9 @@ class Shard(Translator):
     created before the first change of any file, however short, because GlusterFS mounts read zeros without it.
 
     A write that extends a file locks it, as truncate does, so several clients can append to one file. GlusterFS mounts
-    take no such lock: [alongside them](../gluster.md#appending-to-a-sharded-file) this holds only within the first
-    block. A failed write or truncate may leave bytes beyond the end of the file. In the first block, the next append
-    waits 3 seconds for their writer and then makes them part of the file.
+    take no such lock: alongside them this holds only within the first block. A failed write or truncate may leave bytes
+    beyond the end of the file. In the first block, the next append waits 3 seconds for their writer and then makes them
+    part of the file.
 
     The blocks of an unlinked file are removed when the client that unlinked it closes it. If that client dies first,
     another one removes them. Any other client that still has the file open then gets ESTALE beyond the first block. If

@@ -25,8 +25,7 @@ def register(commands: Any) -> None:
         "demo",
         "The demo copies files into a mirror of a local directory and a served one, kills the server"
         " halfway, and heals. It then edits a brick out of band and resolves the conflict. Finally it"
-        " mounts the mirror, if FUSE is available. It runs in a temporary directory and takes less than"
-        " a minute.",
+        " mounts the mirror, if FUSE is available. It runs in a temporary directory, and a lower --files shortens it.",
     )
     parser.add_argument(
         "--files",

@@ -82,7 +82,7 @@ def demo_gluster() -> int:
     if verdicts.broken:
         say(f"\n{len(verdicts.broken)} checks failed: {'; '.join(verdicts.broken)}")
         return 1
-    say("\nAll checks passed. Next: docs/gluster.md.")
+    say("\nAll checks passed. Next: `volgraph status gluster://HOST/VOLUME` on a cluster of your own.")
     return 0
 
 

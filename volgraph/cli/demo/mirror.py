@@ -220,7 +220,7 @@ async def _demo(folder: Path, files_max: int) -> int:
             await _lose_and_heal(volume, folder, server, verdicts, files_max)
         await _keep(folder, server, verdicts)
         await _mount(folder, server, verdicts)
-    return verdicts.conclude("`volgraph --help`, and the examples in README.md")
+    return verdicts.conclude("`volgraph --help`, or `volgraph demo --tree`")
 
 
 @asynccontextmanager
@@ -303,7 +303,7 @@ async def _mount(folder: Path, server: Server, verdicts: Verdicts) -> None:
         try:
             await mount.until("is mounted")
         except anyio.EndOfStream:
-            say("   skipped: this machine cannot mount (see docs/mount.md)")
+            say("   skipped: this machine cannot mount (it needs /dev/fuse, and root or fusermount3)")
             return
         script = f"for day in $(seq {DAYS}); do echo day $day >>diary && sleep 0.02 || exit 1; done"
         say(f"   $ cd photos; {script}")

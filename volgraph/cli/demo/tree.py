@@ -138,7 +138,7 @@ class TreeDemo:
             await self._copy(volume)
             await self._kill_inner_node(volume)
             await self._heal(volume)
-        return self._verdicts.conclude("docs/trees.md")
+        return self._verdicts.conclude("`volgraph explain afr` and `volgraph explain server`")
 
     async def stop_servers(self) -> None:
         for server in self._servers.values():  # before any await, which a second Ctrl-C could interrupt

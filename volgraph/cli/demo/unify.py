@@ -71,7 +71,7 @@ class Demo:
         await self._lose_a_disk()
         await self._drain()
         await self._pictures()
-        return self._verdicts.conclude("docs/unify.md")
+        return self._verdicts.conclude("`volgraph explain unify`")
 
     # --- the scenes --------------------------------------------------------------------------------------------------
 
