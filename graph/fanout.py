@@ -19,6 +19,7 @@ from .translator import Translator
 R = TypeVar("R")
 P = ParamSpec("P")
 Fop = Callable[Concatenate[Any, P], Awaitable[R]]
+"""A fop as an unbound method, such as `Translator.writev`."""
 
 _NO_SPACE = frozenset((errno.ENOSPC, errno.EDQUOT))
 """The disk or the user's quota is full."""
@@ -34,6 +35,7 @@ class Outcome(Generic[R]):
 
     @property
     def ok(self) -> bool:
+        """Whether the fop succeeded on this child."""
         return self.error is None
 
     @property

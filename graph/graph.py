@@ -295,6 +295,7 @@ class Graph(RetiredOptions):
             raise
 
     def unclaim(self) -> None:
+        """Release the disks of all nodes, because the graph is not going to start."""
         self.entered = False
         for node in self.nodes:
             node.unclaim_disk()

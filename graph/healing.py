@@ -147,6 +147,7 @@ class HealReport:
         return f"<HealReport: {len(self.healed) + self.unlisted:,} healed, {left}>"
 
     def add(self, other: HealReport) -> None:
+        """Merge another report into this one."""
         self.healed += other.healed
         self.pending += other.pending
         self.split_brain += other.split_brain
@@ -155,6 +156,7 @@ class HealReport:
 
     @property
     def items(self) -> list[HealItem]:
+        """All items: healed, pending, in split-brain and failed."""
         return [*self.healed, *self.pending, *self.split_brain, *self.failed]
 
     @property

@@ -132,15 +132,18 @@ class Inodes(Generic[C]):
         return self._contexts.get(gfid)
 
     def forget(self, gfid: Gfid) -> None:
+        """Drop the context of an object, unless it is pinned."""
         if gfid not in self._pins:
             self._contexts.pop(gfid, None)
 
     def pin(self, gfid: Gfid) -> C:
+        """Return the context of an object, and keep it until a matching `unpin`."""
         context = self[gfid]
         self._pins[gfid] = self._pins.get(gfid, 0) + 1
         return context
 
     def unpin(self, gfid: Gfid) -> None:
+        """Undo one `pin`."""
         left = self._pins[gfid] - 1
         if left:
             self._pins[gfid] = left
@@ -149,6 +152,7 @@ class Inodes(Generic[C]):
 
     @contextmanager
     def pinned(self, gfid: Gfid) -> Iterator[C]:
+        """Pin the context of an object for the duration of a block, and yield it."""
         context = self.pin(gfid)
         try:
             yield context
@@ -156,6 +160,7 @@ class Inodes(Generic[C]):
             self.unpin(gfid)
 
     def clear(self) -> None:
+        """Drop all contexts, including pinned ones."""
         self._contexts.clear()
         self._pins.clear()
 

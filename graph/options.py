@@ -52,13 +52,16 @@ class Option:
 
     @property
     def required(self) -> bool:
+        """Whether the option has no default."""
         return self.default is attrs.NOTHING
 
     def matches(self, key: str) -> bool:
+        """Return whether a key in a spec names this option."""
         return any(key == known or ("*" in known and fnmatch.fnmatchcase(key, known)) for known in self.keys)
 
     @property
     def keys(self) -> tuple[str, ...]:
+        """The key and its aliases."""
         return (self.key, *self.aliases)
 
     @property
@@ -240,6 +243,7 @@ class Share:
     bytes: int | None = None
 
     def of(self, whole: int) -> int:
+        """Return the number of bytes that this share is of `whole`."""
         return self.bytes if self.bytes is not None else int(whole * (self.percent or 0) / 100)
 
     def __str__(self) -> str:

@@ -24,6 +24,8 @@ class LookedUp:
 
 @define
 class Attributes:
+    """The attributes of an object."""
+
     iatt: Iatt
     xdata: Xdata | None = None
 
@@ -49,6 +51,8 @@ class Made:
 
 @define
 class Removed:
+    """The attributes of the parent directory before and after an entry was removed."""
+
     preparent: Iatt | None = None
     postparent: Iatt | None = None
     xdata: Xdata | None = None
@@ -56,6 +60,8 @@ class Removed:
 
 @define
 class Renamed:
+    """The attributes of a renamed object, and of both parent directories before and after."""
+
     iatt: Iatt
     pre_old_parent: Iatt | None = None
     post_old_parent: Iatt | None = None
@@ -89,6 +95,8 @@ class Data:
 
 @define
 class Written:
+    """The number of bytes written, which may be short, and the file's attributes before and after."""
+
     count: int
     pre: Iatt | None = None
     post: Iatt | None = None
@@ -178,12 +186,16 @@ class Checksums:
 
 @define
 class Sought:
+    """The offset that `seek` found."""
+
     offset: int
     xdata: Xdata | None = None
 
 
 @define
 class Copied:
+    """The number of bytes that `copy_file_range` copied. `pre` and `post` describe the target."""
+
     count: int
     iatt: Iatt | None = None
     pre: Iatt | None = None

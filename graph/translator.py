@@ -31,6 +31,8 @@ FopTable: TypeAlias = Mapping[str, Callable[..., Awaitable[Any]]]
 
 
 class Capability(Enum):
+    """What a node can do for its parent. See `needs`, `loses` and `leaf_capabilities` of `Translator`."""
+
     PARTIAL_WRITES = "writes at any offset"
     XATTRS = "extended attributes"
     XATTROP = "atomic counters in extended attributes"
@@ -40,6 +42,7 @@ class Capability(Enum):
 
 
 EVERYTHING = frozenset(Capability)
+"""The set of all capabilities."""
 
 
 # --- translators ------------------------------------------------------------------------------------------------------
@@ -135,8 +138,11 @@ class Translator(Fops, RetiredHooks):
     children: tuple[Translator, ...] = attrs.field(default=(), converter=_as_tuple)
 
     parents: list[Translator] = attrs.field(init=False, factory=list, repr=False)
+    """The nodes that receive this node's rising events."""
     state: State = attrs.field(init=False, default=State.UNKNOWN, repr=False)
+    """The state that the node last reported with `rise`."""
     down_reason: str = attrs.field(init=False, default="", repr=False)
+    """The reason of its last `ChildDown`, while it is down."""
     type_name: str = attrs.field(init=False, repr=False)
     """The type as written in the spec. For a node built in Python: the class's `type_name`, or else its name."""
     _change_subscribers: dict[Callable[[ObjectsChanged], None], str] = attrs.field(init=False, factory=dict, repr=False)
@@ -235,16 +241,19 @@ class Translator(Fops, RetiredHooks):
 
     @property
     def graph(self) -> GraphServices:
+        """The graph that this node belongs to. Raise RuntimeError if it is not part of one yet."""
         if self._graph is None:
             raise RuntimeError(f"{self.name} is not part of a graph yet")
         return self._graph
 
     @property
     def seams(self) -> Seams:
+        """The graph's clock, randomness, blocking calls and network. Simulations replace them."""
         return (self._graph or self.graph).seams
 
     @property
     def tasks(self) -> Tasks:
+        """The graph's tasks, for work in the background."""
         return (self._graph or self.graph).tasks
 
     @classmethod

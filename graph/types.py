@@ -21,6 +21,7 @@ XValue: TypeAlias = Any
 """An xdata value: int, str, bytes, Gfid, float or Iatt. The wire protocol supports no other types."""
 
 Xdata: TypeAlias = Mapping[str, XValue]
+"""Extra keys that accompany a call or a reply. A node forwards those that it does not know."""
 
 NAME_BYTES_MAX = 255
 """The maximum length of a directory entry's name on Linux."""
@@ -56,6 +57,7 @@ class Gfid(bytes):
 
     @property
     def text(self) -> str:
+        """The gfid in the text form of a UUID."""
         h = self.hex()
         return f"{h[:8]}-{h[8:12]}-{h[12:16]}-{h[16:20]}-{h[20:]}"
 
@@ -71,7 +73,9 @@ class Gfid(bytes):
 
 
 NULL_GFID = Gfid(bytes(16))
+"""Stands for a gfid that is unknown or not assigned yet."""
 ROOT_GFID = Gfid(bytes(15) + b"\x01")
+"""The gfid of the root directory of every volume."""
 
 
 class StatLike(Protocol):
@@ -153,6 +157,7 @@ class Iatt:
 
     @property
     def nlink(self) -> int:
+        """The number of hard links, without the brick's own."""
         return self.st.st_nlink - self.links_hidden
 
     @property
@@ -217,10 +222,12 @@ class Loc:
 
     @property
     def named(self) -> bool:
+        """Whether the location has a name, and not only a gfid."""
         return bool(self.name)
 
 
 ROOT_LOC = Loc(ROOT_GFID)
+"""The location of the root directory."""
 
 
 @define(eq=False)
@@ -316,6 +323,7 @@ class NewAttributes:
 
     @property
     def empty(self) -> bool:
+        """Whether no attribute is set."""
         return attrs.astuple(self) == (None,) * 7
 
 
@@ -340,6 +348,8 @@ class LockCommand(IntEnum):
 
 
 class LockType(IntEnum):
+    """A shared lock, an exclusive lock, or the release of one."""
+
     READ = 0
     WRITE = 1
     UNLOCK = 2
@@ -369,5 +379,6 @@ class Flock:
 
 
 SEEK_DATA = 0
+"""For `seek`: find the next data."""
 SEEK_HOLE = 1
-"""Values for the `what` of the seek fop. They are the wire's numbers, which differ from those of lseek(2)."""
+"""For `seek`: find the next hole. Both values are the wire's numbers, which differ from those of lseek(2)."""

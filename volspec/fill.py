@@ -23,7 +23,9 @@ from .source import FILE_SIZE_MAX, FORBIDDEN_CLASS, WORD_SIZE_MAX, Position, can
 COMMAND_OUTPUT_MAX = 64 << 10
 
 Params = Mapping[str, str | int | os.PathLike[str]]
+"""The values for `${NAME}` in a spec, by name."""
 CommandRunner = Callable[[str], str]
+"""Receives the text of a command in backticks, and returns its output."""
 
 _NAME = r"[A-Za-z_][A-Za-z0-9_.-]*"
 _PIECE = rf"""(?xs)

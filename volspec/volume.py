@@ -32,6 +32,8 @@ class Option:
 
 @attrs.define
 class Volume:
+    """One volume of a spec: its name, type, options and subvolumes, as written."""
+
     name: Word
     type: Word
     options: tuple[Option, ...] = ()

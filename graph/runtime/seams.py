@@ -181,6 +181,8 @@ class Blocking(Protocol):
 
 @define(eq=False)
 class Seams:
+    """A graph's access to time, randomness, blocking calls and the network. Simulations replace all four."""
+
     clock: Clock = field(factory=Clock)
     random: random.Random = field(factory=random.SystemRandom)
     blocking: Blocking = field(factory=Pool)

@@ -125,6 +125,7 @@ class NodeStatus:
 
     @property
     def is_quarantined(self) -> bool:
+        """Whether its cluster refuses to use the node until the operator acts."""
         return bool(self.problems_of(Impact.QUARANTINED))
 
     @property
@@ -133,6 +134,7 @@ class NodeStatus:
         return self.is_up and not self.is_quarantined
 
     def problems_of(self, *impacts: Impact) -> list[Problem]:
+        """Return the node's problems that have one of these impacts."""
         return [problem for problem in self.problems if problem.impact in impacts]
 
     def has(self, code: str) -> bool:

@@ -26,6 +26,8 @@ def admin_of(graph: Graph, client: VolumeAttributes | None = None) -> Admin:
 
 
 class LocalAdmin(Admin):
+    """The `Admin` of a graph that runs in this process."""
+
     def __init__(self, graph: Graph, client: VolumeAttributes | None = None) -> None:
         """`client` resolves paths, and names them in errors. By default one is created when it is needed."""
         self.graph = graph

@@ -30,8 +30,11 @@ from ..vfs.client import run_concurrently
 from .trees import CLEAN_UP_SECONDS, Identity, Reader, Tree, Writer, bytes_in, identity_of
 
 Choose = Callable[[str], bool]
+"""Receives a source path, and returns whether to copy it."""
 Progress = Callable[[str, int], None]
+"""Receives a path and the number of bytes copied since the last call."""
 OnError = Callable[[OSError], object]
+"""Receives the error of an entry that failed. The copy then continues."""
 
 ONTO_ITSELF = "Cannot be copied onto or into itself"
 """The error message for a copy onto or into its source."""

@@ -61,10 +61,12 @@ class VolumeSync(Unpicklable, Blocking):
 
     @property
     def graph(self) -> Graph:
+        """The running graph. Its nodes belong to the volume's event loop."""
         return self._wrapped.graph
 
     @property
     def closed(self) -> bool:
+        """Whether `close` has been called."""
         return self._closed
 
     def walk(

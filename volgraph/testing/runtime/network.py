@@ -128,10 +128,12 @@ class SimNetwork:
                     self.partition(client, server)
 
     def refuse(self, host: str) -> None:
+        """Refuse new connections to a host."""
         note(f"refuse {host}")
         self._refusing.add(host)
 
     def accept_again(self, host: str) -> None:
+        """Undo `refuse`."""
         note(f"accept again {host}")
         self._refusing.discard(host)
 
@@ -152,6 +154,7 @@ class SimNetwork:
         self.crash(host)
 
     def revive(self, host: str) -> None:
+        """Let a killed host use the network again."""
         self._dead.discard(host)
 
     def mend(self, one: str | None = None, other: str | None = None) -> None:
@@ -171,6 +174,7 @@ class SimNetwork:
     # --- for hosts and connections -----------------------------------------------------------------------------------
 
     def delay(self) -> float:
+        """Draw a random network delay, in seconds."""
         return self._rng.uniform(*self._delay)
 
     def transit_time(self, sender: str, receiver: str) -> float:
@@ -182,6 +186,7 @@ class SimNetwork:
         return max(0.0, self._frozen_until.get(host, 0.0) - now())
 
     def apart(self, one: str, other: str) -> bool:
+        """Return whether a partition separates two hosts."""
         return frozenset((one, other)) in self._apart
 
     def pieces(self, data: bytes) -> list[bytes]:

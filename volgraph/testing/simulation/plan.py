@@ -98,6 +98,7 @@ class Tree:
 
 
 def brick(name: str) -> Tree:
+    """Return a leaf: an in-memory brick."""
     return Tree(name)
 
 
@@ -109,10 +110,12 @@ def afr(
     laggard_timeout: float = 0.0,
     replicate: str = "",
 ) -> Tree:
+    """Return a mirror of the children. The keywords set the corresponding options of cluster/afr."""
     return Tree(name, AFR, children, quorum, None, strict, laggard_timeout, replicate)
 
 
 def unify(name: str, *children: Tree, namespace: Tree) -> Tree:
+    """Return a cluster/unify of the children, with its directory tree on `namespace`."""
     return Tree(name, UNIFY, children, namespace=namespace)
 
 

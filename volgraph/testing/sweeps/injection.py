@@ -95,6 +95,7 @@ class Fate:
 
 
 OK: Final = Fate(FateKind.OK)
+"""The child executes the fop and replies normally."""
 REQUEST_LOST: Final = Fate(FateKind.REQUEST_LOST)
 """The fop never reaches the child. The caller gets ENOTCONN, and the child releases the caller's locks."""
 REPLY_LOST: Final = Fate(FateKind.REPLY_LOST)
@@ -221,6 +222,7 @@ class Fated(Translator):
                 _hand_on(self.tasks.coming(answer) if type(answer) is not ReadyReply else answer, coming)
 
     def come_up(self) -> None:
+        """Make the child reachable again, and report that to the parents."""
         note(f"{self.name} comes up")
         self.reachable = True
         self.rise(ChildUp(self))

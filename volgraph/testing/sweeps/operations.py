@@ -190,6 +190,7 @@ def of_contents(name: str, perform: Perform, after: bytes, prepare: Prepare = a_
 
 
 WRITEV = of_contents("writev", write, WRITTEN)
+"""The operation that writes to an existing file."""
 WRITE_AND_LEAVE = of_contents("writev and leave", write_and_leave, WRITTEN, dies=True)
 WRITE_AND_REST = of_contents("writev and rest", write_and_leave, WRITTEN)
 WRITE_AND_STOP = of_contents("writev and stop", write_and_stop, WRITTEN)
@@ -205,6 +206,7 @@ WRITE_ALL = of_contents(
     also=(short(1), short(5)),
 )
 APPEND = of_contents("append", append, OLD + NEW, a_file_to_append_to)
+"""The operation that appends to an existing file."""
 APPEND_ALL = of_contents(
     "append until all is written",
     write_all,
@@ -321,6 +323,7 @@ def making(name: str, make: Callable[[Translator], Awaitable[object]]) -> Operat
 
 
 CREATE = Operation("create", nothing, create, partial(gfid_at, place=PATH), None, FILE_GFID)
+"""The operation that creates a file."""
 MKNOD = making("mknod", lambda top: top.mknod(requesting(OTHER_GFID), PATH, FIFO, 0, 0))
 MAKE_WHOLE = Operation(
     "mknod with contents",
