@@ -1,7 +1,7 @@
-"""A mirror of two directories. mirror.vol and mirror.yaml say the same.
+"""A mirror of two directories. mirror.vol and mirror.yaml define the same stack.
 
-Run it with: python mirror.py FOLDER
-FOLDER has the directories a and b. Without it, /srv is used.
+Run it with: python mirror.py [DIR]
+DIR must contain the directories a and b. It defaults to /srv.
 """
 
 import asyncio
@@ -24,5 +24,5 @@ async def main(folder: str = "/srv") -> None:
 
 if __name__ == "__main__":
     if len(sys.argv) > 2:
-        sys.exit("usage: python mirror.py [FOLDER], which has the directories a and b")
+        sys.exit("usage: python mirror.py [DIR], where DIR contains the directories a and b")
     asyncio.run(main(*map(os.path.abspath, sys.argv[1:])))

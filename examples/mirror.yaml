@@ -1,4 +1,4 @@
-# A mirror of two directories. mirror.vol and mirror.py say the same.
+# A mirror of two directories. mirror.vol and mirror.py define the same stack.
 
 volumes:
   a:

@@ -1,4 +1,4 @@
-"""A pandas table on a GlusterFS volume, without a mount, that goes on while a server is down.
+"""Write and read a pandas table on a GlusterFS volume, without a mount, while servers stop and start.
 
 Run it with: python pandas_glusterfs.py gluster://HOST/VOLUME
 """

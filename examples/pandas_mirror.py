@@ -1,6 +1,7 @@
-"""A pandas table on a mirror that loses a disk, and gets it back.
+"""Write and read a pandas table on a mirror while one replica goes offline, then heal it.
 
-Run it with: python pandas_mirror.py FOLDER, which has the directories a and b.
+Run it with: python pandas_mirror.py DIR
+DIR must contain the directories a and b.
 """
 
 import os
@@ -18,7 +19,7 @@ def main(folder: str) -> None:
     fs = fsspec.filesystem("volgraph", **volume)
     table = pandas.DataFrame({"city": ["Oslo", "Rome"], "degrees": [3, 14]})
     table.to_parquet("volgraph:///monday.parquet", storage_options=volume)
-    fs.close()  # as if the program had ended
+    fs.close()  # as if the process had exited
     os.rename(f"{folder}/b", f"{folder}/lost")
     print(pandas.read_parquet("volgraph:///monday.parquet", storage_options=volume))
     table.to_parquet("volgraph:///tuesday.parquet", storage_options=volume)
@@ -27,4 +28,4 @@ def main(folder: str) -> None:
     print("all files are on both disks again:", fs.volume.heal().clean)
 
 
-main(sys.argv[1]) if len(sys.argv) == 2 else sys.exit("usage: python pandas_mirror.py FOLDER, with directories a and b")
+main(sys.argv[1]) if len(sys.argv) == 2 else sys.exit("usage: python pandas_mirror.py DIR, with directories a and b")
