@@ -13,15 +13,18 @@ export PYTHONDONTWRITEBYTECODE :=
 VENV := .venv
 BIN := $(VENV)/bin
 READY := $(VENV)/ready
+DOCS_READY := $(VENV)/docs-ready
 PYTEST = $(BIN)/python -m pytest -q -rfEs -n $(JOBS)
 PIP := python -m pip --disable-pip-version-check
 NEWEST := .venv-newest
 OLDEST := .venv-oldest
 TEST_EXTRAS := cli,fast,fsspec,test,programs
 EXTRAS := $(TEST_EXTRAS),dev
-FSSPEC_TESTS := tests/integration/api/test_fsspec*.py tests/integration/api/test_programs.py
+# In pins.txt, this line precedes the packages that only the `docs` extra needs.
+DOCS_PINS := \# only for make docs
+FSSPEC_TESTS := tests/integration/fsspec
 
-.PHONY: demo test test-unit test-rest check format bench interop soak matrix oldest newest pins
+.PHONY: demo test test-unit test-rest check format docs reference bench interop soak matrix oldest newest pins
 
 demo: $(READY)
 	@$(BIN)/volgraph demo $(ARGS)
@@ -43,6 +46,14 @@ check: $(READY)
 format: $(READY)
 	@$(BIN)/ruff check --fix .
 	@$(BIN)/ruff format .
+
+# Builds the manual into build/site. Any warning, such as a broken link, is an error. ruff formats the signatures.
+docs: $(DOCS_READY)
+	@NO_MKDOCS_2_WARNING=1 $(BIN)/python -m mkdocs build --strict $(ARGS)
+
+# Rewrites the pages of docs/reference that are generated from the code and committed.
+reference: $(READY)
+	@$(BIN)/python -m docs.tools.generate
 
 bench: $(READY)
 	@$(BIN)/python -m benchmarks $(ARGS)
@@ -91,9 +102,13 @@ newest:
 	@$(PYTHON) -m venv --clear $(NEWEST)
 	@$(NEWEST)/bin/$(PIP) install -qq --upgrade setuptools
 	@$(NEWEST)/bin/$(PIP) install -qq --no-build-isolation -e '.[$(EXTRAS)]'
-	@$(NEWEST)/bin/$(PIP) list --format=freeze --exclude-editable --exclude pip >$(NEWEST)/pins.txt
+	@$(NEWEST)/bin/$(PIP) list --format=freeze --exclude-editable --exclude pip >$(NEWEST)/test-pins.txt
+	@$(NEWEST)/bin/$(PIP) install -qq --no-build-isolation -c $(NEWEST)/test-pins.txt -e '.[docs]'
+	@{ cat $(NEWEST)/test-pins.txt; echo '$(DOCS_PINS)'; \
+	    $(NEWEST)/bin/$(PIP) list --format=freeze --exclude-editable --exclude pip | grep -vxFf $(NEWEST)/test-pins.txt; \
+	} >$(NEWEST)/pins.txt
 	@diff pins.txt $(NEWEST)/pins.txt | grep '^[<>]' || echo "the pinned versions are the newest"
-	@$(MAKE) --no-print-directory test test-rest VENV=$(NEWEST) READY=
+	@$(MAKE) --no-print-directory test test-rest docs VENV=$(NEWEST) READY= DOCS_READY=
 
 # From the oldest Python: what is released for it runs on the later ones, but not the other way round.
 pins:
@@ -104,13 +119,13 @@ pins:
 exit_unless_311 := import sys; sys.exit(sys.version_info[:2] != (3, 11))
 print_executable := import os, sys; print(os.path.realpath(sys.executable))
 
-# Prints each requirement of pyproject.toml with `==` for `>=`. An extra may raise a bound. The `dev` tools run no test.
+# Prints each requirement of pyproject.toml with `==` for `>=`. An extra may raise a bound. `dev` and `docs` run no test.
 define LOWEST_VERSIONS
 import sys, tomllib
 with open("pyproject.toml", "rb") as file:
     toml = tomllib.load(file)
 extras = toml["project"]["optional-dependencies"]
-del extras["dev"]
+del extras["dev"], extras["docs"]
 lowest = {}
 for requirement in sum(extras.values(), toml["build-system"]["requires"] + toml["project"]["dependencies"]):
     name, _, version = requirement.partition(">=")
@@ -133,6 +148,12 @@ endef
 $(READY): pyproject.toml pins.txt
 	@$(check_python)
 	@$(BIN)/$(PIP) --version >/dev/null 2>&1 || $(PYTHON) -m venv --clear $(VENV)
-	@$(BIN)/$(PIP) install -qq --no-deps -r pins.txt
+	@sed '/^$(DOCS_PINS)/,$$d' pins.txt >$(VENV)/test-pins.txt
+	@$(BIN)/$(PIP) install -qq --no-deps -r $(VENV)/test-pins.txt
 	@$(BIN)/$(PIP) install -qq --no-index --no-build-isolation -e '.[$(EXTRAS)]'
+	@touch $@
+
+$(DOCS_READY): $(READY)
+	@$(BIN)/$(PIP) install -qq --no-deps -r pins.txt
+	@$(BIN)/$(PIP) install -qq --no-index --no-build-isolation -e '.[docs]'
 	@touch $@

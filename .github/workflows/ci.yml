@@ -24,7 +24,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: [check, test, oldest]
+        target: [check, test, oldest, docs]
     steps:
       - uses: actions/checkout@v4
         with:

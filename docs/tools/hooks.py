@@ -1,0 +1,71 @@
+"""MkDocs hooks that make links from the manual to the rest of the repository work in the built site.
+
+Pages link to source files and examples by relative path. Each such file becomes a page below `repository/`: Markdown as
+it is, and any other text file as a highlighted listing.
+"""
+
+import os
+import re
+from pathlib import Path
+
+from mkdocs.config.defaults import MkDocsConfig
+from mkdocs.structure.files import File, Files
+from mkdocs.structure.pages import Page
+
+DOCS = Path(__file__).resolve().parents[1]
+ROOT = DOCS.parent
+MIRROR = "repository"
+IN_NAVIGATION = ("examples/README.md", "benchmarks/README.md", "CONTRIBUTING.md", "SECURITY.md")
+LANGUAGES = {".py": "python", ".yaml": "yaml", ".yml": "yaml", ".toml": "toml", ".sh": "sh", ".service": "ini"}
+
+LINK = re.compile(r"^ *```.*?^ *```|\]\((?P<path>[^)\s#:]+)(?=[#)])", re.MULTILINE | re.DOTALL)
+"""Matches the path of a relative link. It also matches fenced code, without a path, so that code is left alone."""
+
+origins: dict[str, Path] = {}
+"""The file in the repository for each page, by the page's path in the site."""
+
+
+def site_path(file: Path) -> str:
+    if file.is_relative_to(DOCS) and not file.is_relative_to(DOCS / "tools"):
+        return file.relative_to(DOCS).as_posix()
+    visible = "/".join(part.lstrip(".") for part in file.relative_to(ROOT).parts)  # MkDocs skips dot files
+    return f"{MIRROR}/{visible}" + ("" if file.suffix == ".md" else ".md")
+
+
+def target_of(link: re.Match[str], page: Path) -> Path | None:
+    """Return the file of the repository that a link leads to. MkDocs reports the links that lead to none."""
+    target = (page.parent / (link["path"] or "")).resolve()
+    return target if target.is_file() and target.is_relative_to(ROOT) else None
+
+
+def listing(file: Path) -> str:
+    code = f"``````{LANGUAGES.get(file.suffix, 'text')}\n{file.read_text()}\n``````"
+    return f"---\nsearch:\n  exclude: true\nhide: [toc]\n---\n# `{file.relative_to(ROOT)}`\n\n{code}\n"
+
+
+def on_files(files: Files, config: MkDocsConfig) -> Files:
+    origins.clear()
+    pending = [DOCS / file.src_uri for file in files.documentation_pages()] + [ROOT / name for name in IN_NAVIGATION]
+    while pending:
+        file = pending.pop()
+        path, is_page = site_path(file), file.suffix == ".md"
+        if path in origins:
+            continue
+        origins[path] = file
+        if path.startswith(f"{MIRROR}/"):
+            files.append(File.generated(config, path, content=file.read_text() if is_page else listing(file)))
+        if is_page:
+            pending += filter(None, (target_of(link, file) for link in LINK.finditer(file.read_text())))
+    return files
+
+
+def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
+    origin = origins[page.file.src_uri]
+
+    def relocated(link: re.Match[str]) -> str:
+        target = target_of(link, origin)
+        if target is None:
+            return link[0]
+        return f"]({os.path.relpath(site_path(target), os.path.dirname(page.file.src_uri) or '.')}"
+
+    return LINK.sub(relocated, markdown) if origin.suffix == ".md" else markdown

@@ -1,0 +1,143 @@
+# `make docs` builds the site into build/site. It can be browsed without a web server.
+site_name: volgraph
+site_description: Storage stacks from async translators
+site_dir: build/site
+use_directory_urls: false
+strict: true
+
+nav:
+  - Overview: index.md
+  - Guide:
+      - Quickstart: guide/quickstart.md
+      - Concepts: guide/concepts.md
+      - The library:
+          - guide/stacks.md
+          - guide/writing-translators.md
+          - guide/testing-kit.md
+          - guide/crash-testing.md
+      - Using a volume:
+          - guide/python.md
+          - guide/command-line.md
+          - guide/mount.md
+          - guide/fsspec.md
+      - Running a volume:
+          - guide/servers.md
+          - guide/unify.md
+          - guide/glusterfs.md
+          - guide/operations.md
+          - guide/troubleshooting.md
+          - upgrading.md
+      - What to expect:
+          - guide/guarantees.md
+          - limits.md
+          - Security: repository/SECURITY.md
+          - Benchmarks: repository/benchmarks/README.md
+      - Examples: repository/examples/README.md
+  - Reference:
+      - Python API:
+          - Overview: reference/api.md
+          - reference/api/volumes.md
+          - reference/api/status.md
+          - reference/api/specs.md
+          - reference/api/translator.md
+          - reference/api/types.md
+          - reference/api/admin.md
+          - reference/api/testing.md
+      - Interfaces:
+          - reference/commands.md
+          - reference/specs.md
+          - reference/options.md
+          - reference/fops.md
+          - reference/contracts.md
+      - Translators:
+          - Overview: reference/translators/README.md
+          - reference/translators/cluster-afr.md
+          - reference/translators/cluster-distribute.md
+          - reference/translators/cluster-unify.md
+          - reference/translators/debug-delay-gen.md
+          - reference/translators/debug-error-gen.md
+          - reference/translators/debug-trace.md
+          - reference/translators/features-index.md
+          - reference/translators/features-locks.md
+          - reference/translators/features-read-only.md
+          - reference/translators/features-shard.md
+          - reference/translators/features-snapview-client.md
+          - reference/translators/features-utime.md
+          - reference/translators/performance-pass-through.md
+          - reference/translators/protocol-client.md
+          - reference/translators/protocol-server.md
+          - reference/translators/protocol-spec-watch.md
+          - reference/translators/storage-memory.md
+          - reference/translators/storage-posix.md
+  - Design:
+      - architecture.md
+      - design/replication.md
+      - design/healing.md
+      - design/bricks.md
+      - design/unify.md
+      - design/wire.md
+      - design/failures.md
+      - design/fast-paths.md
+      - design/sharing.md
+  - Contributing: repository/CONTRIBUTING.md
+
+exclude_docs: /tools/
+not_in_nav: /repository/
+
+validation:
+  omitted_files: warn
+  absolute_links: warn
+  unrecognized_links: warn
+  anchors: warn
+
+theme:
+  name: material
+  font: false # no requests to a font service
+  icon:
+    logo: material/file-tree
+  features: [navigation.tabs, navigation.sections, navigation.footer, content.code.copy, toc.follow]
+  palette:
+    - media: "(prefers-color-scheme: light)"
+      scheme: default
+    - media: "(prefers-color-scheme: dark)"
+      scheme: slate
+extra_css: [assets/site.css]
+
+markdown_extensions:
+  - tables
+  - toc:
+      permalink: true
+      slugify: !!python/object/apply:pymdownx.slugs.slugify {kwds: {case: lower}} # the same anchors as on GitHub
+  - pymdownx.highlight
+  - pymdownx.superfences:
+      custom_fences:
+        - name: mermaid
+          class: mermaid
+          format: !!python/name:pymdownx.superfences.fence_code_format
+
+hooks: [docs/tools/hooks.py]
+
+plugins:
+  - search
+  - mkdocstrings:
+      handlers:
+        python:
+          paths: [.]
+          options:
+            extensions: [docs/tools/attrs_fields.py]
+            docstring_style: null # plain Markdown
+            filters: ["!^_"]
+            heading_level: 3
+            members_order: source
+            group_by_category: false
+            merge_init_into_class: true
+            separate_signature: true
+            line_length: 100
+            show_bases: false
+            show_if_no_docstring: true
+            show_labels: true
+            show_overloads: false
+            show_root_heading: true
+            show_signature_annotations: true
+            show_source: false
+            signature_crossrefs: true
