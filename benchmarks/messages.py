@@ -56,7 +56,7 @@ class Messages:
         await answered(folder, self._look_up(loc, *self.top.children))
         making = call.with_xdata({"gfid-req": fd.gfid})
         await self._change(copies, call, "create", making, loc, fd.flags | os.O_CREAT | os.O_EXCL, 0o644, 0, fd)
-        keys, flock = copies.copies.keys, InodeLock.for_data(fd).flock
+        keys, flock = copies.replicas.keys, InodeLock.for_data(fd).flock
         for fop, *args in (
             ("finodelk", copies.name, fd, LockCommand.SET, flock),
             ("fxattrop", fd, XattropKind.ADD_ARRAY, keys.pre_op(Kind.DATA, False)),
@@ -95,7 +95,7 @@ class Messages:
         return to_each(copies, "lookup", Call(attributes=False), Loc(parent=ROOT_GFID, name=FOLDER[1:].encode()))
 
     def _look_up(self, loc: Loc, *sets: Any) -> list[Awaitable[Any]]:
-        calls = [(copies, Call(xdata={**OF_ANY, **copies.copies.keys.asked}, attributes=False)) for copies in sets]
+        calls = [(copies, Call(xdata={**OF_ANY, **copies.replicas.keys.asked}, attributes=False)) for copies in sets]
         return [answer for copies, call in calls for answer in to_each(copies, "lookup", call, loc)]
 
     async def _lock_name(self, copies: Afr, call: Call, loc: Loc, layout: LockType, name: EntryLockCommand) -> None:
@@ -107,7 +107,7 @@ class Messages:
 
     async def _change(self, copies: Afr, call: Call, fop: str, caller: Call, loc: Loc, *args: Any) -> None:
         """A change of a name, in its transaction."""
-        keys, lock = copies.copies.keys, ("entrylk", call, copies.name, self.folder, loc.name)
+        keys, lock = copies.replicas.keys, ("entrylk", call, copies.name, self.folder, loc.name)
         for step in (
             (*lock, EntryLockCommand.TRY, LockType.WRITE),
             ("xattrop", call, self.folder, XattropKind.ADD_ARRAY, keys.pre_op(Kind.ENTRY, False)),

@@ -136,7 +136,7 @@ def test_a_heal_finds_what_the_real_healer_has_marked_since_it_began(
     monkeypatch.setattr(HealDaemon, "candidates", only_the_root)
     with volgraph.open_sync(volume.url) as vol:
         afr = vol.graph.find(Afr)[0]
-        wait_until(lambda: len(afr.copies.up) == 3, "the brick is back")
+        wait_until(lambda: len(afr.replicas.up) == 3, "the brick is back")
         vol.heal()
     assert (volume.bricks[1] / "f").read_bytes() == b"new"
 

@@ -158,7 +158,7 @@ async def told(volume: volgraph.Volume, number: int, state: State) -> None:
     mirror = volume.graph.node("mirror")
     assert isinstance(mirror, Afr)
     with anyio.fail_after(HANG_SECONDS):
-        while (number in mirror.copies.up) is not (state is State.UP):
+        while (number in mirror.replicas.up) is not (state is State.UP):
             await volume.graph.next_change()
 
 

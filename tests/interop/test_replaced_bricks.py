@@ -26,7 +26,7 @@ def replace(volume, number):
 
 def wait_for_all(vol):
     (afr,) = vol.graph.find(Afr)
-    wait_until(lambda: len(afr.copies.up) == len(afr.children), "all bricks take part")
+    wait_until(lambda: len(afr.replicas.up) == len(afr.children), "all bricks take part")
 
 
 def test_names_that_are_used_on_the_new_brick_alone_take_nothing_from_the_old_one(cluster):

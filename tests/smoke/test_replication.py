@@ -55,7 +55,7 @@ async def test_a_killed_server_is_healed_after_its_restart(tmp_path):
     with Served.brick(bricks[0]) as a, Served.brick(bricks[1]) as b:
         top = Afr("mirror", [client("a", a), client("b", b)], self_heal_daemon=False)
         async with volgraph.open(top, wait=60) as vol:
-            await until(lambda: len(top.copies.up) == 2, "both replicas")
+            await until(lambda: len(top.replicas.up) == 2, "both replicas")
             await fill(vol)
             await top.rest()
             b.kill()
@@ -63,7 +63,7 @@ async def test_a_killed_server_is_healed_after_its_restart(tmp_path):
             assert (bricks[1] / "removed").exists()
 
             b.start()
-            await until(lambda: len(top.copies.up) == 2, "replica b")
+            await until(lambda: len(top.replicas.up) == 2, "replica b")
             assert (await vol.heal()).clean
 
     for brick in bricks:

@@ -184,7 +184,7 @@ async def test_what_the_background_healer_mends_meanwhile_counts_as_healed(anyio
         for number in range(20):
             await vol.write_bytes(f"/{number}", b"new text")
         b.turn(off=False)
-        while top.crawler.at_work is None:
+        while top.crawler.heal_progress is None:
             await anyio.lowlevel.checkpoint()
         report = await vol.heal()
         again = await vol.heal()

@@ -105,7 +105,10 @@ ONLY_A_STAR = "No such file or directory (rm expands only *; for other patterns 
 
 class NamespaceOps(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no types
     auto_mkdir: bool
-    _shared: SharedVolume
+
+    @property
+    def _shared(self) -> SharedVolume:
+        raise NotImplementedError
 
     @property
     def _vol(self) -> Volume:

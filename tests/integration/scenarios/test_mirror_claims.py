@@ -176,14 +176,14 @@ async def test_a_change_outlives_the_second_server_after_another_program_has_hea
         await volume.mkdir("/missed")
         one.start()
         with anyio.fail_after(HANG_SECONDS):
-            while len(volume.graph.top.copies.up) < 2:
+            while len(volume.graph.top.replicas.up) < 2:
                 await volume.graph.next_change()
             await volume.mkdir("/blamed")
             async with volgraph.open(client_mirror(one, two)) as other:
                 await heal(other)
                 while (await health_of(other.graph)).verdict != "healthy":  # noqa: ASYNC110 (as a person does)
                     await anyio.sleep(0.02)
-        assert volume.graph.top.copies.last_readable(ROOT_GFID) != {1}
+        assert volume.graph.top.replicas.last_readable(ROOT_GFID) != {1}
         two.kill()  # the program does not know it yet
         await volume.mkdir("/last")
 

@@ -32,7 +32,7 @@ from volgraph.translators.cluster.afr.membership.outdated import LastUse
 from volgraph.translators.cluster.afr.read.readdir import JoinedListing
 from volgraph.translators.cluster.afr.reconcile import entry as judge
 from volgraph.translators.cluster.afr.reconcile.policy import Policy
-from volgraph.translators.cluster.afr.replicas import Copies
+from volgraph.translators.cluster.afr.replicas import Replicas
 from volgraph.translators.cluster.afr.txn import transaction
 from volgraph.translators.cluster.afr.txn.dir_write import NameChange
 from volgraph.translators.storage.memory import Memory, MemoryStore
@@ -282,7 +282,7 @@ async def made(afr: Afr, number: int) -> None:
 
 
 def who_is_not_in_the_spec_misses_nothing() -> AbstractContextManager[object]:
-    return mock.patch.object(Copies, "left_out", frozenset())
+    return mock.patch.object(Replicas, "left_out", frozenset())
 
 
 async def a_copy_that_is_left_out() -> None:
@@ -308,7 +308,7 @@ async def a_copy_with_a_new_name() -> None:
         await made(afr, 2)
     async with opened(stores, names=("b0", "usb-disk")) as afr:
         await afr.lookup(Call(), ROOT_LOC)
-        must(afr.copies.known_readable(ROOT_GFID) == {0}, "I08", "an old copy is read under its new name")
+        must(afr.replicas.known_readable(ROOT_GFID) == {0}, "I08", "an old copy is read under its new name")
 
 
 def a_disk_is_never_older_than_it_was() -> AbstractContextManager[object]:
@@ -323,12 +323,12 @@ async def a_disk_that_is_restored() -> None:
     async with opened(stores) as afr:
         await made(afr, 2)
     async with opened([stores[0], backup]) as afr:
-        must(afr.copies.up == {0}, "I08", "an older state is taken for a good copy")
+        must(afr.replicas.up == {0}, "I08", "an older state is taken for a good copy")
 
 
 def each_copy_keeps_its_place_for_ever() -> AbstractContextManager[object]:
     def by_the_spec(known: MembershipMonitor, child: int) -> Sequence[int]:
-        return range(len(known._afr.copies.keys.pending))
+        return range(len(known._afr.replicas.keys.pending))
 
     return mock.patch.object(MembershipMonitor, "positions_on", by_the_spec)
 
@@ -343,7 +343,7 @@ async def a_copy_that_is_forgotten_beside_a_program() -> None:
             await command.take_out("b0")
         for child in (0, 1, 2, 0, 1, 2):
             afr.monitor.probe(child)
-        must(afr.copies.up == {0, 1, 2}, "I08", "a good copy is taken for an older state")
+        must(afr.replicas.up == {0, 1, 2}, "I08", "a good copy is taken for an older state")
 
 
 def a_copy_that_is_back_passes_no_milestone() -> AbstractContextManager[object]:
@@ -361,7 +361,7 @@ async def a_snapshot_that_is_put_back_soon() -> None:
         one.bricks[1].store = snapshot
         one.connections[1].come_up()
         await anyio.sleep(1)
-        must(1 not in one.afr.copies.up, "I08", "an older state is taken for a good copy")
+        must(1 not in one.afr.replicas.up, "I08", "an older state is taken for a good copy")
 
 
 def all_on_an_old_disk_is_old() -> AbstractContextManager[object]:

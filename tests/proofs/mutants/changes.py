@@ -170,7 +170,7 @@ def clears_dirty_before_it_blames() -> Iterator[None]:
     telling = Transaction._add_to_counters
 
     def in_two_steps(self: Transaction, marked: Any, owed: Any, update: Update) -> Any:
-        dirty, values = self.afr.copies.keys.dirty, update.values
+        dirty, values = self.afr.replicas.keys.dirty, update.values
         if len(values) < 2 or dirty not in values:
             yield from telling(self, marked, owed, update)
             return
@@ -231,7 +231,7 @@ def counts_on_pre_ops_that_failed() -> Iterator[None]:
     def pre_op(self: Transaction) -> Any:
         self.pre_op_done = True
         for target in self.marked:
-            yield self.update_phase("pre-op", self.live, target, Update(self.afr.copies.keys.pre_op(self.kind)))
+            yield self.update_phase("pre-op", self.live, target, Update(self.afr.replicas.keys.pre_op(self.kind)))
         return True
 
     with mock.patch.object(Transaction, "_pre_op", pre_op):

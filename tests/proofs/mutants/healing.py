@@ -32,13 +32,13 @@ def heals_without_those_who_are_away() -> Iterator[None]:
     inspect = HealContext.inspect
 
     async def with_those_there(self: HealContext) -> None:
-        if len(self.afr.copies.up) == len(self.afr.children):
+        if len(self.afr.replicas.up) == len(self.afr.children):
             await inspect(self)
             return
         for child, outcome in (await look(self.afr, self.call, self.loc)).items():
             if outcome.value is not None:
-                record = Changelog.read(self.afr.copies.keys, outcome.value.xdata)
-                said = dict(zip(self.afr.copies.keys.pending, record.pending, strict=True))
+                record = Changelog.read(self.afr.replicas.keys, outcome.value.xdata)
+                said = dict(zip(self.afr.replicas.keys.pending, record.pending, strict=True))
                 await self.store(clear(said), [child])
         self.copies = {}
 

@@ -40,7 +40,7 @@ def does_not_blame_who_is_fenced() -> Iterator[None]:
     happened = Transaction.happened
 
     def spared(self: Transaction, blame: frozenset[int]) -> None:
-        happened(self, blame - self.afr.laggards.fenced)
+        happened(self, blame - self.afr.fencing.fenced)
 
     with mock.patch.object(Transaction, "happened", spared):
         yield

@@ -21,7 +21,7 @@ from volgraph.translators.cluster.afr import Afr
 from volgraph.translators.cluster.afr.assembly import Assembly
 from volgraph.translators.cluster.afr.locks.internal import EntryLock
 from volgraph.translators.cluster.afr.locks.posix import ApplicationLocks
-from volgraph.translators.cluster.afr.replicas import Copies
+from volgraph.translators.cluster.afr.replicas import Replicas
 from volgraph.translators.cluster.afr.txn.dir_write import EntryClaim
 from volgraph.translators.cluster.afr.txn.eager_lock import OpenTransaction, OpenTransactions
 from volgraph.translators.cluster.afr.txn.transaction import Transaction
@@ -104,7 +104,7 @@ async def locks_that_are_lost_once() -> None:
 
 
 def all_changes_have_one_owner() -> AbstractContextManager[object]:
-    return mock.patch.object(Copies, "new_lock_owner", return_value=b"zero")
+    return mock.patch.object(Replicas, "new_lock_owner", return_value=b"zero")
 
 
 async def two_changes_that_overtake_each_other() -> None:
@@ -205,7 +205,7 @@ def waits_for_every_child() -> AbstractContextManager[object]:
     tell = Assembly._notify_parents
 
     def late(self: Assembly, better: bool) -> None:
-        if all(member.heard for member in self.copies.members):
+        if all(member.heard for member in self.replicas.members):
             tell(self, better)
 
     return mock.patch.object(Assembly, "_notify_parents", late)

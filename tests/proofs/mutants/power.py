@@ -74,7 +74,7 @@ async def blame_that_a_loss_of_power_brings_back() -> None:
 
 def a_pair_is_suspect_only_where_both_are() -> AbstractContextManager[object]:
     def decisive(self: UncleanReplicas) -> bool:
-        return bool(self.children) and not self._copies.up - self.children
+        return bool(self.children) and not self._replicas.up - self.children
 
     return mock.patch.object(UncleanReplicas, "decisive", property(decisive))
 
@@ -130,7 +130,7 @@ async def what_a_pair_below_a_unify_has_lost() -> None:
 
 def trusts_whom_it_is_told_to() -> AbstractContextManager[object]:
     async def trusted(afr: Afr, *_: object) -> Acknowledged:
-        for child in sorted(afr.suspects.children):
+        for child in sorted(afr.unclean.children):
             await resync._trust(afr, child)
         return Acknowledged()
 
@@ -196,8 +196,8 @@ def blames_suspects_on_record() -> Iterator[None]:
 
     async def owing(afr: Afr) -> None:
         await before(afr)
-        for child in sorted(afr.suspects.being_recopied):
-            await blame_everything(afr, child, afr.copies.up - afr.suspects.children)
+        for child in sorted(afr.unclean.rebuilding):
+            await blame_everything(afr, child, afr.replicas.up - afr.unclean.children)
 
     with mock.patch.object(daemon, "before_full_heal", owing):
         yield

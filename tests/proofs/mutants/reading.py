@@ -20,7 +20,7 @@ from volgraph.translators.cluster.afr.locks.open_fds import OpenFiles
 from volgraph.translators.cluster.afr.read import inode_read, inspection, lookup
 from volgraph.translators.cluster.afr.reconcile.entry import DirEntry, Judging, Selection
 from volgraph.translators.cluster.afr.replica_set import ReplicaSet
-from volgraph.translators.cluster.afr.replicas import Copies, Inspection
+from volgraph.translators.cluster.afr.replicas import Inspection, Replicas
 
 
 async def blamed_by_each_other(one: Person, gfid: Gfid, kind: Kind) -> None:
@@ -67,7 +67,7 @@ async def a_name_that_one_copy_missed() -> None:
 
 
 def split_brain_is_no_error() -> AbstractContextManager[object]:
-    return mock.patch.object(inspection, "raise_no_good_copy", lambda afr, gfid: frozenset(afr.copies.up))
+    return mock.patch.object(inspection, "raise_no_good_copy", lambda afr, gfid: frozenset(afr.replicas.up))
 
 
 async def opening_what_is_split() -> None:
@@ -157,7 +157,7 @@ async def a_write_that_fails_while_a_read_is_on_its_way() -> None:
 
 
 def who_missed_a_write_is_read_on() -> AbstractContextManager[object]:
-    return mock.patch.object(Copies, "missed", return_value=None)
+    return mock.patch.object(Replicas, "missed", return_value=None)
 
 
 async def a_write_that_the_read_child_missed() -> None:
@@ -175,8 +175,8 @@ def a_rename_makes_every_copy_good() -> Iterator[None]:
 
     async def renamed(self: Afr, call: Call, old: Loc, new: Loc) -> Renamed:
         reply = await rename(self, call, old, new)
-        state = self.copies.inodes[reply.iatt.gfid]
-        state.generation, state.readable = self.copies.generation, frozenset(self.copies.up)
+        state = self.replicas.inodes[reply.iatt.gfid]
+        state.generation, state.readable = self.replicas.generation, frozenset(self.replicas.up)
         return reply
 
     with mock.patch.object(Afr, "rename", renamed):
@@ -201,8 +201,8 @@ def who_cannot_be_asked_is_never_good_again() -> Iterator[None]:
         try:
             return await inspect(afr, call, gfid)
         except OSError:
-            state = afr.copies.inodes[gfid]
-            state.generation, state.readable = afr.copies.generation, frozenset()
+            state = afr.replicas.inodes[gfid]
+            state.generation, state.readable = afr.replicas.generation, frozenset()
             raise
 
     with mock.patch.object(inspection, "inspect", once):
@@ -224,7 +224,7 @@ async def a_moment_in_which_nobody_answers() -> None:
 
 def attributes_come_from_any_copy() -> AbstractContextManager[object]:
     async def fstat(self: Afr, call: Call, fd: Fd) -> Any:
-        return await self.children[min(self.copies.up)].fstat(call, fd)
+        return await self.children[min(self.replicas.up)].fstat(call, fd)
 
     return mock.patch.object(Afr, "fstat", fstat)
 

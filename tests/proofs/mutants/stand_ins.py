@@ -16,7 +16,7 @@ from volgraph.translators.cluster.afr.quorum import Copy
 
 
 def an_arbiter_is_a_copy_like_others() -> AbstractContextManager[object]:
-    return mock.patch.object(quorum, "stand_ins", return_value=frozenset())
+    return mock.patch.object(quorum, "file_arbiters", return_value=frozenset())
 
 
 async def reading_beside_an_arbiter() -> None:
@@ -30,7 +30,7 @@ def only_who_has_the_bytes_can_blame() -> AbstractContextManager[object]:
     unblamed = quorum.unblamed
 
     def by_equals(copies: Mapping[int, Copy], kinds: Sequence[Kind] = ()) -> frozenset[int]:
-        said = {child: copy for child, copy in copies.items() if child not in copy.record.stand_ins}
+        said = {child: copy for child, copy in copies.items() if child not in copy.record.file_arbiters}
         return unblamed(said, kinds) | (copies.keys() - said.keys())
 
     return mock.patch.object(quorum, "unblamed", by_equals)

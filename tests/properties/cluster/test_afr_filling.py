@@ -100,7 +100,7 @@ async def test_a_disk_serves_alone_only_if_it_is_whole_wherever_the_program_was_
         async with mirror_of_stores(copied(stores), off=[0]) as alone:
             assert alone.top.state is State.DOWN or same(stores) or same([before[1], stores[1]]), steps
         async with mirror_of_stores(stores) as both:
-            if 1 not in afr_of(both).copies.up:
+            if 1 not in afr_of(both).replicas.up:
                 await afr_of(both).accept("b1")
             assert (await afr_of(both).heal()).clean, steps
         async with mirror_of_stores(copied(stores), off=[0]) as alone:
@@ -153,7 +153,7 @@ async def test_a_mirror_stops_when_the_last_whole_copy_goes_and_goes_on_when_it_
     async with mirror_of_stores(await half_filled()) as bench:
         with bench.without(0):
             assert bench.top.state is State.DOWN
-            assert afr_of(bench).copies.members.quarantined == {1}
+            assert afr_of(bench).replicas.members.quarantined == {1}
             with pytest.raises(OSError) as caught:
                 await bench.read("d/f")
             assert caught.value.errno == errno.ENOTCONN
@@ -211,9 +211,9 @@ async def test_two_programs_may_complete_one_copy() -> None:
     stores = await half_filled()
     async with mirror_of_stores(stores) as one, mirror_of_stores(stores) as other:
         assert (await afr_of(one).heal()).clean
-        assert afr_of(other).copies.unfilled == {1}, "it has not heard of that yet"
+        assert afr_of(other).replicas.resyncing == {1}, "it has not heard of that yet"
         assert (await afr_of(other).heal()).clean
-        assert not afr_of(other).copies.unfilled
+        assert not afr_of(other).replicas.resyncing
     assert not marked(stores[1])
 
 
@@ -250,7 +250,7 @@ async def test_the_last_whole_copy_is_waited_for_however_slow_it_is() -> None:
         gate = Gate(bench.switches[0], "lookup")
         async with gate.holding(bench.find, "d"):
             await anyio.sleep(0.05)
-            assert afr_of(bench).copies.up == {0, 1}
+            assert afr_of(bench).replicas.up == {0, 1}
             gate.open()
 
 
@@ -293,7 +293,7 @@ async def test_a_cluster_that_is_being_filled_does_not_serve_alone_either(kind: 
     for whole in (False, True):
         async with Graph(afr := top(stores)) as graph:
             await graph.heard_from_all(5)
-            assert afr.copies.unfilled == (set() if whole else {1})
+            assert afr.replicas.resyncing == (set() if whole else {1})
             first = afr.children[0]
             first.rise(ChildDown(first, "away"))
             assert (afr.state is State.UP) == whole

@@ -170,7 +170,7 @@ async def test_the_only_whole_copy_is_right_though_the_record_says_that_a_heal_h
     async with mirror_of_stores(stores) as bench:
         await afr_of(bench).accept("b0")
         gfid = (await bench.find("f")).gfid
-        await HealContext(afr_of(bench), gfid, afr_of(bench).copies.own_call()).journal_heal_targets(gfid, [1], [0])
+        await HealContext(afr_of(bench), gfid, afr_of(bench).replicas.own_call()).journal_heal_targets(gfid, [1], [0])
         await healed(bench)
         assert await bench.read("f") == b"whole"
 

@@ -73,7 +73,7 @@ async def test_a_change_of_names_tells_the_attributes_of_a_good_copy(change: str
         old, new = Loc((await bench.find("f")).gfid, ROOT_GFID, b"f"), Loc(parent=ROOT_GFID, name=b"g")
         right = (await bench.top.stat(bench.call, old)).iatt
         if not known:
-            bench.top.copies.ask_again(old.gfid)
+            bench.top.replicas.ask_again(old.gfid)
         if change == "link":
             told = (await bench.top.link(bench.call, old, new)).iatt
         elif change == "rename":

@@ -119,7 +119,7 @@ def follows_its_truth_table(shape: Shape, up: tuple[bool, ...]) -> None:
 
 async def everybody_is_there(bench: Bench) -> None:
     """Each afr asks its children who they are before they take part."""
-    while any(len(node.copies.up) < len(node.children) for node in bench.graph.find(Afr)):
+    while any(len(node.replicas.up) < len(node.children) for node in bench.graph.find(Afr)):
         await bench.graph.next_change()
 
 

@@ -173,9 +173,9 @@ def test_a_server_cancels_a_heal_that_nobody_waits_for() -> None:
             await tree.vol.heal(rate=4 << 10)
         inner = tree.site.volumes["n0"]
         assert isinstance(inner, Afr)
-        assert inner.crawler.at_work is not None
+        assert inner.crawler.heal_progress is not None
         await anyio.sleep(2 * heal_server.ABANDONED_SECONDS)
-        assert inner.crawler.at_work is None
+        assert inner.crawler.heal_progress is None
 
     in_a_tree(test)
 

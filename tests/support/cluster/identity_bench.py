@@ -53,7 +53,7 @@ def identity(store: MemoryStore, key: str = KEY) -> Identity | None:
 
 def rejected(afr: Afr) -> dict[str, Reject]:
     """Return why each rejected replica is, by name."""
-    return {member.name: member.rejection.reason for member in afr.copies.members if member.rejection is not None}
+    return {member.name: member.rejection.reason for member in afr.replicas.members if member.rejection is not None}
 
 
 async def filled(bench: Bench, name: str) -> None:
@@ -62,7 +62,7 @@ async def filled(bench: Bench, name: str) -> None:
     report = await afr_of(bench).heal(full=True)
 
     assert report.clean, report
-    assert afr_of(bench).copies.up == set(range(len(bench.bricks)))
+    assert afr_of(bench).replicas.up == set(range(len(bench.bricks)))
     assert bench.images_equal()
     assert not any(bench.marks())
     assert await bench.read("d/f") == b"precious"

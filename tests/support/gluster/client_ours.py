@@ -34,7 +34,7 @@ def connected(volfile: Path, log: Path, bricks: Sequence[str]) -> Iterator[Verbs
             volume.setxattr(path, name, text.encode())
 
         yield {
-            "up": lambda: sorted(afr.copies.up),
+            "up": lambda: sorted(afr.replicas.up),
             "create": create,
             "open": open_file,
             "write": write,

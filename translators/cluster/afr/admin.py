@@ -73,16 +73,16 @@ class AfrAdmin(SelfHealing, Replicating, Membership, Handover, EagerLocking):
         return await backlog_of(self.afr) if progress is None else Backlog(progress.total - progress.done)
 
     def progress(self) -> HealProgress | None:
-        running = self.afr.crawler.at_work if self._started else None
+        running = self.afr.crawler.heal_progress if self._started else None
         if running is None:
             return None
-        fills = bool(self.afr.copies.unfilled)
+        fills = bool(self.afr.replicas.resyncing)
         left = None if fills else running.seconds_left
         return HealProgress(running.done, running.total, left, running.begun, running.pace.bytes, fills)
 
     async def history(self) -> HealHistory:
         afr, history = self.afr, await history_of(self.afr)
-        changed = await last_change(afr) if 0 < len(afr.copies.up) < len(afr.children) else None
+        changed = await last_change(afr) if 0 < len(afr.replicas.up) < len(afr.children) else None
         return HealHistory(history.healed_at or None, history.compared_at or None, changed)
 
     async def conflict_copies(self) -> int:
@@ -121,11 +121,11 @@ class AfrAdmin(SelfHealing, Replicating, Membership, Handover, EagerLocking):
     # --- Replicating -------------------------------------------------------------------------------------------------
 
     def missing_replicas(self) -> Sequence[str]:
-        afr, copies = self.afr, self.afr.copies
-        if copies.quorum.overlaps:
+        afr, replicas = self.afr, self.afr.replicas
+        if replicas.quorum.overlaps:
             return ()
         listed = {child for child in range(len(afr.children)) if not afr.monitor.is_unlisted(child)}
-        return [copies.name_of(child) for child in sorted((listed | copies.left_out) - copies.up)]
+        return [replicas.name_of(child) for child in sorted((listed | replicas.left_out) - replicas.up)]
 
     def replicas_for(self, name: bytes) -> Sequence[Translator]:
         return self.afr.children[: self.afr.wanted_copies.of(name)]
@@ -134,31 +134,31 @@ class AfrAdmin(SelfHealing, Replicating, Membership, Handover, EagerLocking):
         return self.afr.name, self.afr.healing_domain
 
     def blame_keys(self) -> Sequence[str]:
-        return self.afr.copies.keys.pending
+        return self.afr.replicas.keys.pending
 
     def owns_xattr(self, key: str) -> bool:
-        return self.afr.copies.keys.owned(key)
+        return self.afr.replicas.keys.owned(key)
 
     async def other_replicas(self, child: Translator, gfid: Gfid, entry: Loc) -> Mapping[str, Iatt]:
-        copies = self.afr.copies
-        others = [each for each in copies.children_up() if each is not child]
-        outcomes = await fan_out(others, Translator.lookup, copies.own_call(), entry)
-        found = {copies.keys.pending[copies.index[each.child]]: each.reply.iatt for each in outcomes if each.ok}
+        replicas = self.afr.replicas
+        others = [each for each in replicas.children_up() if each is not child]
+        outcomes = await fan_out(others, Translator.lookup, replicas.own_call(), entry)
+        found = {replicas.keys.pending[replicas.index[each.child]]: each.reply.iatt for each in outcomes if each.ok}
         return {key: iatt for key, iatt in found.items() if iatt.gfid == gfid}
 
     async def clear_blame(self, disk: Translator) -> None:
-        await clear_disk_blame(self.afr.copies, disk)
+        await clear_disk_blame(self.afr.replicas, disk)
 
     # --- Membership --------------------------------------------------------------------------------------------------
 
     def members(self) -> Sequence[MemberInfo]:
         if not self._started:
             return ()
-        copies = self.afr.copies
-        since = {each.index: each.departed_ns / 1e9 for each in copies.members if each.departed_ns is not None}
+        replicas = self.afr.replicas
+        since = {each.index: each.departed_ns / 1e9 for each in replicas.members if each.departed_ns is not None}
         return [
-            MemberInfo(name, child in copies.up, child not in copies.left_out, since.get(child))
-            for child, name in enumerate(copies.names)
+            MemberInfo(name, child in replicas.up, child not in replicas.left_out, since.get(child))
+            for child, name in enumerate(replicas.names)
         ]
 
     def log_missing(self) -> None:
@@ -166,8 +166,8 @@ class AfrAdmin(SelfHealing, Replicating, Membership, Handover, EagerLocking):
         self.afr.offline_log.log_missing(self.afr.kept_out, reasons.__getitem__)
 
     async def prepare_eject(self, name: str) -> None:
-        child = self.afr.copies.names.index(name)
-        if child in self.afr.copies.up:
+        child = self.afr.replicas.names.index(name)
+        if child in self.afr.replicas.up:
             await _require_complete_replica(self.afr, child)
         await self.afr.rest()
 
@@ -184,7 +184,7 @@ class AfrAdmin(SelfHealing, Replicating, Membership, Handover, EagerLocking):
         return report
 
     async def known_members(self) -> Collection[str]:
-        return self.afr.copies.names
+        return self.afr.replicas.names
 
     async def remaining_without(self, name: str) -> Remaining:
         return await _remaining(self.afr, name)
@@ -284,7 +284,7 @@ class RequestedHeal:
 
 async def _possibly_unequal(afr: Assembly, gfids: Sequence[Gfid]) -> list[Gfid]:
     """Drop the files whose size, mtime, mode and owner agree on all replicas: a comparison would read them in full."""
-    children, equal = afr.copies.children_up(), set[Gfid]()
+    children, equal = afr.replicas.children_up(), set[Gfid]()
     if len(children) < 2:
         return []
 
@@ -310,12 +310,12 @@ def _heal(purpose: str, *options: str) -> Remedy:
 
 async def _require_complete_replica(afr: Assembly, leaving: int) -> None:
     """Raise EBUSY if, without this replica, the mirror would be down or would lack data."""
-    copies, name = afr.copies, afr.copies.name_of(leaving)
-    others = copies.up - {leaving}
-    if not others or not copies.quorum.met(others):
+    replicas, name = afr.replicas, afr.replicas.name_of(leaving)
+    others = replicas.up - {leaving}
+    if not others or not replicas.quorum.met(others):
         status = Remedy("to see why", ("volgraph", "status", SPEC))
         raise refusal(errno.EBUSY, f"{afr.name} needs {name}: too few other replicas are online", status)
-    complete = others - copies.unfilled - afr.suspects.children - copies.keys.arbiters
+    complete = others - replicas.resyncing - afr.unclean.children - replicas.keys.arbiters
     marked, has_conflict = sorted(await afr.crawler.candidates(False)), False
     async for _, found in copies_with_counters(afr, marked):
         complete -= lacking(found)
@@ -327,7 +327,7 @@ async def _require_complete_replica(afr: Assembly, leaving: int) -> None:
         if has_conflict or await entry_conflicts(afr, marked):
             resolve = _heal("to see how to resolve it", "--info")
             raise refusal(errno.EBUSY, f"{name} has a version of a file that is in conflict", resolve)
-        names = " and ".join(map(copies.name_of, sorted(others)))
+        names = " and ".join(map(replicas.name_of, sorted(others)))
         raise refusal(errno.EBUSY, f"{name} is the only complete replica", _heal(f"to complete {names}"))
 
 
@@ -336,22 +336,22 @@ async def _remaining(afr: Assembly, name: str) -> Remaining:
 
     A mirror that is down is checked too: it is probably down because the others lack changes that this replica has.
     """
-    if name in [child.name for child in afr.copies.children_up()]:
+    if name in [child.name for child in afr.replicas.children_up()]:
         return Remaining()
-    members = afr.copies.members
+    members = afr.replicas.members
     unfinished = members.rejected_as(Reject.INCOMPLETE)
-    left = members.admitted - afr.laggards.fenced - {afr.copies.names.index(name)}
+    left = members.admitted - afr.fencing.fenced - {afr.replicas.names.index(name)}
     others = sorted(left or unfinished)
     if others and await were_never_filled(afr, others):
-        return Remaining(empty=tuple(map(afr.copies.name_of, others)))
+        return Remaining(empty=tuple(map(afr.replicas.name_of, others)))
     incomplete = dict[str, list[bytes]]()
     behind = unfinished - members.resyncing
     for child in sorted(unfinished - behind):
         began_ns = (members[child].resync or ResyncMarker()).began_ns
-        incomplete[afr.copies.name_of(child)] = await _changed_since(afr.children[child], began_ns)
+        incomplete[afr.replicas.name_of(child)] = await _changed_since(afr.children[child], began_ns)
     if not members.may_serve(left):
         behind |= left
-    incomplete |= {afr.copies.name_of(child): [] for child in sorted(behind)}
+    incomplete |= {afr.replicas.name_of(child): [] for child in sorted(behind)}
     left |= behind
     if left:
         report = await afr.pending(on=left)
@@ -379,7 +379,7 @@ async def _changed_since(replica: Translator, time_ns: int) -> list[bytes]:
 async def _require_no_older_replicas(afr: Assembly, name: str) -> None:
     """Raise ENODATA if other replicas (with `replicate`, some files) lack changes that only the former disk has."""
     older = await afr.older_than(name)
-    if not older and afr.copies.up and name in afr.kept_out and not afr.wanted_copies.everywhere:
+    if not older and afr.replicas.up and name in afr.kept_out and not afr.wanted_copies.everywhere:
         left = (await _remaining(afr, name)).incomplete
         paths = sorted({os.fsdecode(path) for paths in left.values() for path in paths})
         older = paths if len(paths) <= PATHS_SHOWN else [*paths[:PATHS_SHOWN], f"{len(paths) - PATHS_SHOWN:,} more"]
@@ -400,11 +400,11 @@ def _require_own_place(afr: Assembly, name: str) -> None:
     """
     names = [child.name for child in afr.children]
     local = [child.name for child in afr.children if not any(node.remote for node in children_first(child))]
-    former = afr.copies.keys.pending[names.index(name)].removeprefix("trusted.afr.")
+    former = afr.replicas.keys.pending[names.index(name)].removeprefix("trusted.afr.")
     if (
         local == [name] != [former]
         and not afr.pending_names
-        and names.index(name) in afr.copies.members.rejected_as(Reject.BLANK)
+        and names.index(name) in afr.replicas.members.rejected_as(Reject.BLANK)
     ):
         raise refusal(
             errno.ENODATA,

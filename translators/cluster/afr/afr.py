@@ -53,7 +53,7 @@ from volgraph.translators.storage.changelog import INDEX_GFID_OF_KEY
 
 from .admin import AfrAdmin
 from .assembly import Assembly
-from .changelog import NOBODY, hide_own, refuse_hidden, refuse_own, without_own
+from .changelog import NO_REPLICAS, hide_own, refuse_hidden, refuse_own, without_own
 from .heal.resync import trusted_from_above
 from .journal import upper_journal_page
 from .listing import GLUSTERFS_OWN
@@ -123,7 +123,7 @@ class Afr(Assembly):
         attempted = self.name_changes.attempt((loc,), None, Translator.create, call, args)
         if isinstance(attempted, Made):
             fd.gfid = attempted.iatt.gfid
-            return attempted, NOBODY
+            return attempted, NO_REPLICAS
         done = await attempted
         for child in done.blame:  # the replica may have opened a different file
             self.children[child].release(fd)
@@ -149,8 +149,8 @@ class Afr(Assembly):
             raise fail(errno.EOPNOTSUPP, name)  # lookup refuses this name, but servers do not
         if self.wanted_copies.everywhere:
             return call
-        stand_ins = self.wanted_copies.stand_ins(name, self.copies.up)
-        return call.with_xdata({**(call.xdata or {}), **self.copies.keys.standing_in(stand_ins)})
+        file_arbiters = self.wanted_copies.file_arbiters(name, self.replicas.up)
+        return call.with_xdata({**(call.xdata or {}), **self.replicas.keys.arbiter_markers(file_arbiters)})
 
     async def mkdir(self, call: Call, loc: Loc, mode: int, umask: int) -> Made:
         return await self.name_changes.make(loc, Translator.mkdir, call, loc, mode, umask)
@@ -168,7 +168,7 @@ class Afr(Assembly):
         if loc.parent in INDEX_AT:
             raise fail(errno.EPERM, f"{self.name}: only its own healer removes entries from its index")
         gfid = loc.gfid if _told(call, loc) else await self._there(call, loc)
-        if not self.copies.all_good(gfid):
+        if not self.replicas.all_good(gfid):
             await self._protect_versions(gfid)
         return await self.name_changes.unlink(call, loc, gfid, xflags)
 
@@ -193,13 +193,13 @@ class Afr(Assembly):
         - If no copy is known to be good, raise EIO, unless all online copies are partial or arbiters.
         - An out-of-band edit on a replica that was offline is saved as a conflict copy first.
         """
-        if gfid in self.copies.unverified:
+        if gfid in self.replicas.unverified:
             await self.crawler.compare(gfid)
-            await readable_copies(self, self.copies.own_call(), gfid)
-        state = self.copies.inodes.known(gfid)
-        if state is None or state.generation != self.copies.generation or self.copies.all_good(gfid):
+            await readable_copies(self, self.replicas.own_call(), gfid)
+        state = self.replicas.inodes.known(gfid)
+        if state is None or state.generation != self.replicas.generation or self.replicas.all_good(gfid):
             return
-        if state.incomplete | state.stand_ins >= self.copies.up:
+        if state.incomplete | state.file_arbiters >= self.replicas.up:
             return
         if not state.readable:
             raise ReplicasDiffer(f"{self.name}: the copies of {gfid.text} differ, and a person must decide")
@@ -240,13 +240,13 @@ class Afr(Assembly):
     async def stat(self, call: Call, loc: Loc) -> Attributes:
         reply = await self._read(Translator.stat, call, loc)
         if reply.xdata and DRIFT_KEY in reply.xdata:
-            reply.xdata = with_agreed_drift(reply.xdata, await self.laggards.fan_out(Translator.stat, call, loc))
+            reply.xdata = with_agreed_drift(reply.xdata, await self.fencing.fan_out(Translator.stat, call, loc))
         return reply
 
     async def fstat(self, call: Call, fd: Fd) -> Attributes:
         reply = await self._read(Translator.fstat, call, fd)
         if reply.xdata and DRIFT_KEY in reply.xdata:
-            reply.xdata = with_agreed_drift(reply.xdata, await self.laggards.fan_out(Translator.fstat, call, fd))
+            reply.xdata = with_agreed_drift(reply.xdata, await self.fencing.fan_out(Translator.fstat, call, fd))
         return reply
 
     async def access(self, call: Call, loc: Loc, mask: int) -> Acknowledged:
@@ -290,7 +290,7 @@ class Afr(Assembly):
         slot = self.files.opened_for(fd, os.O_RDONLY)
         if slot.missing:
             await self.files.caught_up(fd)
-        if self.copies.unverified and 0 < self.copies.unverified.get(fd.gfid, 0) <= QUICK_BYTES_MAX:
+        if self.replicas.unverified and 0 < self.replicas.unverified.get(fd.gfid, 0) <= QUICK_BYTES_MAX:
             await self.crawler.compare(fd.gfid)
         return await self._read(Translator.readv, call, fd, size, offset, flags)
 
@@ -344,17 +344,17 @@ class Afr(Assembly):
         await self.transactions.close_before_flush(fd.gfid)
         self.application_locks.flushed(call, fd)
         reply: Acknowledged
-        children = self.copies.children_up()
+        children = self.replicas.children_up()
         replies = wind_fast(children, "flush", (call, fd))
-        if type(replies) is list and self.copies.quorum.met(self.copies.up):
+        if type(replies) is list and self.replicas.quorum.met(self.replicas.up):
             outcomes, reply = None, replies[0]
         else:
-            outcomes = await self.laggards.gather(answers_of(children, replies), frozenset(self.copies.up))
+            outcomes = await self.fencing.gather(answers_of(children, replies), frozenset(self.replicas.up))
         if self.finishing or self.transactions.is_open(fd.gfid):
             await self.transactions.close(fd.gfid)
             await self.transactions.arrived()
         if outcomes is not None:
-            reply = self.copies.quorum_reply(outcomes)
+            reply = self.replicas.quorum_reply(outcomes)
         self.transactions.raise_unsaved(fd.gfid)
         self.files.refuse_lost(fd)
         return reply
@@ -363,16 +363,18 @@ class Afr(Assembly):
         """Sync the directory, and release this client's eager lock and dirty flag on it."""
         await self.transactions.close(fd.gfid)
         await self.transactions.arrived()
-        return self.copies.quorum_reply(await self.laggards.fan_out(Translator.fsyncdir, call, fd, datasync))
+        return self.replicas.quorum_reply(await self.fencing.fan_out(Translator.fsyncdir, call, fd, datasync))
 
     async def statfs(self, call: Call, loc: Loc) -> Space:
         """Return the space of the replica with the least free space, since all data must fit on each.
 
         Replicas that are arbiters for all or most files are ignored while another replica is online.
         """
-        outcomes = await self.laggards.fan_out(Translator.statfs, call, loc)
-        self.copies.quorum_reply(outcomes)
-        spaces = {self.copies.index[outcome.child]: outcome.value for outcome in outcomes if outcome.value is not None}
+        outcomes = await self.fencing.fan_out(Translator.statfs, call, loc)
+        self.replicas.quorum_reply(outcomes)
+        spaces = {
+            self.replicas.index[outcome.child]: outcome.value for outcome in outcomes if outcome.value is not None
+        }
         usual = range(self.wanted_copies.of(b"")) if not self.arbiter_count else range(len(self.children) - 1)
         holding = [spaces[child] for child in usual if child in spaces] or [*spaces.values()]
         return min(holding, key=lambda space: space.bavail * space.frsize)
@@ -396,7 +398,7 @@ class Afr(Assembly):
             return reply
         listing, marks = self._slot(fd).listing, None
         if not offset or listing is None or listing.learns:
-            marks = self.copies.keys.asked
+            marks = self.replicas.keys.asked
         asking = call.with_xdata({**(call.xdata or {}), **marks}) if marks else call
         certain = self.strict_reads and call.pid >= 0
 
@@ -414,11 +416,11 @@ class Afr(Assembly):
         listing = self._slot(fd).listing
         serving = None if listing is None or certain else listing.first
         for entry in reply.entries:
-            state = self.copies.inodes.known(entry.gfid or NULL_GFID)
-            if state is None or state.generation != self.copies.generation or serving not in state.readable:
+            state = self.replicas.inodes.known(entry.gfid or NULL_GFID)
+            if state is None or state.generation != self.replicas.generation or serving not in state.readable:
                 entry.iatt, entry.xdata = None, None
             else:
-                entry.xdata = without_own(self.copies.keys, entry.xdata)
+                entry.xdata = without_own(self.replicas.keys, entry.xdata)
         return reply
 
     @property
@@ -444,7 +446,7 @@ class Afr(Assembly):
         assert begun is not None
         if not reply.end:
             begun.ask_others(fd.gfid)
-        if begun.first not in self.copies.keys.arbiters and await nothing_is_pending(self):
+        if begun.first not in self.replicas.keys.arbiters and await nothing_is_pending(self):
             return reply
         return None
 
@@ -461,7 +463,7 @@ class Afr(Assembly):
 
         async def begin(child: Translator) -> Entries:
             reply = await ask(child, offset)
-            slot.listing = JoinedListing(self, self.copies.index[child])
+            slot.listing = JoinedListing(self, self.replicas.index[child])
             return reply
 
         reply = await read(self, call, fd, begin)
@@ -479,39 +481,39 @@ class Afr(Assembly):
             return await upper_journal_page(self, call)
         if name is not None and name in INDICES and call.pid < 0:
             return Xattrs({name: bytes(INDEX_GFID_OF_KEY[name])})
-        refuse_hidden(self.copies.keys, name)
-        return hide_own(self.copies.keys, await self._read(Translator.getxattr, call, loc, name))
+        refuse_hidden(self.replicas.keys, name)
+        return hide_own(self.replicas.keys, await self._read(Translator.getxattr, call, loc, name))
 
     async def fgetxattr(self, call: Call, fd: Fd, name: str | None) -> Xattrs:
-        refuse_hidden(self.copies.keys, name)
-        return hide_own(self.copies.keys, await self._read(Translator.fgetxattr, call, fd, name))
+        refuse_hidden(self.replicas.keys, name)
+        return hide_own(self.replicas.keys, await self._read(Translator.fgetxattr, call, fd, name))
 
     async def setxattr(self, call: Call, loc: Loc, values: Mapping[str, bytes], flags: int = 0) -> Acknowledged:
         if SUSPECT_KEY in values:
             return await trusted_from_above(self, call, values)
-        refuse_own(self.copies.keys, values, errno.EPERM)
+        refuse_own(self.replicas.keys, values, errno.EPERM)
         return await change_attributes(self, self.files, Translator.setxattr, call, loc, values, flags)
 
     async def fsetxattr(self, call: Call, fd: Fd, values: Mapping[str, bytes], flags: int = 0) -> Acknowledged:
-        refuse_own(self.copies.keys, values, errno.EPERM)
+        refuse_own(self.replicas.keys, values, errno.EPERM)
         return await change_attributes(self, self.files, Translator.fsetxattr, call, fd, values, flags)
 
     async def removexattr(self, call: Call, loc: Loc, name: str) -> Acknowledged:
         if name == MISSED_KEY:
-            return self.copies.quorum_reply(await self.laggards.fan_out(Translator.removexattr, call, loc, name))
-        refuse_own(self.copies.keys, (name,), errno.EPERM)
+            return self.replicas.quorum_reply(await self.fencing.fan_out(Translator.removexattr, call, loc, name))
+        refuse_own(self.replicas.keys, (name,), errno.EPERM)
         return await change_attributes(self, self.files, Translator.removexattr, call, loc, name)
 
     async def fremovexattr(self, call: Call, fd: Fd, name: str) -> Acknowledged:
-        refuse_own(self.copies.keys, (name,), errno.EPERM)
+        refuse_own(self.replicas.keys, (name,), errno.EPERM)
         return await change_attributes(self, self.files, Translator.fremovexattr, call, fd, name)
 
     async def xattrop(self, call: Call, loc: Loc, kind: XattropKind, values: Mapping[str, bytes]) -> Xattrs:
-        refuse_own(self.copies.keys, values, errno.EINVAL)
+        refuse_own(self.replicas.keys, values, errno.EINVAL)
         return await change_counters(self, self.files, call, loc, kind, values)
 
     async def fxattrop(self, call: Call, fd: Fd, kind: XattropKind, values: Mapping[str, bytes]) -> Xattrs:
-        refuse_own(self.copies.keys, values, errno.EINVAL)
+        refuse_own(self.replicas.keys, values, errno.EINVAL)
         return await change_counters(self, self.files, call, fd, kind, values)
 
     # --- locks -------------------------------------------------------------------------------------------------

@@ -42,7 +42,7 @@ from .membership.reconfigure import accept, older_than, require_removable, take_
 from .membership.state import State as MemberState
 from .reconcile.policy import Policy
 from .replica_set import ReadChoice, ReplicaSet
-from .replicas import Clocks, Copies, OfflineLog, OutdatedReplicas, UncleanReplicas
+from .replicas import Clocks, OfflineLog, OutdatedReplicas, Replicas, UncleanReplicas
 from .scan import JoinedIndices
 from .status import AfrStatus, as_text
 from .txn.dir_write import EntryWriter
@@ -76,18 +76,18 @@ class Assembly(ReplicaSet):
         This is deferred until start because a process may validate a spec of thousands of volumes and start only a few.
         """
         salt = self.seams.random.getrandbits(32).to_bytes(4, "big")
-        copies = self.copies = Copies(self.name, self.children, self.asked_quorum, self._keys(), salt)
-        self.offline_log = OfflineLog(copies)
+        replicas = self.replicas = Replicas(self.name, self.children, self.asked_quorum, self._keys(), salt)
+        self.offline_log = OfflineLog(replicas)
         self.degraded_locks = DegradedLocks(self)
-        self.outdated = OutdatedReplicas(copies, ends_with_heal=self.self_heal_daemon, changed=self._publish_outdated)
+        self.outdated = OutdatedReplicas(replicas, ends_with_heal=self.self_heal_daemon, changed=self._publish_outdated)
         self.stale_markers = StaleMarkers(self)
         clock = self.seams.clock
-        self.laggards = Fencing(
-            copies, self.laggard_timeout, clock, self.update_members, lambda child: self.monitor.probe(child)
+        self.fencing = Fencing(
+            replicas, self.laggard_timeout, clock, self.update_members, lambda child: self.monitor.probe(child)
         )
-        self.suspects = UncleanReplicas(copies)
-        self.clocks = Clocks(copies, self.suspects, clock)
-        self.listing_cache = ListingCache(copies, clock)
+        self.unclean = UncleanReplicas(replicas)
+        self.clocks = Clocks(replicas, self.unclean, clock)
+        self.listing_cache = ListingCache(replicas, clock)
         self.choice = ReadChoice.from_options(self)
         self.choice.set_client_salt(salt[0])
         self.transactions = OpenTransactions(self)
@@ -123,26 +123,26 @@ class Assembly(ReplicaSet):
         """Dispatch an event to the components. Parents see this node as up while a quorum of its children is up."""
         if isinstance(event, ParentDown):
             self._about_to_stop()
-        child = self.copies.index.get(event.source) if event.rises else None
+        child = self.replicas.index.get(event.source) if event.rises else None
         if child is None:
             super().notify(event)
         elif isinstance(event, ObjectsChanged):
             # The other client's change may have missed a replica, and a cache above would keep that stale data.
-            for gfid in [gfid for gfid, _ in event.objects] or list(self.copies.inodes):
-                self.copies.ask_again(gfid)
+            for gfid in [gfid for gfid, _ in event.objects] or list(self.replicas.inodes):
+                self.replicas.ask_again(gfid)
             self.rise(event)
         elif isinstance(event, Contention):
             self._contended(event)
         elif isinstance(event, ChildUp):
             self.monitor.link_up(child)
-            self.laggards.back(child)
+            self.fencing.back(child)
         elif isinstance(event, ChildDown):
             self.offline_log.went(child, event.reason)
-            self.laggards.cut(child)
-            self.suspects.went(child)
+            self.fencing.cut(child)
+            self.unclean.went(child)
             self.monitor.link_down(child)
         elif isinstance(event, ChildChanged):
-            self.copies.generation += 1
+            self.replicas.generation += 1
             self.transactions.close_all_soon()  # a brick that reconnected below the child has none of their locks
             self.application_locks.changed(child)
             self.crawler.wake()
@@ -153,7 +153,7 @@ class Assembly(ReplicaSet):
         self.offline_log.close()
         self.stale_markers.close()
         self.monitor.close()
-        self.laggards.close()
+        self.fencing.close()
         self.application_locks.close()
         self.transactions.disable_eager_locks()
         self.monitor.generations.close()
@@ -170,16 +170,16 @@ class Assembly(ReplicaSet):
 
         `better` means that a child connected or reported new state, so operations that failed may now succeed.
         """
-        members, was_unclean = self.copies.members, self.suspects.decisive
+        members, was_unclean = self.replicas.members, self.unclean.decisive
         self.stale_markers.exchange()
-        members.select_serving(self.laggards.fenced)
+        members.select_serving(self.fencing.fenced)
         online, active = members.in_state(MemberState.ONLINE), members.in_state(MemberState.ONLINE, MemberState.FENCED)
         arrived, departed = online - members.online, members.active - active
         self.offline_log.log_returns(active)
         for child in sorted(online ^ members.online):  # it holds none of the locks of the changes in flight
-            self.copies.generation += 1
+            self.replicas.generation += 1
             self.transactions.child_state_changed(child)
-            for change in self.copies.under_way:
+            for change in self.replicas.under_way:
                 change.live.discard(child)
         members.refresh()
         if arrived:
@@ -198,7 +198,7 @@ class Assembly(ReplicaSet):
             for child in sorted(members.rolled_back & members.quarantined):
                 self.resync_markers.mark_rolled_back(child, self.monitor.generations.witnesses(child))
         self.degraded_locks.update()
-        self._notify_parents(better or self.suspects.decisive != was_unclean)
+        self._notify_parents(better or self.unclean.decisive != was_unclean)
 
     def _publish_outdated(self) -> None:
         self.degraded_locks.update()
@@ -206,13 +206,13 @@ class Assembly(ReplicaSet):
 
     def _notify_parents(self, better: bool) -> None:
         """Report this node's state to its parents. It is not reported down until every child has reported in."""
-        if self.copies.quorum.met(self.copies.up):
+        if self.replicas.quorum.met(self.replicas.up):
             if self.state is not State.UP:
                 self.rise(ChildUp(self))
             elif better:
                 self.rise(ChildChanged(self))
         elif self.state is State.UP or (
-            self.state is State.UNKNOWN and all(each.heard for each in self.copies.members)
+            self.state is State.UNKNOWN and all(each.heard for each in self.replicas.members)
         ):
             self.rise(ChildDown(self, self._status.down_reason()))
         else:
@@ -242,14 +242,14 @@ class Assembly(ReplicaSet):
     @property
     def stale_replicas(self) -> dict[str, list[str]]:
         """A map from each replica that missed changes by this client to the replicas that have them."""
-        name_of = self.copies.name_of
+        name_of = self.replicas.name_of
         return {
             name_of(child): sorted(map(name_of, self.outdated.newer_than(child))) for child in self.outdated.children
         }
 
     def inherit_stale_replicas(self, stale: Mapping[str, Collection[str]]) -> None:
         """Adopt another client's `stale_replicas`, except where a newer replica is online beside the stale one."""
-        numbers, up = {child.name: number for number, child in enumerate(self.children)}, self.copies.up
+        numbers, up = {child.name: number for number, child in enumerate(self.children)}, self.replicas.up
         for name in stale.keys() & numbers.keys():
             newer = frozenset(numbers[each] for each in numbers.keys() & stale[name])
             if newer and not (numbers[name] in up and newer & up):
@@ -314,7 +314,7 @@ class Assembly(ReplicaSet):
         ENOTEMPTY if the disk belongs to another mirror and `join` is false.
         """
         await self.monitor.quiet()
-        if len(self.copies.up) > 1 and child_name in self.kept_out:
+        if len(self.replicas.up) > 1 and child_name in self.kept_out:
             with suppress(OSError):  # a failing disk must not block the replacement of another
                 await self.heal(on_healed=on_healed)
         self.crawler.after_accept = []
@@ -341,8 +341,8 @@ class Assembly(ReplicaSet):
         """
         await self.monitor.quiet()
         number = require_removable(self, copy)
-        if number in self.copies.left_out:
-            await require_known_to_none(self, self.copies.members.identities, number)
+        if number in self.replicas.left_out:
+            await require_known_to_none(self, self.replicas.members.identities, number)
         self.outdated.abandon(number)
         self.stale_markers.withdrawn = True
         self.update_members(better=True)  # abandon its unique changes so the others can serve

@@ -54,7 +54,7 @@ COUNTERS = struct.Struct(">3I")
 ZEROS = bytes(COUNTERS.size)
 ARBITER_OFFSET: int = COUNTERS.unpack(ARBITER_MARKER)[0]
 CREATED_BY_HEAL = 1 << 16
-NOBODY: frozenset[int] = frozenset()
+NO_REPLICAS: frozenset[int] = frozenset()
 
 
 class Kind(IntEnum):
@@ -240,7 +240,7 @@ class Keys:
     """The flag of a partial copy."""
     unverified: str = ""
     """The flag of a file whose replicas were added out of band and have not been compared completely."""
-    arbiters: frozenset[int] = NOBODY
+    arbiters: frozenset[int] = NO_REPLICAS
     """The replicas that are arbiters for every file. This is not recorded on the files."""
     moved: tuple[str, ...] = attrs.field(init=False)
     """The counters that blame each replica for a missed cross-directory rename."""
@@ -259,7 +259,7 @@ class Keys:
     """The standard entry pre-op, extended to read `own_dirty`. A GlusterFS brick would store that key."""
 
     @classmethod
-    def of(cls, afr: str, pending: tuple[str, ...], dirty: str, arbiters: frozenset[int] = NOBODY) -> Keys:
+    def of(cls, afr: str, pending: tuple[str, ...], dirty: str, arbiters: frozenset[int] = NO_REPLICAS) -> Keys:
         """Return the keys of an afr.
 
         A replica may be named so that its pending key is the `dirty` key. Bricks may already hold blame under it, so it
@@ -368,7 +368,7 @@ class Keys:
         ]
         return Update(entries=entries)
 
-    def standing_in(self, children: Collection[int]) -> dict[str, bytes]:
+    def arbiter_markers(self, children: Collection[int]) -> dict[str, bytes]:
         """Return the xattrs that record these replicas as arbiters of a file."""
         return {self.pending[child]: ARBITER_MARKER for child in children}
 
@@ -384,7 +384,7 @@ class Keys:
     def requested_arbiters(self, xdata: Xdata | None) -> frozenset[int]:
         """Return the replicas that the xdata of a create call designates as arbiters."""
         if not xdata or xdata.keys().isdisjoint(self.pending):
-            return NOBODY
+            return NO_REPLICAS
         return frozenset(child for child, key in enumerate(self.pending) if key in xdata)
 
     def move_blame(self, failed: Collection[int], amount: int = 1) -> Update:
@@ -408,7 +408,7 @@ class Changelog:
     """The part of `dirty` that is stored under `Keys.own_dirty`."""
     incomplete: Counters = NONE
     """Nonzero if this copy is partial. It counts as missing data."""
-    stand_ins: frozenset[int] = NOBODY
+    file_arbiters: frozenset[int] = NO_REPLICAS
     """The arbiters, if the object is a file."""
     unverified: Counters = NONE
     """Nonzero if the replicas look alike but only their ends have been compared. This blames none of them."""
@@ -416,15 +416,15 @@ class Changelog:
     @classmethod
     def read(cls, keys: Keys, values: Xdata | Mapping[str, bytes] | None) -> Changelog:
         values = values or {}
-        pending, stand_ins = [unpacked(values.get(name)) for name in keys.pending], keys.arbiters
+        pending, file_arbiters = [unpacked(values.get(name)) for name in keys.pending], keys.arbiters
         for child, (data, metadata, entry) in enumerate(pending):
             if ARBITER_OFFSET <= data < 2 * ARBITER_OFFSET:
                 pending[child] = data - ARBITER_OFFSET, metadata, entry
-                stand_ins |= {child}
+                file_arbiters |= {child}
         own_dirty = unpacked(values.get(keys.own_dirty))
         dirty = added(unpacked(values.get(keys.dirty)), own_dirty)
         incomplete, unverified = unpacked(values.get(keys.incomplete)), unpacked(values.get(keys.unverified))
-        return cls(pending, dirty, own_dirty, incomplete, stand_ins, unverified)
+        return cls(pending, dirty, own_dirty, incomplete, file_arbiters, unverified)
 
     @classmethod
     def of_moves(cls, keys: Keys, values: Xdata | Mapping[str, bytes] | None) -> Changelog:

@@ -100,13 +100,13 @@ async def _read_all(
     because of it. So is an `optional` one that fails: a client must not depend on the disk of a stale replica.
     """
     found = list[AppliedEntry]()
-    for witness in sorted(afr.copies.up):
+    for witness in sorted(afr.replicas.up):
         try:
             entries = await read(afr.children[witness], call, gfid)
             found += await _applied(afr, call, gfid, witness, entries)
         except OSError:
-            is_needed = witness in afr.copies.up and witness not in optional
-            if is_needed or not afr.copies.quorum.met(afr.copies.up):
+            is_needed = witness in afr.replicas.up and witness not in optional
+            if is_needed or not afr.replicas.quorum.met(afr.replicas.up):
                 raise
     return found
 
@@ -136,11 +136,11 @@ async def pre_images_at(
 
 async def is_stamped(afr: ReplicaSet, child: int, iatt: Iatt, pre_image: PreImage, may_be_newer: bool = False) -> bool:
     """Ask a replica whether the volume itself last wrote its file, and apply `stamp_rules_out_edit`."""
-    facts = iatt, pre_image, child in afr.copies.unfilled, may_be_newer
+    facts = iatt, pre_image, child in afr.replicas.resyncing, may_be_newer
     if not stamp_rules_out_edit(UNCHANGED, *facts):
         return False  # no reply would count
     try:
-        reply = await afr.children[child].stat(afr.copies.own_call().with_xdata({DRIFT_KEY: 1}), Loc(iatt.gfid))
+        reply = await afr.children[child].stat(afr.replicas.own_call().with_xdata({DRIFT_KEY: 1}), Loc(iatt.gfid))
     except OSError as error:
         if error.errno not in ABSENT:
             raise
@@ -186,7 +186,7 @@ async def holds_pre_image(afr: ReplicaSet, child: int, iatt: Iatt, pre_image: Pr
         return True
     if pre_image == LACKED:
         return False
-    at_last = (await merged_journal(afr, afr.copies.own_call(), iatt.gfid)).get(CONTENTS, {}).get(child)
+    at_last = (await merged_journal(afr, afr.replicas.own_call(), iatt.gfid)).get(CONTENTS, {}).get(child)
     if at_last is not None and await _is_unedited(afr, child, iatt, at_last):
         return True
     is_journaled = at_last is not None or any(iatt.gfid == each.gfid for each in pre_image.each)
@@ -195,14 +195,14 @@ async def holds_pre_image(afr: ReplicaSet, child: int, iatt: Iatt, pre_image: Pr
 
 async def was_removed(afr: ReplicaSet, child: int, iatt: Iatt) -> bool:
     """Return whether a file that no other replica has still matches its journaled state at removal."""
-    at_last = (await merged_journal(afr, afr.copies.own_call(), iatt.gfid)).get(CONTENTS, {}).get(child)
+    at_last = (await merged_journal(afr, afr.replicas.own_call(), iatt.gfid)).get(CONTENTS, {}).get(child)
     return at_last is not None and at_last != UNKNOWN and await afr.clocks.is_still(child, iatt, at_last)
 
 
 async def _unchanged_since_heal(afr: ReplicaSet, child: int, gfid: Gfid) -> bool:
-    asking = afr.copies.own_call().with_xdata({afr.copies.keys.incomplete: COUNTERS.size})
+    asking = afr.replicas.own_call().with_xdata({afr.replicas.keys.incomplete: COUNTERS.size})
     found = await afr.children[child].lookup(asking, Loc(gfid))
-    return Changelog.read(afr.copies.keys, found.xdata).unchanged_since_heal(found.iatt)
+    return Changelog.read(afr.replicas.keys, found.xdata).unchanged_since_heal(found.iatt)
 
 
 async def missed_nothing_at(
@@ -216,7 +216,7 @@ async def missed_nothing_at(
     unchanged = frozenset(child for child in children if missed.get(child, LACKED) == LACKED)
     for _, blamed in await _read_all(afr, call, gfid, partial(_page, after=None)) if unchanged else ():
         named.update(blamed)
-    return (unchanged & named) - afr.copies.unfilled
+    return (unchanged & named) - afr.replicas.resyncing
 
 
 async def keeps_journal(node: Translator, call: Call) -> bool:
@@ -304,7 +304,7 @@ async def _applied(
     Such an entry has no pre-image. It proves a removal only if the witness had all of that replica's entries. A witness
     that the replica blames in turn may be a new brick, on which a client found the name free.
     """
-    about = {afr.copies.keys.tag(child): [child] for child in range(len(afr.copies.keys.pending))}
+    about = {afr.replicas.keys.tag(child): [child] for child in range(len(afr.replicas.keys.pending))}
     unnamed = [entry for entry in entries if entry.copy == ALL_REPLICAS]
     blamed = await _blamed(afr, call, gfid, witness) if unnamed else []
     ahead = [child for child in blamed if await _blames_for_entries(afr, call, gfid, child, witness)]
@@ -315,7 +315,7 @@ async def _applied(
 
 async def _blames_for_entries(afr: ReplicaSet, call: Call, gfid: Gfid, child: int, witness: int) -> bool:
     """Return whether `child` blames the witness for the directory's entries, or is online but cannot be read."""
-    if child not in afr.copies.up:
+    if child not in afr.replicas.up:
         return False
     try:
         copy = await probe(afr, child, Loc(gfid), call)
@@ -336,7 +336,7 @@ async def forget(afr: ReplicaSet, call: Call, gfid: Gfid, copies: Iterable[int],
     """Delete an object's journal entries for replicas that have been healed."""
     nodes = [afr.children[witness] for witness in sorted(witnesses)]
     for child in copies:
-        asking = call.with_xdata({MISSED_KEY: part_of(gfid, afr.copies.keys.tag(child))})
+        asking = call.with_xdata({MISSED_KEY: part_of(gfid, afr.replicas.keys.tag(child))})
         more = nodes
         while more:
             outcomes = await fan_out(more, Translator.removexattr, asking, ROOT_LOC, MISSED_KEY)
@@ -362,7 +362,7 @@ async def blame_contents(
     witnesses = sorted(set(witnesses) - {child})
     await forget(afr, call, gfid, [child], witnesses)
     for witness in witnesses:
-        await afr.copies.keys.blame([child], kinds, {CONTENTS: NOTHING}).store(afr.children[witness], call, Loc(gfid))
+        await afr.replicas.keys.blame([child], kinds, {CONTENTS: NOTHING}).store(afr.children[witness], call, Loc(gfid))
 
 
 async def upper_journal_page(afr: ReplicaSet, call: Call) -> Xattrs:
@@ -371,8 +371,8 @@ async def upper_journal_page(afr: ReplicaSet, call: Call) -> Xattrs:
     Each replica may have missed a part, so the page is the union of all. If they have different entries for one name,
     the reader gets all of them: nothing tells which was written first.
     """
-    answers = wind(afr.copies.children_up(), Translator.getxattr, call, ROOT_LOC, MISSED_KEY)
-    outcomes = await afr.laggards.gather(answers, frozenset(afr.copies.up))
+    answers = wind(afr.replicas.children_up(), Translator.getxattr, call, ROOT_LOC, MISSED_KEY)
+    outcomes = await afr.fencing.gather(answers, frozenset(afr.replicas.up))
     replies = [outcome.value for outcome in outcomes if outcome.value is not None]
     if not replies:
         raise combined_error(outcomes)
@@ -387,7 +387,7 @@ async def journal_from_above(afr: ReplicaSet, call: Call, child: int, gfid: Gfid
 
     The entries of the removed directories that they name are included, since no heal visits those.
     """
-    node, own = afr.children[child], {ALL_REPLICAS, *map(replica_tag, afr.copies.keys.pending)}
+    node, own = afr.children[child], {ALL_REPLICAS, *map(replica_tag, afr.replicas.keys.pending)}
     found, todo, seen = list[MissedChange](), [gfid], {gfid}
     while todo:
         owner = todo.pop()
@@ -415,10 +415,10 @@ async def blame_missing_entries(afr: ReplicaSet, gfid: Gfid, found: Mapping[int,
     only some replicas. If a client died during that, its dirty flag triggers the heal. Blame would then spoil the vote:
     a different replica would win in each directory of a move.
     """
-    call, held_by = afr.copies.own_call(), sorted(afr.copies.up)
+    call, held_by = afr.replicas.own_call(), sorted(afr.replicas.up)
     with suppress(OSError), afr.transactions.released((gfid,)):
         async with held(afr, held_by, call, EntryLock(Loc(gfid), None), afr.name, wait=True):
-            copies = copies_of(afr.copies.keys, await look(afr, call, Loc(gfid)))
+            copies = copies_of(afr.replicas.keys, await look(afr, call, Loc(gfid)))
             for holder, name in found.items():
                 if holder in copies and copies[holder].record.dirty[Kind.ENTRY]:
                     continue
@@ -429,9 +429,9 @@ async def blame_missing_entries(afr: ReplicaSet, gfid: Gfid, found: Mapping[int,
                 there = holder in outcomes and outcomes[holder].errno in (0, errno.ENODATA)
                 if lacking and there:
                     # Without the journal entry, all entries of the blamed replica would count as outdated.
-                    update = afr.copies.keys.blame(lacking, [Kind.ENTRY], {name: LACKED})
+                    update = afr.replicas.keys.blame(lacking, [Kind.ENTRY], {name: LACKED})
                     await update.store(afr.children[holder], call, Loc(gfid))
-                    afr.copies.ask_again(gfid)
+                    afr.replicas.ask_again(gfid)
     afr.healer.wake()
 
 
@@ -448,21 +448,21 @@ async def names_to_remove(afr: ReplicaSet, directories: Sequence[Gfid]) -> Count
     """Count, by replica, the remaining entries whose objects the volume has removed. There may be more."""
     found = Counter[str]()
     for directory in directories[:DIRECTORIES_MAX]:
-        missed = await first_journal_page(afr, afr.copies.own_call(), directory)
+        missed = await first_journal_page(afr, afr.replicas.own_call(), directory)
         for name, parts in islice(missed.items(), NAMES_MAX):
             for child, pre_image in parts.items():
-                if child not in afr.copies.up or pre_image.gfid == NULL_GFID:
+                if child not in afr.replicas.up or pre_image.gfid == NULL_GFID:
                     continue
-                others = sorted(afr.copies.up - parts.keys())
+                others = sorted(afr.replicas.up - parts.keys())
                 # If the name or the gfid still exists, the object was replaced or moved.
                 places = (Loc(parent=directory, name=name), Loc(pre_image.gfid))
                 gone = [await _is_gone(afr, other, place) for other in others for place in places]
-                found[afr.copies.name_of(child)] += bool(gone) and all(gone)
+                found[afr.replicas.name_of(child)] += bool(gone) and all(gone)
     return +found
 
 
 async def _is_gone(afr: ReplicaSet, child: int, place: Loc) -> bool:
     try:
-        return await find_on(afr.children[child], afr.copies.own_call(), place) is None
+        return await find_on(afr.children[child], afr.replicas.own_call(), place) is None
     except OSError:
         return False

@@ -13,7 +13,7 @@ from volgraph.graph.helpers import entries_of as entries_of
 from volgraph.graph.runtime.seams import Clock
 from volgraph.translators.common.cluster import cut
 
-from .replicas import Copies
+from .replicas import Replicas
 
 PARKED_PREFIX = b".volgraph-healing-"
 """Name prefix of a parked object: one that was in the way of a heal and has not reached its new location."""
@@ -104,24 +104,24 @@ SECONDS_MAX = 10.0
 @define(eq=False)
 class Listed:
     state: tuple[int, int]
-    """The membership epoch (`Copies.generation`) and the ctime of the directory."""
+    """The membership epoch (`Replicas.generation`) and the ctime of the directory."""
     until: float
     names: Mapping[Gfid, Sequence[bytes]]
 
 
 @define(eq=False)
 class ListingCache:
-    _copies: Copies
+    _replicas: Replicas
     _clock: Clock
     _listed: dict[tuple[int, Gfid], Listed] = field(init=False, factory=dict)
 
     async def of(self, gfid: Gfid, child: int, directory: Iatt) -> Sequence[bytes]:
         """Return the child's names for `gfid` in a directory, given the attributes it has just reported for that."""
-        key, state = (child, directory.gfid), (self._copies.generation, directory.ctime_ns)
+        key, state = (child, directory.gfid), (self._replicas.generation, directory.ctime_ns)
         listed = self._listed.get(key)
         if listed is None or listed.state != state or listed.until < self._clock.monotonic():
             names = defaultdict[Gfid, list[bytes]](list)
-            for name, iatt in await list_directory(self._copies.children[child], self._copies.own_call(), key[1]):
+            for name, iatt in await list_directory(self._replicas.children[child], self._replicas.own_call(), key[1]):
                 names[iatt.gfid].append(name)
             self._listed.pop(key, None)
             listed = self._listed[key] = Listed(state, self._clock.monotonic() + SECONDS_MAX, names)

@@ -16,7 +16,7 @@ from volgraph.graph.healing import RULE_FORMS
 from volgraph.graph.registry import USE_GLUSTERFS
 from volgraph.translators.common.cluster import fits, pattern_warning
 
-from .changelog import NOBODY, is_ambiguous_name
+from .changelog import NO_REPLICAS, is_ambiguous_name
 from .quorum import Quorum, quorum_of, risks_of
 from .reconcile.policy import Policy
 
@@ -24,7 +24,7 @@ from .reconcile.policy import Policy
 # The patterns of `option replicate *.pdf:3,*:2`.
 #
 # Every replica has every directory entry, but only the first N children hold a file's data, where N comes from the
-# matching pattern. The others are the file's arbiters (`stand_ins`): they store an empty file with the right owner,
+# matching pattern. The others are the file's arbiters (`file_arbiters`): they store an empty file with the right owner,
 # mode and attributes. They vote and blame like any replica, and are never read.
 #
 # Each file's changelog records its arbiters, so the patterns are consulted only when a file is created or gets another
@@ -73,7 +73,7 @@ class ReplicaCounts:
         """Return how many replicas should hold the data of a file with this name; all if no pattern matches."""
         return next((number for pattern, number in self.rules if fits(name, pattern)), self.children)
 
-    def stand_ins(self, name: bytes, up: Collection[int]) -> frozenset[int]:
+    def file_arbiters(self, name: bytes, up: Collection[int]) -> frozenset[int]:
         """Return the arbiters for a new file.
 
         The choice normally ignores which replicas are online, since an offline one is healed when it returns. But if
@@ -81,7 +81,7 @@ class ReplicaCounts:
         heal of all files.
         """
         number = self.of(name)
-        return frozenset(range(number, self.children)) if any(child < number for child in up) else NOBODY
+        return frozenset(range(number, self.children)) if any(child < number for child in up) else NO_REPLICAS
 
 
 # --- options ----------------------------------------------------------------------------------------------------------

@@ -12,7 +12,7 @@ from volgraph.graph._attrs import define, frozen
 from volgraph.graph.xdata import DRIFT_KEY, UNCHANGED
 from volgraph.translators.common.missed_changes import CLOCKS_DIFFER_NS, PreImage
 
-from .changelog import NOBODY, Changelog, Kind
+from .changelog import NO_REPLICAS, Changelog, Kind
 from .report import on_replicas
 
 R = TypeVar("R")
@@ -168,13 +168,13 @@ def judge(
     outcomes: Mapping[int, Outcome[Any]],
     good_before: Collection[int],
     quorum: Quorum,
-    witnesses: frozenset[int] = NOBODY,
-    stand_ins: frozenset[int] = NOBODY,
+    witnesses: frozenset[int] = NO_REPLICAS,
+    file_arbiters: frozenset[int] = NO_REPLICAS,
 ) -> Verdict:
     """Decide whether a fop succeeded and which replicas to blame.
 
     `outcomes` covers only the replicas that were sent the fop. `good_before` are those that were good when it started.
-    `stand_ins` are arbiters, which need no data and so miss none. `witnesses` are the online arbiters, which count
+    `file_arbiters` are arbiters, which need no data and so miss none. `witnesses` are the online arbiters, which count
     towards the quorum.
 
     1. All failed alike, including a good replica: an error, and the replicas are still identical.
@@ -196,7 +196,7 @@ def judge(
         # Case 3.
         lost = [outcomes[child] for child in good_before if child in outcomes]
         return Verdict(succeeded, frozenset(), combined_error(lost), outcome_unknown=True)
-    return Verdict(succeeded, frozenset(range(quorum.children)) - succeeded - stand_ins)
+    return Verdict(succeeded, frozenset(range(quorum.children)) - succeeded - file_arbiters)
 
 
 def _refusal(outcomes: Mapping[int, Outcome[Any]], good_before: Collection[int]) -> OSError:
@@ -258,7 +258,7 @@ def contents_of(iatt: Iatt) -> tuple[Kind, ...]:
 def accusers(copies: Mapping[int, Copy], child: int) -> frozenset[int]:
     """Return the other data-holding replicas that blame `child` for a file's data."""
     blaming = frozenset(other for other, copy in copies.items() if copy.record.pending[child][Kind.DATA])
-    return blaming - {child} - stand_ins(copies) if blaming else NOBODY
+    return blaming - {child} - file_arbiters(copies) if blaming else NO_REPLICAS
 
 
 def later_than_accusers(copies: Mapping[int, Copy]) -> frozenset[int]:
@@ -267,7 +267,7 @@ def later_than_accusers(copies: Mapping[int, Copy]) -> frozenset[int]:
     This means that an mtime was set back, the blamed copy was edited out of band, or an accuser was restored from a
     backup.
     """
-    later = NOBODY
+    later = NO_REPLICAS
     for child, copy in copies.items():
         if copy.iatt.is_file and copy.iatt.size and not copy.record.accuses and not any(copy.record.incomplete):
             times = [copies[other].iatt.mtime_ns for other in accusers(copies, child)]
@@ -299,16 +299,16 @@ def with_agreed_drift(xdata: Xdata | None, outcomes: Iterable[Outcome[Any]]) -> 
     return {name: value for name, value in xdata.items() if name != DRIFT_KEY}
 
 
-def stand_ins(copies: Mapping[int, Copy]) -> frozenset[int]:
+def file_arbiters(copies: Mapping[int, Copy]) -> frozenset[int]:
     """Return a file's arbiters: the replicas that any copy records as such.
 
     Copies that missed data are ignored if there are others, because they may also have missed a change of arbiters.
     """
-    said = {child: copy.record.stand_ins for child, copy in copies.items() if copy.iatt.is_file}
+    said = {child: copy.record.file_arbiters for child, copy in copies.items() if copy.iatt.is_file}
     if not any(said.values()):
-        return NOBODY
+        return NO_REPLICAS
     current = unblamed(copies, (Kind.DATA,))
-    return NOBODY.union(*(each for child, each in said.items() if child in current or not current))
+    return NO_REPLICAS.union(*(each for child, each in said.items() if child in current or not current))
 
 
 def readable(copies: Mapping[int, Copy], kinds: Sequence[Kind] = ()) -> frozenset[int]:
@@ -320,7 +320,7 @@ def readable(copies: Mapping[int, Copy], kinds: Sequence[Kind] = ()) -> frozense
     Directories are an exception. If each replica lacks entries that another has, blame for entries is ignored and each
     entry is decided separately.
     """
-    good = unblamed(copies, kinds) - stand_ins(copies)
+    good = unblamed(copies, kinds) - file_arbiters(copies)
     if not good and any(copy.iatt.is_dir for copy in copies.values()):
         return unblamed(copies, [kind for kind in kinds or CONTENTS_OF_DIRECTORY if kind is not Kind.ENTRY])
     return good
@@ -339,7 +339,7 @@ def unblamed(copies: Mapping[int, Copy], kinds: Sequence[Kind] = ()) -> frozense
 
 
 def certain(
-    good: Mapping[int, Copy], changing: bool, quorum: Quorum, witnesses: frozenset[int] = NOBODY
+    good: Mapping[int, Copy], changing: bool, quorum: Quorum, witnesses: frozenset[int] = NO_REPLICAS
 ) -> frozenset[int]:
     """Return the copies that strict reads may use.
 
@@ -454,7 +454,7 @@ def direction(copies: Mapping[int, Copy], kind: Kind, majority: int | None) -> D
     members = frozenset(copies)
     complete = frozenset(child for child in members if not copies[child].record.lacks((kind,)))
     if kind is Kind.DATA:
-        complete -= stand_ins(copies)
+        complete -= file_arbiters(copies)
     self_accusing = {i for i in members if copies[i].record.pending[i][kind]}
     accusers = {
         j: {i for i in members - self_accusing if i != j and copies[i].record.pending[j][kind]} for j in members

@@ -25,7 +25,7 @@ from .changelog import Counters
 from .listing import ListingCache
 from .membership.fencing import Fencing
 from .options import AfrSettings
-from .replicas import Clocks, Copies, OutdatedReplicas, UncleanReplicas
+from .replicas import Clocks, OutdatedReplicas, Replicas, UncleanReplicas
 
 # --- read replica selection -------------------------------------------------------------------------------------------
 
@@ -157,10 +157,10 @@ class ResyncState(Protocol):
 class ReplicaSet(AfrSettings):
     """The shared state of `Afr`. `Assembly.start` creates the components."""
 
-    copies: Copies = attrs.field(init=False, repr=False)
+    replicas: Replicas = attrs.field(init=False, repr=False)
     outdated: OutdatedReplicas = attrs.field(init=False, repr=False)
-    laggards: Fencing = attrs.field(init=False, repr=False)
-    suspects: UncleanReplicas = attrs.field(init=False, repr=False)
+    fencing: Fencing = attrs.field(init=False, repr=False)
+    unclean: UncleanReplicas = attrs.field(init=False, repr=False)
     clocks: Clocks = attrs.field(init=False, repr=False)
     choice: ReadChoice = attrs.field(init=False, repr=False)
     listing_cache: ListingCache = attrs.field(init=False, repr=False)
@@ -190,10 +190,10 @@ class ReplicaSet(AfrSettings):
           some online replica knows of it. But only all other replicas together know what an unclean one lost.
         - Otherwise no: an offline replica may have a change that no other has seen.
         """
-        if len(self.copies.up) == len(self.children):
+        if len(self.replicas.up) == len(self.children):
             return True
-        quorum = self.copies.quorum
-        return quorum.overlaps and quorum.met(self.copies.up) and not self.suspects.children
+        quorum = self.replicas.quorum
+        return quorum.overlaps and quorum.met(self.replicas.up) and not self.unclean.children
 
     @cached_property
     def is_alone(self) -> bool:

@@ -1,6 +1,6 @@
 """The replicas as fops see them. All other components of afr build on this.
 
-- `Copies`: the members, the quorum, and the cache of each object's good copies. A cached result is valid for one
+- `Replicas`: the members, the quorum, and the cache of each object's good copies. A cached result is valid for one
   membership epoch.
 - `OfflineLog`: logs replicas that go offline and return.
 - `UncleanReplicas`: how to treat replicas that may have lost data in an unclean shutdown.
@@ -28,9 +28,9 @@ from volgraph.graph.xdata import SUSPECT_KEY
 from volgraph.translators.common.missed_changes import PreImage
 
 from . import superblock
-from .changelog import NOBODY, NONE, Counters, Keys, Kind, added, one_miss
+from .changelog import NO_REPLICAS, NONE, Counters, Keys, Kind, added, one_miss
 from .membership.state import Members
-from .quorum import Copy, Quorum, combined_error, contents_of, readable, stand_ins, unblamed
+from .quorum import Copy, Quorum, combined_error, contents_of, file_arbiters, readable, unblamed
 
 R = TypeVar("R")
 
@@ -50,25 +50,25 @@ class InodeState:
     """This client's cached knowledge of the copies of one object."""
 
     generation: int = NO_EPOCH
-    """The membership epoch (`Copies.generation`) for which `readable` is valid."""
+    """The membership epoch (`Replicas.generation`) for which `readable` is valid."""
     readable: frozenset[int] = frozenset()
     """The replicas with a good copy."""
-    stand_ins: frozenset[int] = NOBODY
+    file_arbiters: frozenset[int] = NO_REPLICAS
     """The arbiters, which hold no data and are never read."""
-    witnesses: frozenset[int] = NOBODY
+    witnesses: frozenset[int] = NO_REPLICAS
     """The arbiters that have missed nothing."""
     incomplete: frozenset[int] = frozenset()
     """The replicas with a partial copy."""
-    missed_removal: frozenset[int] = NOBODY
+    missed_removal: frozenset[int] = NO_REPLICAS
     """The replicas that missed this client's removal or replacement of a name of the object."""
-    missed_link: frozenset[int] = NOBODY
+    missed_link: frozenset[int] = NO_REPLICAS
     """The replicas that missed a new hard link made by this client."""
     split: bool = False
     """For a directory: whether each replica has missed entries that another one has."""
-    in_doubt: frozenset[int] = NOBODY
+    in_doubt: frozenset[int] = NO_REPLICAS
     """For a directory with another client's dirty flag: the replicas that are not blamed for entries."""
     changed_at: int = 0
-    """The value of `Copies.moment` when this client last learned that a replica missed, or may have missed, a change.
+    """The value of `Replicas.moment` when this client last learned that a replica missed, or may have missed, a change.
     """
 
     def learn(self, inspection: Inspection) -> bool:
@@ -76,7 +76,7 @@ class InodeState:
         if self.changed_at > inspection.moment:
             return False
         self.readable, self.incomplete = inspection.readable, inspection.incomplete
-        self.stand_ins, self.witnesses = inspection.stand_ins, inspection.witnesses
+        self.file_arbiters, self.witnesses = inspection.file_arbiters, inspection.witnesses
         self.split, self.in_doubt = inspection.split, inspection.in_doubt
         # A change in flight, perhaps by another client, may blame a replica as soon as it ends.
         self.generation = NO_EPOCH if inspection.changing else inspection.generation
@@ -86,7 +86,7 @@ class InodeState:
         """Like `learn`, for an inspection that found all of `copies` alike and no counters set."""
         if self.changed_at <= moment:
             self.generation, self.readable, self.split = generation, copies, False
-            self.stand_ins = self.witnesses = self.incomplete = self.in_doubt = NOBODY
+            self.file_arbiters = self.witnesses = self.incomplete = self.in_doubt = NO_REPLICAS
 
 
 @define
@@ -102,11 +102,11 @@ class Inspection:
     """The dirty counters set by this client's own transaction, by replica. They are not evidence of other changes."""
     changing: bool = field(init=False)
     """Whether another client is changing the object or has left dirty flags."""
-    stand_ins: frozenset[int] = field(init=False)
+    file_arbiters: frozenset[int] = field(init=False)
     """The arbiters."""
 
     def __attrs_post_init__(self) -> None:
-        self.stand_ins = stand_ins(self.copies)
+        self.file_arbiters = file_arbiters(self.copies)
         self.changing = self._marked(self.copies)
 
     def _marked(self, copies: Mapping[int, Copy]) -> bool:
@@ -124,11 +124,13 @@ class Inspection:
     @property
     def witnesses(self) -> frozenset[int]:
         """The arbiters that have missed nothing."""
-        return self.stand_ins & unblamed(self.copies) if self.stand_ins else NOBODY
+        return self.file_arbiters & unblamed(self.copies) if self.file_arbiters else NO_REPLICAS
 
     @property
     def incomplete(self) -> frozenset[int]:
-        return frozenset(child for child, copy in self.copies.items() if any(copy.record.incomplete)) - self.stand_ins
+        return (
+            frozenset(child for child, copy in self.copies.items() if any(copy.record.incomplete)) - self.file_arbiters
+        )
 
     def looks_edited(self, shared: frozenset[int]) -> bool:
         """Return whether the good copies of an idle file show signs of an out-of-band edit or a restore.
@@ -153,7 +155,7 @@ class Inspection:
     def in_doubt(self) -> frozenset[int]:
         """See `InodeState.in_doubt`."""
         if not self.changing or not self.may_change:
-            return NOBODY
+            return NO_REPLICAS
         of_each = zip(*(copy.record.pending for copy in self.copies.values()), strict=True)
         return frozenset(child for child, said in enumerate(of_each) if not any(each[Kind.ENTRY] for each in said))
 
@@ -171,7 +173,7 @@ class InFlightChange(Protocol):
 
 
 @define(eq=False)
-class Copies:
+class Replicas:
     """The replicas of an afr, identified by child index, and the cached state of their objects."""
 
     name: str
@@ -187,7 +189,7 @@ class Copies:
     members: Members = field(init=False)
     up: set[int] = field(init=False)
     """`members.online`, which only `Members.refresh` changes."""
-    unfilled: set[int] = field(init=False)
+    resyncing: set[int] = field(init=False)
     """`members.resyncing`, likewise."""
     generation: int = field(init=False, default=0)
     """The membership epoch, incremented when a child comes or goes. Cached object state is valid for one epoch."""
@@ -201,7 +203,7 @@ class Copies:
     """Changes that have their own transaction, until its last step completes."""
     announcing: dict[Gfid, set[InFlightChange]] = field(init=False, factory=dict)
     """This client's transactions that have sent their pre-op but not their post-op, by directory."""
-    forgotten: frozenset[int] = field(init=False, default=NOBODY)
+    forgotten: frozenset[int] = field(init=False, default=NO_REPLICAS)
     """Replicas missing from the spec that the operator has permanently removed since this process started."""
     skipped_mounts: set[tuple[Gfid, bytes, int]] = field(init=False, factory=set)
     """The mount points inside bricks that have been logged, as directory, name and child."""
@@ -222,7 +224,7 @@ class Copies:
     def __attrs_post_init__(self) -> None:
         self.index = {child: number for number, child in enumerate(self.children)}
         self.members = Members(child.name for child in self.children)
-        self.up, self.unfilled = self.members.online, self.members.resyncing
+        self.up, self.resyncing = self.members.online, self.members.resyncing
 
     # --- replicas ----------------------------------------------------------------------------------------------------
 
@@ -276,7 +278,7 @@ class Copies:
     def known_readable(self, gfid: Gfid) -> frozenset[int]:
         """Return the replicas known to have a good copy. Empty if the object must be inspected first."""
         state = self.inodes.known(gfid)
-        return state.readable if state is not None and state.generation == self.generation else NOBODY
+        return state.readable if state is not None and state.generation == self.generation else NO_REPLICAS
 
     def last_readable(self, gfid: Gfid) -> frozenset[int]:
         """Return the replicas that were good at the last inspection, even if the object was dirty then.
@@ -299,10 +301,10 @@ class Copies:
         state = self.inodes.known(directory)
         return state is not None and (state.split or bool(state.readable and self.up - state.readable))
 
-    def stand_ins(self, gfid: Gfid) -> frozenset[int]:
+    def file_arbiters(self, gfid: Gfid) -> frozenset[int]:
         """Return the object's arbiters, as far as this client knows."""
         state = self.inodes.known(gfid)
-        return NOBODY if state is None else state.stand_ins
+        return NO_REPLICAS if state is None else state.file_arbiters
 
     def all_good(self, gfid: Gfid) -> bool:
         """Return whether all online replicas are known to be current and no comparison is pending."""
@@ -358,8 +360,8 @@ log = logging.getLogger("volgraph")
 
 
 class OfflineLog:
-    def __init__(self, copies: Copies) -> None:
-        self._copies = copies
+    def __init__(self, replicas: Replicas) -> None:
+        self._replicas = replicas
         self._logged: dict[int, bool] = {}
         """The replicas whose return is to be logged, each with whether its absence was."""
         self._closed = False
@@ -368,7 +370,7 @@ class OfflineLog:
         """Record that a child went down, and log it if it was active."""
         if not self._closed:
             self._logged.setdefault(child, False)
-            if child in self._copies.members.active:
+            if child in self._replicas.members.active:
                 self._log_offline("went offline", child, reason or "down")
 
     def log_missing(self, kept_out: Collection[str], why: Callable[[str], str]) -> None:
@@ -376,7 +378,7 @@ class OfflineLog:
 
         Rejected replicas (`kept_out`) are reported elsewhere, with the command that accepts them.
         """
-        members = self._copies.members
+        members = self._replicas.members
         for member in members:
             is_unlogged = member.index not in members.active and not self._logged.setdefault(member.index, False)
             if is_unlogged and member.name not in kept_out:
@@ -386,7 +388,7 @@ class OfflineLog:
         """Log the return of those among the `active` replicas that were offline."""
         for child in sorted(self._logged.keys() & active):
             del self._logged[child]
-            mirror, replica = self._copies.name, self._copies.name_of(child)
+            mirror, replica = self._replicas.name, self._replicas.name_of(child)
             facts = {"event": "back", "mirror": mirror, "copy": replica}
             log.warning("%s: replica %s is back online", mirror, replica, extra={"facts": facts})
 
@@ -395,7 +397,7 @@ class OfflineLog:
         self._closed = True
 
     def _log_offline(self, what: str, child: int, reason: str) -> None:
-        mirror, replica = self._copies.name, self._copies.name_of(child)
+        mirror, replica = self._replicas.name, self._replicas.name_of(child)
         facts = {"event": "lost", "mirror": mirror, "copy": replica, "reason": reason}
         log.warning("%s: replica %s %s: %s", mirror, replica, what, reason, extra={"facts": facts})
         self._logged[child] = True
@@ -429,31 +431,31 @@ SUSPECT, UNRECONCILED = 1, 2
 class UncleanReplicas:
     """The unclean replicas of an afr, according to their last replies."""
 
-    def __init__(self, copies: Copies) -> None:
-        self._copies = copies
-        self.children = copies.members.unclean
-        (self.key,) = superblock.keys(copies.name, ["unclean"])
+    def __init__(self, replicas: Replicas) -> None:
+        self._replicas = replicas
+        self.children = replicas.members.unclean
+        (self.key,) = superblock.keys(replicas.name, ["unclean"])
         """The key that a lookup of the root must request for `shown`."""
-        self.being_recopied: set[int] = set()
+        self.rebuilding: set[int] = set()
         """The unclean replicas to which the current full heal is copying everything."""
-        self.refilled: set[int] = set()
+        self.rebuilt: set[int] = set()
         """The unclean replicas that a full heal has completely repaired since they last came up."""
 
     def learn(self, child: int, suspect: bool) -> bool:
         """Record whether a child reports itself as unclean. Return whether that changed."""
         if suspect == (child in self.children):
             return False
-        self._copies.generation += 1
-        self._copies.members[child].unclean = suspect
-        self._copies.members.refresh()
+        self._replicas.generation += 1
+        self._replicas.members[child].unclean = suspect
+        self._replicas.members.refresh()
         if not suspect:
-            self.refilled.discard(child)
+            self.rebuilt.discard(child)
         return True
 
     def went(self, child: int) -> None:
         """Handle a child going down. It may lose power again, and with it whatever a heal copied to it."""
-        self.being_recopied.discard(child)
-        self.refilled.discard(child)
+        self.rebuilding.discard(child)
+        self.rebuilt.discard(child)
 
     @property
     def decisive(self) -> bool:
@@ -462,19 +464,19 @@ class UncleanReplicas:
         They may then have acknowledged, and lost, a change that no trusted replica saw. No replica can tell, so this
         afr counts as unclean to an afr above.
         """
-        copies = self._copies
-        trusted = copies.up - self.children
-        return bool(self.children) and copies.quorum.met(set(range(len(copies.children))) - trusted)
+        replicas = self._replicas
+        trusted = replicas.up - self.children
+        return bool(self.children) and replicas.quorum.met(set(range(len(replicas.children))) - trusted)
 
     async def report_to_mirror_above(self, children: Collection[int]) -> None:
         """Set `Superblock.unclean` on the roots of these children. Raises the error of a child that cannot store it."""
         for child in sorted(children):
-            await self._copies.root(child).store(unclean=True, sync=True)
+            await self._replicas.root(child).store(unclean=True, sync=True)
 
     def shown(self, xdata: Xdata | None) -> Xdata | None:
         """Adjust the xdata of a root lookup to report the state of this whole afr, not of the replying child."""
         if self.decisive or self.key in (xdata or {}):
-            return {**(xdata or {}), SUSPECT_KEY: SUSPECT if self.children <= self.refilled else UNRECONCILED}
+            return {**(xdata or {}), SUSPECT_KEY: SUSPECT if self.children <= self.rebuilt else UNRECONCILED}
         if xdata is None or SUSPECT_KEY not in xdata:
             return xdata
         return {name: value for name, value in xdata.items() if name != SUSPECT_KEY}
@@ -492,7 +494,7 @@ class UncleanReplicas:
         good = readable(copies)
         if good.isdisjoint(self.children):
             return good
-        trusted = copies.keys() - self.children - stand_ins(copies)
+        trusted = copies.keys() - self.children - file_arbiters(copies)
         return good - self.children or frozenset(
             child for child in good if _blames_all(copies[child], trusted, contents_of(copies[child].iatt))
         )
@@ -505,7 +507,7 @@ class UncleanReplicas:
         - there is no complete trusted copy, or
         - it blames all trusted copies for entries, and so has some that they lack.
         """
-        trusted = directory.keys() - self.children - self._copies.unfilled
+        trusted = directory.keys() - self.children - self._replicas.resyncing
         if not self.children or not trusted:
             return frozenset()
         names = (Kind.ENTRY,)
@@ -530,7 +532,7 @@ class UncleanReplicas:
         """
         suspects, trusted = copies.keys() & self.children, copies.keys() - self.children
         if kind is Kind.DATA:
-            trusted -= stand_ins(copies)
+            trusted -= file_arbiters(copies)
         as_if = dict(copies)
         for witness in trusted if suspects else ():
             pending = list(copies[witness].record.pending)
@@ -564,11 +566,11 @@ Need: TypeAlias = tuple[int, frozenset[int]]
 class OutdatedReplicas:
     """Maintains `Member.needs`."""
 
-    def __init__(self, copies: Copies, ends_with_heal: bool, changed: Callable[[], None]) -> None:
-        self._members = copies.members
+    def __init__(self, replicas: Replicas, ends_with_heal: bool, changed: Callable[[], None]) -> None:
+        self._members = replicas.members
         self._changed = changed
         """Called when `children` may have changed."""
-        self._remembers = ends_with_heal and not copies.quorum.overlaps
+        self._remembers = ends_with_heal and not replicas.quorum.overlaps
         """False without a self-heal daemon, since this client would not learn that a replica is current again."""
         self._sequence = 0
         self.is_watched = False
@@ -592,7 +594,7 @@ class OutdatedReplicas:
 
     def newer_than(self, child: int) -> frozenset[int]:
         """Return the replicas that have the changes that this one missed."""
-        return NOBODY.union(*self._members[child].needs)
+        return NO_REPLICAS.union(*self._members[child].needs)
 
     def being_healed(self) -> Mapping[Need, tuple[int, ...]]:
         """Return a snapshot of what a full heal could repair now, to be passed to `healed` afterwards."""
@@ -629,7 +631,7 @@ class OutdatedReplicas:
 
 @define(eq=False)
 class Clocks:
-    _copies: Copies
+    _replicas: Replicas
     _suspects: UncleanReplicas
     _clock: Clock
     _ahead: dict[int, tuple[object, frozenset[int]]] = field(factory=dict)
@@ -655,7 +657,7 @@ class Clocks:
         if stood.gfid != iatt.gfid or not sized:
             return False
         own = await self.clock_offsets(child)
-        for other in sorted(self._copies.up - {child}):
+        for other in sorted(self._replicas.up - {child}):
             differences = {mine - its for mine, its in product(own, await self.clock_offsets(other))}
             if any(self._suspects.holds(child, iatt, stood, ahead_ns) for ahead_ns in differences):
                 return True
@@ -667,8 +669,8 @@ class Clocks:
 
     async def clock_offsets(self, child: int) -> frozenset[int]:
         """Return how many ns each of the child's brick clocks is ahead of ours. Empty if no brick is reachable."""
-        node = self._copies.children[child]
-        now = self._copies.generation, [disk.state for disk in copies_below(node)]
+        node = self._replicas.children[child]
+        now = self._replicas.generation, [disk.state for disk in copies_below(node)]
         when, ahead = self._ahead.get(child, (None, frozenset[int]()))
         if when != now:
             ahead = await clocks_below(node)

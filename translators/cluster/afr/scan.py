@@ -50,8 +50,8 @@ async def find_on(node: Translator, call: Call, loc: Loc) -> LookedUp | None:
 
 async def probe(afr: ReplicaSet, child: int, loc: Loc, call: Call | None = None) -> Copy | None:
     """Like `find_on`, but return the child's copy with its changelog. The default `call` is an internal one."""
-    keys = afr.copies.keys
-    found = await find_on(afr.children[child], (call or afr.copies.own_call()).with_xdata(keys.asked), loc)
+    keys = afr.replicas.keys
+    found = await find_on(afr.children[child], (call or afr.replicas.own_call()).with_xdata(keys.asked), loc)
     return None if found is None else Copy(found.iatt, Changelog.read(keys, found.xdata))
 
 
@@ -213,7 +213,7 @@ class JoinedIndices:
         Raises ENODATA if a replica has no index or is a GlusterFS brick, which indexes only its own volume's keys.
         """
         afr = self._afr
-        if not afr.copies.quorum.met(afr.copies.up):
+        if not afr.replicas.quorum.met(afr.replicas.up):
             raise fail(errno.ENOTCONN, f"{afr.name}: quorum is not met")
         indexes_all_keys = not any(node.state is State.UP for node in afr.servers) or afr.reaches_only_our_servers
         marked = await afr.healer.marked([INDEX_AT[gfid]]) if indexes_all_keys else None
@@ -293,8 +293,10 @@ async def stands(child: Translator, call: Call, place: Loc, gfid: Gfid) -> bool:
 
 async def path_of_directory(afr: ReplicaSet, directory: Gfid) -> bytes:
     """Return the path of a directory, or `b""` if no replica reports it."""
-    for child in afr.copies.children_up():
+    for child in afr.replicas.children_up():
         with suppress(OSError):
-            values: Mapping[str, bytes] = (await child.getxattr(afr.copies.own_call(), Loc(directory), PATH_KEY)).values
+            values: Mapping[str, bytes] = (
+                await child.getxattr(afr.replicas.own_call(), Loc(directory), PATH_KEY)
+            ).values
             return bytes(values[PATH_KEY])
     return b""

@@ -68,14 +68,14 @@ class AfrStatus(Diagnosable):
 
     @property
     def _members(self) -> Members:
-        return self.afr.copies.members
+        return self.afr.replicas.members
 
     @property
     def _rejections(self) -> dict[int, Rejection]:
         return {member.index: member.rejection for member in self._members if member.rejection is not None}
 
     def _name(self, child: int) -> str:
-        return self.afr.copies.name_of(child)
+        return self.afr.replicas.name_of(child)
 
     def _names(self, children: Iterable[int], conjunction: str = "and") -> str:
         return f" {conjunction} ".join(map(self._name, sorted(children)))
@@ -250,11 +250,11 @@ class AfrStatus(Diagnosable):
             yield Problem(Code.FORGOTTEN, name, "it was forgotten", remedies, Impact.QUARANTINED)
 
     def fenced(self) -> Iterator[Problem]:
-        for child in sorted(self.afr.laggards.fenced):
+        for child in sorted(self.afr.fencing.fenced):
             yield Problem("fenced", self.afr.name, f"replica {self._name(child)} is fenced: a reply is overdue")
 
     def unconfigured(self) -> Iterator[Problem]:
-        for name in map(self._name, sorted(self.afr.copies.left_out)):
+        for name in map(self._name, sorted(self.afr.replicas.left_out)):
             update = Remedy(f"if {SPEC} is out of date, get the current one")
             forget = heal_command(f"only if {name} is lost for good", "--forget", name)
             fact = f"replica {name} is not in this spec and may have newer files"
@@ -299,9 +299,9 @@ class AfrStatus(Diagnosable):
         if Reject.AMBIGUOUS in reasons.values():
             fact += f"; {self._name(max(children, key=used.__getitem__))} was used last"
             remedies = [Remedy("remove the older disk")]
-        elif afr.copies.up:  # these keep serving, and the files of the other disks are merged in
+        elif afr.replicas.up:  # these keep serving, and the files of the other disks are merged in
             foreign = [child for child, reason in reasons.items() if reason is Reject.FOREIGN]
-            remedies = [each for child in foreign for each in self._join(child, afr.copies.up)]
+            remedies = [each for child in foreign for each in self._join(child, afr.replicas.up)]
         elif len(children) != 2:
             remedies = [Remedy("mount the missing disks")]
         else:
@@ -336,7 +336,7 @@ class AfrStatus(Diagnosable):
         while accepting a replica. Nothing is reported if the counters on a root show that a heal is due anyway.
         """
         afr, names = self.afr, dict[int, set[bytes]]()
-        for child in sorted(afr.copies.up):  # sequentially, so that a cancelled caller leaves no calls in flight
+        for child in sorted(afr.replicas.up):  # sequentially, so that a cancelled caller leaves no calls in flight
             if (found := await unmarked_names(afr, child)) is None:
                 return []
             names[child] = found
@@ -367,17 +367,17 @@ class AfrStatus(Diagnosable):
         and is shown since when that matters. There is no warning for a replica that this client saw go offline, nor
         once the others have been written without it: the operator has then decided to continue.
         """
-        afr, copies, monitor = self.afr, self.afr.copies, self.monitor
-        missing = [child for child in range(len(copies.names)) if child not in copies.up | copies.forgotten]
-        missing = [child for child in missing if child in copies.left_out or not monitor.is_forgotten(child)]
+        afr, replicas, monitor = self.afr, self.afr.replicas, self.monitor
+        missing = [child for child in range(len(replicas.names)) if child not in replicas.up | replicas.forgotten]
+        missing = [child for child in missing if child in replicas.left_out or not monitor.is_forgotten(child)]
         are_empty = False
         with suppress(OSError):
-            are_empty = bool(missing) and await were_never_filled(afr, copies.up)
+            are_empty = bool(missing) and await were_never_filled(afr, replicas.up)
         for child in missing:
             name = self._name(child)
             first = (Remedy(f"bring {name} back online first"),)
             if are_empty:
-                here = f"{self._names(copies.up)} {'is' if len(copies.up) == 1 else 'are'}"
+                here = f"{self._names(replicas.up)} {'is' if len(replicas.up) == 1 else 'are'}"
                 yield Problem(Code.MAY_HAVE_FILES, name, f"{here} empty, and {name} may have the files", first)
             elif self._may_have_run_alone(child):
                 since = None
@@ -390,10 +390,10 @@ class AfrStatus(Diagnosable):
                 yield Problem(Code.MAY_BE_NEWER, name, fact, first)
 
     def _may_have_run_alone(self, child: int) -> bool:
-        copies = self.afr.copies
-        if copies.quorum.overlaps or child in copies.left_out or self._members[child].departures:
+        replicas = self.afr.replicas
+        if replicas.quorum.overlaps or child in replicas.left_out or self._members[child].departures:
             return False
-        return copies.children[child].state is not State.UP or self._members[child].is_rejected(Reject.BLANK)
+        return replicas.children[child].state is not State.UP or self._members[child].is_rejected(Reject.BLANK)
 
     def _offline_in_shared_replicas(self) -> Iterator[Problem]:
         """Yield the offline parts of a GlusterFS volume that is one replica.
@@ -401,7 +401,7 @@ class AfrStatus(Diagnosable):
         Only such a part records which changes to its files the other replicas have missed.
         """
         afr = self.afr
-        if others := self._names(afr.copies.up - afr.choice.shared):
+        if others := self._names(afr.replicas.up - afr.choice.shared):
             for child in sorted(afr.choice.shared):
                 for part in _offline_parts(afr.children[child]):
                     fact = f"the files of {part.name} are read from {others}, without changes that were not healed yet"
@@ -423,7 +423,7 @@ async def _drop_mount_points(afr: ReplicaSet, names: dict[int, set[bytes]]) -> N
     for child, there in names.items():
         for name in sorted(there - common):
             loc = Loc(parent=ROOT_GFID, name=name)
-            (found,) = await fan_out([afr.children[child]], Translator.lookup, afr.copies.own_call(), loc)
+            (found,) = await fan_out([afr.children[child]], Translator.lookup, afr.replicas.own_call(), loc)
             if found.errno != errno.EXDEV:
                 break
             there.remove(name)
@@ -443,7 +443,7 @@ async def _share_gfids(afr: ReplicaSet, small: int, large: int) -> bool:
     """
     from volgraph.translators.features.shard import BLOCK_DIRECTORY
 
-    asked, call = 0, afr.copies.own_call()
+    asked, call = 0, afr.replicas.own_call()
     async for directory in walk([afr.children[small]], call):
         directory.entries[:] = [entry for entry in directory.entries if entry.gfid != BLOCK_DIRECTORY]
         for iatt in directory.objects:

@@ -44,15 +44,15 @@ from .members import (
 )
 
 
-async def finish_rename(children: Children, loc: Loc, copies: Copies, *, wait: bool) -> None:
+async def finish_rename(children: Children, loc: Loc, replicas: Copies, *, wait: bool) -> None:
     """Give a directory a single name again, if the children that lack it at `loc` have it elsewhere.
 
     Unless `wait` is true, raise EAGAIN if another client holds one of the locks.
     """
     if not loc.named:
         return
-    one, gfid = Loc(parent=loc.parent, name=loc.name), copies.gfid
-    places = [await _place_on(children, child, gfid) for child in copies.missing]
+    one, gfid = Loc(parent=loc.parent, name=loc.name), replicas.gfid
+    places = [await _place_on(children, child, gfid) for child in replicas.missing]
     other = next((place for place in places if place not in (None, one)), None)
     if other is None:
         return
@@ -132,26 +132,26 @@ QUOTA_LIMITS = ("trusted.glusterfs.quota.limit-set", "trusted.glusterfs.quota.li
 """A new copy of a directory also gets these. Without them its brick would let every client exceed the quota."""
 
 
-async def repair(children: Children, loc: Loc, copies: Copies, *, wait: bool) -> None:
+async def repair(children: Children, loc: Loc, replicas: Copies, *, wait: bool) -> None:
     """Heal a directory. This takes locks, so it must run in the graph's tasks.
 
     Unless `wait` is true, raise EAGAIN if another client holds one of the locks.
     """
-    if copies.missing:
-        await finish_rename(children, loc, copies, wait=wait)
-        await _make_missing(children, loc, copies, wait)
-    mds = copies.mds
+    if replicas.missing:
+        await finish_rename(children, loc, replicas, wait=wait)
+        await _make_missing(children, loc, replicas, wait)
+    mds = replicas.mds
     if mds is None:
         return
-    right = copies.replies[mds].iatt
-    for child, reply in copies.replies.items():
+    right = replicas.replies[mds].iatt
+    for child, reply in replicas.replies.items():
         if permissions(reply.iatt) != permissions(right):
             await _set_permissions(children, child, right)
-    if copies.all_replied:
-        if copies.lack_xattrs:
-            await _copy_xattrs(children, copies, mds)
-        if not is_complete(copies.layout):
-            await settle_layout(children, copies.gfid, REPAIRED, mds, wait=wait)
+    if replicas.all_replied:
+        if replicas.lack_xattrs:
+            await _copy_xattrs(children, replicas, mds)
+        if not is_complete(replicas.layout):
+            await settle_layout(children, replicas.gfid, REPAIRED, mds, wait=wait)
 
 
 def _place(loc: Loc) -> Loc:
@@ -167,9 +167,9 @@ def _hashed(children: Children, loc: Loc) -> Translator | None:
     return child_for(above.layout, children.hash_of(loc.name))
 
 
-async def _make_missing(children: Children, loc: Loc, copies: Copies, wait: bool) -> None:
+async def _make_missing(children: Children, loc: Loc, replicas: Copies, wait: bool) -> None:
     """Create a directory where it is missing, unless another client is removing it. Its name must be known."""
-    gfid, known = copies.gfid, children.known[copies.gfid]
+    gfid, known = replicas.gfid, children.known[replicas.gfid]
     place = _place(loc) if loc.named else Loc(parent=known.parent or NULL_GFID, name=known.name)
     hashed = _hashed(children, place)
     if hashed is None or hashed.state is not State.UP:
@@ -210,10 +210,10 @@ async def _quota_limits(children: Children, child: Translator, gfid: Gfid) -> Ma
     return {key: bytes(reported[key]) for key in QUOTA_LIMITS if key in reported}
 
 
-async def _copy_xattrs(children: Children, copies: Copies, source: Translator) -> None:
-    gfid = copies.gfid
+async def _copy_xattrs(children: Children, replicas: Copies, source: Translator) -> None:
+    gfid = replicas.gfid
     wanted = await _xattrs(children, source, gfid)
-    for child in copies.replies:
+    for child in replicas.replies:
         if child is source:
             continue
         present = await _xattrs(children, child, gfid)
@@ -221,7 +221,7 @@ async def _copy_xattrs(children: Children, copies: Copies, source: Translator) -
             await child.removexattr(children.own_call(), Loc(gfid), key)
         if wanted != present:
             await child.setxattr(children.own_call(), Loc(gfid), wanted)
-    await count_missed(children, source, gfid, -changes_missed(copies.replies[source]))
+    await count_missed(children, source, gfid, -changes_missed(replicas.replies[source]))
 
 
 async def count_missed(children: Children, mds: Translator, directory: Gfid, change: int) -> None:

@@ -407,7 +407,7 @@ def test_a_mirror_heals_a_file_that_another_user_has_made_once_it_has_written_to
                 await other.write_bytes("/d/f", b"1")
                 await anyio.sleep(60)
                 afr, file = mirror.graph.top, Loc(cluster.bricks[0].image()["/d/f"].gfid)
-                missed = afr.copies.keys.blame([0], [Kind.DATA]).values
+                missed = afr.replicas.keys.blame([0], [Kind.DATA]).values
                 await afr.children[1].xattrop(Call(pid=-1), file, XattropKind.ADD_ARRAY, missed)
 
                 assert (await mirror.heal()).clean

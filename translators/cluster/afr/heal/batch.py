@@ -117,11 +117,15 @@ def need_of(healing: HealContext) -> HealNeed | None:
     if not _are_only_stale(healing, sinks) or may_hide_an_edit(healing) or later_than_accusers(copies):
         return None
     sources = frozenset(copies) - sinks
-    stand_ins, *others = {copies[source].record.stand_ins for source in sources}
-    if others or not sources - stand_ins or any(copies[sink].record.stand_ins - stand_ins for sink in sinks):
+    file_arbiters, *others = {copies[source].record.file_arbiters for source in sources}
+    if (
+        others
+        or not sources - file_arbiters
+        or any(copies[sink].record.file_arbiters - file_arbiters for sink in sinks)
+    ):
         return None
     missed = {_kinds_missed(healing, sources, sink) for sink in sinks}
-    source, kinds = min(sources - stand_ins), missed.pop()
+    source, kinds = min(sources - file_arbiters), missed.pop()
     incomplete = any(any(copies[sink].record.incomplete) for sink in sinks)
     if missed or Kind.ENTRY in kinds or (incomplete and Kind.DATA not in kinds):
         return None
@@ -136,12 +140,12 @@ def need_of(healing: HealContext) -> HealNeed | None:
         had = copies[sink].iatt
         if (had.mode, had.uid, had.gid) != (iatt.mode, iatt.uid, iatt.gid):
             attributes.mode, attributes.uid, attributes.gid = iatt.mode & 0o7777, iatt.uid, iatt.gid
-        wanted, present = xattrs_to_share(healing.afr.copies.keys, healing.xattrs[source], healing.xattrs[sink])
+        wanted, present = xattrs_to_share(healing.afr.replicas.keys, healing.xattrs[source], healing.xattrs[sink])
         if not present.keys() <= wanted.keys():
             return None
         xattrs[sink] = {name: value for name, value in wanted.items() if present.get(name) != value}
-    to_write = frozenset(sink for sink in sinks - stand_ins if data is not None and not _holds(healing, sink, data))
-    unrecorded = {sink: stand_ins - copies[sink].record.stand_ins for sink in sinks}
+    to_write = frozenset(sink for sink in sinks - file_arbiters if data is not None and not _holds(healing, sink, data))
+    unrecorded = {sink: file_arbiters - copies[sink].record.file_arbiters for sink in sinks}
     return HealNeed(sources, sinks, data, to_write, attributes, xattrs, unrecorded)
 
 
@@ -159,7 +163,7 @@ def need_of_missing(healing: HealContext, sinks: frozenset[int]) -> HealNeed | N
         return None
     source = min(copies)
     iatt, data = copies[source].iatt, healing.xattrs[source].get(CONTENT_KEY, b"")
-    xattrs, _ = xattrs_to_share(healing.afr.copies.keys, healing.xattrs[source], {})
+    xattrs, _ = xattrs_to_share(healing.afr.replicas.keys, healing.xattrs[source], {})
     only_users = all(name.startswith("user.") for name in xattrs)
     plain = iatt.is_file and iatt.nlink == 1 and not iatt.mode & PROGRAM_BITS and only_users
     if not plain or len(data) != iatt.size or may_have_holes(iatt, data):
@@ -191,7 +195,7 @@ def _are_only_stale(healing: HealContext, sinks: frozenset[int]) -> bool:
 
 def _is_special(healing: HealContext) -> bool:
     """Return whether a copy has xattrs that require an individual heal."""
-    special = {CAPABILITY, *healing.afr.copies.keys.moved}
+    special = {CAPABILITY, *healing.afr.replicas.keys.moved}
     return not all(map(special.isdisjoint, healing.xattrs.values()))
 
 
@@ -261,9 +265,9 @@ def can_batch_heal(afr: ReplicaSet, run: Run) -> bool:
     They may not if a replica is offline, unclean or shared with other clients, if there is an afr below, or during a
     scrub or the resolution of split-brains.
     """
-    doubtful = run.thorough or run.resolving or afr.suspects.children or afr.suspects.being_recopied
+    doubtful = run.thorough or run.resolving or afr.unclean.children or afr.unclean.rebuilding
     plain = not afr.afrs_below and not afr.choice.shared
-    return not doubtful and len(afr.copies.up) == len(afr.children) and plain
+    return not doubtful and len(afr.replicas.up) == len(afr.children) and plain
 
 
 async def heal_batch(afr: ReplicaSet, run: Run, waiting: dict[Gfid, None]) -> tuple[list[HealedFile], list[Gfid]]:
@@ -300,11 +304,11 @@ class Batch:
     """The files that are locked."""
     call: Call = field(init=False)
     _began: int = field(init=False)
-    """The membership epoch (`Copies.generation`) at the start."""
+    """The membership epoch (`Replicas.generation`) at the start."""
 
     def __attrs_post_init__(self) -> None:
-        self.call = attrs.evolve(self.afr.copies.own_call(), attributes=False)
-        self._began = self.afr.copies.generation
+        self.call = attrs.evolve(self.afr.replicas.own_call(), attributes=False)
+        self._began = self.afr.replicas.generation
 
     # --- copying -----------------------------------------------------------------------------------------------------
 
@@ -346,7 +350,7 @@ class Batch:
         for file in files:
             ask(file, answers)
             ends.append(len(answers.outcomes))
-        outcomes, start = await self.afr.laggards.gather(answers, self.afr.copies.up), 0
+        outcomes, start = await self.afr.fencing.gather(answers, self.afr.replicas.up), 0
         for file, end in zip(files, ends, strict=True):
             file.answers, start = outcomes[start:end], end
         if all(each.error is None for each in outcomes):
@@ -359,7 +363,7 @@ class Batch:
     @property
     def _questions(self) -> dict[str, int]:
         """The xdata of the lookup that inspects a locked file."""
-        return {"list-xattr": 1, **self.afr.copies.keys.asked, **settling(Kind.DATA, Kind.METADATA)}
+        return {"list-xattr": 1, **self.afr.replicas.keys.asked, **settling(Kind.DATA, Kind.METADATA)}
 
     async def _inspected(self, files: Sequence[SmallFile]) -> list[SmallFile]:
         """Inspect the files, and return the simple cases with their `need` set."""
@@ -420,7 +424,7 @@ class Batch:
         one = {child: file for file in files for child in self.run.made.get(file.healing.gfid, ())}
         for child, file in one.items():
             answers.wind(self._nodes([child]), Translator.fsync, asking, file.fd, 0)
-        outcomes = zip(one, await self.afr.laggards.gather(answers, self.afr.copies.up), strict=True)
+        outcomes = zip(one, await self.afr.fencing.gather(answers, self.afr.replicas.up), strict=True)
         failed = {child for child, each in outcomes if not each.ok and each.errno not in NEVER_SYNCED}
         return [file for file in files if failed.isdisjoint(self.run.made.get(file.healing.gfid, ()))]
 
@@ -441,7 +445,7 @@ class Batch:
     async def _is_as_recorded(self, file: SmallFile) -> bool:
         held = contents_pre_images(answer.value for answer in file.answers if answer.value is not None)
         for child in self._sinks_with_data(file):
-            pre_image = held.get(self.afr.copies.keys.tag(child), held.get(ALL_REPLICAS))
+            pre_image = held.get(self.afr.replicas.keys.tag(child), held.get(ALL_REPLICAS))
             if not await matches_journal(self.afr, child, file.healing.copies, pre_image):
                 return False
         return await name_it_lacks(file.healing, min(file.need.sources), file.need.to_write) is None
@@ -453,12 +457,12 @@ class Batch:
         gfid = file.healing.gfid
         sinks = file.need.sinks - self.run.made.get(gfid, set())
         if sinks and file.need.data is not None:
-            update = self.afr.copies.keys.heal_targets(gfid, sorted(sinks))
+            update = self.afr.replicas.keys.heal_targets(gfid, sorted(sinks))
             update.send(to, self._nodes(file.need.sources), self.call, file.healing.loc)
 
     def _flag_partial(self, file: SmallFile, to: Answers[Any]) -> None:
         unflagged = [child for child in file.need.to_write if not any(file.healing.copies[child].record.incomplete)]
-        flag(self.afr.copies.keys.incomplete).send(to, self._nodes(unflagged), self.call, file.healing.loc)
+        flag(self.afr.replicas.keys.incomplete).send(to, self._nodes(unflagged), self.call, file.healing.loc)
 
     def _is_flagged(self, file: SmallFile) -> bool:
         """Return whether all copies to be written are flagged as partial.
@@ -482,7 +486,7 @@ class Batch:
                 to.wind(self._nodes([child]), Translator.setxattr, self.call, file.healing.loc, values)
 
     def _set_attributes(self, file: SmallFile, to: Answers[Any]) -> None:
-        source = file.healing.copies[min(file.need.sources - file.healing.stand_ins)].iatt
+        source = file.healing.copies[min(file.need.sources - file.healing.file_arbiters)].iatt
         call = stamped(self.call, source.ctime_ns, 0)  # GlusterFS bricks take the ctime from the stamp
         to.wind(self._nodes(file.need.sinks), Translator.setattr, call, file.healing.loc, file.need.attributes)
 
@@ -491,16 +495,16 @@ class Batch:
     async def clear_pending(self) -> list[HealedFile]:
         """Run steps 8 and 9, and return the healed files."""
         files = await self._synced(self.files, lambda file: file.need.sinks)
-        if self.afr.copies.generation != self._began:
+        if self.afr.replicas.generation != self._began:
             return []  # membership changed: a child may have lost power, and with it the writes before the sync
         files = await self._each(files, partial(self._clear_counters, on_new=False))
         for file in files:
-            self.afr.copies.ask_again(file.healing.gfid)
+            self.afr.replicas.ask_again(file.healing.gfid)
         await self._each(list(filter(self._is_still_blamed, files)), self._journal_heal_targets)
         files = await self._synced(files, _blaming_sources)
         healed = [file.healing for file in await self._each(files, partial(self._clear_counters, on_new=True))]
         for each in healed:
-            self.afr.copies.ask_again(each.gfid)
+            self.afr.replicas.ask_again(each.gfid)
         return [HealedFile(each.gfid, *each.roles()) for each in healed]
 
     def _is_still_blamed(self, file: SmallFile) -> bool:
@@ -509,7 +513,7 @@ class Batch:
         The journal then still has the pre-image from before the copy was recreated, and the next heal would take its
         contents for an out-of-band edit.
         """
-        keys, copies = self.afr.copies.keys, file.healing.copies
+        keys, copies = self.afr.replicas.keys, file.healing.copies
         made = [keys.pending[child] for child in file.need.sinks if copies[child].record.created_by_heal]
         return any(unpacked(each.reply.values.get(key))[Kind.DATA] for each in file.answers for key in made)
 
@@ -528,10 +532,10 @@ class Batch:
         `on_new` selects the copies that a heal created with their contents, or else all others. The same xattrop
         records the file's arbiters on a sink.
         """
-        keys = self.afr.copies.keys
+        keys = self.afr.replicas.keys
         for child, copy in sorted(file.healing.copies.items()):
             marks = {**copy.record.marks(keys), keys.incomplete: copy.record.incomplete}
-            update = clear(marks) | Update(keys.standing_in(file.need.unrecorded.get(child, ())))
+            update = clear(marks) | Update(keys.arbiter_markers(file.need.unrecorded.get(child, ())))
             if update and copy.record.created_by_heal == on_new:
                 update.send(to, self._nodes([child]), self.call, file.healing.loc)
 
@@ -566,7 +570,7 @@ class Batch:
         answers: Answers[Any] = Answers()
         for file in files:
             for each in sorted(file.locked) if not domain else file.locked & {domain}:
-                self.afr.laggards.give(answers, file.locked_on, file.lock, self.call, each)
+                self.afr.fencing.give(answers, file.locked_on, file.lock, self.call, each)
                 file.locked.remove(each)
         await given(self.afr, answers)
 
@@ -604,7 +608,7 @@ def can_create_with_data(afr: ReplicaSet, run: Run) -> bool:
     They may not if a child does not support that or is an arbiter. Nor if the spec omits a replica, since what that
     replica has missed must be journaled on the new copies too.
     """
-    return can_batch_heal(afr, run) and features_of(afr).inline_contents and not afr.copies.left_out
+    return can_batch_heal(afr, run) and features_of(afr).inline_contents and not afr.replicas.left_out
 
 
 @define(eq=False)
@@ -675,7 +679,7 @@ class MissingFiles(Batch):
         file.need = need
         source = healing.copies[min(need.sources)].iatt
         for sink in sinks:
-            nothing = [NONE] * len(self.afr.copies.keys.pending)
+            nothing = [NONE] * len(self.afr.replicas.keys.pending)
             healing.found[sink] = Copy(source, Changelog(nothing, incomplete=created_by_heal_flag(source)))
         healing.blamed |= sinks
         return True
@@ -683,7 +687,7 @@ class MissingFiles(Batch):
     def _create(self, file: SmallFile, to: Answers[Any]) -> None:
         need, source = file.need, file.healing.copies[min(file.need.sources)].iatt
         new = InlineFile(need.data or b"", source.uid, source.gid, source.atime_ns, source.mtime_ns)
-        mark = {self.afr.copies.keys.incomplete: COUNTERS.pack(*created_by_heal_flag(source))}
+        mark = {self.afr.replicas.keys.incomplete: COUNTERS.pack(*created_by_heal_flag(source))}
         xattrs = {"gfid-req": source.gfid, **mark, **new.xdata}
         place = self._missing[source.gfid].place
         for child, own in sorted(need.xattrs.items()):
@@ -735,13 +739,13 @@ class DirectCopy:
     _sessions: list[CopySession] = field(init=False)
     _call: Call = field(init=False)
     _began: int = field(init=False)
-    """The membership epoch (`Copies.generation`) at the start."""
+    """The membership epoch (`Replicas.generation`) at the start."""
 
     def __attrs_post_init__(self) -> None:
-        self._call = attrs.evolve(self.afr.copies.own_call(), attributes=False)
+        self._call = attrs.evolve(self.afr.replicas.own_call(), attributes=False)
         bricks = find_all(self.afr.children, DirectCopying).values()
         self._sessions = [*filter(None, (brick.copy_session(self._call, self.afr.healing_domain) for brick in bricks))]
-        self._began = self.afr.copies.generation
+        self._began = self.afr.replicas.generation
 
     def _is_usable(self) -> bool:
         """Return whether every child has a valid session. The answer holds until the next await.
@@ -749,7 +753,7 @@ class DirectCopy:
         It is False once membership has changed: a child may have lost power, and with it what was written.
         """
         afr = self.afr
-        is_usual = afr.copies.generation == self._began and not afr.laggards.fenced and not afr.copies.keys.arbiters
+        is_usual = afr.replicas.generation == self._began and not afr.fencing.fenced and not afr.replicas.keys.arbiters
         return is_usual and sum(session.is_valid for session in self._sessions) == len(afr.children)
 
     # --- copying -----------------------------------------------------------------------------------------------------
@@ -795,7 +799,7 @@ class DirectCopy:
 
     def _stage(self, missing: MissingFile) -> CopiedFile | None:
         """Run step 1. Return None if the file is not a simple case."""
-        gfid, sinks, keys, sessions = missing.gfid, missing.lacked_by, self.afr.copies.keys, self._sessions
+        gfid, sinks, keys, sessions = missing.gfid, missing.lacked_by, self.afr.replicas.keys, self._sessions
         if gfid in self.run.suspicious or any(session.is_locked(gfid) for session in sessions):
             return None
         sources, marks, first = frozenset(range(len(sessions))) - sinks, dict[int, Mapping[str, bytes]](), None
@@ -821,7 +825,7 @@ class DirectCopy:
 
         Return None if it has any other counters, or xattrs outside the `user.` namespace.
         """
-        keys, marks = self.afr.copies.keys, {}
+        keys, marks = self.afr.replicas.keys, {}
         for key, value in file.xattrs.items():
             if key not in keys.asked:
                 if not key.startswith("user."):
@@ -856,7 +860,7 @@ class DirectCopy:
         """
         failed = set[Gfid]()
         for file in files:
-            self.afr.copies.ask_again(file.gfid)
+            self.afr.replicas.ask_again(file.gfid)
         for child, session in enumerate(self._sessions):
             marked = [file for file in files if child in which(file) and file.marks[child]]
             unchanged = {file.gfid: file.marks[child] for file in marked if session.can_clear(file.gfid)}
@@ -878,7 +882,9 @@ class DirectCopy:
         if child in file.sources and any(unpacked(value)[Kind.DATA] for value in left.values()):
             answers = Answers[Any]()  # or the next heal would take the new copies for out-of-band edits
             sources = [self.afr.children[source] for source in sorted(file.sources)]
-            self.afr.copies.keys.heal_targets(file.gfid, file.sinks).send(answers, sources, self._call, Loc(file.gfid))
+            self.afr.replicas.keys.heal_targets(file.gfid, file.sinks).send(
+                answers, sources, self._call, Loc(file.gfid)
+            )
             await answers.all()
 
     async def _synced(self, children: Collection[int], key: str) -> bool:
@@ -887,7 +893,7 @@ class DirectCopy:
             return True
         nodes = [self.afr.children[child] for child in sorted(children)]
         answers = wind(nodes, Translator.fsync, self._call.with_xdata({key: 1}), Fd(ROOT_GFID), 0)
-        return all(each.ok for each in await self.afr.laggards.gather(answers, self.afr.copies.up))
+        return all(each.ok for each in await self.afr.fencing.gather(answers, self.afr.replicas.up))
 
     async def unlock_all(self) -> None:
         """Release all locks. This never suspends, so cancellation cannot leak one."""

@@ -275,7 +275,7 @@ async def copy_journal_from_above(healing: HealContext, source: int, sink: int) 
 
     With the counters alone, the sink could not tell such a mirror which objects were removed, and they would return.
     """
-    keys = healing.afr.copies.keys
+    keys = healing.afr.replicas.keys
     xattrs, _ = xattrs_to_share(keys, healing.xattrs[source], healing.xattrs[sink])
     if XATTROP in marked(xattrs):
         entries = await journal_from_above(healing.afr, healing.call, source, healing.gfid)
@@ -289,7 +289,7 @@ async def keep_keys_from_above(healing: HealContext, winner: int) -> None:
     To this afr those keys are ordinary attributes, which the heal would overwrite. A lost pending counter would hide a
     missed change, and a lower generation number would make the mirror above take this one for a restored backup.
     """
-    keys, own = healing.afr.copies.keys, healing.xattrs[winner]
+    keys, own = healing.afr.replicas.keys, healing.xattrs[winner]
     stored = [xattrs_to_share(keys, healing.xattrs[child], own)[0] for child in sorted(healing.copies)]
     lacking = {name: value for xattrs in stored for name, value in xattrs.items() if name not in own}
     merged = lacking | highest(stored)

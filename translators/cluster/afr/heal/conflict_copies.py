@@ -68,12 +68,12 @@ async def count_conflict_copies(afr: ReplicaSet) -> int:
 
 async def _change(afr: ReplicaSet, new: Iterable[ConflictCopy] = (), forget: bool = False) -> None:
     """Rewrite the list, under a lock so that another healer cannot overwrite it with an older one."""
-    call, lock = afr.copies.own_call(), InodeLock.for_metadata(ROOT_LOC)
-    async with held(afr, sorted(afr.copies.up), call, lock, f"{afr.name}:versions", wait=True):
+    call, lock = afr.replicas.own_call(), InodeLock.for_metadata(ROOT_LOC)
+    async with held(afr, sorted(afr.replicas.up), call, lock, f"{afr.name}:versions", wait=True):
         known = await _places(afr)
         known = await _still_there(afr, known) if forget else known
         copies = tuple(dict.fromkeys((*new, *known)))
-        for root in afr.copies.online_roots():
+        for root in afr.replicas.online_roots():
             with suppress(OSError):  # a full disk misses the update
                 await root.store(conflict_copies=copies)
 
@@ -87,7 +87,7 @@ async def _places(afr: ReplicaSet) -> list[ConflictCopy]:
 async def _lists(afr: ReplicaSet) -> list[Sequence[ConflictCopy]]:
     """Return the list of each online replica. One that cannot be read counts as empty."""
     found = list[Sequence[ConflictCopy]]()
-    for root in afr.copies.online_roots():
+    for root in afr.replicas.online_roots():
         try:
             found.append((await root.load("conflict_copies")).conflict_copies)
         except OSError:
@@ -105,7 +105,7 @@ async def _still_there(afr: ReplicaSet, places: Iterable[ConflictCopy]) -> list[
 
 async def _count(afr: ReplicaSet, place: ConflictCopy) -> int:
     """Count the conflict copies at `place`, on the first replica that has the name or the directory."""
-    for child in afr.copies.children_up():
+    for child in afr.replicas.children_up():
         with suppress(OSError):
             return await _count_on(afr, child, place)
     return 0
@@ -114,8 +114,10 @@ async def _count(afr: ReplicaSet, place: ConflictCopy) -> int:
 async def _count_on(afr: ReplicaSet, child: Translator, place: ConflictCopy) -> int:
     directory, name = place
     if name == EVERY:
-        return sum(is_conflict_copy(entry.name) for entry in await entries_of(child, afr.copies.own_call(), directory))
-    await child.lookup(afr.copies.own_call(), Loc(parent=directory, name=name))
+        return sum(
+            is_conflict_copy(entry.name) for entry in await entries_of(child, afr.replicas.own_call(), directory)
+        )
+    await child.lookup(afr.replicas.own_call(), Loc(parent=directory, name=name))
     return 1
 
 
@@ -189,7 +191,7 @@ async def save_data_as_conflict(healing: HealContext, child: int) -> Gfid:
         what = f"cannot save a conflict copy of {iatt.size:,} bytes on {healing.name(child)}"
         failure = OSError(error.errno, f"{what}: {os.strerror(error.errno)}")
         raise on_replicas(failure, [(healing.name(child), error.errno)]) from error
-    healing.afr.copies.ask_again(place.parent)
+    healing.afr.replicas.ask_again(place.parent)
     return place.parent
 
 
@@ -213,7 +215,7 @@ async def replace_symlink(healing: HealContext, child: int, target: bytes, disca
 
 async def _journal_missing_entry(healing: HealContext, child: int, new: Loc) -> None:
     """Journal that the other replicas lack an entry, before it is created on this one alone."""
-    others = [other for other in range(len(healing.afr.copies.keys.pending)) if other != child]
+    others = [other for other in range(len(healing.afr.replicas.keys.pending)) if other != child]
     await healing.store(healing.keys.blame(others, [Kind.ENTRY], {new.name: LACKED}), [child], new.parent)
 
 
@@ -237,7 +239,7 @@ async def _copied(healing: HealContext, child: int, parent: Loc, iatt: Iatt, new
     try:
         await _copy(node, call, iatt.gfid, new, iatt.size)
         found = await node.lookup(call.with_xdata({"list-xattr": 1}), Loc(iatt.gfid))
-        xattrs = own_xattrs(healing.afr.copies.keys, found.xdata or {})
+        xattrs = own_xattrs(healing.afr.replicas.keys, found.xdata or {})
         of_the_old = ("trusted.afr.", *UPPER_LAYER_XATTRS)  # these describe the old gfid's object
         wanted = {name: value for name, value in xattrs.items() if not name.startswith(of_the_old)}
         await set_attributes(healing, child, Loc(new), iatt, wanted, {})

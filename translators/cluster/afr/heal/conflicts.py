@@ -23,7 +23,7 @@ from volgraph.graph.walk import entries_below
 
 from ..assembly import Assembly
 from ..changelog import Kind
-from ..quorum import direction, stand_ins
+from ..quorum import direction, file_arbiters
 from ..read.inspection import copies_of, look
 from ..reconcile.queries import has_competing_versions
 from ..report import NOWHERE_WHOLE, difference
@@ -76,10 +76,10 @@ async def with_versions(afr: Assembly, report: HealReport, asked: Collection[Gfi
 
 async def _versions(afr: Assembly, gfid: Gfid) -> Conflict:
     """Describe the versions of an object whose replicas blame each other or are incomplete."""
-    outcomes = await look(afr, afr.copies.own_call(), Loc(gfid), {"list-xattr": 1})
-    copies = copies_of(afr.copies.keys, outcomes)
-    contents = direction(copies, Kind.DATA, afr.copies.quorum.majority).split
-    holding = {child: copy for child, copy in copies.items() if child not in stand_ins(copies)}
+    outcomes = await look(afr, afr.replicas.own_call(), Loc(gfid), {"list-xattr": 1})
+    copies = copies_of(afr.replicas.keys, outcomes)
+    contents = direction(copies, Kind.DATA, afr.replicas.quorum.majority).split
+    holding = {child: copy for child, copy in copies.items() if child not in file_arbiters(copies)}
     whole = {child: copy for child, copy in holding.items() if not any(copy.record.incomplete)}
     parts = {child: copy for child, copy in holding.items() if copy.iatt.size}
     versions = {afr.children[child].name: copy.iatt for child, copy in (whole or parts or holding).items()}
@@ -98,8 +98,8 @@ async def entry_conflicts(afr: Assembly, marked: Collection[Gfid]) -> list[set[G
     """
     found, scan = list[set[Gfid]](), ConflictScan(afr, marked)
     async for gfid, copies in copies_with_counters(afr, sorted(marked)[:LOOKED_AT_MAX]):
-        if direction(copies, Kind.ENTRY, afr.copies.quorum.majority).split:
-            directory = {child.name: gfid for child in afr.copies.children_up()}
+        if direction(copies, Kind.ENTRY, afr.replicas.quorum.majority).split:
+            directory = {child.name: gfid for child in afr.replicas.children_up()}
             for name, holding in (await scan.names_in(directory)).items():
                 if await scan.is_in_conflict(directory, name, holding):
                     found.append({gfid, *[each for iatt in holding.values() for each in await _some_below(afr, iatt)]})
@@ -111,11 +111,11 @@ async def attribute_conflict(afr: Assembly, gfid: Gfid) -> Conflict | None:
 
     Return None if the replicas agree, or if a heal can determine the right one.
     """
-    found = _attributes(afr, await look(afr, afr.copies.own_call(), Loc(gfid), {"list-xattr": 1}))
+    found = _attributes(afr, await look(afr, afr.replicas.own_call(), Loc(gfid), {"list-xattr": 1}))
     copies = {name: each.iatt for name, each in found.items()}
     if why := await _target_difference(afr, copies):
         return Conflict.between(why, copies)
-    if any(has_all(afr.copies.keys, each, found.values()) for each in found.values()):
+    if any(has_all(afr.replicas.keys, each, found.values()) for each in found.values()):
         return None
     why = _attribute_difference(afr, found)
     return Conflict.between(why, copies, metadata=True) if why else None
@@ -134,7 +134,7 @@ def _attribute_difference(afr: Assembly, found: Mapping[str, CopyAttributes]) ->
     """Describe how the replicas differ in owner, mode or extended attributes, or return ""."""
     for (one, first), (two, second) in pairwise(found.items()):
         why = difference(one, first.iatt, two, second.iatt)
-        if why := why or difference_of_xattrs(afr.copies.keys, one, first.xattrs, two, second.xattrs):
+        if why := why or difference_of_xattrs(afr.replicas.keys, one, first.xattrs, two, second.xattrs):
             return why
     return ""
 
@@ -148,10 +148,10 @@ async def _target_difference(afr: Assembly, copies: Mapping[str, Iatt]) -> str:
         return "the copies are different devices"
     if len(copies) < 2 or not all(iatt.is_symlink for iatt in copies.values()):
         return ""
-    complete = [child for number, child in enumerate(afr.children) if number not in afr.copies.unfilled]
+    complete = [child for number, child in enumerate(afr.children) if number not in afr.replicas.resyncing]
     asked, gfid = [child for child in complete if child.name in copies], next(iter(copies.values())).gfid
     with suppress(OSError):  # removed concurrently
-        if len(set(await targets(afr.copies.own_call(), asked, gfid))) > 1:
+        if len(set(await targets(afr.replicas.own_call(), asked, gfid))) > 1:
             return "the copies have different targets"
     return ""
 
@@ -159,7 +159,7 @@ async def _target_difference(afr: Assembly, copies: Mapping[str, Iatt]) -> str:
 async def _some_below(afr: Assembly, top: Iatt) -> set[Gfid]:
     """Return an object and its descendants on any replica. A large tree is truncated, as the user is waiting."""
     found = {top.gfid}
-    async for directory in walk(afr.copies.children_up, afr.copies.own_call(), top.gfid, skips=lambda *_: True):
+    async for directory in walk(afr.replicas.children_up, afr.replicas.own_call(), top.gfid, skips=lambda *_: True):
         found.update(iatt.gfid for iatt in directory.objects)
         if len(found) >= DESCENDANTS_MAX:
             break
@@ -184,7 +184,7 @@ class ConflictScan:
         return [gfid for gfid in self.conflicts if gfid not in self.marked]
 
     async def run(self) -> None:
-        todo = [(b"/", {child.name: ROOT_GFID for child in self.afr.copies.children_up()})]
+        todo = [(b"/", {child.name: ROOT_GFID for child in self.afr.replicas.children_up()})]
         named = {*self.marked, *self.undecided}
         while todo:
             await anyio.lowlevel.checkpoint()  # yield to other tasks, since bricks may reply synchronously
@@ -211,7 +211,7 @@ class ConflictScan:
     async def names_in(self, directory: Mapping[str, Gfid]) -> dict[bytes, dict[str, Iatt]]:
         """Map each entry name to its iatt on each replica. `directory` gives the directory's gfid per replica."""
         names: dict[bytes, dict[str, Iatt]] = {}
-        for child in self.afr.copies.children_up():
+        for child in self.afr.replicas.children_up():
             if child.name in directory:
                 for name, iatt in (await entries_below(child, directory[child.name])).items():
                     names.setdefault(name, {})[child.name] = iatt
@@ -231,7 +231,7 @@ class ConflictScan:
                 afr, parent, name, holding
             ):
                 return False
-            await afr.lookup(afr.copies.own_call(), Loc(parent=parent, name=name))
+            await afr.lookup(afr.replicas.own_call(), Loc(parent=parent, name=name))
         except OSError as error:
             return error.errno == errno.EIO
         return False

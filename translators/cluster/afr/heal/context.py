@@ -63,7 +63,7 @@ from ..changelog import (
 from ..journal import LONG, delete_entry_index, forget, merged_journal
 from ..locks.held import held
 from ..locks.internal import EntryLock, InodeLock, Lock
-from ..quorum import Copy, Direction, conflict, direction, naming_full_replica, stand_ins, witnessed
+from ..quorum import Copy, Direction, conflict, direction, file_arbiters, naming_full_replica, witnessed
 from ..read.inspection import ABSENT, copies_of, look
 from ..reconcile.policy import Policy, Undecided
 from ..replica_set import ReplicaSet
@@ -170,7 +170,7 @@ def nothing(*_: object) -> None:
 class Run:
     """State shared by the heals of several objects."""
 
-    strays: dict[tuple[int, Gfid], Loc] = field(factory=dict)
+    misplaced: dict[tuple[int, Gfid], Loc] = field(factory=dict)
     """The current location of each misplaced object, by child and gfid. It will be moved to its proper location."""
     locator: GfidLocator = field(factory=GfidLocator)
     suspicious: set[Gfid] = field(factory=set)
@@ -225,7 +225,7 @@ class Run:
     may_exit_soon: Callable[[], bool] = never
     """Returns whether the process may exit at any moment. See `require_time`."""
     pace: Throttle = field(factory=Throttle)
-    at_work: HealProgress | None = None
+    heal_progress: HealProgress | None = None
     edits: EditLimit = field(factory=EditLimit)
     """The files that were edited out of band."""
     baselines_supported: bool = True
@@ -317,7 +317,7 @@ class HealContext:
 
     @property
     def keys(self) -> Keys:
-        return self.afr.copies.keys
+        return self.afr.replicas.keys
 
     @property
     def resolving(self) -> bool:
@@ -333,8 +333,8 @@ class HealContext:
         return self.run.default_policy if self.run.resolving and not self.resolving else self.run.policy
 
     @property
-    def strays(self) -> dict[tuple[int, Gfid], Loc]:
-        return self.run.strays
+    def misplaced(self) -> dict[tuple[int, Gfid], Loc]:
+        return self.run.misplaced
 
     async def place_on(self, child: int) -> Loc:
         """Return a location of the object on one child. Raises ENOENT if it has no name there."""
@@ -346,7 +346,7 @@ class HealContext:
         If no version is on a quorum of replicas, an offline child was involved in a change. Then only the operator may
         choose, since the configured policy would pick an old version for all readers.
         """
-        if self.away and not self.resolving and not any(map(self.afr.copies.quorum.met, groups)):
+        if self.away and not self.resolving and not any(map(self.afr.replicas.quorum.met, groups)):
             raise Undecided(f"the current version may be on {self.names(self.away)}, which is offline")
         names = [child.name for child in self.afr.children]
         return self.policy.choose(versions, groups, names, self.afr.seams.clock.time_ns())
@@ -360,7 +360,7 @@ class HealContext:
     def roles(self) -> tuple[frozenset[int], frozenset[int]]:
         """Return the replicas that were blamed, and the remaining ones that hold the data, for the report."""
         blamed = frozenset(self.blamed or lacking(self.found))
-        return blamed, frozenset(self.found) - blamed - self.stand_ins
+        return blamed, frozenset(self.found) - blamed - self.file_arbiters
 
     def name_changes(self) -> tuple[tuple[NameChange, ...], tuple[NameChange, ...]]:
         """Return `removed` and `came_back` in the form of the report."""
@@ -383,7 +383,7 @@ class HealContext:
 
     def child(self, number: int) -> Translator:
         """Return a child. Raises ENOTCONN if it is fenced, since nothing may be sent to it then."""
-        if number in self.afr.laggards.fenced:
+        if number in self.afr.fencing.fenced:
             raise fail(errno.ENOTCONN, self.name(number))
         return self.afr.children[number]
 
@@ -406,13 +406,13 @@ class HealContext:
 
         Inner afrs first heal any in-doubt change of the `settled` kinds.
         """
-        self.members = sorted(self.afr.copies.up)
+        self.members = sorted(self.afr.replicas.up)
         if not self.some_copies:
-            if self._locked_on is not None and self._locked_on != self.afr.copies.up - self.damaged:
-                changed = self._locked_on ^ (self.afr.copies.up - self.damaged)
+            if self._locked_on is not None and self._locked_on != self.afr.replicas.up - self.damaged:
+                changed = self._locked_on ^ (self.afr.replicas.up - self.damaged)
                 raise MembershipChanged(f"{self.names(sorted(changed))} went online or offline during the heal")
             if self.away and not self.afr.may_heal:
-                kept_out = any(self.afr.copies.name_of(child) in self.afr.kept_out for child in self.away)
+                kept_out = any(self.afr.replicas.name_of(child) in self.afr.kept_out for child in self.away)
                 raise HealDeferred(f"{self.names(self.away)} must {'be admitted' if kept_out else 'be online'} first")
             self._require_all_copies_below()
         outcomes = await look(
@@ -450,7 +450,7 @@ class HealContext:
             del outcomes[child]
         self.members = sorted(set(self.members) - self.damaged)
         self.know(outcomes)
-        quorum = self.afr.copies.quorum
+        quorum = self.afr.replicas.quorum
         if self.found and not (quorum.overlaps and quorum.met(self.members)):
             raise self.damage()
 
@@ -464,7 +464,7 @@ class HealContext:
 
     def know(self, outcomes: dict[int, Outcome[LookedUp]]) -> None:
         """Update the known copies from the children's lookup replies."""
-        self.found = copies_of(self.afr.copies.keys, outcomes)
+        self.found = copies_of(self.afr.replicas.keys, outcomes)
         self.xattrs = {child: dict(outcomes[child].reply.xdata or {}) for child in self.found}
         self.blamed |= lacking(self.found)
         self.turn_to(self.kind)
@@ -472,13 +472,13 @@ class HealContext:
     def turn_to(self, kind: Kind | None) -> None:
         """Select the kind of change to heal. A data heal excludes arbiters, but their blame still counts."""
         self.kind, self.copies = kind, self.found
-        if kind is Kind.DATA and self.stand_ins:
-            self.copies = {child: copy for child, copy in self.found.items() if child not in self.stand_ins}
+        if kind is Kind.DATA and self.file_arbiters:
+            self.copies = {child: copy for child, copy in self.found.items() if child not in self.file_arbiters}
 
     @property
-    def stand_ins(self) -> frozenset[int]:
+    def file_arbiters(self) -> frozenset[int]:
         """The arbiters of this file: the replicas that are meant to hold none of its data."""
-        return stand_ins(self.found)
+        return file_arbiters(self.found)
 
     def witnesses(self, holders: Collection[int], sources: frozenset[int]) -> frozenset[int]:
         """Return the replicas that can show whether an object that the `holders` have at one name exists elsewhere.
@@ -497,7 +497,7 @@ class HealContext:
         That replica may have changes that no other has, even if its sibling blames it.
         """
         for node in self.afr.afrs_below:
-            if not node.copies.quorum.overlaps and len(node.copies.up) < len(node.children):
+            if not node.replicas.quorum.overlaps and len(node.replicas.up) < len(node.children):
                 raise HealDeferred(f"all replicas of {node.name} must be online first")
 
     def require_all(self) -> None:
@@ -518,7 +518,7 @@ class HealContext:
 
         Always true while an unclean replica is being rebuilt, since it is not known what that replica has lost.
         """
-        if self.afr.suspects.being_recopied or any(copy.record.lacks((kind,)) for copy in self.found.values()):
+        if self.afr.unclean.rebuilding or any(copy.record.lacks((kind,)) for copy in self.found.values()):
             return True
         return any(
             any(about(counters, kind))
@@ -528,9 +528,9 @@ class HealContext:
 
     def directed(self, kind: Kind) -> Direction:
         """Return the sources and sinks for this kind of change. Unclean replicas count as blamed."""
-        judged = direction(self.afr.suspects.as_if_blamed(self.found, kind), kind, self.afr.copies.quorum.majority)
-        if kind is Kind.DATA and self.stand_ins:
-            return Direction(judged.sources, judged.sinks - self.stand_ins, judged.split)
+        judged = direction(self.afr.unclean.as_if_blamed(self.found, kind), kind, self.afr.replicas.quorum.majority)
+        if kind is Kind.DATA and self.file_arbiters:
+            return Direction(judged.sources, judged.sinks - self.file_arbiters, judged.split)
         return judged
 
     def in_doubt(self, kind: Kind, children: Collection[int]) -> bool:
@@ -582,8 +582,8 @@ class HealContext:
         or if it is an unclean replica being rebuilt, which counts as blamed. For `held`, see `Keys.blame`.
         """
         for sink in sinks:
-            self.afr.copies.missed(self.gfid, [sink])
-            if sink in self.afr.suspects.being_recopied or any(
+            self.afr.replicas.missed(self.gfid, [sink])
+            if sink in self.afr.unclean.rebuilding or any(
                 self.copies[witness].record.pending[sink][kind] for witness in witnesses
             ):
                 continue
@@ -620,7 +620,7 @@ class HealContext:
         """
         good = frozenset(good) | (self.found.keys() - self.copies.keys())  # clear the counters on arbiters too
         records = {witness: self.found[witness].record for witness in sorted(good)}
-        filled = self.afr.suspects.being_recopied
+        filled = self.afr.unclean.rebuilding
         behind = (self.found.keys() - good - filled) | self._stale_nonmembers(kind, records.values())
         journal = await self._held_by(behind - self.found.keys(), kind) if behind else {}
         keys, missed = self.keys, self.keys.journal_entries(journal, behind)
@@ -644,7 +644,7 @@ class HealContext:
         await self._sync(
             {witness for witness in good if any(records[witness].pending[other][kind] for other in healed)}
         )
-        self.afr.copies.ask_again(self.gfid)
+        self.afr.replicas.ask_again(self.gfid)
 
     async def _clear_pending_on_unhealed(self, good: frozenset[int]) -> None:
         """Clear the blame against healed copies on any copy that could not be healed, such as on a full disk.
@@ -669,12 +669,12 @@ class HealContext:
             child: clear({key: about(dirty, kind) for key, dirty in copy.record.dirty_counters(self.keys).items()})
             for child, copy in sorted(self.copies.items())
         }
-        if self.away or self.afr.copies.left_out or not any(updates.values()):
+        if self.away or self.afr.replicas.left_out or not any(updates.values()):
             return
         await self._sync(self.copies.keys())
         for child, update in updates.items():
             await self.store(update, [child])
-        self.afr.copies.ask_again(self.gfid)
+        self.afr.replicas.ask_again(self.gfid)
 
     def _stale_nonmembers(self, kind: Kind, records: Collection[Changelog]) -> set[int]:
         """Return the stale replicas among those that do not participate in this heal.
@@ -685,7 +685,7 @@ class HealContext:
         just_decided = bool(self.right) or any(any(about(record.dirty, kind)) for record in records)
         return {
             child
-            for child in (*self.away, *self.afr.copies.left_out)
+            for child in (*self.away, *self.afr.replicas.left_out)
             if just_decided or any(record.pending[child][kind] for record in records)
         }
 
@@ -718,7 +718,7 @@ class HealContext:
         They have missed the decision just made, and `clear_pending` journals that.
         """
         missed = await self.journal()
-        for child in (*self.away, *self.afr.copies.left_out):
+        for child in (*self.away, *self.afr.replicas.left_out):
             missed.setdefault(CONTENTS, {}).setdefault(child, pre_image)
 
     async def _sync(self, children: Collection[int]) -> None:
@@ -760,7 +760,7 @@ class HealContext:
     ) -> dict[int, Outcome[R]]:
         """Call a fop on these children, and return the outcomes by child index."""
         outcomes = await fan_out([self.child(number) for number in sorted(children)], fop, *args, **kwargs)
-        return {self.afr.copies.index[outcome.child]: outcome for outcome in outcomes}
+        return {self.afr.replicas.index[outcome.child]: outcome for outcome in outcomes}
 
     async def done_on(self, children: Iterable[int], fop: Fop[P, R], *args: P.args, **kwargs: P.kwargs) -> set[int]:
         """Call a fop on these children, and return those on which it succeeded."""
@@ -838,9 +838,9 @@ class HealContext:
 
 
 def name_in_report(afr: ReplicaSet, number: int) -> str:
-    copies = afr.copies
-    is_left_out = number >= len(copies.children) and number in copies.left_out
-    return copies.name_of(number) + (" (not in this spec)" if is_left_out else "")
+    replicas = afr.replicas
+    is_left_out = number >= len(replicas.children) and number in replicas.left_out
+    return replicas.name_of(number) + (" (not in this spec)" if is_left_out else "")
 
 
 def lacking(copies: Mapping[int, Copy]) -> set[int]:

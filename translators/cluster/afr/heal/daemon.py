@@ -152,7 +152,7 @@ class HealQueue:
     _call: Call = field(init=False)
 
     def __attrs_post_init__(self) -> None:
-        self.overlap, self._call = can_batch_heal(self._afr, self._run), self._afr.copies.own_call()
+        self.overlap, self._call = can_batch_heal(self._afr, self._run), self._afr.replicas.own_call()
         if not self.overlap:
             self.alone, self.waiting = self.waiting, {}
         elif ROOT_GFID in self.waiting:
@@ -196,11 +196,11 @@ class HealQueue:
             del unknown[gfid]
         self.small.update(dict.fromkeys(gfid for gfid in asked if gfid in self._run.made))
         asked = [gfid for gfid in asked if gfid not in self.small]
-        for child in self._afr.copies.children_up():
+        for child in self._afr.replicas.children_up():
             answers: Answers[LookedUp] = Answers()
             for gfid in asked:
                 answers.wind([child], Translator.lookup, self._call, Loc(gfid))
-            outcomes = await self._afr.laggards.gather(answers, self._afr.copies.up)
+            outcomes = await self._afr.fencing.gather(answers, self._afr.replicas.up)
             for gfid, outcome in zip(asked, outcomes, strict=True):
                 if outcome.value is not None:
                     iatt = outcome.value.iatt
@@ -287,8 +287,8 @@ class HealSweep(Run):
             before = self.outcome[gfid][1]
             item.removed, item.came_back = before.removed + item.removed, before.came_back + item.came_back
         self.pace.account_bytes()
-        if self.at_work is not None:
-            self.at_work.is_done(gfid, succeeded=result in (Result.HEALED, Result.NOTHING, Result.GONE))
+        if self.heal_progress is not None:
+            self.heal_progress.is_done(gfid, succeeded=result in (Result.HEALED, Result.NOTHING, Result.GONE))
         if result is Result.HEALED:
             self.progressed = True
             self.made.pop(gfid, None)
@@ -318,7 +318,7 @@ class HealDaemon:
 
     The accepting command includes them in the report of its own heal, which starts shortly afterwards.
     """
-    at_work: HealProgress | None = field(init=False, default=None)
+    heal_progress: HealProgress | None = field(init=False, default=None)
     """Progress of the running volume-wide heal."""
     lacking: Mapping[Gfid, frozenset[int]] = field(init=False, factory=dict)
     """By directory, the replicas that lacked objects in it during the last search for `candidates`.
@@ -366,11 +366,11 @@ class HealDaemon:
             while self._wanted:
                 self._wanted = False
                 listed = HEALED_LISTED if self.after_accept is None else math.inf
-                full = bool(self.afr.suspects.children)
+                full = bool(self.afr.unclean.children)
                 report = await self.heal(None, full, listed=listed, may_exit_soon=self._may_exit_soon)
                 if not report.pending and not report.failed:
                     self.pause = PAUSE_SECONDS
-                elif self.trouble or len(self.afr.copies.up) == len(self.afr.children):
+                elif self.trouble or len(self.afr.replicas.up) == len(self.afr.children):
                     self.wake_later()  # otherwise a returning child wakes the healer
         except OSError:
             self.wake_later()
@@ -411,8 +411,8 @@ class HealDaemon:
     async def marked(self, indices: Sequence[str] = INDICES, on: Collection[int] | None = None) -> set[Gfid] | None:
         """Return the objects that have changelog counters, or recently had. Return None if a child keeps no index."""
         found: set[Gfid] = set()
-        for number in sorted(self.afr.copies.up if on is None else on):
-            part = await index_of(self.afr.children[number], self.afr.copies.own_call(), indices)
+        for number in sorted(self.afr.replicas.up if on is None else on):
+            part = await index_of(self.afr.children[number], self.afr.replicas.own_call(), indices)
             if part is None:
                 return None
             found |= part
@@ -435,16 +435,16 @@ class HealDaemon:
         def skips(child: Translator, error: OSError) -> bool:
             """Skip errors that concern one directory. The heal of that directory reports them."""
             if error.errno == errno.ENOTCONN:  # part of a distribute is offline
-                return len(copies_below(child)) > 1 and afr.copies.index[child] in afr.copies.up
+                return len(copies_below(child)) > 1 and afr.replicas.index[child] in afr.replicas.up
             return error.errno in (*DAMAGED, errno.EIO, errno.EXDEV)  # a unify has lost a file; a mount hides it
 
-        children = afr.copies.children_up if on is None else [afr.children[child] for child in sorted(on)]
-        async for directory in walk(children, afr.copies.own_call(), skips=skips):
+        children = afr.replicas.children_up if on is None else [afr.children[child] for child in sorted(on)]
+        async for directory in walk(children, afr.replicas.own_call(), skips=skips):
             everything = {iatt.gfid for iatt in directory.objects}
             found |= everything
             for child, entries in directory.listings.items() if afr.choice.shared else ():
                 if {entry.iatt.gfid for entry in entries if entry.iatt is not None} < everything:
-                    lacking[directory.gfid] = lacking.get(directory.gfid, frozenset()) | {afr.copies.index[child]}
+                    lacking[directory.gfid] = lacking.get(directory.gfid, frozenset()) | {afr.replicas.index[child]}
         self.lacking = lacking
         return found
 
@@ -482,18 +482,18 @@ class HealDaemon:
             run.about, run.default_policy = gfid, usual
             run.may_exit_soon, run.is_requested = may_exit_soon, waits_for_others
             run.pauses = iter(BUSY_RETRY_SECONDS if waits_for_others else ())
-            run.pace, run.at_work, run.listed = pace, self.at_work if gfid is None else None, listed
+            run.pace, run.heal_progress, run.listed = pace, self.heal_progress if gfid is None else None, listed
             run.edits.counting, run.edits.too_many_before = gfid is None, self._too_many_edits
             return run
 
         async with self._my_turn():
             if waits_for_others:
-                await self.afr.laggards.until_unfenced(FENCE_SECONDS)
+                await self.afr.fencing.until_unfenced(FENCE_SECONDS)
             if gfid is not None:
-                with self._faults.as_errors(gfid), self.afr.laggards.without_fencing():
+                with self._faults.as_errors(gfid), self.afr.fencing.without_fencing():
                     return await self._heal(gfid, new_run())
             try:
-                with self._faults.as_errors("the volume"), self.afr.laggards.without_fencing():
+                with self._faults.as_errors("the volume"), self.afr.fencing.without_fencing():
                     return await self._heal_everything(new_run, full, pace)
             except OSError as error:
                 self._set_trouble(f"failed: {error.strerror}")
@@ -501,21 +501,21 @@ class HealDaemon:
 
     async def _heal_everything(self, new_run: Callable[[], HealSweep], full: bool, pace: Throttle) -> HealReport:
         being_filled, behind = self.afr.resync_markers.under_way(), self.afr.outdated.being_healed()
-        self.at_work = HealProgress(self.afr.seams.clock, pace)
+        self.heal_progress = HealProgress(self.afr.seams.clock, pace)
         run = new_run()
         try:
             report = await (self._heal_fully(run) if full else self._heal(None, run))
         finally:
-            self.at_work = None
+            self.heal_progress = None
         self.afr.outdated.healed(behind, report)
         await self.afr.resync_markers.end_if_resynced(being_filled, report, compared=full)
         self._set_trouble(f"failed: {run.fault}" if run.fault else "")
         if report.healed or full:
             marked = await self.marked() if report.split_brain else None
             undecided = [item.gfid for item in report.split_brain if item.gfid not in (marked or ())]
-            await heal_ended(self.afr, full and len(self.afr.copies.up) == len(self.afr.children), undecided)
+            await heal_ended(self.afr, full and len(self.afr.replicas.up) == len(self.afr.children), undecided)
             await prune_conflict_copies(self.afr)
-        self.afr.copies.parted.clear()
+        self.afr.replicas.parted.clear()
         return report
 
     @asynccontextmanager
@@ -535,11 +535,11 @@ class HealDaemon:
         Not while an unclean replica is being rebuilt: another scrub must not start then, because its end would declare
         that replica complete.
         """
-        if self._turn.statistics().tasks_waiting and not self.afr.suspects.being_recopied:
-            at_work = self.at_work
+        if self._turn.statistics().tasks_waiting and not self.afr.unclean.rebuilding:
+            heal_progress = self.heal_progress
             self._turn.release()
             await self._turn.acquire()
-            self.at_work = at_work
+            self.heal_progress = heal_progress
 
     async def _rest(self, run: HealSweep, yields_turn: bool) -> None:
         """Throttle the heal, letting other heals run during the pause if `yields_turn`.
@@ -547,16 +547,16 @@ class HealDaemon:
         A background scrub may pause for a minute after a large file. Changes that a replica is known to have missed
         must not wait for that.
         """
-        if not yields_turn or self.afr.suspects.being_recopied:
+        if not yields_turn or self.afr.unclean.rebuilding:
             await run.pace.rest(self.afr)
             return
-        at_work = self.at_work
+        heal_progress = self.heal_progress
         self._turn.release()
         try:
             await run.pace.rest(self.afr)
         finally:
             await self._turn.acquire()
-        self.at_work = at_work
+        self.heal_progress = heal_progress
 
     def _set_trouble(self, trouble: str) -> None:
         if trouble != self.trouble:
@@ -565,16 +565,16 @@ class HealDaemon:
 
     async def _heal_fully(self, run: HealSweep) -> HealReport:
         """Scrub and heal everything. If nothing remains to heal, unclean replicas are trusted again."""
-        suspects = self.afr.suspects
+        suspects = self.afr.unclean
         try:
             await before_full_heal(self.afr)
-            if not suspects.being_recopied and not run.resolving:
+            if not suspects.rebuilding and not run.resolving:
                 await self._heal_batches_first(run)
             report = await self._heal(None, run)
             if report.waits_for_repair:
                 await after_full_heal(self.afr)
         finally:
-            suspects.being_recopied.clear()
+            suspects.rebuilding.clear()
         return report
 
     async def _heal_batches_first(self, run: HealSweep) -> None:
@@ -585,7 +585,7 @@ class HealDaemon:
         directories first.
         """
         run.thorough, marked = False, sorted(await self.marked() or ())
-        if self.afr.copies.unfilled:
+        if self.afr.replicas.resyncing:
             await self._pass_once(run, marked, None)
         else:
             queue = HealQueue(self.afr, run, dict.fromkeys(marked))
@@ -603,14 +603,14 @@ class HealDaemon:
         await self._run_passes(run, waiting)
         if gfid is None and not everything and waiting and (later := await self._marked_by_glusterfs()):
             await self._run_passes(run, later - waiting - run.outcome.keys())
-        if hidden := {place.parent for place in run.strays.values() if place.name.startswith(PARKED_PREFIX)}:
+        if hidden := {place.parent for place in run.misplaced.values() if place.name.startswith(PARKED_PREFIX)}:
             homes = await self._parents_of_parked(run)
             run.suspicious |= homes
             await self._run_passes(run, homes | hidden)
         if gfid is None:
             await self._forget_moved_out_files(run)
             await self._break_rename_cycles(run)
-        if run.moved and gfid is None and run.clean and len(self.afr.copies.up) == len(self.afr.children):
+        if run.moved and gfid is None and run.clean and len(self.afr.replicas.up) == len(self.afr.children):
             await self._clear_move_counters(run)
         if gfid is None:
             self._too_many_edits = run.edits.files if run.edits.are_too_many(0) else ()
@@ -630,7 +630,7 @@ class HealDaemon:
         That healer fills a directory with empty files, sets their counters, and may leave them until its next crawl,
         minutes later. This heal then finds the directory already healed.
         """
-        if self.afr.has_only_our_bricks or len(self.afr.copies.up) < len(self.afr.children):
+        if self.afr.has_only_our_bricks or len(self.afr.replicas.up) < len(self.afr.children):
             return None
         return await self.marked([MISSED])
 
@@ -639,8 +639,8 @@ class HealDaemon:
 
         No changelog counter leads there if the object was moved out of band, or if a heal was killed.
         """
-        hidden = [key for key, place in run.strays.items() if place.name.startswith(PARKED_PREFIX)]
-        shown = [(child, gfid) for hiding, gfid in hidden for child in sorted(self.afr.copies.up - {hiding})]
+        hidden = [key for key, place in run.misplaced.items() if place.name.startswith(PARKED_PREFIX)]
+        shown = [(child, gfid) for hiding, gfid in hidden for child in sorted(self.afr.replicas.up - {hiding})]
         return await all_ancestors(self.afr, run, shown)
 
     async def _forget_moved_out_files(self, run: HealSweep) -> None:
@@ -660,7 +660,7 @@ class HealDaemon:
         First compare every directory that contains an object without a settled location. If that does not help, let one
         replica decide.
         """
-        up = sorted(self.afr.copies.up)
+        up = sorted(self.afr.replicas.up)
         while (run.waiting or run.stuck) and len(up) == len(self.afr.children):
             gfids = unplaced_objects(run)
             if run.stuck:
@@ -674,7 +674,7 @@ class HealDaemon:
                 return
             run.suspicious |= homes
             await self._run_passes(run, homes | run.waiting)
-            up = sorted(self.afr.copies.up)
+            up = sorted(self.afr.replicas.up)
 
     async def _beside_conflicts(self, run: HealSweep, gfids: set[Gfid]) -> set[Gfid]:
         """Return the `gfids` whose location is decided now, although split-brains are unresolved.
@@ -686,7 +686,7 @@ class HealDaemon:
             return set()
         names = {(gfid, each.name) for gfid in run.stuck for each in run.outcome[gfid][1].conflicts}
         crossed = run.crossed | await all_ancestors(
-            self.afr, run, product(sorted(self.afr.copies.up), sorted(run.crossed))
+            self.afr, run, product(sorted(self.afr.replicas.up), sorted(run.crossed))
         )
         return {gfid for gfid in sorted(gfids) if gfid in crossed or not await is_below(self.afr, run, gfid, names)}
 
@@ -702,7 +702,7 @@ class HealDaemon:
             return run.clean
 
         try:
-            await clear_move_counters(self.afr, self.afr.copies.own_call(), moved, heal_the_rest)
+            await clear_move_counters(self.afr, self.afr.replicas.own_call(), moved, heal_the_rest)
         except OSError as error:
             run.outcome |= {
                 each: (Result.FAILED, HealItem(each, reason=_failure(error), errors=replica_errors(error)))
@@ -711,7 +711,7 @@ class HealDaemon:
 
     async def _run_passes(self, run: HealSweep, waiting: set[Gfid]) -> None:
         """Heal these objects and any found along the way. Retry the rest while a pass makes progress."""
-        comparison = ScrubCursor(self.afr, self.afr.copies.own_call()) if run.thorough and len(waiting) > 1 else None
+        comparison = ScrubCursor(self.afr, self.afr.replicas.own_call()) if run.thorough and len(waiting) > 1 else None
         order = sorted(waiting) if comparison is None else await comparison.in_turn(waiting)
         for _ in range(PASSES_MAX):
             await self._pass_once(run, order, comparison)
@@ -732,10 +732,10 @@ class HealDaemon:
 
     async def _pass_once(self, run: HealSweep, order: Iterable[Gfid], comparison: ScrubCursor | None) -> None:
         run.unhealed, run.progressed, run.with_two_places, run.met_other_healer = set(), False, set(), False
-        generation = self.afr.copies.generation
+        generation = self.afr.replicas.generation
         queue = HealQueue(self.afr, run, dict.fromkeys(order))
-        if run.at_work is not None:
-            run.at_work.begin_pass(queue)
+        if run.heal_progress is not None:
+            run.heal_progress.begin_pass(queue)
         async with HealPipeline.heals() as heals:
             while queue or await heals.wait_for_oldest():
                 await anyio.lowlevel.checkpoint()  # yield, since local bricks may never suspend
@@ -750,7 +750,7 @@ class HealDaemon:
                     await self._heal_one(each, run, queue)
                 elif queue.small:
                     await self._heal_batch(run, queue)
-        if self.afr.copies.generation != generation:  # membership changed, which is all that some objects wait for
+        if self.afr.replicas.generation != generation:  # membership changed, which is all that some objects wait for
             run.progressed = True
 
     async def _heal_batch(self, run: HealSweep, queue: HealQueue) -> None:
@@ -781,7 +781,7 @@ class HealDaemon:
     ) -> None:
         """Heal one object, and add to `queue` the objects that need healing as a result."""
         # The attributes in replies to changes are not used.
-        call = attrs.evolve(self.afr.copies.own_call(), attributes=False)
+        call = attrs.evolve(self.afr.replicas.own_call(), attributes=False)
         healing = HealContext(self.afr, gfid, call, run, before_sync=before_sync, on_healed_along=queue.forget)
         reason, conflicts, damaged = "", tuple[Conflict, ...](), frozenset[int]()
         code, errors = HealCode.NONE, tuple[tuple[str, int], ...]()
@@ -839,11 +839,13 @@ class HealDaemon:
         - If no child has the object, its index entry is unlinked.
         - Otherwise an xattrop that adds zeros makes the brick reread the counters and update its index.
         """
-        for number in sorted(self.afr.copies.up - self.afr.choice.shared):  # shared replicas do not index our counters
-            child, call = self.afr.children[number], self.afr.copies.own_call()
+        for number in sorted(
+            self.afr.replicas.up - self.afr.choice.shared
+        ):  # shared replicas do not index our counters
+            child, call = self.afr.children[number], self.afr.replicas.own_call()
             with suppress(OSError):
                 if result is Result.NOTHING:
-                    await Update(dict.fromkeys(self.afr.copies.keys.asked, ZEROS)).store(child, call, Loc(gfid))
+                    await Update(dict.fromkeys(self.afr.replicas.keys.asked, ZEROS)).store(child, call, Loc(gfid))
                     continue
                 for index in INDICES:
                     where = Gfid((await child.getxattr(call, ROOT_LOC, index)).values[index])
@@ -891,7 +893,7 @@ class HealDaemon:
         An edit is journaled before a client reads one copy and writes to all. Also returns False if the check is not
         possible now.
         """
-        healing = HealContext(self.afr, gfid, self.afr.copies.own_call())
+        healing = HealContext(self.afr, gfid, self.afr.replicas.own_call())
         try:
             with self._faults.as_errors(gfid):
                 await healing.inspect()
@@ -899,7 +901,7 @@ class HealDaemon:
                     await healing.inspect()
                     await examine_contents(healing, quick=True)
                     await detect_restored_counters(healing, quick=True)
-                    self.afr.copies.saved_anew.discard(gfid)
+                    self.afr.replicas.saved_anew.discard(gfid)
                     await healing.inspect()
         except (OSError, HealDeferred, SplitBrain):
             return False
@@ -915,16 +917,16 @@ class HealDaemon:
         await self._retry_with_online(partial(self._compare, gfid))
 
     async def _compare(self, gfid: Gfid) -> None:
-        if len(self.afr.copies.up) < len(self.afr.children):
+        if len(self.afr.replicas.up) < len(self.afr.children):
             return
-        healing = HealContext(self.afr, gfid, self.afr.copies.own_call())
+        healing = HealContext(self.afr, gfid, self.afr.replicas.own_call())
         await healing.inspect()
         if len(healing.found) == len(healing.members):  # otherwise it was removed, or awaits a heal
             async with healing.holding(Kind.DATA, waits=True):
                 await healing.inspect()
                 await examine_contents(healing)
                 await mark_verified(healing)
-        self.afr.copies.unverified.pop(gfid, None)
+        self.afr.replicas.unverified.pop(gfid, None)
 
     def compare_soon(self, gfid: Gfid) -> None:
         """Compare a file in the background, and heal it. A replica has reported corruption to a reader."""
@@ -958,7 +960,7 @@ class HealDaemon:
         await self._retry_with_online(partial(self._keep_edits, gfid))
 
     async def _keep_edits(self, gfid: Gfid) -> None:
-        healing, found = HealContext(self.afr, gfid, self.afr.copies.own_call(), some_copies=True), list[Gfid]()
+        healing, found = HealContext(self.afr, gfid, self.afr.replicas.own_call(), some_copies=True), list[Gfid]()
         await healing.inspect()
         if healing.marked(Kind.DATA):
             async with healing.holding(Kind.DATA, waits=True):
@@ -975,7 +977,7 @@ class HealDaemon:
         """
         if not await self._retry_with_online(partial(want_copies, self.afr, gfid, number)):
             return
-        healing = HealContext(self.afr, gfid, self.afr.copies.own_call())
+        healing = HealContext(self.afr, gfid, self.afr.replicas.own_call())
         # The copies are already blamed, so the next heal continues after a failure.
         with suppress(OSError, HealDeferred, SplitBrain), self._faults.as_errors(gfid):
             await healing.inspect()
@@ -1036,7 +1038,7 @@ class HealDaemon:
         if await numbers.is_settled() and (self.afr.wanted_copies.everywhere or not compares):
             return
         wrong = await numbers.wrong()
-        missing = [gfid for gfid, file in wrong.items() if any(child < file.wanted for child in file.stand_ins)]
+        missing = [gfid for gfid, file in wrong.items() if any(child < file.wanted for child in file.file_arbiters)]
         if wrong:
             await numbers.unsettled()
         for gfid in missing:
@@ -1056,7 +1058,7 @@ class HealDaemon:
         self, report: HealReport, surplus: Mapping[Gfid, int], on_healed: Callable[[HealItem], object]
     ) -> None:
         """Remove surplus copies. `surplus` maps each file to the number of copies to keep."""
-        away = [child.name for number, child in enumerate(self.afr.children) if number not in self.afr.copies.up]
+        away = [child.name for number, child in enumerate(self.afr.children) if number not in self.afr.replicas.up]
         if surplus and away:
             why = f"surplus copies are kept until {' and '.join(away)} is online"
             report.pending.append(HealItem(ROOT_GFID, reason=why, path=NamedPath(b"/")))
@@ -1070,7 +1072,7 @@ class HealDaemon:
                 (report.pending if isinstance(error, HealDeferred) else report.failed).append(item)
                 continue
             if removed:  # otherwise the replicas merely disagreed about the arbiters
-                item.reason = f"copy removed from {' and '.join(map(self.afr.copies.name_of, sorted(removed)))}"
+                item.reason = f"copy removed from {' and '.join(map(self.afr.replicas.name_of, sorted(removed)))}"
                 report.healed.append(item)
                 on_healed(item)
 
@@ -1085,7 +1087,7 @@ class HealDaemon:
 
     async def settle_ancestors(self, directory: Gfid) -> None:
         """Call `settle` for each component of the path to a directory that a replica lacks."""
-        parent, call = ROOT_GFID, self.afr.copies.own_call()
+        parent, call = ROOT_GFID, self.afr.replicas.own_call()
         with suppress(OSError):
             for name in filter(None, (await path_of_directory(self.afr, directory)).split(b"/")):
                 await self.settle(parent, name)
@@ -1110,7 +1112,7 @@ class HealDaemon:
         What cannot be done now stays pending, and the contents of a directory's entries follow in the background.
         """
         with suppress(OSError, HealDeferred, SplitBrain), self._faults.as_errors(gfid):
-            await heal_object(HealContext(self.afr, gfid, self.afr.copies.own_call()), ignore)
+            await heal_object(HealContext(self.afr, gfid, self.afr.replicas.own_call()), ignore)
         self.wake()
 
     async def settle_location(self, parent: Gfid, directory: Gfid) -> bool:
@@ -1125,7 +1127,9 @@ class HealDaemon:
             if directory not in unplaced_objects(run):
                 return changed
             unplaced, run.with_two_places, changed = sorted(unplaced_objects(run)), set(), True
-            ways = [await ancestors_on(self.afr, run, *each) for each in product(sorted(self.afr.copies.up), unplaced)]
+            ways = [
+                await ancestors_on(self.afr, run, *each) for each in product(sorted(self.afr.replicas.up), unplaced)
+            ]
             for above in dict.fromkeys(above for way in ways for above in reversed(way)):
                 await self._settle(run, above)
             await self._settle(run, parent)
@@ -1135,7 +1139,7 @@ class HealDaemon:
         return True
 
     async def _settle(self, run: Run, directory: Gfid, name: bytes = b"", frees: bool = False) -> bool:
-        healing, found = HealContext(self.afr, directory, self.afr.copies.own_call(), run), list[Gfid]()
+        healing, found = HealContext(self.afr, directory, self.afr.replicas.own_call(), run), list[Gfid]()
         try:
             with self._faults.as_errors(directory):
                 async with healing.locked(Kind.ENTRY, waits=True):
@@ -1151,7 +1155,7 @@ class HealDaemon:
         finally:
             if came_back := healing.name_changes()[1]:
                 self._came_back_before[directory] = (*self._came_back_before.get(directory, ()), *came_back)
-            if found or healing.strays:
+            if found or healing.misplaced:
                 self.wake()
 
     async def pending(self, on: Collection[int] | None = None) -> HealReport:
@@ -1161,7 +1165,7 @@ class HealDaemon:
         """
         report = HealReport()
         async for gfid, copies in copies_with_counters(self.afr, sorted(await self.candidates(False, on)), on):
-            healing = HealContext(self.afr, gfid, self.afr.copies.own_call())
+            healing = HealContext(self.afr, gfid, self.afr.replicas.own_call())
             healing.found = dict(copies)
             item = self._item(healing)
             if is_conflict(self.afr, copies):
@@ -1170,7 +1174,7 @@ class HealDaemon:
             else:
                 report.pending.append(item)
         for gfid in sorted(self.lacking.keys() - {item.gfid for item in report.items}):
-            report.pending.append(HealItem(gfid, tuple(map(self.afr.copies.name_of, sorted(self.lacking[gfid])))))
+            report.pending.append(HealItem(gfid, tuple(map(self.afr.replicas.name_of, sorted(self.lacking[gfid])))))
         return report
 
 

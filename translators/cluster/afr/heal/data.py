@@ -164,7 +164,7 @@ async def heal_data(healing: HealContext, found: Callable[[Gfid], None]) -> bool
     await detect_restored_counters(healing)
     judged = healing.directed(Kind.DATA)
     may_choose = healing.resolving and healing.copies
-    if judged.split and healing.stand_ins and healing.away and not may_choose:
+    if judged.split and healing.file_arbiters and healing.away and not may_choose:
         raise HealDeferred(f"{healing.names(healing.away)} must be online first: no online replica has all the data")
     require_time(healing, judged)
     direction = await _decided(healing, found) if judged.split else judged
@@ -219,8 +219,8 @@ async def _decided(healing: HealContext, found: Callable[[Gfid], None]) -> Direc
         raise HealDeferred(
             f"{healing.names(healing.away)} must be online first: the copy on {healing.names(incomplete)} is partial"
         )
-    unfilled = await _awaiting_resync(healing)
-    whole = (healing.copies.keys() - incomplete - unfilled) or frozenset(filter(healing.has_version, unfilled))
+    resyncing = await _awaiting_resync(healing)
+    whole = (healing.copies.keys() - incomplete - resyncing) or frozenset(filter(healing.has_version, resyncing))
     nowhere_whole = not whole
     versions = whole or {child for child, copy in healing.copies.items() if copy.iatt.size}
     healing.without_version = frozenset(healing.copies.keys() - versions if versions else ())
@@ -254,7 +254,7 @@ async def _decided(healing: HealContext, found: Callable[[Gfid], None]) -> Direc
 
 def _arbiter_blames_all(healing: HealContext, whole: Collection[int]) -> bool:
     """Return whether an arbiter blames every complete copy, and the replica with the missed writes was replaced."""
-    arbiters = [healing.found[child] for child in healing.afr.copies.keys.arbiters if child in healing.found]
+    arbiters = [healing.found[child] for child in healing.afr.replicas.keys.arbiters if child in healing.found]
     blames_all = any(all(arbiter.record.pending[child][Kind.DATA] for child in whole) for arbiter in arbiters)
     return blames_all and bool(healing.without_version)
 
@@ -268,7 +268,7 @@ async def _awaiting_resync(healing: HealContext) -> frozenset[int]:
     pre_images = (await healing.journal()).get(CONTENTS, {})
     found = frozenset(
         child
-        for child in healing.copies.keys() & healing.afr.copies.unfilled
+        for child in healing.copies.keys() & healing.afr.replicas.resyncing
         if child in pre_images and pre_images[child].is_ours and not healing.copies[child].record.accuses
     )
     return found if found < healing.copies.keys() else frozenset()
@@ -289,7 +289,7 @@ async def _check_edited_sinks(healing: HealContext, source: int, sinks: Collecti
                 equal.add(child)
             elif source in compared.whole:
                 continue  # the sink is a prefix of the source
-            elif child not in healing.afr.copies.unfilled or not await matches_baseline(healing, child):
+            elif child not in healing.afr.replicas.resyncing or not await matches_baseline(healing, child):
                 edited.append(child)
     return edited, equal
 
@@ -405,8 +405,8 @@ class DataCopier:
             end = await self._copy(start, after)
             if overwrites:
                 self.healing.seconds_left = (self._now() - began) * (self._size / max(end, 1) - 1)
-            if self.healing.run.at_work is not None:
-                self.healing.run.at_work.is_done_to(self.healing.gfid, end / self._size)
+            if self.healing.run.heal_progress is not None:
+                self.healing.run.heal_progress.is_done_to(self.healing.gfid, end / self._size)
             if end < after and self.sinks:
                 await self._yield_lock(partial(self.healing.run.pace.rest, self.healing.afr))
                 long = True
@@ -645,7 +645,7 @@ async def heal_metadata(healing: HealContext, found: Callable[[Gfid], None]) -> 
         right = latest_of_equal_directories(healing) or choose(healing, each, other_attributes(healing))
         direction = Direction(right, frozenset(healing.copies) - right)
     sources, sinks = set(direction.sources), set(direction.sinks)
-    source = min(sources - healing.stand_ins or sources)
+    source = min(sources - healing.file_arbiters or sources)
     if is_split:
         await keep_keys_from_above(healing, source)
     await _require_same_object(healing)
@@ -680,7 +680,7 @@ async def _require_same_object(healing: HealContext) -> None:
 
 async def _copy_attributes(healing: HealContext, source: int, sink: int) -> None:
     """Copy the attributes of the source to a sink."""
-    wanted, present = xattrs_to_share(healing.afr.copies.keys, healing.xattrs[source], healing.xattrs[sink])
+    wanted, present = xattrs_to_share(healing.afr.replicas.keys, healing.xattrs[source], healing.xattrs[sink])
     iatt = healing.copies[source].iatt
-    has_times = source not in healing.stand_ins  # an arbiter gets no writes, so its mtime is meaningless
+    has_times = source not in healing.file_arbiters  # an arbiter gets no writes, so its mtime is meaningless
     await set_attributes(healing, sink, healing.loc, iatt, wanted, present, has_times)

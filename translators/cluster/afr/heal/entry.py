@@ -103,7 +103,7 @@ async def note_damage(healing: HealContext) -> None:
                 )
         if update:
             await healing.store(update, [witness])
-            afr.copies.ask_again(healing.gfid)
+            afr.replicas.ask_again(healing.gfid)
         if copy.iatt.is_dir and witness not in healing.damaged:
             for iatt in await inside(healing.child(witness), healing.call, healing.gfid):
                 known = healing.run.out_of_reach.setdefault(iatt.gfid, set())
@@ -117,7 +117,7 @@ async def journal_damaged_entries(healing: HealContext, damaged: Mapping[bytes, 
     All other entries are in sync by now, so the earlier counters may be cleared afterwards. Return False if exactly
     this is journaled already.
     """
-    keys, journal = healing.afr.copies.keys, await healing.journal()
+    keys, journal = healing.afr.replicas.keys, await healing.journal()
     wanted = {child: {name for name in damaged if child in damaged[name]} for child in healing.found}
     known = {child: {name for name, copies in journal.items() if child in copies} for child in healing.found}
     if wanted == known and not any(
@@ -146,7 +146,7 @@ class HealProber(Prober):
         directory = directory_state(afr, healing.gfid, healing.found, healing.members)
         directory.journaled = journal.replicas
         preferred = next((child for child, node in enumerate(afr.children) if node.name == policy.source), None)
-        directory.heal = HealState(set(), run.leaders, run.strays, self._choose, preferred, policy.discard)
+        directory.heal = HealState(set(), run.leaders, run.misplaced, self._choose, preferred, policy.discard)
         super().__init__(afr, healing.call, directory, journal=journal)
         self.healing, self.missed = healing, journal.by_name
 
@@ -333,8 +333,8 @@ class Adoption:
                 pre_images = await self._preimages(name, child, shared)
                 await blame_contents(self.healing.afr, self.healing.call, shared, child, holders)
             if alike and holders and own_kind == FILE:
-                self.healing.afr.copies.saved_anew.add(shared)
-                self.healing.afr.copies.ask_again(shared)
+                self.healing.afr.replicas.saved_anew.add(shared)
+                self.healing.afr.replicas.ask_again(shared)
             iatt = await self._request_gfid(child, name, shared if alike else self._new_gfid())
             if iatt is not None and await self._is_one_of(child, iatt, pre_images):
                 await self.healing.journal_heal_targets(shared, holders, [child])
@@ -365,7 +365,7 @@ class Adoption:
         A heal would then overwrite the out-of-band file that has taken its place.
         """
         healing = self.healing
-        copies = copies_of(healing.afr.copies.keys, await look(healing.afr, healing.call, Loc(gfid)))
+        copies = copies_of(healing.afr.replicas.keys, await look(healing.afr, healing.call, Loc(gfid)))
         return any(copy.record.pending[child][Kind.DATA] for copy in copies.values())
 
     def _new_gfid(self) -> Gfid:
@@ -557,8 +557,8 @@ class DirectoryHeal:
                 if is_used or code != errno.EXDEV:
                     self.problems.append(message)
                     self.met_errors = True
-                elif (key := (self.healing.gfid, name, child)) not in afr.copies.skipped_mounts:
-                    afr.copies.skipped_mounts.add(key)
+                elif (key := (self.healing.gfid, name, child)) not in afr.replicas.skipped_mounts:
+                    afr.replicas.skipped_mounts.add(key)
                     directory = await path_of_directory(afr, self.healing.gfid) or b"a directory"
                     log.warning("%s: %s", afr.name, printable(f"in {_text(directory)}, {message}"))
 
@@ -602,7 +602,7 @@ class DirectoryHeal:
         The name is not sent to a GlusterFS brick. It can only list a name as changed, so the object on the other
         replica would count as obsolete and be removed.
         """
-        keys = self.healing.afr.copies.keys
+        keys = self.healing.afr.replicas.keys
         for name, holding in self.undecided.items():
             for witness, iatt in holding.items():
                 pending = self.healing.copies[witness].record.pending
@@ -610,7 +610,7 @@ class DirectoryHeal:
                 if any(not pending[other][Kind.ENTRY] for other in others):
                     held = {name: LACKED} if await keeps_journal(self.healing.child(witness), self.healing.call) else {}
                     await self.healing.store(keys.blame(others, [Kind.ENTRY], held), [witness])
-        self.healing.afr.copies.ask_again(self.healing.gfid)
+        self.healing.afr.replicas.ask_again(self.healing.gfid)
 
     async def _unpark(self) -> None:
         """Unpark the objects that survive only where a killed heal has parked them."""
@@ -643,7 +643,7 @@ class DirectoryHeal:
         """
         await self._keep_chosen_trees()
         for name in sorted(self.holders):
-            if self.healing.strays or self.plans[name].losers:
+            if self.healing.misplaced or self.plans[name].losers:
                 await self._for_each(self._clear, [name])
             else:
                 await self._let_other_tasks_run(QUICK_STEP)
@@ -657,7 +657,7 @@ class DirectoryHeal:
             await self._for_each(self._fill, filter(self._is_missing, sorted(self.holders)))
         if versions := list(filter(is_conflict_copy, self.holders)):
             await record_conflict_copies(self.healing.afr, self.healing.gfid, versions)
-        for (child, gfid), place in self.healing.strays.items():
+        for (child, gfid), place in self.healing.misplaced.items():
             if place.parent == self.healing.gfid and child in self.healing.run.out_of_reach.get(gfid, ()):
                 self._leave(place.name, child)
             elif place.parent == self.healing.gfid:
@@ -706,7 +706,7 @@ class DirectoryHeal:
             if not iatt.is_file or iatt.nlink != 1 or iatt.size > BYTES_MAX or not without:
                 continue
             if not any(
-                (child, iatt.gfid) in healing.strays or self._may_resurrect(name, plan, child) for child in without
+                (child, iatt.gfid) in healing.misplaced or self._may_resurrect(name, plan, child) for child in without
             ):
                 yield MissingFile(iatt.gfid, self.actions.at(name), without)
 
@@ -904,11 +904,11 @@ class DirectoryHeal:
         may write to the file.
         """
         healing, gfid, holders = self.healing, plan.iatt.gfid, plan.holders
-        own = copies_of(healing.afr.copies.keys, await look(healing.afr, healing.call, Loc(gfid))).get(child)
+        own = copies_of(healing.afr.replicas.keys, await look(healing.afr, healing.call, Loc(gfid))).get(child)
         is_newer = own is not None and all(own.record.pending[holder][Kind.DATA] for holder in holders)
         if is_newer and await healing.run.locator.find_bounded(healing.child(child), healing.call, gfid) is None:
             self.plans[name] = Absent()  # keep this pass from filling the name
-            healing.afr.copies.parted.add(gfid)
+            healing.afr.replicas.parted.add(gfid)
             self.found(gfid)
             raise HealBlocked(f"its latest version was moved out of {healing.name(child)}, and must be healed first")
 
@@ -927,7 +927,7 @@ class DirectoryHeal:
                 return
         was_here = any(entry.missed.get(holder, LACKED).gfid == gfid for holder in holders)
         was_moved_here = entry.has_missed(child) and not was_here and not is_conflict_copy(name)
-        if was_moved_here and not healing.afr.copies.quorum.overlaps and await has_removed(healing, child, gfid):
+        if was_moved_here and not healing.afr.replicas.quorum.overlaps and await has_removed(healing, child, gfid):
             await forget_tree(healing, gfid, holders)
 
     async def _assign_own_gfid(self, name: bytes, iatt: Iatt, holders: frozenset[int]) -> Keep:
@@ -940,7 +940,7 @@ class DirectoryHeal:
         """
         healing, new = self.healing, self.healing.afr.seams.new_gfid()
         if len(holders) > 1:
-            copies = copies_of(healing.afr.copies.keys, await look(healing.afr, healing.call, Loc(iatt.gfid)))
+            copies = copies_of(healing.afr.replicas.keys, await look(healing.afr, healing.call, Loc(iatt.gfid)))
             good = holders - lacking(copies) or holders
             for child in sorted(holders - good):
                 await healing.child(child).unlink(healing.call, self.actions.at(name))
@@ -977,7 +977,7 @@ async def settle_in_doubt(
     for _ in range(PASSES):
         this_pass, waiting = waiting, []
         for gfid in this_pass:
-            healing = HealContext(afr, gfid, afr.copies.own_call(), run, some_copies=not afr.may_heal)
+            healing = HealContext(afr, gfid, afr.replicas.own_call(), run, some_copies=not afr.may_heal)
             with suppress(OSError, HealDeferred, SplitBrain):
                 try:
                     if await _is_in_doubt(healing) and (waits or await is_abandoned(afr, gfid)):
@@ -995,7 +995,7 @@ async def _settle(healing: HealContext, found: Callable[[Gfid], None]) -> None:
         if not await _is_in_doubt(healing):  # the dirty flag belonged to a live client
             return
         if healing.some_copies:
-            away = set(range(len(healing.afr.children))) - healing.afr.copies.up
+            away = set(range(len(healing.afr.children))) - healing.afr.replicas.up
             await healing.blame(Kind.ENTRY, frozenset(healing.members), sorted(away))
         else:
             healing.require_all()

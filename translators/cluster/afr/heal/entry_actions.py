@@ -62,12 +62,12 @@ class EntryActions:
         4. The child has the file elsewhere: this name is linked to it.
         """
         healing, node = self.healing, self.healing.child(child)
-        stray = healing.strays.get((child, iatt.gfid))
+        stray = healing.misplaced.get((child, iatt.gfid))
         if stray is not None and await self._is_at(child, stray, iatt.gfid):
             await self._move(child, stray, name, iatt, holders)
-            del healing.strays[child, iatt.gfid]  # only now, or re-adding it would count as progress in each pass
+            del healing.misplaced[child, iatt.gfid]  # only now, or re-adding it would count as progress in each pass
             return
-        healing.strays.pop((child, iatt.gfid), None)
+        healing.misplaced.pop((child, iatt.gfid), None)
         # If all others have the file here, no heal of another directory can have created it since the check.
         is_lacking = (child, iatt.gfid) in self._lacking and len(holders) + 1 == len(healing.members)
         self._lacking.discard((child, iatt.gfid))
@@ -93,20 +93,20 @@ class EntryActions:
         if child not in missed and any(missed.get(holder, LACKED) != LACKED for holder in holders):
             where = former.decode(errors="replace") if old.parent == healing.gfid else "another directory"
             healing.remark(name, f"the move to {where} on {healing.name(child)} was undone")
-        elif child in healing.afr.copies.unfilled and former != name:  # users may look for it under that name
+        elif child in healing.afr.replicas.resyncing and former != name:  # users may look for it under that name
             healing.remark(name, f"its name on {healing.name(child)} was {former.decode(errors='replace')}")
 
     def confirm_location(self, child: int, name: bytes, iatt: Iatt) -> None:
         """Record that the object is at its proper location, which an earlier pass may have considered wrong."""
-        if self.healing.strays.get((child, iatt.gfid)) == self.at(name):
-            del self.healing.strays[child, iatt.gfid]
+        if self.healing.misplaced.get((child, iatt.gfid)) == self.at(name):
+            del self.healing.misplaced[child, iatt.gfid]
 
     async def renamed_out_of_band(self, child: int, iatt: Iatt) -> bool:
         """Return whether the replica has this file only under another name, while the others have it only here.
 
         It was then renamed out of band.
         """
-        if not iatt.is_file or iatt.nlink > 1 or (child, iatt.gfid) in self.healing.strays:
+        if not iatt.is_file or iatt.nlink > 1 or (child, iatt.gfid) in self.healing.misplaced:
             return False
         if not (has := await self.healing.has(child, iatt.gfid)):
             self._lacking.add((child, iatt.gfid))
@@ -135,13 +135,13 @@ class EntryActions:
         that is being rebuilt receives those without blame.
         """
         healing, node = self.healing, self.healing.child(sink)
-        for witness in holders if sink not in healing.afr.suspects.being_recopied else ():
+        for witness in holders if sink not in healing.afr.unclean.rebuilding else ():
             held = await self._pre_images_for(witness, sink, iatt, out_of_band)
             await healing.store(healing.keys.blame([sink], contents_of(iatt), held), [witness], iatt.gfid)
-        healing.afr.copies.ask_again(iatt.gfid)
+        healing.afr.replicas.ask_again(iatt.gfid)
         asked: dict[str, Any] = {"gfid-req": iatt.gfid}
         if iatt.is_file:  # it starts empty, and must not be read like that if the other replicas go offline
-            asked[healing.afr.copies.keys.incomplete] = packed(Kind.DATA, 1)
+            asked[healing.afr.replicas.keys.incomplete] = packed(Kind.DATA, 1)
             asked |= await arbiter_xattrs(healing, iatt.gfid, holders)
         making = stamped(healing.call.with_xdata(asked), iatt.ctime_ns, Stamp.ALL)
         with naming_full_replica(healing.name(sink)):
@@ -172,7 +172,7 @@ class EntryActions:
             if await self.healing.any_has(self.healing.witnesses(holders, self.sources), iatt.gfid):
                 await self.mark_misplaced(child, place, iatt, stays=place.parent == self.healing.gfid and not needed)
                 return False
-            self.healing.strays.pop((child, iatt.gfid), None)
+            self.healing.misplaced.pop((child, iatt.gfid), None)
             path = paths[iatt.gfid] = os.path.join(paths[place.parent], place.name)
             gone[path] = False
             if iatt.is_dir:
@@ -229,7 +229,7 @@ class EntryActions:
         if not await self._is_at(child, new, wanted.gfid):  # otherwise a killed heal has created it
             making = call.with_xdata({"gfid-req": wanted.gfid})
             await node.mkdir(making, new, stat.S_IMODE(iatt.mode), 0)
-        others = [other for other in range(len(healing.afr.copies.keys.pending)) if other != child]
+        others = [other for other in range(len(healing.afr.replicas.keys.pending)) if other != child]
         missed = healing.keys.journal_entries(await merged_journal(healing.afr, call, iatt.gfid), others)
         # Without this blame, a file that was moved in here would be mistaken for one that was moved out. On GlusterFS
         # bricks, a file would count as replaced by the file of the same name in the other directory.
@@ -239,7 +239,7 @@ class EntryActions:
             await node.rename(call, Loc(parent=iatt.gfid, name=inside), Loc(parent=wanted.gfid, name=inside))
         await node.rmdir(call, self.at(name))
         await node.rename(call, new, self.at(name))
-        healing.strays.pop((child, wanted.gfid), None)
+        healing.misplaced.pop((child, wanted.gfid), None)
         await forget(healing.afr, call, iatt.gfid, others, [child])
         healing.remark(name, f"merged with the directory created on {healing.name(child)}")
 
@@ -253,14 +253,14 @@ class EntryActions:
         healing, node = self.healing, self.healing.child(child)
         if not iatt.is_dir and (await node.lookup(healing.call, Loc(iatt.gfid))).iatt.nlink > 1:
             await node.unlink(healing.call, place)
-            healing.strays.pop((child, iatt.gfid), None)
+            healing.misplaced.pop((child, iatt.gfid), None)
             healing.progress = True
             return
         new_place = place if stays else await self._parking_place(child, place.name, iatt.gfid)
         if new_place != place:
             await node.rename(healing.call, place, new_place)
-        if healing.strays.get((child, iatt.gfid)) != new_place:
-            healing.strays[child, iatt.gfid] = new_place
+        if healing.misplaced.get((child, iatt.gfid)) != new_place:
+            healing.misplaced[child, iatt.gfid] = new_place
             healing.progress = True
 
     async def _parking_place(self, child: int, name: bytes, gfid: Gfid) -> Loc:
@@ -294,11 +294,11 @@ class EntryActions:
             empty = self._has_parked(child, iatt.gfid) or await was_removed(healing.afr, child, iatt)
         if empty and not hidden and not is_leader:
             return name
-        healing.strays.pop((child, iatt.gfid), None)
+        healing.misplaced.pop((child, iatt.gfid), None)
         return await rename_to_free_name(healing, child, name, _original_name(name) or iatt.gfid.text.encode())
 
     def _has_parked(self, child: int, gfid: Gfid) -> bool:
-        place = self.healing.strays.get((child, gfid))
+        place = self.healing.misplaced.get((child, gfid))
         return place is not None and place.name.startswith(PARKED_PREFIX)
 
     async def _is_at(self, child: int, place: Loc, gfid: Gfid) -> bool:

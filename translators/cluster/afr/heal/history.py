@@ -19,7 +19,7 @@ from ..superblock import History, Root
 async def history_of(afr: ReplicaSet) -> History:
     """Return the merged history of the online replicas, each of which may have missed updates."""
     found = [History()]
-    for root in afr.copies.online_roots():
+    for root in afr.replicas.online_roots():
         with suppress(OSError):
             found.append((await root.load("history")).history)
     latest = max(found, key=lambda each: (each.compared_at, len(each.undecided)))
@@ -40,7 +40,7 @@ async def note_undecided(afr: ReplicaSet, found: Collection[Gfid]) -> None:
 
 
 async def _store(afr: ReplicaSet, history: History) -> None:
-    for root in afr.copies.online_roots():
+    for root in afr.replicas.online_roots():
         with suppress(OSError):  # a full or read-only disk misses the update
             await root.store(history=history)
 
@@ -87,4 +87,4 @@ class ScrubCursor:
 
     @property
     def _root(self) -> Root:
-        return Root(self._afr.copies.first_up(), self._call, self._afr.name)
+        return Root(self._afr.replicas.first_up(), self._call, self._afr.name)

@@ -32,7 +32,7 @@ async def heal_object(healing: HealContext, found: Callable[[Gfid], None]) -> Re
         await note_damage(healing)
         raise
     if healing.compares:
-        healing.afr.copies.saved_anew.discard(healing.gfid)
+        healing.afr.replicas.saved_anew.discard(healing.gfid)
         await mark_verified(healing)
     if healing.damaged and healing.found:
         await note_damage(healing)
@@ -58,7 +58,7 @@ async def _heal(healing: HealContext, found: Callable[[Gfid], None]) -> Result:
     await heal_nested_split_brain(healing)
     if was_changed_by_others(healing) or may_hide_an_edit(healing) or _is_due_for_verification(healing):
         healing.request_comparison(healing.gfid)
-    marked = healing.afr.suspects.being_recopied or any(copy.record.marked for copy in healing.copies.values())
+    marked = healing.afr.unclean.rebuilding or any(copy.record.marked for copy in healing.copies.values())
     if not marked and not healing.compares and not healing.run.resolving:
         return Result.NOTHING
     healing.require_all()
@@ -95,7 +95,7 @@ async def _heal(healing: HealContext, found: Callable[[Gfid], None]) -> Result:
 
 def _is_due_for_verification(healing: HealContext) -> bool:
     """An unverified file is compared by a full run or on request, but not by a heal that a caller's fop waits for."""
-    has_time = healing.run.is_requested or healing.run.at_work is not None
+    has_time = healing.run.is_requested or healing.run.heal_progress is not None
     return has_time and not healing.away and any(any(copy.record.unverified) for copy in healing.found.values())
 
 
@@ -126,7 +126,7 @@ async def clear_counters(healing: HealContext, kind: Kind) -> None:
     They remain, for example, if a client tried to create an entry in a regular file, and died or lost a child before it
     got the error.
     """
-    keys = healing.afr.copies.keys
+    keys = healing.afr.replicas.keys
     if not any(counters[kind] for copy in healing.copies.values() for counters in copy.record.marks(keys).values()):
         return
     async with healing.holding(kind):
@@ -150,12 +150,12 @@ async def forget_moved_out_files(afr: ReplicaSet, run: Run, gfids: Iterable[Gfid
 
     If one is moved back later, it is treated like any file that only one replica has.
     """
-    if not is_local(afr) or len(copies_below(afr)) != len(afr.copies.up):
+    if not is_local(afr) or len(copies_below(afr)) != len(afr.replicas.up):
         return []
-    searches = [TreeSearch(child, afr.copies.own_call()) for child in afr.children]
+    searches = [TreeSearch(child, afr.replicas.own_call()) for child in afr.children]
     left, missed = list[Gfid](), list[Collection[int]]()
     for gfid in sorted(gfids):
-        healing = HealContext(afr, gfid, afr.copies.own_call(), run, some_copies=True)
+        healing = HealContext(afr, gfid, afr.replicas.own_call(), run, some_copies=True)
         with suppress(OSError, HealDeferred):
             await healing.inspect()
             copies = healing.copies
@@ -169,7 +169,7 @@ async def forget_moved_out_files(afr: ReplicaSet, run: Run, gfids: Iterable[Gfid
                 left.append(gfid)
                 missed += [copies.keys()] if lacking(copies) else []
     if missed:
-        where = " and ".join(map(afr.copies.name_of, sorted(set[int]().union(*missed))))
+        where = " and ".join(map(afr.replicas.name_of, sorted(set[int]().union(*missed))))
         what = f"files that were moved out of {where} before they were replicated: {len(missed)}"
         log.warning("%s: %s\nhint: to keep them, copy them into the volume", afr.name, what)
     return left

@@ -22,7 +22,7 @@ from volgraph.translators.storage.changelog import COUNT_KEY, COUNT_VALUE
 from ..changelog import Kind
 from ..journal import DIRECTORIES_MAX, NAMES_MAX, first_journal_page, merged_journal, names_to_remove
 from ..listing import entries_of
-from ..quorum import Copy, conflict, contents_of, direction, stand_ins
+from ..quorum import Copy, conflict, contents_of, direction, file_arbiters
 from ..read.inspection import ABSENT, copies_of, look
 from ..read.lookup import has_abandoned_change
 from ..replica_set import ReplicaSet
@@ -45,7 +45,7 @@ async def lacks_only_damaged(afr: ReplicaSet, child: int) -> bool:
 
     No reader can then mistake those objects for current versions, and the rest of the replica is up to date.
     """
-    call, absent, damaged, out_of_reach = afr.copies.own_call(), set[Gfid](), set[Gfid](), set[Gfid]()
+    call, absent, damaged, out_of_reach = afr.replicas.own_call(), set[Gfid](), set[Gfid](), set[Gfid]()
     roots = await look(afr, call, ROOT_LOC, {COUNT_KEY: COUNT_VALUE})
     if any((root.reply.xdata or {}).get(COUNT_KEY, DAMAGE_CHECKS_MAX) > DAMAGE_CHECKS_MAX for root in roots.values()):
         return False
@@ -54,7 +54,7 @@ async def lacks_only_damaged(afr: ReplicaSet, child: int) -> bool:
         return False
     for gfid in sorted(marked):
         outcomes = await look(afr, call, Loc(gfid))
-        copies = copies_of(afr.copies.keys, outcomes).values()
+        copies = copies_of(afr.replicas.keys, outcomes).values()
         if child not in outcomes or not any(any(copy.record.pending[child]) for copy in copies):
             continue
         if outcomes[child].errno in ABSENT:
@@ -71,7 +71,7 @@ async def lacks_only_damaged(afr: ReplicaSet, child: int) -> bool:
             if not found:
                 return False
             out_of_reach |= found
-    others = [other for other in afr.copies.children_up() if afr.copies.index[other] != child]
+    others = [other for other in afr.replicas.children_up() if afr.replicas.index[other] != child]
     for gfid in sorted(damaged):  # whatever the replica lacks below a damaged directory is out of its reach too
         async for directory in walk(others, call, gfid, skips=lambda *_: True):
             out_of_reach |= {iatt.gfid for iatt in directory.objects}
@@ -81,7 +81,7 @@ async def lacks_only_damaged(afr: ReplicaSet, child: int) -> bool:
 
 async def _can_list(afr: ReplicaSet, directory: Gfid, child: int) -> bool:
     try:
-        await entries_of(afr.children[child], afr.copies.own_call(), directory)
+        await entries_of(afr.children[child], afr.replicas.own_call(), directory)
     except OSError as error:
         return error.errno not in DAMAGED
     return True
@@ -92,7 +92,7 @@ async def _damaged_in(afr: ReplicaSet, directory: Gfid, child: int) -> set[Gfid]
 
     Return an empty set if the child has missed other names too.
     """
-    call, found, others = afr.copies.own_call(), {directory}, list[Gfid | None]()
+    call, found, others = afr.replicas.own_call(), {directory}, list[Gfid | None]()
     names = [name for name, copies in (await merged_journal(afr, call, directory)).items() if child in copies]
     for name in names if len(names) <= DAMAGE_CHECKS_MAX else ():
         outcomes = await look(afr, call, Loc(parent=directory, name=name))
@@ -110,14 +110,17 @@ async def _damaged_in(afr: ReplicaSet, directory: Gfid, child: int) -> set[Gfid]
 
 async def damaged_names(afr: ReplicaSet, directories: Sequence[Gfid]) -> dict[str, tuple[str, ...]]:
     """Return the damaged paths of each replica, as far as they are journaled and cheap to find."""
-    call, found = afr.copies.own_call(), dict[str, tuple[str, ...]]()
+    call, found = afr.replicas.own_call(), dict[str, tuple[str, ...]]()
     for directory in directories[:DIRECTORIES_MAX]:
         missed = await first_journal_page(afr, call, directory)
         for name, copies in islice(missed.items(), NAMES_MAX):
             outcomes = await look(afr, call, Loc(parent=directory, name=name))
             for child in sorted(copies):
                 if child in outcomes and outcomes[child].errno in DAMAGED:
-                    copy, path = afr.copies.name_of(child), os.path.join(await path_of_directory(afr, directory), name)
+                    copy, path = (
+                        afr.replicas.name_of(child),
+                        os.path.join(await path_of_directory(afr, directory), name),
+                    )
                     found[copy] = (*found.get(copy, ()), os.fsdecode(path))
     return found
 
@@ -148,15 +151,15 @@ async def copies_with_counters(
     waiting = iter(gfids)
     while some := list(islice(waiting, ASKED_AT_ONCE)):
         await anyio.lowlevel.checkpoint()  # yield, since local bricks may never suspend
-        asked = afr.copies.up if on is None else on
+        asked = afr.replicas.up if on is None else on
         children, answers = [afr.children[child] for child in sorted(asked)], Answers[LookedUp]()
-        asking = afr.copies.own_call().with_xdata(dict(afr.copies.keys.asked))
+        asking = afr.replicas.own_call().with_xdata(dict(afr.replicas.keys.asked))
         for gfid in some:
             answers.wind(children, Translator.lookup, asking, Loc(gfid))
-        outcomes = await afr.laggards.gather(answers, asked)
+        outcomes = await afr.fencing.gather(answers, asked)
         for number, gfid in enumerate(some):
             of_one = outcomes[number * len(children) : (number + 1) * len(children)]
-            copies = copies_of(afr.copies.keys, {afr.copies.index[outcome.child]: outcome for outcome in of_one})
+            copies = copies_of(afr.replicas.keys, {afr.replicas.index[outcome.child]: outcome for outcome in of_one})
             if any(copy.record.marked for copy in copies.values()):
                 yield gfid, copies
 
@@ -167,11 +170,11 @@ def is_conflict(afr: ReplicaSet, copies: Mapping[int, Copy]) -> bool:
     Differing entries are merged, so entry counters never make a split-brain. A file of which only a part is available
     waits for the other replicas.
     """
-    partial = stand_ins(copies) or any(any(copy.record.incomplete) for copy in copies.values())
-    if partial and len(copies) < len(afr.copies.keys.pending):
+    partial = file_arbiters(copies) or any(any(copy.record.incomplete) for copy in copies.values())
+    if partial and len(copies) < len(afr.replicas.keys.pending):
         return False
     kinds = set(contents_of(next(iter(copies.values())).iatt)) - {Kind.ENTRY}
-    return any(direction(copies, kind, afr.copies.quorum.majority).split for kind in kinds)
+    return any(direction(copies, kind, afr.replicas.quorum.majority).split for kind in kinds)
 
 
 async def _has_name_in_conflict(afr: ReplicaSet, gfid: Gfid, copies: Mapping[int, Copy], blamed: set[int]) -> bool:
@@ -181,11 +184,11 @@ async def _has_name_in_conflict(afr: ReplicaSet, gfid: Gfid, copies: Mapping[int
     """
     if not copies.keys() <= blamed or not next(iter(copies.values())).iatt.is_dir:
         return False
-    call = afr.copies.own_call()
+    call = afr.replicas.own_call()
     with suppress(OSError):
         for name, parts in islice((await first_journal_page(afr, call, gfid)).items(), NAMES_MAX):
             if name and len(parts) > 1 and all(stood == LACKED for stood in parts.values()):
-                found = copies_of(afr.copies.keys, await look(afr, call, Loc(parent=gfid, name=name)))
+                found = copies_of(afr.replicas.keys, await look(afr, call, Loc(parent=gfid, name=name)))
                 if conflict([copy.iatt for copy in found.values()]):
                     return True
     return False
@@ -211,8 +214,8 @@ async def count(afr: ReplicaSet, candidates: Collection[Gfid], unmarked: Mapping
         elif blamed:
             if next(iter(copies.values())).iatt.is_dir:
                 directories.append(gfid)
-            missed.update(map(afr.copies.name_of, blamed))
-            lacks.update({afr.copies.name_of(child): _lacking(copies, child, blamed) for child in blamed})
+            missed.update(map(afr.replicas.name_of, blamed))
+            lacks.update({afr.replicas.name_of(child): _lacking(copies, child, blamed) for child in blamed})
         else:
             unfinished.append(gfid)
             if len(to_lock) < LOCKED_MAX:
@@ -232,7 +235,7 @@ async def count(afr: ReplicaSet, candidates: Collection[Gfid], unmarked: Mapping
         return round(number * scale)
 
     all_missed = Counter({name: all_of(number) for name, number in missed.items()})
-    all_missed.update(afr.copies.name_of(child) for children in unmarked.values() for child in children)
+    all_missed.update(afr.replicas.name_of(child) for children in unmarked.values() for child in children)
     return Backlog(
         all_of(marked) + len(unmarked),
         all_of(conflicts),
@@ -246,7 +249,7 @@ async def count(afr: ReplicaSet, candidates: Collection[Gfid], unmarked: Mapping
 
 def _lacking(copies: Mapping[int, Copy], child: int, blamed: Collection[int]) -> int:
     """Return the disk space, in bytes, that healing this copy will take."""
-    if child in stand_ins(copies):
+    if child in file_arbiters(copies):
         return 0
     right = max(
         (copy.iatt.blocks for good, copy in copies.items() if good not in blamed and copy.iatt.is_file), default=0

@@ -110,7 +110,7 @@ async def was_renamed_out_of_band(healing: HealContext, child: int, gfid: Gfid) 
     False in case of doubt.
     """
     afr, node, call = healing.afr, healing.child(child), healing.call
-    if healing.away or afr.suspects.children or afr.afrs_below:
+    if healing.away or afr.unclean.children or afr.afrs_below:
         return False
     if not _is_local(node) and not await was_used_alone(healing, child):
         return False
@@ -120,7 +120,7 @@ async def was_renamed_out_of_band(healing: HealContext, child: int, gfid: Gfid) 
     others = [other for other in healing.members if other != child]
     if any([await stands(healing.child(other), call, place, gfid) for other in others]):
         return False
-    copies = copies_of(afr.copies.keys, await look(afr, call, Loc(place.parent)))
+    copies = copies_of(afr.replicas.keys, await look(afr, call, Loc(place.parent)))
     if len(copies) < len(healing.members) or any(any(copy.record.dirty) for copy in copies.values()):
         return False
     if any(copy.record.pending[child][Kind.ENTRY] for copy in copies.values()):
@@ -131,7 +131,7 @@ async def was_renamed_out_of_band(healing: HealContext, child: int, gfid: Gfid) 
 async def was_used_alone(healing: HealContext, child: int) -> bool:
     """Return whether this replica has changes that another lacks. That is rare, and justifies a tree search."""
     afr, known = healing.afr, healing.run.used_alone
-    if afr.copies.quorum.overlaps or not afr.has_only_our_bricks:
+    if afr.replicas.quorum.overlaps or not afr.has_only_our_bricks:
         return False
     if child not in known:
         known[child] = bool(await index_of(healing.child(child), healing.call, [MISSED]))
@@ -155,14 +155,14 @@ def _is_local(child: Translator) -> bool:
 
 def unplaced_objects(run: Run) -> set[Gfid]:
     """Return the objects whose location the last pass could not settle."""
-    return {gfid for _, gfid in run.strays} | run.with_two_places
+    return {gfid for _, gfid in run.misplaced} | run.with_two_places
 
 
 async def forget_relocated(afr: ReplicaSet, run: Run) -> None:
     """Forget the misplaced objects that have since been moved, for example by another heal."""
-    for (child, gfid), place in list(run.strays.items()):
-        if not await stands(afr.children[child], afr.copies.own_call(), place, gfid):
-            del run.strays[child, gfid]
+    for (child, gfid), place in list(run.misplaced.items()):
+        if not await stands(afr.children[child], afr.replicas.own_call(), place, gfid):
+            del run.misplaced[child, gfid]
 
 
 async def all_ancestors(afr: ReplicaSet, run: Run, objects: Iterable[tuple[int, Gfid]]) -> set[Gfid]:
@@ -172,7 +172,7 @@ async def all_ancestors(afr: ReplicaSet, run: Run, objects: Iterable[tuple[int, 
 
 async def ancestors_on(afr: ReplicaSet, run: Run, child: int, gfid: Gfid) -> list[Gfid]:
     """Return the ancestors of an object on one child, starting with its parent."""
-    call, way = afr.copies.own_call(), list[Gfid]()
+    call, way = afr.replicas.own_call(), list[Gfid]()
     with suppress(OSError):  # the child lacks it, or the next heal retries
         while gfid != ROOT_GFID:
             gfid = (await run.locator.find(afr.children[child], call, gfid)).parent
@@ -182,11 +182,11 @@ async def ancestors_on(afr: ReplicaSet, run: Run, child: int, gfid: Gfid) -> lis
 
 async def is_below(afr: ReplicaSet, run: Run, gfid: Gfid, names: Collection[tuple[Gfid, bytes]]) -> bool:
     """Return whether any replica has the object at or below one of these (directory, name) pairs."""
-    for child in sorted(afr.copies.up):
+    for child in sorted(afr.replicas.up):
         here = gfid
         with suppress(OSError):  # the child lacks it, or the next heal retries
             while here != ROOT_GFID:
-                place = await run.locator.find(afr.children[child], afr.copies.own_call(), here)
+                place = await run.locator.find(afr.children[child], afr.replicas.own_call(), here)
                 if (place.parent, place.name) in names:
                     return True
                 here = place.parent
@@ -208,16 +208,16 @@ async def choose_leaders(afr: ReplicaSet, run: Run, gfids: Collection[Gfid]) -> 
         if gfid not in directories:  # a file that was moved out of a brick is still found by its gfid
             having = {child: having[child] for child in having if await _has_name(afr, run, child, gfid)} or having
         leader = run.leaders[gfid] = next(child for child in ranks if child in having)
-        run.strays.pop((leader, gfid), None)
+        run.misplaced.pop((leader, gfid), None)
     return bool(copies)
 
 
 async def _has_name(afr: ReplicaSet, run: Run, child: int, gfid: Gfid) -> bool:
-    return (child, gfid) in run.strays or bool(await ancestors_on(afr, run, child, gfid))
+    return (child, gfid) in run.misplaced or bool(await ancestors_on(afr, run, child, gfid))
 
 
 async def _copies_of(afr: ReplicaSet, gfid: Gfid) -> dict[int, Iatt]:
-    outcomes = await look(afr, afr.copies.own_call(), Loc(gfid))
+    outcomes = await look(afr, afr.replicas.own_call(), Loc(gfid))
     return {child: outcome.value.iatt for child, outcome in outcomes.items() if outcome.value is not None}
 
 
@@ -228,9 +228,9 @@ def _ranked(afr: ReplicaSet, run: Run, objects: dict[Gfid, dict[int, Iatt]]) -> 
     """
 
     def merit(child: int) -> tuple[bool, bool, int]:
-        shown = [gfid for gfid in objects if not run.strays.get((child, gfid), Loc()).name.startswith(PARKED_PREFIX)]
+        shown = [gfid for gfid in objects if not run.misplaced.get((child, gfid), Loc()).name.startswith(PARKED_PREFIX)]
         latest = max((objects[gfid][child].ctime_ns for gfid in shown if child in objects[gfid]), default=-1)
-        is_complete = child not in afr.copies.unfilled and child not in afr.suspects.children
+        is_complete = child not in afr.replicas.resyncing and child not in afr.unclean.children
         return run.policy.source == afr.children[child].name, is_complete, latest
 
     return sorted(range(len(afr.children)), key=merit, reverse=True)
@@ -244,7 +244,7 @@ def _ranked(afr: ReplicaSet, run: Run, objects: dict[Gfid, dict[int, Iatt]]) -> 
 
 def has_move_counters(healing: HealContext) -> bool:
     """Return whether any copy blames a replica for a missed move of this object."""
-    return any(Changelog.of_moves(healing.afr.copies.keys, xattrs).marked for xattrs in healing.xattrs.values())
+    return any(Changelog.of_moves(healing.afr.replicas.keys, xattrs).marked for xattrs in healing.xattrs.values())
 
 
 async def clear_move_counters(
@@ -274,11 +274,13 @@ async def _move_counters_of(afr: ReplicaSet, call: Call, gfid: Gfid) -> dict[int
     for outcome in outcomes.values():
         if outcome.error is not None and outcome.errno not in ABSENT:
             raise outcome.error
-    return {child: copy.record for child, copy in moved_copies(afr.copies.keys, outcomes).items() if copy.record.marked}
+    return {
+        child: copy.record for child, copy in moved_copies(afr.replicas.keys, outcomes).items() if copy.record.marked
+    }
 
 
 async def _subtract(afr: ReplicaSet, call: Call, gfid: Gfid, child: int, record: Changelog) -> None:
-    update = clear(dict(zip(afr.copies.keys.moved, record.pending, strict=True)))
+    update = clear(dict(zip(afr.replicas.keys.moved, record.pending, strict=True)))
     try:
         await update.store(afr.children[child], call, Loc(gfid))
     except OSError as error:
@@ -404,7 +406,7 @@ async def _archived(healing: HealContext, other: int, child: int) -> Gfid | None
 
 async def _protect_data(healing: HealContext, child: int, gfid: Gfid, others: Collection[int]) -> None:
     afr = healing.afr
-    copies = copies_of(afr.copies.keys, await look(afr, healing.call, Loc(gfid)))
+    copies = copies_of(afr.replicas.keys, await look(afr, healing.call, Loc(gfid)))
     for other in sorted(copies.keys() & others) if child in copies else ():
         if copies[child].record.pending[other][Kind.DATA] and not any(copies[other].record.incomplete):
             await blame_contents(afr, healing.call, gfid, other, [child], [Kind.DATA])

@@ -23,7 +23,7 @@ from volgraph.graph._attrs import define
 
 from ..changelog import Changelog, Kind, Update
 from ..listing import HIDDEN
-from ..quorum import stand_ins, unblamed
+from ..quorum import file_arbiters, unblamed
 from ..read.inspection import copies_of
 from ..reconcile.inode import contents_seem_alike
 from ..replica_set import ReplicaSet
@@ -41,10 +41,10 @@ async def agree_on_arbiters(healing: HealContext) -> None:
     The sources decide; if there are none, the arbiters that have missed nothing do. If those disagree about a replica,
     a change was interrupted, and that replica is to hold the data.
     """
-    if not any(copy.record.stand_ins for copy in healing.found.values()):
+    if not any(copy.record.file_arbiters for copy in healing.found.values()):
         return
-    deciding = healing.directed(Kind.DATA).sources or healing.stand_ins & unblamed(healing.found, (Kind.DATA,))
-    recorded = [healing.found[child].record.stand_ins for child in deciding]
+    deciding = healing.directed(Kind.DATA).sources or healing.file_arbiters & unblamed(healing.found, (Kind.DATA,))
+    recorded = [healing.found[child].record.file_arbiters for child in deciding]
     if recorded:
         await record_arbiters(healing, frozenset.intersection(*recorded))
 
@@ -55,16 +55,18 @@ async def record_arbiters(healing: HealContext, right: frozenset[int]) -> None:
     A former arbiter is blamed for the data, so that the heal copies it. Anything written there out of band in the
     meantime is saved as a conflict copy. An offline replica learns of the change when it is healed.
     """
-    keys, changed, away = healing.keys, False, sorted({*healing.away, *healing.afr.copies.left_out})
+    keys, changed, away = healing.keys, False, sorted({*healing.away, *healing.afr.replicas.left_out})
     for witness, copy in sorted(healing.found.items()):
-        if (recorded := copy.record.stand_ins) != right:
+        if (recorded := copy.record.file_arbiters) != right:
             unaware = [child for child in away if not any(copy.record.pending[child])]
-            arbiters = keys.promote_arbiters(recorded - right, blamed=True) | Update(keys.standing_in(right - recorded))
+            arbiters = keys.promote_arbiters(recorded - right, blamed=True) | Update(
+                keys.arbiter_markers(right - recorded)
+            )
             await healing.store(keys.blame(unaware, [Kind.DATA]) | arbiters, [witness])
             changed = True
     if changed:
         await healing.refresh()
-        healing.afr.copies.ask_again(healing.gfid)
+        healing.afr.replicas.ask_again(healing.gfid)
 
 
 async def arbiter_xattrs(healing: HealContext, gfid: Gfid, holders: Collection[int]) -> Mapping[str, bytes]:
@@ -73,12 +75,12 @@ async def arbiter_xattrs(healing: HealContext, gfid: Gfid, holders: Collection[i
     Without them, a client would write data to every replica until the file is healed, and it would stay there.
     `healing` is that of the parent directory.
     """
-    keys = healing.afr.copies.keys
+    keys = healing.afr.replicas.keys
     if healing.afr.wanted_copies.everywhere:
         return {}
     outcomes = await healing.on_each(holders, Translator.lookup, healing.call.with_xdata(dict(keys.asked)), Loc(gfid))
-    recorded = [copy.record.stand_ins for copy in copies_of(keys, outcomes).values()]
-    return keys.standing_in(frozenset.intersection(*recorded) - keys.arbiters) if recorded else {}
+    recorded = [copy.record.file_arbiters for copy in copies_of(keys, outcomes).values()]
+    return keys.arbiter_markers(frozenset.intersection(*recorded) - keys.arbiters) if recorded else {}
 
 
 async def only_arbiters_have(healing: HealContext, gfid: Gfid) -> bool:
@@ -87,12 +89,12 @@ async def only_arbiters_have(healing: HealContext, gfid: Gfid) -> bool:
     Return False if the data may be on a disk that is offline or was replaced. `healing` is that of the parent
     directory.
     """
-    copies = healing.afr.copies
-    if healing.away or copies.left_out or copies.unfilled or healing.afr.suspects.children:
+    replicas = healing.afr.replicas
+    if healing.away or replicas.left_out or replicas.resyncing or healing.afr.unclean.children:
         return False
-    asking = healing.call.with_xdata(dict(copies.keys.asked))
-    having = copies_of(copies.keys, await healing.on_each(healing.members, Translator.lookup, asking, Loc(gfid)))
-    return having.keys() <= stand_ins(having)
+    asking = healing.call.with_xdata(dict(replicas.keys.asked))
+    having = copies_of(replicas.keys, await healing.on_each(healing.members, Translator.lookup, asking, Loc(gfid)))
+    return having.keys() <= file_arbiters(having)
 
 
 # --- adding and removing copies ---------------------------------------------------------------------------------------
@@ -104,13 +106,13 @@ CHANGING = ("changing",)
 class Holding:
     """The actual arbiters of a file, and the number of replicas that should hold its data."""
 
-    stand_ins: frozenset[int]
+    file_arbiters: frozenset[int]
     wanted: int
     names_left: int
     """The number of its hard links that have not been seen yet."""
 
     def has_surplus(self, children: int) -> bool:
-        return not self.names_left and not self.stand_ins.issuperset(range(self.wanted, children))
+        return not self.names_left and not self.file_arbiters.issuperset(range(self.wanted, children))
 
 
 class NumberOfCopies:
@@ -121,11 +123,11 @@ class NumberOfCopies:
 
     @property
     def _asked(self) -> tuple[str, ...]:
-        return self._afr.wanted_copies.stamp(self._afr.copies.keys.pending)
+        return self._afr.wanted_copies.stamp(self._afr.replicas.keys.pending)
 
     async def is_settled(self) -> bool:
         """Return whether the last heal left every file with the replica count that is configured now."""
-        for root in self._afr.copies.online_roots():
+        for root in self._afr.replicas.online_roots():
             if (await root.load("replica_rules")).replica_rules != self._asked:
                 return False
         return True
@@ -139,7 +141,7 @@ class NumberOfCopies:
         await self._note(CHANGING)
 
     async def _note(self, rules: tuple[str, ...]) -> None:
-        for root in self._afr.copies.online_roots():
+        for root in self._afr.replicas.online_roots():
             await root.store(replica_rules=rules)
 
     async def wrong(self) -> Mapping[Gfid, Holding]:
@@ -157,16 +159,16 @@ class NumberOfCopies:
         return found
 
     def _fits(self, file: Holding) -> bool:
-        return file.stand_ins == frozenset(range(file.wanted, len(self._afr.children)))
+        return file.file_arbiters == frozenset(range(file.wanted, len(self._afr.children)))
 
     async def _files(self) -> AsyncIterator[tuple[Gfid, bytes, int, frozenset[int]]]:
         """Yield the gfid, name, link count and arbiters for each name of each file on the first online child."""
-        copies = self._afr.copies
-        async for directory in walk([copies.first_up()], copies.own_call().with_xdata(copies.keys.asked)):
+        replicas = self._afr.replicas
+        async for directory in walk([replicas.first_up()], replicas.own_call().with_xdata(replicas.keys.asked)):
             directory.entries = [entry for entry in directory.entries if not entry.name.startswith(HIDDEN)]
             for entry in directory.entries:
                 if (iatt := entry.iatt) is not None and iatt.is_file:
-                    yield iatt.gfid, entry.name, iatt.nlink, Changelog.read(copies.keys, entry.xdata).stand_ins
+                    yield iatt.gfid, entry.name, iatt.nlink, Changelog.read(replicas.keys, entry.xdata).file_arbiters
 
 
 async def want_copies(afr: ReplicaSet, gfid: Gfid, number: int) -> bool:
@@ -174,15 +176,15 @@ async def want_copies(afr: ReplicaSet, gfid: Gfid, number: int) -> bool:
 
     Return whether there were any. Raises HealDeferred if too few children are online.
     """
-    healing = HealContext(afr, gfid, afr.copies.own_call(), some_copies=True)
+    healing = HealContext(afr, gfid, afr.replicas.own_call(), some_copies=True)
     await healing.inspect()
-    if all(child >= number for child in healing.stand_ins):
+    if all(child >= number for child in healing.file_arbiters):
         return False
     async with healing.holding(Kind.DATA, waits=True):
         await healing.inspect()
-        if not afr.copies.quorum.met(healing.found):
+        if not afr.replicas.quorum.met(healing.found):
             raise HealDeferred(f"{healing.names(healing.away)} must be online first")
-        await record_arbiters(healing, frozenset(child for child in healing.stand_ins if child >= number))
+        await record_arbiters(healing, frozenset(child for child in healing.file_arbiters if child >= number))
     return True
 
 
@@ -191,13 +193,13 @@ async def give_up_unfinished(afr: ReplicaSet, gfid: Gfid, number: int) -> bool:
 
     Otherwise every heal would try to fill a full disk with data that the pattern does not require.
     """
-    healing = HealContext(afr, gfid, afr.copies.own_call())
+    healing = HealContext(afr, gfid, afr.replicas.own_call())
     async with healing.locked(Kind.DATA, waits=True):
         judged = healing.directed(Kind.DATA)
         unwanted = frozenset(child for child in judged.sinks if child >= number and not healing.has_version(child))
         if not unwanted or healing.away or not judged.sources.issuperset(range(number)):
             return False
-        await record_arbiters(healing, healing.stand_ins | unwanted)
+        await record_arbiters(healing, healing.file_arbiters | unwanted)
         await healing.on_each(unwanted, Translator.ftruncate, healing.call, Fd(gfid, os.O_RDWR), 0)
     return True
 
@@ -207,19 +209,19 @@ async def remove_surplus(afr: ReplicaSet, gfid: Gfid, number: int) -> frozenset[
 
     Raises HealDeferred if a child is offline, or if a copy that is to stay is not known to be good.
     """
-    healing = HealContext(afr, gfid, afr.copies.own_call())
+    healing = HealContext(afr, gfid, afr.replicas.own_call())
     healing.turn_to(Kind.DATA)
     await healing.refresh()
-    if afr.suspects.children or not await contents_seem_alike(healing):
+    if afr.unclean.children or not await contents_seem_alike(healing):
         raise HealDeferred("its copies differ, or a replica was shut down uncleanly; run volgraph heal --verify first")
     async with healing.locked(Kind.DATA, waits=True):
-        away = [*healing.away, *sorted(afr.copies.left_out)]
+        away = [*healing.away, *sorted(afr.replicas.left_out)]
         if away:
             raise HealDeferred(f"a surplus copy is kept until {healing.names(away)} is online")
         surplus = frozenset(child for child in healing.copies if child >= number)
         if healing.marked(Kind.DATA) or len(healing.copies) - len(surplus) < number:
             raise HealDeferred("the remaining copies must be healed first")
-        await record_arbiters(healing, healing.stand_ins | surplus)
+        await record_arbiters(healing, healing.file_arbiters | surplus)
         emptied = await healing.on_each(surplus, Translator.ftruncate, healing.call, Fd(gfid, os.O_RDWR), 0)
         for outcome in emptied.values():
             if outcome.error is not None:

@@ -59,17 +59,17 @@ async def before_full_heal(afr: ReplicaSet) -> None:
     If some are unclean, they will be rebuilt. If all are, the objects that differ are flagged as dirty. Raises the
     error of a child that cannot be queried.
     """
-    suspects, copies = afr.suspects, afr.copies
-    children = [copies.children[child] for child in sorted(suspects.children & copies.up)]
-    for outcome in await fan_out(children, Translator.lookup, copies.own_call(), ROOT_LOC):
+    suspects, replicas = afr.unclean, afr.replicas
+    children = [replicas.children[child] for child in sorted(suspects.children & replicas.up)]
+    for outcome in await fan_out(children, Translator.lookup, replicas.own_call(), ROOT_LOC):
         if outcome.value is not None:  # another client may have healed the child meanwhile
-            suspects.learn(copies.index[outcome.child], bool((outcome.value.xdata or {}).get(SUSPECT_KEY)))
-    if len(copies.up) < len(copies.children):
+            suspects.learn(replicas.index[outcome.child], bool((outcome.value.xdata or {}).get(SUSPECT_KEY)))
+    if len(replicas.up) < len(replicas.children):
         return
-    if len(suspects.children) == len(copies.children):
+    if len(suspects.children) == len(replicas.children):
         await flag_differing_objects(afr)
     else:
-        suspects.being_recopied |= suspects.children
+        suspects.rebuilding |= suspects.children
 
 
 async def after_full_heal(afr: ReplicaSet) -> None:
@@ -78,20 +78,20 @@ async def after_full_heal(afr: ReplicaSet) -> None:
     Call this once nothing remains to heal. If the unclean children form a quorum by themselves, only an afr above can
     know what they have lost, so it is left to that afr to tell them.
     """
-    suspects, copies = afr.suspects, afr.copies
-    if len(copies.up) < len(copies.children):
+    suspects, replicas = afr.unclean, afr.replicas
+    if len(replicas.up) < len(replicas.children):
         return
-    all_suspect = len(suspects.children) == len(copies.children)
-    suspects.refilled |= suspects.children if all_suspect else suspects.children & suspects.being_recopied
+    all_suspect = len(suspects.children) == len(replicas.children)
+    suspects.rebuilt |= suspects.children if all_suspect else suspects.children & suspects.rebuilding
     if suspects.decisive and afr.below_another:
         return
-    if suspects.decisive and suspects.refilled and afr.is_inner:
-        await suspects.report_to_mirror_above(copies.up)
-    for child in sorted(suspects.refilled):
+    if suspects.decisive and suspects.rebuilt and afr.is_inner:
+        await suspects.report_to_mirror_above(replicas.up)
+    for child in sorted(suspects.rebuilt):
         try:
             await _trust(afr, child)
         except OSError as error:
-            log.warning("%s: cannot clear the unclean state of %s: %s", afr.name, copies.children[child].name, error)
+            log.warning("%s: cannot clear the unclean state of %s: %s", afr.name, replicas.children[child].name, error)
 
 
 async def trusted_from_above(afr: ReplicaSet, call: Call, values: Mapping[str, bytes]) -> Acknowledged:
@@ -104,22 +104,22 @@ async def trusted_from_above(afr: ReplicaSet, call: Call, values: Mapping[str, b
         raise fail(errno.EPERM, SUSPECT_KEY)
     if dict(values) != {SUSPECT_KEY: TRUSTED}:
         raise fail(errno.EINVAL, SUSPECT_KEY)
-    suspects = afr.suspects
-    if not suspects.children <= suspects.refilled:
+    suspects = afr.unclean
+    if not suspects.children <= suspects.rebuilt:
         await afr.heal(full=True)
-    if not suspects.children <= suspects.refilled:
+    if not suspects.children <= suspects.rebuilt:
         raise fail(errno.EIO, f"{afr.name}: the heal after the unclean shutdown is not complete")
     for child in sorted(suspects.children):
         await _trust(afr, child)
-    for outcome in await afr.laggards.fan_out(Translator.removexattr, call, ROOT_LOC, suspects.key):
+    for outcome in await afr.fencing.fan_out(Translator.removexattr, call, ROOT_LOC, suspects.key):
         if outcome.error is not None and outcome.errno != errno.ENODATA:
             raise outcome.error
     return Acknowledged()
 
 
 async def _trust(afr: ReplicaSet, child: int) -> None:
-    await afr.children[child].setxattr(afr.copies.own_call(), ROOT_LOC, {SUSPECT_KEY: TRUSTED})
-    afr.suspects.learn(child, False)
+    await afr.children[child].setxattr(afr.replicas.own_call(), ROOT_LOC, {SUSPECT_KEY: TRUSTED})
+    afr.unclean.learn(child, False)
 
 
 # --- all replicas are unclean -----------------------------------------------------------------------------------------
@@ -132,7 +132,7 @@ async def flag_differing_objects(afr: ReplicaSet) -> None:
     """
     await _heal_below(afr)
     await _flag_if_different(afr, ROOT_GFID)
-    async for iatt in walk_objects(afr.children, afr.copies.own_call()):
+    async for iatt in walk_objects(afr.children, afr.replicas.own_call()):
         await _flag_if_different(afr, iatt.gfid)
 
 
@@ -142,7 +142,7 @@ async def _heal_below(afr: ReplicaSet) -> None:
         if not (await node.heal(full=True)).clean:
             raise fail(errno.EBUSY, f"{node.name} is not healed yet")
     for child in afr.children:  # an afr behind a server heals itself
-        if ((await child.lookup(afr.copies.own_call(), ROOT_LOC)).xdata or {}).get(SUSPECT_KEY) == UNRECONCILED:
+        if ((await child.lookup(afr.replicas.own_call(), ROOT_LOC)).xdata or {}).get(SUSPECT_KEY) == UNRECONCILED:
             raise fail(errno.EBUSY, f"{child.name} is not healed yet")
 
 
@@ -151,15 +151,15 @@ async def _flag_if_different(afr: ReplicaSet, gfid: Gfid) -> None:
 
     A missing copy is noticed when its parent is compared.
     """
-    asking = afr.copies.own_call().with_xdata({**afr.copies.keys.asked, "list-xattr": 1})
+    asking = afr.replicas.own_call().with_xdata({**afr.replicas.keys.asked, "list-xattr": 1})
     outcomes = await fan_out(afr.children, Translator.lookup, asking, Loc(gfid))
     found = {
-        afr.copies.index[outcome.child]: reply for outcome in outcomes if (reply := _reply_of(outcome)) is not None
+        afr.replicas.index[outcome.child]: reply for outcome in outcomes if (reply := _reply_of(outcome)) is not None
     }
-    copies = {child: Copy(reply.iatt, Changelog.read(afr.copies.keys, reply.xdata)) for child, reply in found.items()}
+    copies = {child: Copy(reply.iatt, Changelog.read(afr.replicas.keys, reply.xdata)) for child, reply in found.items()}
 
     def good(kind: Kind) -> list[int]:
-        return sorted(direction(copies, kind, afr.copies.quorum.majority).sources)
+        return sorted(direction(copies, kind, afr.replicas.quorum.majority).sources)
 
     if not copies:
         return
@@ -170,14 +170,16 @@ async def _flag_if_different(afr: ReplicaSet, gfid: Gfid) -> None:
     if conflict([copy.iatt for copy in copies.values()]):
         pass  # they are different objects, so their contents cannot be compared
     elif first.is_dir:
-        listings = [await list_directory(child, afr.copies.own_call(), gfid) for child in _nodes(afr, good(Kind.ENTRY))]
+        listings = [
+            await list_directory(child, afr.replicas.own_call(), gfid) for child in _nodes(afr, good(Kind.ENTRY))
+        ]
         names = [{name: (iatt.gfid, iatt.kind) for name, iatt in listing} for listing in listings]
         if _differ(names):
             different.add(Kind.ENTRY)
     elif first.is_file:
         if await _bytes_differ(afr, {child: copies[child].iatt for child in good(Kind.DATA)}):
             different.add(Kind.DATA)
-    elif first.is_symlink and len(set(await targets(afr.copies.own_call(), _nodes(afr, copies), gfid))) > 1:
+    elif first.is_symlink and len(set(await targets(afr.replicas.own_call(), _nodes(afr, copies), gfid))) > 1:
         different.add(Kind.METADATA)
     marked = {kind for kind in different if any(any(about(copy.record.dirty, kind)) for copy in copies.values())}
     await _mark_outcome_unknown(afr, _nodes(afr, copies), gfid, different - marked)
@@ -200,12 +202,12 @@ def _differ(things: Sequence[object]) -> bool:
 
 def _attributes(afr: ReplicaSet, copy: LookedUp) -> object:
     """Return the attributes that must be equal on all copies. Times are excluded, since each brick sets its own."""
-    iatt, xattrs = copy.iatt, without_dirty_flags(own_xattrs(afr.copies.keys, copy.xdata or {}))
+    iatt, xattrs = copy.iatt, without_dirty_flags(own_xattrs(afr.replicas.keys, copy.xdata or {}))
     return iatt.kind, iatt.mode, device(iatt), iatt.uid, iatt.gid, xattrs
 
 
 async def _bytes_differ(afr: ReplicaSet, iatts: Mapping[int, Iatt]) -> bool:
-    return len(iatts) > 1 and not (await compare_bytes(afr, afr.copies.own_call(), iatts)).alike
+    return len(iatts) > 1 and not (await compare_bytes(afr, afr.replicas.own_call(), iatts)).alike
 
 
 async def _mark_outcome_unknown(
@@ -213,11 +215,11 @@ async def _mark_outcome_unknown(
 ) -> None:
     for kind in kinds:
         answers = Answers[Any]()
-        flag(afr.copies.keys.dirty, kind).send(answers, holders, afr.copies.own_call(), Loc(gfid))
+        flag(afr.replicas.keys.dirty, kind).send(answers, holders, afr.replicas.own_call(), Loc(gfid))
         for outcome in await answers.all():
             if outcome.error is not None:
                 raise outcome.error
-        afr.copies.ask_again(gfid)
+        afr.replicas.ask_again(gfid)
 
 
 # --- nested split-brain -----------------------------------------------------------------------------------------------
@@ -288,15 +290,15 @@ async def _find_nested_split_brains(healing: HealContext) -> tuple[NestedSplitBr
     records: dict[int, list[Changelog]] = defaultdict(list)
     unsure: set[int] = set()  # a replica below did not reply, or lacks the object
     for child, node in _afrs_by_child(afr):
-        outcomes = await look(node, healing.call, healing.loc, afr.copies.keys.asked)
-        copies = copies_of(node.copies.keys, outcomes)
+        outcomes = await look(node, healing.call, healing.loc, afr.replicas.keys.asked)
+        copies = copies_of(node.replicas.keys, outcomes)
         if len(node.children) not in (len(copies), sum(each.errno in ABSENT for each in outcomes.values())):
             unsure.add(child)
         records[child] += [
-            Changelog.read(afr.copies.keys, each.value.xdata) for each in outcomes.values() if each.value is not None
+            Changelog.read(afr.replicas.keys, each.value.xdata) for each in outcomes.values() if each.value is not None
         ]
         for kind in kinds if copies else ():
-            if direction(node.suspects.as_if_blamed(copies, kind), kind, node.copies.quorum.majority).split:
+            if direction(node.unclean.as_if_blamed(copies, kind), kind, node.replicas.quorum.majority).split:
                 torn.nodes[kind].setdefault(child, []).append(node)
     torn.records = [record for child in torn.children for record in records[child]]
     good = _right(healing, torn, kinds)
@@ -311,17 +313,17 @@ def _right(healing: HealContext, torn: NestedSplitBrain, kinds: Sequence[Kind]) 
     afr = healing.afr
     good = frozenset(healing.copies) - torn.children
     for kind in kinds:
-        good &= direction(afr.suspects.as_if_blamed(healing.copies, kind), kind, afr.copies.quorum.majority).sources
+        good &= direction(afr.unclean.as_if_blamed(healing.copies, kind), kind, afr.replicas.quorum.majority).sources
     return frozenset(child for child in good if not any(record.blames(child, kinds) for record in torn.records))
 
 
 async def _take_one_copy(node: ReplicaSet, gfid: Gfid, kind: Kind) -> None:
     """Resolve an inner afr's split-brain in favor of its first replica, preferring one that is not unclean."""
-    healing = HealContext(node, gfid, node.copies.own_call())
+    healing = HealContext(node, gfid, node.replicas.own_call())
     async with healing.locked(kind):
         copies = healing.copies
-        if direction(node.suspects.as_if_blamed(copies, kind), kind, node.copies.quorum.majority).split:
-            taken = min(node.suspects.prefer_trusted(copies))
+        if direction(node.unclean.as_if_blamed(copies, kind), kind, node.replicas.quorum.majority).split:
+            taken = min(node.unclean.prefer_trusted(copies))
             if kind is Kind.METADATA:
                 await keep_keys_from_above(healing, taken)
             await healing.blame(kind, [taken], copies.keys() - {taken})

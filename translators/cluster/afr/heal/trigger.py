@@ -78,7 +78,7 @@ class HealTrigger:
             now = clock.monotonic()
             if self.afr.state is not State.UP or not self.afr.may_heal:
                 continue  # the healer wakes as soon as more children are up
-            for child in sorted(self.afr.copies.up):  # a disk may have been restored in place
+            for child in sorted(self.afr.replicas.up):  # a disk may have been restored in place
                 self.afr.monitor.probe(child)
             before = marked
             with suppress(OSError):
@@ -109,7 +109,7 @@ class HealTrigger:
                         self._undecided[directory] = changed
 
     async def _times_of(self, directory: Gfid) -> tuple[int, ...]:
-        copies = [await child.lookup(Call(), Loc(directory)) for child in self.afr.copies.children_up()]
+        copies = [await child.lookup(Call(), Loc(directory)) for child in self.afr.replicas.children_up()]
         return tuple(copy.iatt.mtime_ns for copy in copies)
 
     async def _gained_space(self) -> bool:

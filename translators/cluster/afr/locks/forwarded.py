@@ -24,7 +24,7 @@ from volgraph.graph.xdata import WITHDRAW_KEY
 
 from ..quorum import combined_error
 from ..replica_set import ReplicaSet
-from ..replicas import Copies
+from ..replicas import Replicas
 from .held import give, given
 from .internal import EntryLock, FcntlLock, InodeLock, Lock
 
@@ -37,11 +37,11 @@ class Granted:
     children: list[int]
     """The replicas that granted it."""
     since: dict[int, int]
-    """Each replica's `Copies.departures` count when it was asked. One that has disconnected since lost the lock."""
+    """Each replica's `Replicas.departures` count when it was asked. One that has disconnected since lost the lock."""
 
-    def on(self, copies: Copies) -> frozenset[int]:
+    def on(self, replicas: Replicas) -> frozenset[int]:
         """Return the replicas that granted the lock and have not disconnected since."""
-        return frozenset(child for child in self.children if copies.departures[child] == self.since[child])
+        return frozenset(child for child in self.children if replicas.departures[child] == self.since[child])
 
 
 @define(eq=False)
@@ -130,7 +130,7 @@ class LockAcquisition:
     @property
     def asked(self) -> list[int]:
         """The replicas that granted the lock, and fenced ones that still may."""
-        fenced = self.afr.laggards.fenced
+        fenced = self.afr.fencing.fenced
         return [child for child, outcome in self.outcomes.items() if outcome.ok or child in fenced]
 
     async def give(self) -> None:
@@ -140,12 +140,12 @@ class LockAcquisition:
 
     async def everywhere(self) -> None:
         """Try the lock on all online replicas concurrently."""
-        await self._take(sorted(self.afr.copies.up), wait=False)
+        await self._take(sorted(self.afr.replicas.up), wait=False)
 
     async def wait_in_order(self) -> None:
         """Block on one replica after another. All clients use the same order, which prevents deadlock."""
         await self.give()
-        for child in sorted(self.afr.copies.up):
+        for child in sorted(self.afr.replicas.up):
             await self._wait_on(child)
 
     async def wait_in_turn(self) -> None:
@@ -162,12 +162,12 @@ class LockAcquisition:
             first = self.busy[0]
             await self.give()
             await self._wait_on(first)
-            await self._take([child for child in self.afr.copies.up if child < first], wait=False)
+            await self._take([child for child in self.afr.replicas.up if child < first], wait=False)
             if not self.busy:
-                for child in sorted(child for child in self.afr.copies.up if child > first):
+                for child in sorted(child for child in self.afr.replicas.up if child > first):
                     await self._wait_on(child)
                 # Cover replicas that connected or reconnected meanwhile.
-                await self._take(list(self.afr.copies.up - self.granted.on(self.afr.copies)), wait=False)
+                await self._take(list(self.afr.replicas.up - self.granted.on(self.afr.replicas)), wait=False)
             if self.waiter.gave_up or (not self.busy and self._decided):
                 return
             if not self.busy:
@@ -180,10 +180,10 @@ class LockAcquisition:
     @property
     def _decided(self) -> bool:
         """False if a retry is worthwhile: a quorum is online and none refused, but reconnects left too few holders."""
-        quorum = self.afr.copies.quorum
+        quorum = self.afr.replicas.quorum
         gone = {child for child, outcome in self.outcomes.items() if outcome.errno == errno.ENOTCONN}
         refused = self.outcomes.keys() - gone - set(self.granted.children)
-        return quorum.met(self.granted.on(self.afr.copies)) or bool(refused) or not quorum.met(self.afr.copies.up)
+        return quorum.met(self.granted.on(self.afr.replicas)) or bool(refused) or not quorum.met(self.afr.replicas.up)
 
     async def _wait_on(self, child: int) -> None:
         """Block for the lock on one replica.
@@ -212,19 +212,19 @@ class LockAcquisition:
     async def _take(self, children: Sequence[int], wait: bool) -> None:
         """Request the lock on these replicas and record their outcomes."""
         afr, answers = self.afr, Answers[Any]()
-        for child in sorted(set(children) - afr.laggards.fenced):
-            self.waiter.since[child] = afr.copies.departures[child]
+        for child in sorted(set(children) - afr.fencing.fenced):
+            self.waiter.since[child] = afr.replicas.departures[child]
             self.lock.take(answers, (afr.children[child],), self.call, self.domain, wait)
         # A replica that blocks the caller is not a straggler. The wait ends if it is fenced for another reason.
         withdrawal = partial(withdraw, afr, self.waiter, self.call, self.lock, self.domain) if wait else None
         try:
-            outcomes = await afr.laggards.gather(answers, frozenset(afr.copies.up), (), withdrawal)
+            outcomes = await afr.fencing.gather(answers, frozenset(afr.replicas.up), (), withdrawal)
         except Exception:  # a bug in a child, which may nevertheless have granted the lock
-            unsure = {afr.copies.index[each.child] for each in answers.outcomes if each.errno in (0, errno.EIO)}
+            unsure = {afr.replicas.index[each.child] for each in answers.outcomes if each.errno in (0, errno.EIO)}
             with suppress(Exception):
                 await given(afr, give(afr, sorted(unsure.union(self.asked)), self.call, self.lock, self.domain))
             raise
-        self.outcomes |= {afr.copies.index[outcome.child]: outcome for outcome in outcomes}
+        self.outcomes |= {afr.replicas.index[outcome.child]: outcome for outcome in outcomes}
 
 
 def withdraw(afr: ReplicaSet, waiter: Waiter, call: Call, lock: Lock, domain: str) -> None:
@@ -266,9 +266,9 @@ class CallerLocks:
             raise
 
     async def _hold(self, call: Call, lock: Lock, domain: str, wait: bool, waiter: Waiter) -> Granted:
-        copies = self._afr.copies
-        if not copies.quorum.met(copies.up):
-            raise fail(errno.ENOTCONN, f"{copies.name}: quorum is not met")
+        replicas = self._afr.replicas
+        if not replicas.quorum.met(replicas.up):
+            raise fail(errno.ENOTCONN, f"{replicas.name}: quorum is not met")
         asking = LockAcquisition(self._afr, call, lock, domain, waiter)
         with self.waiters.waiting(waiter, call, lock, domain):
             await asking.everywhere()
@@ -281,9 +281,9 @@ class CallerLocks:
                 await (asking.wait_in_turn() if isinstance(lock, FcntlLock) else asking.wait_in_order())
         if waiter.gave_up:
             await asking.give()
-            raise fail(errno.ECANCELED, copies.name)
+            raise fail(errno.ECANCELED, replicas.name)
         granted = asking.granted
-        if not copies.quorum.met(granted.on(copies)):
+        if not replicas.quorum.met(granted.on(replicas)):
             error = combined_error([outcome for outcome in asking.outcomes.values() if not outcome.ok])
             await asking.give()
             raise error

@@ -30,22 +30,22 @@ async def held(
     answers: Answers[Any] = Answers()
     try:
         for child in children:
-            if child in afr.laggards.fenced:
+            if child in afr.fencing.fenced:
                 raise fail(errno.ENOTCONN, f"{afr.children[child].name} is fenced")
             # Only the first wait is unbounded. After it, other clients may be waiting for locks already held here.
-            before = afr.copies.up - {child} if asked or not wait else ()
+            before = afr.replicas.up - {child} if asked or not wait else ()
             asked.append(child)
             # A healer tries without blocking first: a distant replica would not grant even a free lock before the
             # request is withdrawn.
-            for waits in (False, True) if wait and afr.laggard_timeout and afr.laggards.fencing_suspended else (wait,):
+            for waits in (False, True) if wait and afr.laggard_timeout and afr.fencing.fencing_suspended else (wait,):
                 answers, node = Answers(), (afr.children[child],)
                 lock.take(answers, node, call, domain, waits)
                 withdraw = partial(lock.give, Answers(), node, call, domain) if waits else None
-                (outcome,) = await afr.laggards.gather(answers, afr.copies.up, before, withdraw)
+                (outcome,) = await afr.fencing.gather(answers, afr.replicas.up, before, withdraw)
                 if outcome.errno != errno.EAGAIN:
                     break
             if outcome.error is not None:
-                if child not in afr.laggards.fenced:
+                if child not in afr.fencing.fenced:
                     asked.remove(child)
                 raise outcome.error
         yield
@@ -68,10 +68,10 @@ async def _unlock_once_granted(
 def give(afr: ReplicaSet, children: Sequence[int], call: Call, lock: Lock, domain: str) -> Answers[Any]:
     """Send the unlocks without waiting for the replies."""
     answers: Answers[Any] = Answers()
-    afr.laggards.give(answers, children, lock, call, domain)
+    afr.fencing.give(answers, children, lock, call, domain)
     return answers
 
 
 async def given(afr: ReplicaSet, unlocks: Answers[Any]) -> list[Outcome[Any]]:
     """Wait for the replies to the unlocks."""
-    return await afr.laggards.gather(unlocks, frozenset(afr.copies.up))
+    return await afr.fencing.gather(unlocks, frozenset(afr.replicas.up))

@@ -40,7 +40,7 @@ from ..read.inode_read import good_copies, quorum_copies
 from ..read.inspection import readable_copies
 from ..read.readdir import JoinedListing
 from ..replica_set import ReplicaSet
-from ..replicas import Copies
+from ..replicas import Replicas
 
 R = TypeVar("R")
 P = ParamSpec("P")
@@ -75,7 +75,7 @@ class OpenFd:
     unsure: Missing = frozenset()
     """The replicas in `missing` that may still have the fd open, but perhaps without its locks."""
     generation: int = 0
-    """The membership epoch (`Copies.generation`) of the last attempt to reopen the fd."""
+    """The membership epoch (`Replicas.generation`) of the last attempt to reopen the fd."""
     following: ReplyFuture[None] | None = None
     """The reopen attempt in progress, if any."""
     lost: bool = False
@@ -94,9 +94,11 @@ class OpenFd:
         self.missing |= frozenset(children)
 
 
-def not_open(copies: Copies, outcomes: Collection[Outcome[Any]]) -> Missing:
+def not_open(replicas: Replicas, outcomes: Collection[Outcome[Any]]) -> Missing:
     """Return the replicas that failed to open an fd or were not asked to."""
-    return frozenset(range(len(copies.children))) - {copies.index[outcome.child] for outcome in outcomes if outcome.ok}
+    return frozenset(range(len(replicas.children))) - {
+        replicas.index[outcome.child] for outcome in outcomes if outcome.ok
+    }
 
 
 ANONYMOUS = OpenFd(os.O_RDWR)
@@ -137,7 +139,7 @@ class OpenFiles:
         reply = self.opened(outcomes, good)
         if flags & os.O_TRUNC:
             await afr.ftruncate(call, fd, 0)
-        return reply, not_open(afr.copies, outcomes)
+        return reply, not_open(afr.replicas, outcomes)
 
     async def opendir(self, call: Call, loc: Loc, fd: Fd) -> Acknowledged:
         return await self.opening(fd, os.O_DIRECTORY, self._opendir(call, loc, fd))
@@ -150,16 +152,16 @@ class OpenFiles:
         else:
             good = await readable_copies(afr, call, loc.gfid, fresh=True)
         outcomes = await self._open_on_all(fd, Translator.opendir, call, loc, fd)
-        return self.opened(outcomes, good), not_open(afr.copies, outcomes)
+        return self.opened(outcomes, good), not_open(afr.replicas, outcomes)
 
     def opened(self, outcomes: Sequence[Outcome[Acknowledged]], good: frozenset[int]) -> Acknowledged:
         """Return the reply to an open, or raise an error unless a quorum that includes a good replica succeeded.
 
         A good replica's error is preferred, since a stale one may lack the object.
         """
-        index = self._afr.copies.index
+        index = self._afr.replicas.index
         opened = {index[outcome.child] for outcome in outcomes if outcome.ok}
-        if not self._afr.copies.quorum.met(opened) or not opened & good:
+        if not self._afr.replicas.quorum.met(opened) or not opened & good:
             refused = [outcome for outcome in outcomes if not outcome.ok and index[outcome.child] in good]
             raise combined_error(refused or outcomes)
         return Acknowledged()
@@ -171,11 +173,11 @@ class OpenFiles:
         replies have arrived.
         """
         afr = self._afr
-        generation, fences = afr.copies.generation, dict(afr.laggards.fences)
+        generation, fences = afr.replicas.generation, dict(afr.fencing.fences)
         try:
             reply, missing = await work
         except Exception:
-            self.expect_late(fd, afr.laggards.fenced_since(fences))
+            self.expect_late(fd, afr.fencing.fenced_since(fences))
             afr.release(fd)
             raise
         except BaseException:
@@ -183,18 +185,18 @@ class OpenFiles:
             raise
         finally:
             self._answers.pop(fd, None)
-        if afr.laggards.fences:
-            self.expect_late(fd, afr.laggards.fenced_since(fences))
+        if afr.fencing.fences:
+            self.expect_late(fd, afr.fencing.fenced_since(fences))
         fd.slots[afr] = OpenFd(flags, missing=missing, generation=generation, were_offline=missing)
         self._pinned[fd] = reply.iatt.gfid if isinstance(reply, Made) else fd.gfid  # a new file's fd has no gfid yet
-        afr.copies.inodes.pin(self._pinned[fd])
+        afr.replicas.inodes.pin(self._pinned[fd])
         return reply
 
     async def _open_on_all(self, fd: Fd, fop: Fop[P, R], *args: P.args, **kwargs: P.kwargs) -> list[Outcome[R]]:
         """Send a fop that opens `fd` to every online replica. Stragglers count as unreachable."""
-        answers = wind(self._afr.copies.children_up(), fop, *args, **kwargs)
+        answers = wind(self._afr.replicas.children_up(), fop, *args, **kwargs)
         self._answers[fd] = answers
-        return await self._afr.laggards.gather(answers, frozenset(self._afr.copies.up))
+        return await self._afr.fencing.gather(answers, frozenset(self._afr.replicas.up))
 
     def expect_late(self, fd: Fd, children: Collection[int]) -> None:
         """Record fenced replicas that may still open the fd."""
@@ -217,9 +219,9 @@ class OpenFiles:
 
     def released(self, fd: Fd) -> None:
         if fd in self._pinned:
-            self._afr.copies.inodes.unpin(self._pinned.pop(fd))
+            self._afr.replicas.inodes.unpin(self._pinned.pop(fd))
         for child in sorted(self._opened_late.pop(fd, ())):
-            self._afr.laggards.release(child, fd)
+            self._afr.fencing.release(child, fd)
 
     # --- child events ------------------------------------------------------------------------------------------------
 
@@ -284,8 +286,8 @@ class OpenFiles:
         the graph finishes the work.
         """
         afr = self._afr
-        if slot.following is None and (again or slot.generation != afr.copies.generation):
-            slot.generation = afr.copies.generation
+        if slot.following is None and (again or slot.generation != afr.replicas.generation):
+            slot.generation = afr.replicas.generation
             slot.following = afr.tasks.start(self._reopen(fd, slot))
         if slot.following is not None:
             await slot.following
@@ -293,11 +295,11 @@ class OpenFiles:
     async def _reopen(self, fd: Fd, slot: OpenFd) -> None:
         """Open the fd where it is missing, and reacquire its locks there."""
         afr = self._afr
-        since = list(afr.copies.departures)
+        since = list(afr.replicas.departures)
         try:
             there = await self._open_where_missing(fd, slot)
             there = await self.locks.reacquire(fd, there)
-            stayed = {child for child in there if afr.copies.departures[child] == since[child]}
+            stayed = {child for child in there if afr.replicas.departures[child] == since[child]}
             slot.missing -= there if slot.flags & os.O_DIRECTORY else stayed
             slot.unsure &= slot.missing
         finally:
@@ -313,27 +315,27 @@ class OpenFiles:
         Replicas that already had it open count as having replied, so a straggler among the others is not waited for.
         """
         afr = self._afr
-        wanted = slot.missing & afr.copies.up
-        good, others = afr.copies.known_readable(fd.gfid) or frozenset(afr.copies.up), afr.copies.up - wanted
+        wanted = slot.missing & afr.replicas.up
+        good, others = afr.replicas.known_readable(fd.gfid) or frozenset(afr.replicas.up), afr.replicas.up - wanted
         unsure = slot.unsure & wanted
         asked = wind(self._children(unsure), Translator.lk, REOPENING, fd, LockCommand.GET, Flock())
         sure = frozenset[int]()
-        for outcome in await afr.laggards.gather(asked, good, others):
-            child = afr.copies.index[outcome.child]
+        for outcome in await afr.fencing.gather(asked, good, others):
+            child = afr.replicas.index[outcome.child]
             if outcome.errno == errno.EBADFD:
                 outcome.child.release(fd)
                 slot.unsure -= {child}
                 self.locks.bad_on(fd, child)
             elif outcome.ok:
                 sure |= {child}
-        wanted, loc = (wanted & afr.copies.up) - slot.unsure, Loc(fd.gfid)
+        wanted, loc = (wanted & afr.replicas.up) - slot.unsure, Loc(fd.gfid)
         if slot.flags & os.O_DIRECTORY:
             answers = wind(self._children(wanted), Translator.opendir, REOPENING, loc, fd)
         else:
             flags = slot.flags & ~(NOT_FOR_CHILDREN | CREATION_FLAGS)
             answers = wind(self._children(wanted), Translator.open, REOPENING, loc, flags, fd)
-        opened = wanted - not_open(afr.copies, await afr.laggards.gather(answers, good, others))
-        self.expect_late(fd, wanted & afr.laggards.fenced)
+        opened = wanted - not_open(afr.replicas, await afr.fencing.gather(answers, good, others))
+        self.expect_late(fd, wanted & afr.fencing.fenced)
         slot.unsure |= opened
         return opened | sure
 

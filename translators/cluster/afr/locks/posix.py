@@ -111,8 +111,8 @@ class ApplicationLocks:
 
     async def _conflicting_lock(self, call: Call, fd: Fd, flock: Flock) -> Locked:
         """Return a conflicting lock reported by any replica, since one that just returned may not have it yet."""
-        outcomes = await self._afr.laggards.fan_out(Translator.lk, call, fd, LockCommand.GET, flock)
-        reply = self._afr.copies.quorum_reply(outcomes)
+        outcomes = await self._afr.fencing.fan_out(Translator.lk, call, fd, LockCommand.GET, flock)
+        reply = self._afr.replicas.quorum_reply(outcomes)
         found = [each.value for each in outcomes if each.value is not None and each.value.flock.type != LockType.UNLOCK]
         return found[0] if found else reply
 
@@ -123,9 +123,9 @@ class ApplicationLocks:
             raise fail(errno.ENOLCK, f"{afr.name}: {LOCKS_MAX} locks are held")
         lock = FcntlLock(fd, flock, partial(self.held.kept, call.client, call.lk_owner, fd.gfid, flock))
         granted = await self._callers.hold(call, lock, "", wait, waiter)
-        on = granted.on(afr.copies)
+        on = granted.on(afr.replicas)
         here = fd.slots.get(afr) is slot
-        if not here or (slot is not None and slot.lost) or not afr.copies.quorum.met(on):
+        if not here or (slot is not None and slot.lost) or not afr.replicas.quorum.met(on):
             self.held.unlocked(call.client, call.lk_owner, fd.gfid, flock)
             await self._callers.give_back(call, FcntlLock(fd, flock), "")
             self._files.refuse_lost(fd)
@@ -157,7 +157,7 @@ class ApplicationLocks:
                 self._request_over(owner, waiter)
             else:
                 waiter.giving_back.when_settled(partial(self._request_over, owner, waiter))
-            if slot is not None and slot.missing & self._afr.copies.up:
+            if slot is not None and slot.missing & self._afr.replicas.up:
                 self.wake()
 
     def _request_over(self, owner: Owner, waiter: Waiter) -> None:
@@ -179,7 +179,7 @@ class ApplicationLocks:
         for waiter in self._requests.get(owner, ()):
             if waiter.waits_on is None:
                 return self._all_children
-            found |= waiter.kept.on(self._afr.copies) | {waiter.waits_on}
+            found |= waiter.kept.on(self._afr.replicas) | {waiter.waits_on}
         return found
 
     # --- implicit release ----------------------------------------------------------------------------------------
@@ -230,7 +230,7 @@ class ApplicationLocks:
             slot.doubt(children)
             self.wake()
             self._files.refuse_lost(fd)
-        if any(self._may_be_lost(lock.on - self._afr.laggards.fenced) for lock in self.held.through(fd)):
+        if any(self._may_be_lost(lock.on - self._afr.fencing.fenced) for lock in self.held.through(fd)):
             raise outcome_unknown(
                 fail(
                     errno.ENOTCONN,
@@ -250,11 +250,11 @@ class ApplicationLocks:
 
     def _may_be_lost(self, on: frozenset[int]) -> bool:
         """Return whether another client could hold a lock that its owner holds only on these replicas."""
-        return not self._afr.copies.quorum.met(on) and self._free_elsewhere(on)
+        return not self._afr.replicas.quorum.met(on) and self._free_elsewhere(on)
 
     def _free_elsewhere(self, on: frozenset[int]) -> bool:
         """Return whether the other replicas are a quorum, from which another client could acquire the lock."""
-        return self._afr.copies.quorum.met(self._all_children - on)
+        return self._afr.replicas.quorum.met(self._all_children - on)
 
     def _lost(self, lost: FdLock) -> None:
         """Handle a lost lock: make its fd fail from now on, and release all locks held through that fd."""
@@ -268,8 +268,8 @@ class ApplicationLocks:
 
     async def _unlock(self, lock: FdLock, children: Collection[int]) -> None:
         afr, unlocks = self._afr, Answers[Any]()
-        afr.laggards.give(unlocks, children, FcntlLock(lock.fd, lock.flock), lock.call, "")
-        await afr.laggards.gather(unlocks, frozenset(afr.copies.up))
+        afr.fencing.give(unlocks, children, FcntlLock(lock.fd, lock.flock), lock.call, "")
+        await afr.fencing.gather(unlocks, frozenset(afr.replicas.up))
 
     # --- lock recovery -------------------------------------------------------------------------------------------
 
@@ -282,7 +282,7 @@ class ApplicationLocks:
 
     def _fds_to_recover(self) -> list[Fd]:
         """Return the fds that have locks and are not fully recovered on some online replica."""
-        behind = {fd: slot for fd, slot in self._users.items() if slot.missing & self._afr.copies.up}
+        behind = {fd: slot for fd, slot in self._users.items() if slot.missing & self._afr.replicas.up}
         return [fd for fd in behind if self.held.through(fd)]
 
     async def _catch_up(self) -> None:
@@ -320,15 +320,15 @@ class ApplicationLocks:
 
     async def _reacquire(self, lock: FdLock, wanted: frozenset[int]) -> None:
         afr = self._afr
-        since = list(afr.copies.departures)
-        nodes = [afr.children[child] for child in sorted(wanted - afr.laggards.fenced)]
+        since = list(afr.replicas.departures)
+        nodes = [afr.children[child] for child in sorted(wanted - afr.fencing.fenced)]
         answers = wind(nodes, Translator.lk, lock.call, lock.fd, LockCommand.SET, lock.flock)
-        outcomes = await afr.laggards.gather(answers, frozenset(afr.copies.up), lock.on)
-        granted = {afr.copies.index[outcome.child] for outcome in outcomes if outcome.ok}
+        outcomes = await afr.fencing.gather(answers, frozenset(afr.replicas.up), lock.on)
+        granted = {afr.replicas.index[outcome.child] for outcome in outcomes if outcome.ok}
         if not self.held.holds(lock):  # released or lost meanwhile
             await self._unlock(lock, granted)
             return
-        lock.on |= {child for child in granted if afr.copies.departures[child] == since[child]}
+        lock.on |= {child for child in granted if afr.replicas.departures[child] == since[child]}
         if all(outcome.errno != errno.EAGAIN for outcome in outcomes):
             lock.refused_at = math.inf
         elif self._free_elsewhere(lock.on):

@@ -28,7 +28,7 @@ from volgraph.graph.status.diagnosis import diagnose
 from volgraph.graph.xdata import CLIENTS_KEY, KNOWING_KEY, NOT_KNOWING_KEY
 from volgraph.translators.storage.base import DOMAIN_PREFIX
 
-from ..changelog import NOBODY
+from ..changelog import NO_REPLICAS
 from ..locks.internal import InodeLock
 from ..replica_set import ReplicaSet
 from ..report import heal_command
@@ -51,13 +51,13 @@ def registration_keys(afr: ReplicaSet, child: int, identity: Identity | None) ->
         for replica in range(len(afr.children)):
             if identity.at(replica) == NO_ID:
                 yield _not_knowing_key(afr, replica)  # on its own, the only form that older servers understand
-        yield NOT_KNOWING_KEY + " ".join(afr.copies.keys.pending[: len(afr.children)])
+        yield NOT_KNOWING_KEY + " ".join(afr.replicas.keys.pending[: len(afr.children)])
 
 
 async def require_known_to_all(afr: ReplicaSet, others: Collection[int], new: int) -> None:
     """Raise EBUSY if another client uses one of `others` and has not registered the `new` replica."""
     for number in sorted(others):
-        node, name = afr.children[number], afr.copies.name_of(new)
+        node, name = afr.children[number], afr.replicas.name_of(new)
         count = await _number(afr, node, _not_knowing_key(afr, new))
         if count is None:  # an older server
             count = await _number(afr, node, CLIENTS_KEY)
@@ -79,7 +79,7 @@ def warn_of_first_release(afr: ReplicaSet, others: Collection[int]) -> None:
 async def require_known_to_none(afr: ReplicaSet, others: Collection[int], replica: int) -> None:
     """Raise EBUSY if another client has a replica in its spec that this spec omits."""
     for number in sorted(others):
-        name = afr.copies.name_of(replica)
+        name = afr.replicas.name_of(replica)
         if await others_that_know(afr, number, replica):
             raise refusal(
                 errno.EBUSY,
@@ -91,17 +91,17 @@ async def require_known_to_none(afr: ReplicaSet, others: Collection[int], replic
 
 async def others_that_know(afr: ReplicaSet, child: int, replica: int) -> int:
     """Return how many other clients use the child and have the replica in their specs."""
-    return await _number(afr, afr.children[child], KNOWING_KEY + afr.copies.keys.pending[replica]) or 0
+    return await _number(afr, afr.children[child], KNOWING_KEY + afr.replicas.keys.pending[replica]) or 0
 
 
 def _not_knowing_key(afr: ReplicaSet, replica: int) -> str:
-    return NOT_KNOWING_KEY + afr.copies.keys.pending[replica]
+    return NOT_KNOWING_KEY + afr.replicas.keys.pending[replica]
 
 
 async def _number(afr: ReplicaSet, node: Translator, key: str) -> int | None:
     """Read a count from a server. Return None if no server answers this key."""
     try:
-        value = bytes((await node.getxattr(afr.copies.own_call(), ROOT_LOC, key)).values.get(key, b""))
+        value = bytes((await node.getxattr(afr.replicas.own_call(), ROOT_LOC, key)).values.get(key, b""))
     except OSError:
         return None
     return int(value[:9]) if value.isdigit() else None
@@ -134,13 +134,13 @@ class DegradedLocks:
     def update(self) -> None:
         """Update the locks, without waiting. Call when a replica comes, goes, becomes outdated or is known healed."""
         afr = self.afr
-        members, servers = afr.copies.members, _servers(afr)
+        members, servers = afr.replicas.members, _servers(afr)
         unused = members.quarantined | members.where(lambda member: member.absent or member.needs)
-        if any(self._locked.get(server, NOBODY) - unused for server in servers):
+        if any(self._locked.get(server, NO_REPLICAS) - unused for server in servers):
             self._invalidate_cache()
         for server in servers:
-            locked = self._locked.get(server, NOBODY)
-            kept = locked & unused if server in self._servers else NOBODY
+            locked = self._locked.get(server, NO_REPLICAS)
+            kept = locked & unused if server in self._servers else NO_REPLICAS
             for replica in sorted(locked - kept):
                 SHARED.give(Answers(), [afr.children[server]], self._own_call(), _domain(afr, replica))
             for replica in sorted(unused - kept):
@@ -154,12 +154,12 @@ class DegradedLocks:
         The cache may still blame a replica that another client has healed. A change would then fail if the other
         replicas went offline in the middle of it.
         """
-        self.afr.copies.generation += 1
+        self.afr.replicas.generation += 1
         self.afr.transactions.close_all_soon()
 
     def _own_call(self) -> Call:
         """Return the internal call whose lock owner holds all these locks."""
-        self._call = self._call or self.afr.copies.own_call()
+        self._call = self._call or self.afr.replicas.own_call()
         return self._call
 
 
@@ -167,11 +167,13 @@ async def not_used_by_all(afr: ReplicaSet) -> tuple[str, ...]:
     """Return the names of the replicas that are online here but that some running client is not using."""
     if not _servers(afr):
         return ()
-    keys = {replica: DOMAIN_PREFIX + _domain(afr, replica) for replica in sorted(afr.copies.up)}
-    asking = afr.copies.own_call().with_xdata(dict.fromkeys(keys.values(), 0))
-    outcomes = await afr.laggards.fan_out(Translator.lookup, asking, ROOT_LOC)
+    keys = {replica: DOMAIN_PREFIX + _domain(afr, replica) for replica in sorted(afr.replicas.up)}
+    asking = afr.replicas.own_call().with_xdata(dict.fromkeys(keys.values(), 0))
+    outcomes = await afr.fencing.fan_out(Translator.lookup, asking, ROOT_LOC)
     counts = [outcome.value.xdata or {} for outcome in outcomes if outcome.value is not None]
-    return tuple(afr.copies.name_of(replica) for replica, key in keys.items() if any(each.get(key) for each in counts))
+    return tuple(
+        afr.replicas.name_of(replica) for replica, key in keys.items() if any(each.get(key) for each in counts)
+    )
 
 
 async def require_used_by_none(afr: ReplicaSet, child: int) -> None:
@@ -185,7 +187,7 @@ async def require_used_by_none(afr: ReplicaSet, child: int) -> None:
         if not any([await _others_using(afr, server, child) for server in _servers(afr)]):
             return
         await afr.seams.clock.sleep(RETRY_SECONDS)
-    name = afr.copies.name_of(child)
+    name = afr.replicas.name_of(child)
     raise refusal(
         errno.EBUSY,
         f"another client may still use the old disk of {name}",
@@ -197,7 +199,7 @@ async def require_used_by_none(afr: ReplicaSet, child: int) -> None:
 async def _others_using(afr: ReplicaSet, server: int, child: int) -> bool:
     key = DOMAIN_PREFIX + _domain(afr, child)
     knowing = await others_that_know(afr, server, child)
-    locks = (await afr.children[server].lookup(afr.copies.own_call().with_xdata({key: 0}), ROOT_LOC)).xdata or {}
+    locks = (await afr.children[server].lookup(afr.replicas.own_call().with_xdata({key: 0}), ROOT_LOC)).xdata or {}
     without = locks.get(key)
     return isinstance(without, int) and knowing > max(0, without - 1)  # one of the locks is this client's
 
@@ -206,11 +208,11 @@ def _servers(afr: ReplicaSet) -> list[int]:
     """Return the online children that other clients can reach. Empty in a simulation, which has no operator."""
     if not isinstance(afr.seams.network, Sockets):
         return []
-    return [each for each in sorted(afr.copies.up) if any(node.remote for node in children_first(afr.children[each]))]
+    return [each for each in sorted(afr.replicas.up) if any(node.remote for node in children_first(afr.children[each]))]
 
 
 def _domain(afr: ReplicaSet, replica: int) -> str:
-    return f"{afr.copies.keys.pending[replica]}.volgraph-unused"
+    return f"{afr.replicas.keys.pending[replica]}.volgraph-unused"
 
 
 # --- host-local stale markers -----------------------------------------------------------------------------------------
@@ -243,7 +245,7 @@ class StaleMarkers:
 
     def exchange(self) -> None:
         """Update this client's markers, and set `Member.reported_newer` from those of other clients."""
-        afr, members = self.afr, self.afr.copies.members
+        afr, members = self.afr, self.afr.replicas.members
         shared = isinstance(afr.seams.network, Sockets)  # simulated disks may have the UUIDs of other disks
         if not shared or not any(node.remote for node in children_first(afr)):
             return
@@ -251,7 +253,7 @@ class StaleMarkers:
             self._disks |= {other: disk for other, disk in enumerate(identity.everyone) if disk != NO_ID}
         self.update()
         serving = members.may_serve(members.admitted)
-        at_risk = serving if len(serving) < len(members) and not self.withdrawn else NOBODY
+        at_risk = serving if len(serving) < len(members) and not self.withdrawn else NO_REPLICAS
         for member in members:
             member.reported_newer = self._newer(member.identity, serving) if member.index in at_risk else ()
 
@@ -261,7 +263,7 @@ class StaleMarkers:
 
     def update(self) -> None:
         """Update this client's markers. Call when a replica becomes outdated or is known to be healed."""
-        behind, members, keys = self.afr.outdated, self.afr.copies.members, self.afr.copies.keys.pending
+        behind, members, keys = self.afr.outdated, self.afr.replicas.members, self.afr.replicas.keys.pending
         refused = members.admitted - members.may_serve(members.admitted)
         children = () if self.withdrawn else behind.children & self._disks.keys()
         wanted = {(child, behind.newer_than(child), ENDING if child in refused else EARLY_ENDING) for child in children}
@@ -278,7 +280,7 @@ class StaleMarkers:
 
     def _newer(self, identity: Identity | None, serving: Collection[int]) -> tuple[str, ...]:
         """Return the names of the newer replicas if another client's marker forbids using this disk without them."""
-        here = {self.afr.copies.keys.pending[each] for each in serving}
+        here = {self.afr.replicas.keys.pending[each] for each in serving}
         for newer in _read_markers(identity.own) if identity is not None else ():
             if here.isdisjoint(newer):
                 return tuple(sorted(key.removeprefix("trusted.afr.") for key in newer))

@@ -44,7 +44,7 @@ from volgraph.graph.runtime.seams import Clock
 
 from ..locks.internal import Lock
 from ..quorum import Quorum
-from ..replicas import Copies
+from ..replicas import Replicas
 from ..txn.runner import Phase, Wait
 
 R = TypeVar("R")
@@ -94,13 +94,13 @@ class Fencing:
 
     def __init__(
         self,
-        copies: Copies,
+        replicas: Replicas,
         timeout: float,
         clock: Clock,
         update: Callable[[bool], None],
         probe: Callable[[int], None],
     ) -> None:
-        self._copies = copies
+        self._replicas = replicas
         self.timeout = timeout
         """The value of `laggard-timeout`; 0 means wait indefinitely."""
         self._clock = clock
@@ -169,21 +169,21 @@ class Fencing:
 
     async def fan_out(self, fop: Fop[P, R], *args: P.args, **kwargs: P.kwargs) -> list[Outcome[R]]:
         """Send a fop to every online replica. A straggler's outcome is ENOTCONN."""
-        copies = self._copies
+        replicas = self._replicas
         if not self.timeout:
-            return await fan_out(copies.children_up(), fop, *args, **kwargs)
-        return await self.gather(wind(copies.children_up(), fop, *args, **kwargs), frozenset(copies.up))
+            return await fan_out(replicas.children_up(), fop, *args, **kwargs)
+        return await self.gather(wind(replicas.children_up(), fop, *args, **kwargs), frozenset(replicas.up))
 
     async def ask_one(self, child: int, ask: Callable[[Translator], Awaitable[R]], others: Collection[int]) -> R:
         """Send one replica a request that the `others` could also serve. Raise ENOTCONN if it is fenced or late."""
-        node = self._copies.children[child]
+        node = self._replicas.children[child]
         if not self.timeout:
             return await ask(node)
         if child in self.fences:
             raise fail(errno.ENOTCONN, f"{node.name} is fenced")
         answers: Answers[R] = Answers()
         answers.expect(node, ask(node))
-        (outcome,) = await self.gather(answers, frozenset(others), self._copies.up - {child})
+        (outcome,) = await self.gather(answers, frozenset(others), self._replicas.up - {child})
         return outcome.reply
 
     async def gather(
@@ -204,17 +204,17 @@ class Fencing:
         If all remaining replicas are already fenced, they are abandoned immediately. A lock request then does not even
         wait for enough replies, because the lock it is blocked on may not be released until the fence ends.
         """
-        copies, clock = self._copies, self._clock
-        if copies.unfilled:  # always wait for the last complete replica, since resyncing ones cannot serve alone
-            good = frozenset(good) - copies.unfilled
+        replicas, clock = self._replicas, self._clock
+        if replicas.resyncing:  # always wait for the last complete replica, since resyncing ones cannot serve alone
+            good = frozenset(good) - replicas.resyncing
         deadline = math.inf
         withdrawn: list[Outcome[R]] = []
         unlock = withdraw
         while self.timeout and (missing := answers.missing()):
-            silent = {copies.index[outcome.child] for outcome, _ in missing}
-            answered = {copies.index[outcome.child]: outcome.errno for outcome in answers.outcomes}
+            silent = {replicas.index[outcome.child] for outcome, _ in missing}
+            answered = {replicas.index[outcome.child]: outcome.errno for outcome in answers.outcomes}
             others = {child: code for child, code in answered.items() if child not in silent}
-            decided = enough(others, before, good, copies.quorum)
+            decided = enough(others, before, good, replicas.quorum)
             if silent <= self.fenced and (decided or withdraw is not None):
                 if withdraw is not None:
                     withdraw()
@@ -252,16 +252,18 @@ class Fencing:
 
     def _fence_stragglers(self, answers: Answers[R]) -> None:
         """Fence every replica that has not replied, and set its outcome to ENOTCONN."""
-        copies = self._copies
+        replicas = self._replicas
         for outcome, answer in answers.give_up():
-            child, name = copies.index[outcome.child], outcome.child.name
+            child, name = replicas.index[outcome.child], outcome.child.name
             outcome.error = fail(errno.ENOTCONN, f"replica {name} did not reply within {self.timeout:g} s of a quorum")
             if child not in self.fences:
-                log.info("%s: replica %s is fenced: no reply for %g s after a quorum", copies.name, name, self.timeout)
+                log.info(
+                    "%s: replica %s is fenced: no reply for %g s after a quorum", replicas.name, name, self.timeout
+                )
                 self.fences[child] = Fence()
             self._expect(child, self.fences[child], answer)
-        for gfid in copies.inodes:
-            good = copies.last_readable(gfid)
+        for gfid in replicas.inodes:
+            good = replicas.last_readable(gfid)
             if good and good <= self.fenced:
                 self._fenced_good[gfid] = good
         self._update(False)
@@ -290,7 +292,7 @@ class Fencing:
     def _unlock(self, child: int, fence: Fence, unlock: Unlock) -> None:
         lock, call, domain = unlock
         answers: Answers[Any] = Answers()
-        lock.give(answers, (self._copies.children[child],), call, domain)
+        lock.give(answers, (self._replicas.children[child],), call, domain)
 
         def answered() -> None:
             answers.missing()
@@ -304,15 +306,17 @@ class Fencing:
             answered()
 
     def _down(self, child: int) -> bool:
-        return self._copies.children[child].state is State.DOWN
+        return self._replicas.children[child].state is State.DOWN
 
     def _end_fence(self, child: int) -> None:
         """Let a replica with no outstanding replies or locks serve again, if it is up."""
         log.info(
-            "%s: replica %s has caught up and is no longer fenced", self._copies.name, self._copies.children[child].name
+            "%s: replica %s has caught up and is no longer fenced",
+            self._replicas.name,
+            self._replicas.children[child].name,
         )
         for fd in self.fences.pop(child).released:
-            self._copies.children[child].release(fd)
+            self._replicas.children[child].release(fd)
         self._forget_good_copies(child)
         self._update(True)
         if not self._down(child):
@@ -332,14 +336,14 @@ class Fencing:
 
     def unfenced(self, children: Collection[int]) -> Sequence[Translator]:
         """Return the translators of those `children` that are not fenced, in order."""
-        nodes = self._copies.children
+        nodes = self._replicas.children
         if not self.fences and len(children) == len(nodes):
             return nodes
         return [nodes[child] for child in sorted(children) if child not in self.fences]
 
     def release(self, child: int, fd: Fd) -> None:
         """Release an fd that the child was asked to open, and again when its fence ends if it is fenced."""
-        self._copies.children[child].release(fd)
+        self._replicas.children[child].release(fd)
         if child in self.fences:
             self.fences[child].released.append(fd)
 
@@ -348,7 +352,7 @@ class Fencing:
 
         No request can reach it any more, and it has dropped its locks.
         """
-        if all(len(node.below) < 2 for node in children_first(self._copies.children[child])):
+        if all(len(node.below) < 2 for node in children_first(self._replicas.children[child])):
             self.fences.pop(child, None)
             self._forget_good_copies(child)
 

@@ -80,7 +80,7 @@ class Generations:
     """Advances the replicas' generation numbers, and maintains `Member.seen`, `former` and `rolled_back`."""
 
     def __init__(self, afr: ReplicaSet, monitor: Monitor) -> None:
-        self._afr, self._members, self._monitor = afr, afr.copies.members, monitor
+        self._afr, self._members, self._monitor = afr, afr.replicas.members, monitor
         self.replies = 0
         """The number of probe replies so far, which orders probes and replies."""
         self._due = False
@@ -229,9 +229,9 @@ class Generations:
         afr, passed = self._afr, dict[int, int]()
         await self._monitor.read_member_lists()
         await self._monitor.write_member_lists()
-        up = sorted(afr.copies.up)
+        up = sorted(afr.replicas.up)
         children = [child for child in up if await self._supports_generations(child)]
-        is_alone = len(afr.copies.up) == 1 and len(self._monitor.members_on(min(afr.copies.up))) > 1
+        is_alone = len(afr.replicas.up) == 1 and len(self._monitor.members_on(min(afr.replicas.up))) > 1
         step = 0 if is_alone else 1
         for child, number in [(child, afr.tasks.start(self._next(child, step, up))) for child in children]:
             with suppress(OSError):  # the number may not be durable, so the others must not record it
@@ -252,7 +252,10 @@ class Generations:
         Only the replicas in `up` will record it. Raise ESTALE if the disk was restored underneath this client, since it
         must not catch up.
         """
-        root, position = self._afr.copies.root(child, Call(pid=INTERNAL_PID)), self._monitor.positions_on(child)[child]
+        root, position = (
+            self._afr.replicas.root(child, Call(pid=INTERNAL_PID)),
+            self._monitor.positions_on(child)[child],
+        )
         before, offline = self.own_number(child), self._offline_ids(child, up)
         stored = await root.load("generations", "solo_runs", positions=[position])
         if stored.generations.get(position, 0) < before:
@@ -282,7 +285,7 @@ class Generations:
 
         If a higher number was already stored, another client was faster and its number is written back.
         """
-        root, positions = self._afr.copies.root(witness, Call(pid=INTERNAL_PID)), self._monitor.positions_on(witness)
+        root, positions = self._afr.replicas.root(witness, Call(pid=INTERNAL_PID)), self._monitor.positions_on(witness)
         news = {positions[child]: number for child, number in passed.items() if child != witness}
         while news:
             before = await root.update_generations(XattropKind.GET_AND_SET, news)

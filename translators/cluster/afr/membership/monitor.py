@@ -94,7 +94,7 @@ class MembershipMonitor:
     """
 
     def __init__(self, afr: ReplicaSet, update: Callable[[bool], None], explain: Callable[[], None]) -> None:
-        self._afr, self._members = afr, afr.copies.members
+        self._afr, self._members = afr, afr.replicas.members
         self._update, self._explain = update, explain
         self.generations = Generations(afr, self)
         self._channels = [_Channel() for _ in afr.children]
@@ -110,7 +110,7 @@ class MembershipMonitor:
         """The UUIDs that this client proposes at first use."""
         self._order = MemberOrder()
         """The replicas' positions in the member lists when this client started."""
-        self._keys_of_spec = afr.copies.keys.pending
+        self._keys_of_spec = afr.replicas.keys.pending
         self._awaits_first_replies = True
         self._unchecked = False
         """Whether checking is off because a child cannot store its identity."""
@@ -241,7 +241,7 @@ class MembershipMonitor:
 
         A child that is down or fenced is skipped. It is probed when it comes up or its fence ends.
         """
-        if not self._closed and self._members[child].connected and child not in self._afr.laggards.fenced:
+        if not self._closed and self._members[child].connected and child not in self._afr.fencing.fenced:
             self._converse(self._look_up_root(child))
 
     @property
@@ -279,7 +279,7 @@ class MembershipMonitor:
     def _look_up_root(self, child: int) -> Conversation:
         afr, channel = self._afr, self._channels[child]
         token = channel.probe = object()
-        request: dict[str, Any] = superblock.request(afr.name, superblock.PROBED, range(len(afr.copies.keys.pending)))
+        request: dict[str, Any] = superblock.request(afr.name, superblock.PROBED, range(len(afr.replicas.keys.pending)))
         request |= {COUNT_KEY: COUNT_VALUE, "list-xattr": 1}
         if child in afr.choice.shared:
             request[VOLUME_ID_KEY] = ID_BYTES
@@ -322,7 +322,7 @@ class MembershipMonitor:
         self._learn_mirrors_above(child, xdata)
         if isinstance(volume_id := xdata.get(VOLUME_ID_KEY), bytes) and len(volume_id) == ID_BYTES:
             self._channels[child].volume_id = volume_id
-        news = self._afr.suspects.learn(child, bool(xdata.get(SUSPECT_KEY)))
+        news = self._afr.unclean.learn(child, bool(xdata.get(SUSPECT_KEY)))
         news |= self._confirm(child)
         if self.checking:
             news |= (root.resync is None) != (member.resync is None) or root.predecessors != member.predecessors
@@ -467,7 +467,7 @@ class MembershipMonitor:
     def _write_identity(self, child: int, identity: Identity, flags: int) -> Conversation:
         """Write an identity to a child's root and sync it. A child that lost it in a power cut would be rejected."""
         afr, token = self._afr, object()
-        self._writing, pending = token, afr.copies.keys.pending
+        self._writing, pending = token, afr.replicas.keys.pending
         node, call, root = afr.children[child], Call(pid=INTERNAL_PID), Fd(ROOT_GFID, is_dir=True)
         stored = Identity(identity.own, self._order.in_stored_order(identity.everyone))
         values = superblock.encode(afr.name, identity=stored, members=self._order.in_stored_order(pending))
@@ -523,16 +523,16 @@ class MembershipMonitor:
         if not self.checking or afr.state is Link.UP or self._order.positions:
             return False
         keys = known_keys(self._keys_of_spec, [channel.member_list for channel in self._channels])
-        if renamed := keys != afr.copies.keys.pending and not afr.pending_names:
+        if renamed := keys != afr.replicas.keys.pending and not afr.pending_names:
             self._use_pending_keys(keys)
-        self._order = MemberOrder.of(afr.copies.keys.pending, member_list)
+        self._order = MemberOrder.of(afr.replicas.keys.pending, member_list)
         if self._order.positions:
-            self._use_pending_keys((*afr.copies.keys.pending, *self._order.unconfigured))
+            self._use_pending_keys((*afr.replicas.keys.pending, *self._order.unconfigured))
         return renamed or bool(self._order.positions)
 
     def _use_pending_keys(self, pending: tuple[str, ...]) -> None:
-        copies = self._afr.copies
-        copies.keys = Keys.of(self._afr.name, pending, copies.keys.dirty, copies.keys.arbiters)
+        replicas = self._afr.replicas
+        replicas.keys = Keys.of(self._afr.name, pending, replicas.keys.dirty, replicas.keys.arbiters)
 
     def _detect_removed(self) -> None:
         """Detect replicas that were removed through another client, which no root lists any more.
@@ -540,12 +540,12 @@ class MembershipMonitor:
         Such a replica no longer needs to be blamed if the spec omits it, and nobody waits for the changes that only it
         had.
         """
-        copies = self._afr.copies
+        replicas = self._afr.replicas
         lists = [self._channels[child].member_list for child in self._members.admitted]
         if lists and all(lists):
             listed = {key for each in lists for key in each}
-            gone = frozenset(replica for replica, key in enumerate(copies.keys.pending) if key not in listed)
-            copies.forgotten = gone.difference(range(len(copies.children)))
+            gone = frozenset(replica for replica, key in enumerate(replicas.keys.pending) if key not in listed)
+            replicas.forgotten = gone.difference(range(len(replicas.children)))
             for replica in gone:
                 self._afr.outdated.abandon(replica)
 
@@ -556,38 +556,38 @@ class MembershipMonitor:
         client may also have just removed a replica, which moves the later ones up.
         """
         own = self._channels[child].member_list
-        return MemberOrder.of(self._afr.copies.keys.pending, own) if own else self._order
+        return MemberOrder.of(self._afr.replicas.keys.pending, own) if own else self._order
 
     def positions_on(self, child: int) -> Sequence[int]:
         """Return the position of each replica on this child's root."""
-        return self._order_on(child).positions or range(len(self._afr.copies.keys.pending))
+        return self._order_on(child).positions or range(len(self._afr.replicas.keys.pending))
 
     def members_on(self, child: int) -> list[int]:
         """Return the members according to a child's root, in the order of its lists."""
         identity = self._members[child].identity
-        in_order = self._order_on(child).in_stored_order(range(len(self._afr.copies.keys.pending)))
+        in_order = self._order_on(child).in_stored_order(range(len(self._afr.replicas.keys.pending)))
         return [replica for replica in in_order if identity is not None and identity.at(replica) != NO_ID]
 
     async def read_member_lists(self) -> None:
         """Reread the member lists on the roots. Call before a write that depends on their order."""
         afr = self._afr
         call = Call(pid=INTERNAL_PID, xdata=superblock.request(afr.name, ["members"]))
-        for outcome in await fan_out(afr.copies.children_up(), Translator.lookup, call, ROOT_LOC):
+        for outcome in await fan_out(afr.replicas.children_up(), Translator.lookup, call, ROOT_LOC):
             if outcome.value is not None:
-                channel = self._channels[afr.copies.index[outcome.child]]
+                channel = self._channels[afr.replicas.index[outcome.child]]
                 channel.member_list = superblock.decode(afr.name, outcome.value.xdata).members
         self._detect_removed()
 
     async def write_member_lists(self) -> None:
         """Write all members' pending keys to every root, so that a client whose spec omits a replica learns of it."""
-        copies = self._afr.copies
-        if self._order.unconfigured or len(copies.up) < len(copies.children):
+        replicas = self._afr.replicas
+        if self._order.unconfigured or len(replicas.up) < len(replicas.children):
             return
-        for child in sorted(copies.up):
-            member_list = self._order_on(child).in_stored_order(copies.keys.pending)
+        for child in sorted(replicas.up):
+            member_list = self._order_on(child).in_stored_order(replicas.keys.pending)
             if self._channels[child].member_list != member_list:
                 with suppress(OSError):
-                    await copies.root(child, Call(pid=INTERNAL_PID)).store(members=member_list)
+                    await replicas.root(child, Call(pid=INTERNAL_PID)).store(members=member_list)
                     self._channels[child].member_list = member_list
 
     # --- conversations -----------------------------------------------------------------------------------------------

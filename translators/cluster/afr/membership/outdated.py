@@ -56,9 +56,9 @@ def find_outdated(afr: ReplicaSet) -> Mapping[int, frozenset[int]]:
     """Return the online replicas that are outdated, each with the replicas that have its missed changes."""
     if not _uses_markers(afr):
         return {}
-    up, members = afr.copies.up, afr.copies.members
+    up, members = afr.replicas.up, afr.replicas.members
     found = {child: newer & up for child, newer in afr.outdated.being_healed()}
-    if len(afr.copies.names) == len(up) == 2:
+    if len(afr.replicas.names) == len(up) == 2:
         one, other = sorted(up)
         if members[one].blames_peers != members[other].blames_peers:
             outdated, current = (other, one) if members[one].blames_peers else (one, other)
@@ -68,13 +68,13 @@ def find_outdated(afr: ReplicaSet) -> Mapping[int, frozenset[int]]:
 
 def blame_each_other(afr: ReplicaSet) -> bool:
     """Return whether both replicas of a pair are online and may both be outdated."""
-    return len(afr.copies.names) == len(afr.copies.up) == 2 and _all_blame_peers(afr) and _uses_markers(afr)
+    return len(afr.replicas.names) == len(afr.replicas.up) == 2 and _all_blame_peers(afr) and _uses_markers(afr)
 
 
 def may_blame_unseen_copy(afr: ReplicaSet) -> bool:
     """Return whether one replica of a pair is online with pending heals and this client never saw the other."""
-    copies = afr.copies
-    is_alone = len(copies.names) == 2 and len(copies.up) == 1 and not any(copies.departures)
+    replicas = afr.replicas
+    is_alone = len(replicas.names) == 2 and len(replicas.up) == 1 and not any(replicas.departures)
     return is_alone and _all_blame_peers(afr) and _uses_markers(afr)
 
 
@@ -87,17 +87,17 @@ async def remember_blamed_copy(afr: ReplicaSet) -> None:
         marked = sorted(await afr.healer.marked() or ())[:LOOKED_AT_MAX]
         async with aclosing(copies_with_counters(afr, marked)) as found:
             async for _, copies in found:
-                if away := lacking(copies) - afr.copies.up - copies.keys():
+                if away := lacking(copies) - afr.replicas.up - copies.keys():
                     afr.outdated.missed(away, frozenset(copies))
                     return
 
 
 def _all_blame_peers(afr: ReplicaSet) -> bool:
-    return all(afr.copies.members[child].blames_peers for child in afr.copies.up)
+    return all(afr.replicas.members[child].blames_peers for child in afr.replicas.up)
 
 
 def _uses_markers(afr: ReplicaSet) -> bool:
-    return not (afr.copies.quorum.overlaps or any(node.remote for node in children_first(afr)))
+    return not (afr.replicas.quorum.overlaps or any(node.remote for node in children_first(afr)))
 
 
 async def outdated_ignoring_conflicts(afr: ReplicaSet) -> set[int]:
@@ -107,14 +107,14 @@ async def outdated_ignoring_conflicts(afr: ReplicaSet) -> set[int]:
     """
     behind, marked = set[int](), sorted(await afr.healer.marked() or ())
     if len(marked) > LOOKED_AT_MAX:
-        return set(afr.copies.up)
+        return set(afr.replicas.up)
     for gfid in marked:
-        copies = copies_of(afr.copies.keys, await look(afr, afr.copies.own_call(), Loc(gfid)))
+        copies = copies_of(afr.replicas.keys, await look(afr, afr.replicas.own_call(), Loc(gfid)))
         if len(copies) < 2 or is_conflict(afr, copies) or behind >= (blamed := lacking(copies)):
             continue
-        are_joined = direction(copies, Kind.ENTRY, afr.copies.quorum.majority).split
+        are_joined = direction(copies, Kind.ENTRY, afr.replicas.quorum.majority).split
         behind |= await _outdated_in_directory(afr, gfid) if are_joined else blamed
-        if behind >= afr.copies.up:
+        if behind >= afr.replicas.up:
             break
     return behind
 
@@ -124,7 +124,7 @@ async def _outdated_in_directory(afr: ReplicaSet, directory: Gfid) -> set[int]:
 
     Its journal is kept until its last conflict is resolved, so it also lists entries that are already healed.
     """
-    call, behind = afr.copies.own_call(), set[int]()
+    call, behind = afr.replicas.own_call(), set[int]()
     for name, parts in (await first_journal_page(afr, call, directory)).items():
         missing = {child for child, stood in parts.items() if stood != LACKED}
         place = Loc(parent=directory, name=name)
@@ -157,7 +157,7 @@ class ResyncMarkers:
     """Sets and clears the resync markers, and keeps `Member.resync` in step."""
 
     def __init__(self, afr: ReplicaSet) -> None:
-        self._afr, self._members = afr, afr.copies.members
+        self._afr, self._members = afr, afr.replicas.members
         self.writes: list[Awaitable[None]] = []
         """Marker writes that may be in flight. A heal awaits them, or it could finish first and leave a marker set."""
         self._being_marked: set[int] = set()
@@ -211,17 +211,17 @@ class ResyncMarkers:
         """
         try:
             with suppress(OSError):
-                root = (await self._afr.children[child].lookup(self._afr.copies.own_call(), ROOT_LOC)).iatt
+                root = (await self._afr.children[child].lookup(self._afr.replicas.own_call(), ROOT_LOC)).iatt
                 marker = ResyncMarker(self._names(sources), max(0, root.ctime_ns), all_blamed=True, is_outdated=True)
                 await self._mark(child, marker, os.XATTR_CREATE)
         finally:
             self._being_marked.discard(child)
 
     def _names(self, children: Collection[int]) -> tuple[str, ...]:
-        return tuple(map(self._afr.copies.name_of, sorted(children)))
+        return tuple(map(self._afr.replicas.name_of, sorted(children)))
 
     async def _mark(self, child: int, marker: ResyncMarker, flags: int = 0) -> None:
-        await self._afr.copies.root(child).store(resync=marker, flags=flags, sync=True)
+        await self._afr.replicas.root(child).store(resync=marker, flags=flags, sync=True)
         self._record(child, marker)
 
     def _record(self, child: int, marker: ResyncMarker | None) -> None:
@@ -261,7 +261,7 @@ class ResyncMarkers:
     async def _read_outdated_marker(self, child: int) -> ResyncMarker | None:
         """Read the replica's outdated marker, which another client may have set in the meantime."""
         with suppress(OSError):
-            marker = (await self._afr.copies.root(child).load("resync")).resync
+            marker = (await self._afr.replicas.root(child).load("resync")).resync
             return marker if marker is not None and marker.is_outdated else None
         return None
 
@@ -271,7 +271,7 @@ class ResyncMarkers:
         Objects that this replica's own disk reports as damaged are ignored. They cannot be read there, so nobody will
         mistake them for the right version.
         """
-        name = self._afr.copies.name_of(child)
+        name = self._afr.replicas.name_of(child)
         left = [item for item in (*report.pending, *report.failed) if name not in item.damaged]
         return all(item.blamed and name not in item.blamed for item in left)
 
@@ -286,7 +286,7 @@ class ResyncMarkers:
         for child in children:
             await synced(self._afr.children[child])
             try:
-                await self._afr.copies.root(child).erase("resync")
+                await self._afr.replicas.root(child).erase("resync")
             except OSError as error:
                 if error.errno != errno.ENODATA:  # ENODATA: another client healed the replica first
                     raise
@@ -343,10 +343,10 @@ class LastUse:
 async def last_use(afr: ReplicaSet, child: int) -> LastUse:
     time_ns = 0
     with suppress(OSError):
-        time_ns = (await afr.copies.root(child).load("last_used_ns")).last_used_ns
+        time_ns = (await afr.replicas.root(child).load("last_used_ns")).last_used_ns
     if not time_ns:
         return LastUse()
-    at_the_top = await list_directory(afr.children[child], afr.copies.own_call(), ROOT_GFID)
+    at_the_top = await list_directory(afr.children[child], afr.replicas.own_call(), ROOT_GFID)
     if any(iatt.ctime_ns <= time_ns for _, iatt in at_the_top):
         return LastUse(time_ns, has_own_ctimes=True)
     return LastUse(time_ns, touched=await _touched(afr, child, time_ns))
@@ -365,7 +365,7 @@ async def _touched(afr: ReplicaSet, child: int, used_ns: int) -> Collection[Gfid
     """
     directories, files, restored_ns = {ROOT_GFID: await _root_as_restored(afr, child)}, 0, 0
     later, in_modified = list[Iatt](), list[Iatt]()
-    async for listed in walk([afr.children[child]], afr.copies.own_call()):
+    async for listed in walk([afr.children[child]], afr.replicas.own_call()):
         directory = directories.pop(listed.gfid)
         if not (is_modified := directory.mtime_ns > used_ns):
             restored_ns = max(restored_ns, directory.ctime_ns)
@@ -390,14 +390,14 @@ async def _touched(afr: ReplicaSet, child: int, used_ns: int) -> Collection[Gfid
 async def _handle_time(afr: ReplicaSet, child: int, file: Iatt) -> int:
     """Return the ctime of the directory with a file's handle, or the file's own if the brick has no handles."""
     with suppress(OSError):
-        reply = await afr.children[child].getxattr(afr.copies.own_call(), Loc(file.gfid), HANDLE_TIME_KEY)
+        reply = await afr.children[child].getxattr(afr.replicas.own_call(), Loc(file.gfid), HANDLE_TIME_KEY)
         return int(reply.values[HANDLE_TIME_KEY])
     return file.ctime_ns
 
 
 async def _root_as_restored(afr: ReplicaSet, child: int) -> Iatt:
     """Return the root's attributes, with its ctime from before it was marked as rolled back."""
-    call = afr.copies.own_call().with_xdata(superblock.request(afr.name, ["resync"]))
+    call = afr.replicas.own_call().with_xdata(superblock.request(afr.name, ["resync"]))
     root = await afr.children[child].lookup(call, ROOT_LOC)
     marker = superblock.decode(afr.name, root.xdata).resync
     if marker is None or not marker.is_outdated or not marker.began_ns:
@@ -441,7 +441,7 @@ class OlderDisk:
         if (found := await probe(self.afr, min(self.witnesses), Loc(old.gfid))) is None:
             return PreImage.of(old)  # removed from the volume: it is restored, and nothing is overwritten
         if any(found.record.pending[self.child]):
-            await forget(self.afr, self.afr.copies.own_call(), old.gfid, [self.child], self.witnesses)
+            await forget(self.afr, self.afr.replicas.own_call(), old.gfid, [self.child], self.witnesses)
         if any(record.pending[other][Kind.DATA] for other in self.witnesses):
             return NOTHING
         if self._is_same_write(old, found.iatt):
@@ -457,7 +457,7 @@ class OlderDisk:
         """
         if not all(record.pending[other][Kind.DATA] for other in self.witnesses):
             return False
-        call, keys = self.afr.copies.own_call(), self.afr.copies.keys
+        call, keys = self.afr.replicas.own_call(), self.afr.replicas.keys
         missed = {
             entry.copy: entry.stood for entry in await read_journal(self.afr.children[self.child], call, old.gfid)
         }
@@ -472,7 +472,7 @@ class OlderDisk:
     async def save_directory_journal(self, gfid: Gfid, record: Changelog) -> None:
         """Save a directory's journal if its changelog, `record`, blames a witness. Both are about to be deleted."""
         if any(record.pending[other][Kind.ENTRY] for other in self.witnesses):
-            call, node = self.afr.copies.own_call(), self.afr.children[self.child]
+            call, node = self.afr.replicas.own_call(), self.afr.children[self.child]
             self._own_changes[gfid] = await read_journal(node, call, gfid)
 
     async def journal_replaced_files(self, directory: Gfid) -> None:
@@ -487,11 +487,11 @@ class OlderDisk:
             if name in now and iatt.gfid != now[name].gfid and self._is_earlier(iatt, now[name])
         ]
         for start in range(0, len(replaced), BATCH_ENTRIES):
-            update = self.afr.copies.keys.blame(
+            update = self.afr.replicas.keys.blame(
                 [self.child], [Kind.ENTRY], dict(replaced[start : start + BATCH_ENTRIES])
             )
             for witness in sorted(self.witnesses):
-                await update.store(self.afr.children[witness], self.afr.copies.own_call(), Loc(directory))
+                await update.store(self.afr.children[witness], self.afr.replicas.own_call(), Loc(directory))
 
     async def _journal_own_files(self, directory: Gfid) -> None:
         """Journal the files that only this disk has replaced (see `is_ahead`).
@@ -500,7 +500,7 @@ class OlderDisk:
         """
         own, node = await self._files(self.child, directory), self.afr.children[self.child]
         for witness in sorted(self.witnesses):
-            there, tag = await self._files(witness, directory), self.afr.copies.keys.tag(witness)
+            there, tag = await self._files(witness, directory), self.afr.replicas.keys.tag(witness)
             missed = [
                 entry
                 for entry in self._own_changes[directory]
@@ -508,15 +508,15 @@ class OlderDisk:
                 and entry.name in own.keys() & there.keys()
                 and await self.afr.clocks.is_still(witness, there[entry.name], entry.stood)
             ]
-            blame = self.afr.copies.keys.blame([witness], [Kind.ENTRY])
+            blame = self.afr.replicas.keys.blame([witness], [Kind.ENTRY])
             for start in range(0, len(missed), BATCH_ENTRIES):
                 update = blame | Update(entries=missed[start : start + BATCH_ENTRIES])
-                await update.store(node, self.afr.copies.own_call(), Loc(directory))
+                await update.store(node, self.afr.replicas.own_call(), Loc(directory))
 
     async def _files(self, child: int, directory: Gfid) -> dict[bytes, Iatt]:
         node: Translator = self.afr.children[child]
         try:
-            found = await list_directory(node, self.afr.copies.own_call(), directory)
+            found = await list_directory(node, self.afr.replicas.own_call(), directory)
         except OSError as error:
             if error.errno in ABSENT:
                 return {}
@@ -534,7 +534,7 @@ class OlderDisk:
 
 async def last_change(afr: ReplicaSet) -> float | None:
     """Return the Unix time at which an online replica was last changed or fully compared, or None if unknown."""
-    used = [(await last_use(afr, child)).time_ns / 1e9 for child in sorted(afr.copies.up)]
+    used = [(await last_use(afr, child)).time_ns / 1e9 for child in sorted(afr.replicas.up)]
     return max(*used, (await history_of(afr)).compared_at, 0.0) or None
 
 
@@ -567,7 +567,7 @@ async def watch(afr: ReplicaSet) -> None:
         await afr.seams.clock.sleep(POLL_SECONDS)
         behind = afr.outdated.being_healed()
         # The counters of a change in flight may not be on disk yet.
-        if not afr.copies.under_way and not afr.transactions.any_open and await nothing_is_pending(afr):
+        if not afr.replicas.under_way and not afr.transactions.any_open and await nothing_is_pending(afr):
             afr.outdated.healed(behind, HealReport())
             with suppress(OSError):
                 await afr.resync_markers.clear_outdated()

@@ -37,7 +37,7 @@ from ..locks.internal import InodeLock
 from ..quorum import contents_of, naming_full_replica
 from ..read.inspection import ABSENT
 from ..replica_set import ReplicaSet
-from ..replicas import Copies
+from ..replicas import Replicas
 from ..report import difference, heal_command
 from ..scan import find_on, probe, walk, walk_objects
 from ..superblock import NO_ID, Identity, Superblock, Tombstones
@@ -56,15 +56,15 @@ async def has_files(afr: ReplicaSet, child: int) -> bool:
 
 async def root_names(afr: ReplicaSet, child: int) -> set[bytes]:
     """Return the user's entries in a replica's root, without those of GlusterFS's healers or in `NO_FILES`."""
-    entries = await list_entries(afr.children[child], afr.copies.own_call(), ROOT_GFID)
+    entries = await list_entries(afr.children[child], afr.replicas.own_call(), ROOT_GFID)
     return {entry.name for entry in entries if not entry.name.startswith(GLUSTERFS_OWN)} - NO_FILES
 
 
 async def unmarked_names(afr: ReplicaSet, child: int) -> set[bytes] | None:
     """Return the entries in a replica's root, or None if the root has changelog counters set."""
-    call, node = afr.copies.own_call(), afr.children[child]
-    found = await node.lookup(call.with_xdata(dict(afr.copies.keys.asked)), ROOT_LOC)
-    if Changelog.read(afr.copies.keys, found.xdata).marked:
+    call, node = afr.replicas.own_call(), afr.children[child]
+    found = await node.lookup(call.with_xdata(dict(afr.replicas.keys.asked)), ROOT_LOC)
+    if Changelog.read(afr.replicas.keys, found.xdata).marked:
         return None
     return await root_names(afr, child)
 
@@ -151,7 +151,7 @@ async def foreign(afr: ReplicaSet, child: int, others: Collection[int]) -> Forei
 
 
 async def _xattrs(afr: ReplicaSet, child: int) -> Mapping[str, bytes]:
-    reply = await afr.children[child].lookup(afr.copies.own_call().with_xdata({"list-xattr": 1}), ROOT_LOC)
+    reply = await afr.children[child].lookup(afr.replicas.own_call().with_xdata({"list-xattr": 1}), ROOT_LOC)
     return {key: value for key, value in (reply.xdata or {}).items() if isinstance(value, bytes)}
 
 
@@ -170,7 +170,7 @@ async def _pools(afr: ReplicaSet, child: int) -> dict[str, str]:
 async def count_files(afr: ReplicaSet, child: int) -> int | None:
     """Count a child's files, up to `COUNTED_MAX` + 1. Return None if it has no entries at all."""
     count, names = 0, 0
-    async for directory in walk([afr.children[child]], afr.copies.own_call()):
+    async for directory in walk([afr.children[child]], afr.replicas.own_call()):
         directory.entries = [entry for entry in directory.entries if entry.name not in NO_FILES]
         names += len(directory.entries)
         count += len(directory.entries) - sum(iatt.is_dir for iatt in directory.objects)
@@ -194,7 +194,7 @@ async def flag_possible_conflicts(afr: ReplicaSet, child: int, others: Collectio
     Its own counters are kept, so a rerun after a crash finds the same objects.
     """
     await _flag_conflict(afr, child, others, ROOT_GFID)
-    async for iatt in walk_objects([afr.children[child]], afr.copies.own_call()):
+    async for iatt in walk_objects([afr.children[child]], afr.replicas.own_call()):
         await _flag_conflict(afr, child, others, iatt.gfid)
 
 
@@ -217,13 +217,13 @@ async def _flag_conflict(afr: ReplicaSet, child: int, others: Collection[int], g
         await _flag_entry_conflict(afr, child, iatts, gfid)
     if contents := [kind for kind in kinds if await _differ(afr, kind, iatts)]:
         for each in iatts:
-            await blame_contents(afr, afr.copies.own_call(), gfid, each, iatts, contents)
+            await blame_contents(afr, afr.replicas.own_call(), gfid, each, iatts, contents)
 
 
 async def _differ(afr: ReplicaSet, kind: Kind, iatts: Mapping[int, Iatt]) -> bool:
     """Return whether the copies differ in data, or for metadata in owner or mode."""
     if kind is Kind.DATA:
-        return not (await compare_bytes(afr, afr.copies.own_call(), iatts)).alike
+        return not (await compare_bytes(afr, afr.replicas.own_call(), iatts)).alike
     (one, first), *rest = iatts.items()
     return kind is Kind.METADATA and any(difference(str(one), first, str(two), second) for two, second in rest)
 
@@ -234,10 +234,10 @@ async def _flag_entry_conflict(afr: ReplicaSet, child: int, copies: Collection[i
     The child's journal for the directory is deleted, since it would remove or replace entries that the others have used
     since.
     """
-    call, members = afr.copies.own_call(), sorted(copies)
+    call, members = afr.replicas.own_call(), sorted(copies)
     for each in members:
         blamed = [other for other in members if other != each]
-        await afr.copies.keys.blame(blamed, [Kind.ENTRY]).store(afr.children[each], call, Loc(gfid))
+        await afr.replicas.keys.blame(blamed, [Kind.ENTRY]).store(afr.children[each], call, Loc(gfid))
     await forget(afr, call, gfid, [other for other in members if other != child], [child])
 
 
@@ -252,11 +252,11 @@ async def same_brick(afr: ReplicaSet, child: int) -> str:
     """
     lock, domain = InodeLock.for_metadata(ROOT_LOC), f"{afr.name}:{afr.seams.new_gfid().text}"
     with suppress(OSError):  # a child that cannot lock cannot be tested
-        async with held(afr, [child], afr.copies.own_call(), lock, domain, wait=False):
+        async with held(afr, [child], afr.replicas.own_call(), lock, domain, wait=False):
             for other, node in enumerate(afr.children):
                 try:
                     if other != child:
-                        async with held(afr, [other], afr.copies.own_call(), lock, domain, wait=False):
+                        async with held(afr, [other], afr.replicas.own_call(), lock, domain, wait=False):
                             pass
                 except OSError as error:
                     if error.errno == errno.EAGAIN:
@@ -280,14 +280,14 @@ async def accept(
       last to the child itself, so it cannot be admitted before all of this is stored.
     - A disk of another mirror is refused with ENOTEMPTY, unless `join` asks to merge its files.
     """
-    members = afr.copies.members
+    members = afr.replicas.members
     child = next((member.index for member in members if member.name == name), None)
     if child is None:
         raise fail(errno.EINVAL, f"{afr.name} has no child '{name}'")
     others = _resync_sources(afr, child)
     await _require_acceptable(afr, child, others, join)
     lock, domain = InodeLock.for_metadata(ROOT_LOC), f"{afr.name}:accept"
-    async with held(afr, sorted(others), afr.copies.own_call(), lock, domain, wait=True):
+    async with held(afr, sorted(others), afr.replicas.own_call(), lock, domain, wait=True):
         await _assign_gfids(afr, others)
         if child in members.online:
             if child not in members.resyncing and await has_files(afr, child):
@@ -309,11 +309,11 @@ async def accept(
 
 def _has_position(afr: ReplicaSet, child: int) -> bool:
     """Return whether a root lists a disk for this child, so that accepting it replaces a replica and adds none."""
-    return any(member.identity is not None and member.identity.at(child) != NO_ID for member in afr.copies.members)
+    return any(member.identity is not None and member.identity.at(child) != NO_ID for member in afr.replicas.members)
 
 
 def _needing_only(afr: ReplicaSet, name: str) -> frozenset[int]:
-    return afr.copies.members.where(lambda member: member.resync and member.resync.needs_only(name))
+    return afr.replicas.members.where(lambda member: member.resync and member.resync.needs_only(name))
 
 
 async def _clear_markers(monitor: MembershipMonitor, markers: ResyncMarkers, children: Collection[int]) -> None:
@@ -330,7 +330,7 @@ async def _require_acceptable(afr: ReplicaSet, child: int, others: frozenset[int
     EINVAL: it reaches the same brick as another child. ENOTEMPTY: the disk belongs to another mirror. EBUSY: another
     client would keep writing without this disk.
     """
-    member = afr.copies.members[child]
+    member = afr.replicas.members[child]
     if twin := await same_brick(afr, child):
         correct = Remedy(f"correct its host, port or subvolume in {SPEC}")
         raise refusal(errno.EINVAL, f"{member.name} reaches the same disk as {twin}", correct)
@@ -339,7 +339,7 @@ async def _require_acceptable(afr: ReplicaSet, child: int, others: frozenset[int
         raise ForeignDisk(member.name, disk)
     if not _has_position(afr, child):
         await require_known_to_all(afr, others, child)
-    elif child in afr.copies.members.quarantined:
+    elif child in afr.replicas.members.quarantined:
         await require_used_by_none(afr, child)
     else:
         return
@@ -350,7 +350,7 @@ async def _admit_rejected(
     afr: ReplicaSet, monitor: MembershipMonitor, markers: ResyncMarkers, child: int, others: frozenset[int]
 ) -> None:
     """Accept a rejected child: blame it, mark it as resyncing, and write the member lists."""
-    members, member = afr.copies.members, afr.copies.members[child]
+    members, member = afr.replicas.members, afr.replicas.members[child]
     identity, rolled_back, older = _superblock_of(member).identity, member.rolled_back, None
     if removed := was_removed(child, members.identities):
         await flag_possible_conflicts(afr, child, others)
@@ -377,7 +377,7 @@ async def _tombstones(afr: ReplicaSet, children: Collection[int]) -> Tombstones:
     found = dict[bytes, int]()
     for child in sorted(children):
         with suppress(OSError):
-            found |= (await afr.copies.root(child).load("tombstones")).tombstones
+            found |= (await afr.replicas.root(child).load("tombstones")).tombstones
     return found
 
 
@@ -399,7 +399,7 @@ async def _write_lists(
 
     `former` holds the UUID and generation that the child had if it was removed.
     """
-    members, generations = afr.copies.members, monitor.generations
+    members, generations = afr.replicas.members, monitor.generations
     identity, listed = members[min(others)].identity, monitor.members_on(min(others))
     if identity is None:
         raise fail(errno.ENOTCONN, f"replica {members[min(others)].name} went offline")
@@ -415,10 +415,10 @@ async def _write_lists(
     own_fields: dict[str, Any] = {"generations": numbers, "solo_runs": {}}
     leaving = {} if rolled_back else {**former, before: generations.recorded(child)}
     for each in (*sorted(others), child):
-        await afr.copies.root(each).store(
+        await afr.replicas.root(each).store(
             **_with_tombstones(tombstones, leaving),
             identity=Identity(ids[each], tuple(ids.values())),
-            members=[afr.copies.keys.pending[replica] for replica in listed],
+            members=[afr.replicas.keys.pending[replica] for replica in listed],
             predecessors=predecessors,
             **(own_fields if each == child else {}),
             sync=True,
@@ -430,13 +430,13 @@ async def report_possible_loss(afr: ReplicaSet, remaining: Collection[int], on: 
 
     The journal of what the remaining replicas missed is lost with them, and only the mirror above can restore it.
     """
-    if afr.is_inner and afr.copies.quorum.met(set(range(len(afr.children))).difference(remaining)):
-        await afr.suspects.report_to_mirror_above(on)
+    if afr.is_inner and afr.replicas.quorum.met(set(range(len(afr.children))).difference(remaining)):
+        await afr.unclean.report_to_mirror_above(on)
 
 
 def older_than(afr: ReplicaSet, monitor: MembershipMonitor, name: str) -> list[str]:
     """Return the replicas that cannot serve because they lack changes that only the former disk of `name` has."""
-    members = afr.copies.members
+    members = afr.replicas.members
     rejected = members.where(lambda member: member.name == name and member.state is State.REJECTED)
     if not rejected or members.online or len(members.identities) < len(members):
         return []
@@ -451,7 +451,7 @@ def _resync_sources(afr: ReplicaSet, child: int) -> frozenset[int]:
     All other replicas must have replied, since each may hold changes that the rest missed; otherwise raise ENOTCONN.
     Raise EINVAL if no other child is a complete member.
     """
-    members, node = afr.copies.members, afr.children[child]
+    members, node = afr.replicas.members, afr.children[child]
     name, identities = node.name, members.identities
     if child not in identities:
         first = _remedies(_problems_of(node))
@@ -488,7 +488,7 @@ def _problems_of(node: Translator) -> list[Problem]:
 
 async def _assign_gfids(afr: ReplicaSet, witnesses: Collection[int]) -> None:
     """Assign a gfid, the same on all `witnesses`, to every object that was added out of band and has none."""
-    async for directory in walk([afr.children[witness] for witness in sorted(witnesses)], afr.copies.own_call()):
+    async for directory in walk([afr.children[witness] for witness in sorted(witnesses)], afr.replicas.own_call()):
         without_gfid = {entry.name: entry for entry in directory.entries if entry.iatt is None}
         for name, entry in sorted(without_gfid.items()):
             await anyio.lowlevel.checkpoint()
@@ -497,7 +497,7 @@ async def _assign_gfids(afr: ReplicaSet, witnesses: Collection[int]) -> None:
 
 async def _with_gfid(afr: ReplicaSet, witnesses: Collection[int], loc: Loc) -> Iatt | None:
     """Look up a name on all `witnesses`, assigning a gfid where it is missing. Return the first attributes found."""
-    nodes, call = [afr.children[witness] for witness in sorted(witnesses)], afr.copies.own_call()
+    nodes, call = [afr.children[witness] for witness in sorted(witnesses)], afr.replicas.own_call()
     outcomes = await fan_out(nodes, Translator.lookup, call, loc)
     known = {outcome.value.iatt.gfid for outcome in outcomes if outcome.value is not None}
     if len(known) <= 1 and any(outcome.errno == errno.ENODATA for outcome in outcomes):
@@ -530,7 +530,7 @@ async def blame_everything(
             await older.journal_replaced_files(gfid)
 
     await visit(ROOT_GFID, is_dir=True)
-    async for iatt in walk_objects([afr.children[witness] for witness in sorted(witnesses)], afr.copies.own_call()):
+    async for iatt in walk_objects([afr.children[witness] for witness in sorted(witnesses)], afr.replicas.own_call()):
         await visit(iatt.gfid, iatt.is_dir)
 
 
@@ -542,7 +542,7 @@ async def _blame_for(
     drop_its_blame: bool,
     older: OlderDisk | None,
 ) -> None:
-    keys, call, loc, node = afr.copies.keys, afr.copies.own_call(), Loc(gfid), afr.children[child]
+    keys, call, loc, node = afr.replicas.keys, afr.replicas.own_call(), Loc(gfid), afr.children[child]
     if (found := await find_on(node, call.with_xdata(keys.asked | keys.move_request), loc)) is None:
         return
     kinds = contents_of(found.iatt)
@@ -560,7 +560,7 @@ async def _blame_for(
     for witness in sorted(witnesses):
         if missed := [kind for kind in kinds if drop_its_blame or not record.pending[witness][kind]]:
             await _store_if_present(keys.blame([child], missed, held), afr.children[witness], call, loc)
-    afr.copies.missed(gfid, [child])
+    afr.replicas.missed(gfid, [child])
 
 
 async def _store_if_present(update: Update, node: Translator, call: Call, loc: Loc) -> None:
@@ -590,9 +590,9 @@ def require_removable(afr: ReplicaSet, name: str) -> int:
     EINVAL: there is no such replica. EBUSY: it is online. ENOTCONN: another child is down and would keep blaming it.
     EPERM: it is a brick of a GlusterFS cluster.
     """
-    if name not in afr.copies.names:
-        raise fail(errno.EINVAL, f"{afr.name} has no replica '{name}': it has {', '.join(afr.copies.names)}")
-    replica, members = afr.copies.names.index(name), afr.copies.members
+    if name not in afr.replicas.names:
+        raise fail(errno.EINVAL, f"{afr.name} has no replica '{name}': it has {', '.join(afr.replicas.names)}")
+    replica, members = afr.replicas.names.index(name), afr.replicas.members
     remote = find(afr.children[replica], Remote) if replica < len(members) else None
     if remote is not None and remote.replace_command:
         fact = f"{name} cannot be forgotten: glusterd would start it again, and its old files would count as good"
@@ -620,17 +620,17 @@ async def take_out(
 
     Raise the errors of `require_removable`, and ENOTCONN if no other replica is available.
     """
-    replica, members = require_removable(afr, name), afr.copies.members
+    replica, members = require_removable(afr, name), afr.replicas.members
     remaining = members.online or members.rejected_as(Reject.INCOMPLETE)
     await report_possible_loss(afr, remaining, on=remaining)
-    if (incomplete := members.rejected_as(Reject.INCOMPLETE)) == frozenset(range(len(afr.copies.names))) - {replica}:
+    if (incomplete := members.rejected_as(Reject.INCOMPLETE)) == frozenset(range(len(afr.replicas.names))) - {replica}:
         await _clear_markers(monitor, markers, incomplete)
     others = sorted(members.online or members.rejected_as(Reject.INCOMPLETE))
     if not others:
         raise refusal(
             errno.ENOTCONN, f"{afr.name}: {afr.down_reason or 'no other replica is online'}", *_remedies(diagnose(afr))
         )
-    call, lock = afr.copies.own_call(), InodeLock.for_metadata(ROOT_LOC)
+    call, lock = afr.replicas.own_call(), InodeLock.for_metadata(ROOT_LOC)
     async with held(afr, others, call, lock, f"{afr.name}:accept", wait=True):
         for gfid in sorted(await marked()):
             await anyio.lowlevel.checkpoint()  # yield to other tasks even if all bricks reply immediately
@@ -640,8 +640,8 @@ async def take_out(
 
 async def _drop_blame(afr: ReplicaSet, replica: int, gfid: Gfid) -> None:
     """Clear all blame of the replica on one object. The brick then also drops the matching journal entries."""
-    keys, call = afr.copies.keys, afr.copies.own_call()
-    for node in afr.copies.children_up():
+    keys, call = afr.replicas.keys, afr.replicas.own_call()
+    for node in afr.replicas.children_up():
         if (found := await find_on(node, call.with_xdata(keys.asked | keys.move_request), Loc(gfid))) is not None:
             record, moves = Changelog.read(keys, found.xdata), Changelog.of_moves(keys, found.xdata)
             if update := clear(
@@ -660,16 +660,16 @@ async def _remove_from_lists(
     """
     tombstones = await _tombstones(afr, others)
     for child in others:
-        identity = _superblock_of(afr.copies.members[child]).identity
+        identity = _superblock_of(afr.replicas.members[child]).identity
         if identity is None:
             continue
-        root, before = afr.copies.root(child), monitor.positions_on(child)
+        root, before = afr.replicas.root(child), monitor.positions_on(child)
         left = [each for each in monitor.members_on(child) if each != replica]
         numbers = (await root.load("generations", positions=before)).generations
         await root.store(
             **_with_tombstones(tombstones, {identity.at(replica): monitor.generations.recorded(replica)}),
             identity=Identity(identity.own, tuple(map(identity.at, left))),
-            members=[afr.copies.keys.pending[each] for each in left],
+            members=[afr.replicas.keys.pending[each] for each in left],
             generations={
                 position: numbers.get(before[each], 0)
                 for position, each in enumerate(left)
@@ -684,9 +684,9 @@ async def _remove_from_lists(
         monitor.probe(child)
 
 
-async def clear_disk_blame(copies: Copies, disk: Translator) -> None:
+async def clear_disk_blame(replicas: Replicas, disk: Translator) -> None:
     """Clear the pending counters of all files on an old disk that is part of a replica, as in a cluster/unify."""
-    keys, call = copies.keys, copies.own_call()
+    keys, call = replicas.keys, replicas.own_call()
     async for directory in walk([disk], call.with_xdata(keys.asked)):
         for entry in directory.entries:
             update = clear(dict(zip(keys.pending, Changelog.read(keys, entry.xdata).pending, strict=True)))

@@ -18,18 +18,18 @@ from volgraph.graph.features import NO_OBJECT, Features, PathQuery, Resolved, fe
 from ..changelog import ZEROS, Keys, without_own
 from ..listing import GLUSTERFS_OWN
 from ..replica_set import ReplicaSet
-from ..replicas import SAME_TIME_NS, Copies
+from ..replicas import SAME_TIME_NS, Replicas
 
 
 def afr_features(afr: ReplicaSet) -> Features:
     """Return the fast paths that the replicas and their state allow now."""
     below = [features_of(child) for child in afr.children]
     max_write = min(each.max_write for each in below)
-    if not hasattr(afr, "copies"):  # not started yet
+    if not hasattr(afr, "replicas"):  # not started yet
         return Features(max_write=max_write)
     plain = is_plain(afr)
     # An arbiter must not be sent the contents, as it would be along with the `mknod`.
-    contents_everywhere = afr.wanted_copies.everywhere and not afr.copies.keys.arbiters
+    contents_everywhere = afr.wanted_copies.everywhere and not afr.replicas.keys.arbiters
     return Features(
         resolve=partial(_resolve, afr),
         batched_resolve=plain and all(each.batched_resolve for each in below),
@@ -56,11 +56,11 @@ def resolve_by_cached_state(afr: ReplicaSet, call: Call, query: PathQuery) -> Ia
     because one may have been changed out of band, so every online replica is asked. All must be good and agree on the
     gfid, the type and, for a file, the size. Otherwise a lookup determines what has happened.
     """
-    copies = afr.copies
-    up = copies.up
-    if afr.strict_reads or not afr.is_alone or not copies.quorum.met(up):
+    replicas = afr.replicas
+    up = replicas.up
+    if afr.strict_reads or not afr.is_alone or not replicas.quorum.met(up):
         return None
-    if query.path and copies.known_readable(query.parent) != up:
+    if query.path and replicas.known_readable(query.parent) != up:
         return None
     found: dict[int, Iatt] = {}
     first: Iatt | None = None
@@ -68,15 +68,15 @@ def resolve_by_cached_state(afr: ReplicaSet, call: Call, query: PathQuery) -> Ia
         iatt = resolve_cached(afr.children[child], call, query)
         if iatt is None:
             return None
-        if not (first is None or first is iatt or alike(first, iatt) or _may_be_arbiter(copies, first, iatt)):
+        if not (first is None or first is iatt or alike(first, iatt) or _may_be_arbiter(replicas, first, iatt)):
             return None
         first = found[child] = iatt
     if first is NO_OBJECT or first is None:
         return first
-    readable = copies.known_readable(first.gfid)
+    readable = replicas.known_readable(first.gfid)
     if not readable:  # only arbiters are online
         return None
-    if readable != up and not (copies.all_good(first.gfid) and _are_alike([found[child] for child in readable])):
+    if readable != up and not (replicas.all_good(first.gfid) and _are_alike([found[child] for child in readable])):
         return None
     return found[afr.choice.of(readable, first.gfid)]
 
@@ -92,12 +92,12 @@ def _same_object(one: Iatt, other: Iatt) -> bool:
     return one.gfid == other.gfid and mode_bits.S_IFMT(one.st.st_mode) == mode_bits.S_IFMT(other.st.st_mode)
 
 
-def _may_be_arbiter(copies: Copies, one: Iatt, other: Iatt) -> bool:
+def _may_be_arbiter(replicas: Replicas, one: Iatt, other: Iatt) -> bool:
     """Return whether these copies may differ in size because the counters show that the file has arbiters.
 
     Which replicas those are is checked once all have replied.
     """
-    return _same_object(one, other) and bool(copies.stand_ins(one.gfid))
+    return _same_object(one, other) and bool(replicas.file_arbiters(one.gfid))
 
 
 def _are_alike(iatts: Sequence[Iatt]) -> bool:
@@ -111,11 +111,11 @@ def _are_alike(iatts: Sequence[Iatt]) -> bool:
 
 def is_plain(afr: ReplicaSet) -> bool:
     """Return whether all replicas are online and a lookup would depend on nothing but their replies."""
-    if len(afr.copies.up) < len(afr.children) or afr.suspects.children or afr.copies.keys.arbiters:
+    if len(afr.replicas.up) < len(afr.children) or afr.unclean.children or afr.replicas.keys.arbiters:
         return False
     if afr.strict_reads or afr.laggard_timeout or afr.choice.shared or not afr.wanted_copies.everywhere:
         return False
-    return afr.copies.quorum.met(afr.copies.up)
+    return afr.replicas.quorum.met(afr.replicas.up)
 
 
 async def resolve_by_counters(afr: ReplicaSet, call: Call, queries: Sequence[PathQuery]) -> Resolved:
@@ -125,17 +125,17 @@ async def resolve_by_counters(afr: ReplicaSet, call: Call, queries: Sequence[Pat
     """
     if not is_plain(afr):
         return [None] * len(queries)
-    copies = afr.copies
-    generation, moment, everyone = copies.generation, copies.moment, frozenset(copies.up)
-    asking = call.with_xdata({**call.xdata, **copies.keys.asked} if call.xdata else copies.keys.asked)
+    replicas = afr.replicas
+    generation, moment, everyone = replicas.generation, replicas.moment, frozenset(replicas.up)
+    asking = call.with_xdata({**call.xdata, **replicas.keys.asked} if call.xdata else replicas.keys.asked)
     replies = [outcome.reply for outcome in await call_each(afr.children, resolve, asking, queries).all()]
-    if generation != copies.generation or afr.suspects.children:
+    if generation != replicas.generation or afr.unclean.children:
         return [None] * len(queries)
     results: list[Iatt | None] = []
     for query, found in zip(queries, zip(*replies, strict=True), strict=True):
         iatt = _agreed(afr, everyone, found) if GLUSTERFS_OWN not in query.path else None
         if iatt is not None and iatt is not NO_OBJECT:
-            copies.inodes[iatt.gfid].cache_all_good(generation, moment, everyone)
+            replicas.inodes[iatt.gfid].cache_all_good(generation, moment, everyone)
         results.append(iatt)
     return results
 
@@ -148,7 +148,7 @@ def _agreed(afr: ReplicaSet, everyone: frozenset[int], found: Sequence[Iatt | No
     for other in found[1:]:
         if other is None or not alike(first, other):
             return None
-    if first.gfid in afr.copies.saved_anew:
+    if first.gfid in afr.replicas.saved_anew:
         return None
     return found[afr.choice.of(everyone, first.gfid)]
 
@@ -169,19 +169,19 @@ def fast_lookup(
 ) -> LookedUp | None:
     """Return the reply if every online replica has the object, all copies agree, and none has counters.
 
-    Return None if `lookup` has to evaluate the copies. `generation` and `moment` are the values in `Copies` when the
+    Return None if `lookup` has to evaluate the copies. `generation` and `moment` are the values in `Replicas` when the
     children were asked.
     """
-    copies = afr.copies
-    up = copies.up
-    if voters != up or outcomes.keys() != up or generation != copies.generation:
+    replicas = afr.replicas
+    up = replicas.up
+    if voters != up or outcomes.keys() != up or generation != replicas.generation:
         return None
-    if afr.strict_reads or afr.suspects.children or copies.keys.arbiters:
+    if afr.strict_reads or afr.unclean.children or replicas.keys.arbiters:
         return None
     first: Iatt | None = None
     for outcome in outcomes.values():
         reply = outcome.value
-        if reply is None or (reply.xdata and _marked(copies.keys, reply.xdata)):
+        if reply is None or (reply.xdata and _marked(replicas.keys, reply.xdata)):
             return None
         if first is None:
             first = reply.iatt
@@ -191,14 +191,14 @@ def fast_lookup(
             return None  # see `looks_edited`
     assert first is not None
     gfid, good = first.gfid, frozenset(voters)
-    if (loc.name and loc.gfid not in (NULL_GFID, gfid)) or gfid in copies.saved_anew:
+    if (loc.name and loc.gfid not in (NULL_GFID, gfid)) or gfid in replicas.saved_anew:
         return None
-    if afr.transactions.own_dirty_counts(gfid, moment) or afr.laggards.readable(gfid, good) != good:
+    if afr.transactions.own_dirty_counts(gfid, moment) or afr.fencing.readable(gfid, good) != good:
         return None
-    copies.inodes[gfid].cache_all_good(generation, moment, good)
+    replicas.inodes[gfid].cache_all_good(generation, moment, good)
     answer = outcomes[afr.choice.of(good, gfid)].reply
-    xdata = afr.suspects.shown(answer.xdata) if gfid == ROOT_GFID else answer.xdata
-    return LookedUp(answer.iatt, answer.postparent, without_own(copies.keys, xdata))
+    xdata = afr.unclean.shown(answer.xdata) if gfid == ROOT_GFID else answer.xdata
+    return LookedUp(answer.iatt, answer.postparent, without_own(replicas.keys, xdata))
 
 
 def fast_enoent(outcomes: Mapping[int, Outcome[LookedUp]], voters: Collection[int]) -> OSError | None:

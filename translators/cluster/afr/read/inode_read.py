@@ -105,7 +105,7 @@ def _agreed(afr: ReplicaSet, call: Call, inspection: Inspection) -> frozenset[in
     For internal calls one good copy is enough. If the other replicas are unclean, only an afr above can restore them,
     and to do so it has to read what is here.
     """
-    quorum = afr.copies.quorum if call.pid >= 0 else Quorum(len(afr.children), 1)
+    quorum = afr.replicas.quorum if call.pid >= 0 else Quorum(len(afr.children), 1)
     return certain(inspection.good, _may_change(inspection), quorum, inspection.witnesses)
 
 
@@ -121,7 +121,7 @@ def may_be_undone(afr: ReplicaSet, inspection: Inspection) -> bool:
     copies = inspection.copies.values()
     if any(copy.iatt.is_dir and not copy.record.has_counters(Kind.METADATA) for copy in copies):
         return False
-    return not certain(inspection.good, _may_change(inspection), afr.copies.quorum, inspection.witnesses)
+    return not certain(inspection.good, _may_change(inspection), afr.replicas.quorum, inspection.witnesses)
 
 
 def _may_change(inspection: Inspection) -> bool:
@@ -140,7 +140,7 @@ async def _read_locked(afr: ReplicaSet, gfid: Gfid, is_dir: bool) -> AsyncIterat
     lock: Lock = EntryLock(Loc(gfid), None, LockType.READ) if is_dir else InodeLock(Loc(gfid), Flock(LockType.READ))
     with afr.transactions.released((gfid,)):
         async with held(
-            afr, sorted(afr.copies.up), Call(lk_owner=afr.copies.new_lock_owner()), lock, afr.name, wait=True
+            afr, sorted(afr.replicas.up), Call(lk_owner=afr.replicas.new_lock_owner()), lock, afr.name, wait=True
         ):
             yield
 
@@ -164,13 +164,13 @@ async def read(afr: ReplicaSet, call: Call, target: Loc | Fd, ask: Callable[[Tra
     """Call `ask` on one good copy of `target`, and on the next if that fails."""
     if afr.strict_reads:
         return await _read_strictly(afr, call, target, ask)
-    good = afr.copies.known_readable(target.gfid) or await readable_for(afr, call, target)
+    good = afr.replicas.known_readable(target.gfid) or await readable_for(afr, call, target)
     first = afr.choice.of(good, target.gfid)
     under_way = afr.choice.under_way
     under_way[first] += 1
     try:
         if afr.laggard_timeout:
-            return await afr.laggards.ask_one(first, ask, good - {first})
+            return await afr.fencing.ask_one(first, ask, good - {first})
         return await ask(afr.children[first])
     except OSError as error:
         if error.errno in REQUEST_ERRNOS:
@@ -223,7 +223,7 @@ async def _read_with_failover(
     """
     for place, child in enumerate(copies):
         try:
-            return await afr.laggards.ask_one(child, ask, copies[place + 1 :])
+            return await afr.fencing.ask_one(child, ask, copies[place + 1 :])
         except OSError as refusal:
             if refusal.errno in REQUEST_ERRNOS:
                 raise

@@ -17,8 +17,8 @@ from volgraph.graph.features import PathHint, lookup_path
 from volgraph.translators.common.cluster import Remembered, UnreachableFile
 from volgraph.translators.storage.changelog import COUNT_KEY, COUNT_VALUE, XATTROP_KEY
 
-from ..changelog import NOBODY, Changelog, Keys
-from ..quorum import Copy, combined_error, conflict, stand_ins
+from ..changelog import NO_REPLICAS, Changelog, Keys
+from ..quorum import Copy, combined_error, conflict, file_arbiters
 from ..replica_set import ReplicaSet
 from ..replicas import Inspection
 
@@ -34,7 +34,7 @@ async def may_be_newer(afr: ReplicaSet, gfid: Gfid, damaged: Collection[int], ot
     There are none if the others are a majority, since every change reached one of them. A copy that the others blame is
     not newer either.
     """
-    quorum = afr.copies.quorum
+    quorum = afr.replicas.quorum
     if quorum.overlaps and quorum.met(others):
         return []
     unblamed = [child for child in damaged if not any(any(copy.record.pending[child]) for copy in others.values())]
@@ -50,16 +50,16 @@ async def reject_if_stale(
     """
     for child, outcome in outcomes.items():
         if isinstance(error := outcome.error, UnreachableFile) and _is_newest(afr, error.remembered, copies):
-            why = f"its newest version is only on {afr.copies.name_of(child)} ({error.filename})"
+            why = f"its newest version is only on {afr.replicas.name_of(child)} ({error.filename})"
             raise OSError(errno.ENOTCONN, why)
     damaged = [child for child, outcome in outcomes.items() if outcome.errno in DAMAGED]
     if damaged and (newer := await may_be_newer(afr, gfid, damaged, copies)):
-        names = " and ".join(map(afr.copies.name_of, newer))
+        names = " and ".join(map(afr.replicas.name_of, newer))
         raise OSError(errno.EUCLEAN, f"its newest version is damaged on {names}; repair that disk (fsck)")
 
 
 def _is_newest(afr: ReplicaSet, away: Remembered, copies: Mapping[int, Copy]) -> bool:
-    return all(away.is_newer_than(afr.copies.keys.pending[child], copy.iatt) for child, copy in copies.items())
+    return all(away.is_newer_than(afr.replicas.keys.pending[child], copy.iatt) for child, copy in copies.items())
 
 
 # --- open files that were unlinked while a replica was offline --------------------------------------------------------
@@ -76,22 +76,22 @@ async def missed_unlink(afr: ReplicaSet, target: Loc | Fd) -> frozenset[int]:
 
     They no longer count as good from now on, even if the others are then not a quorum.
     """
-    state = afr.copies.inodes.known(target.gfid)
-    if state is None or not isinstance(target, Fd) or state.missed_removal.isdisjoint(afr.copies.up):
-        return NOBODY
-    others, is_removed = frozenset(afr.copies.up - state.missed_removal), False
+    state = afr.replicas.inodes.known(target.gfid)
+    if state is None or not isinstance(target, Fd) or state.missed_removal.isdisjoint(afr.replicas.up):
+        return NO_REPLICAS
+    others, is_removed = frozenset(afr.replicas.up - state.missed_removal), False
     for child in sorted(others):
         try:
-            found = await afr.laggards.ask_one(child, lambda node: node.fstat(Call(pid=-1), target), others)
+            found = await afr.fencing.ask_one(child, lambda node: node.fstat(Call(pid=-1), target), others)
         except OSError as error:  # a replica on which the file was not open has deleted it with its last name
-            had_every_name = child not in state.missed_link and child not in afr.copies.unfilled
+            had_every_name = child not in state.missed_link and child not in afr.replicas.resyncing
             is_removed = is_removed or (had_every_name and error.errno in (errno.ENOENT, errno.ESTALE))
         else:
             if found.iatt.nlink:
-                return NOBODY
+                return NO_REPLICAS
             is_removed = True
     if not is_removed:
-        return NOBODY
+        return NO_REPLICAS
     state.readable -= state.missed_removal
     return state.missed_removal
 
@@ -111,15 +111,15 @@ async def look(
 
     With the ancestor chain `way`, ESTALE may also mean that the chain does not lead to the object on that child.
     """
-    counters, children = afr.copies.keys.asked, afr.copies.children_up()
+    counters, children = afr.replicas.keys.asked, afr.replicas.children_up()
     asking = call.with_xdata({**asked, **counters} if asked else counters)
     answers = call_each(children, lookup_path, asking, way) if way else wind(children, Translator.lookup, asking, loc)
     if afr.laggard_timeout:
-        good = afr.copies.known_readable(loc.gfid) or frozenset(afr.copies.up)
-        outcomes = await afr.laggards.gather(answers, good)
+        good = afr.replicas.known_readable(loc.gfid) or frozenset(afr.replicas.up)
+        outcomes = await afr.fencing.gather(answers, good)
     else:
         outcomes = await answers.all()
-    return {afr.copies.index[outcome.child]: outcome for outcome in outcomes}
+    return {afr.replicas.index[outcome.child]: outcome for outcome in outcomes}
 
 
 def copies_of(keys: Keys, outcomes: dict[int, Outcome[LookedUp]]) -> dict[int, Copy]:
@@ -136,14 +136,14 @@ async def nothing_is_pending(afr: ReplicaSet) -> bool:
 
     Return False if one cannot report that, such as a volume that is distributed over several bricks.
     """
-    asking = afr.copies.own_call().with_xdata({COUNT_KEY: COUNT_VALUE})
-    outcomes = await afr.laggards.fan_out(Translator.lookup, asking, ROOT_LOC)
+    asking = afr.replicas.own_call().with_xdata({COUNT_KEY: COUNT_VALUE})
+    outcomes = await afr.fencing.fan_out(Translator.lookup, asking, ROOT_LOC)
     return all(outcome.value is not None and (outcome.value.xdata or {}).get(COUNT_KEY) == 0 for outcome in outcomes)
 
 
 async def lookup_move_counters(afr: ReplicaSet, call: Call, gfid: Gfid) -> dict[int, Outcome[LookedUp]]:
     """Look an object up by gfid, with its counters for missed moves."""
-    return await look(afr, call, Loc(gfid), afr.copies.keys.move_request)
+    return await look(afr, call, Loc(gfid), afr.replicas.keys.move_request)
 
 
 def moved_copies(keys: Keys, outcomes: dict[int, Outcome[LookedUp]]) -> dict[int, Copy]:
@@ -161,7 +161,7 @@ def placing_copies(keys: Keys, outcomes: dict[int, Outcome[LookedUp]]) -> dict[i
     For a file these are the copies that hold its data, since it could not be read anywhere else. Arbiters count only
     while a replica that may have the data is offline.
     """
-    found, without_bytes = moved_copies(keys, outcomes), stand_ins(copies_of(keys, outcomes))
+    found, without_bytes = moved_copies(keys, outcomes), file_arbiters(copies_of(keys, outcomes))
     holding = {child: copy for child, copy in found.items() if child not in without_bytes}
     everyone_told = sum(each.ok or each.errno in ABSENT for each in outcomes.values()) == len(keys.pending)
     return holding if holding or everyone_told else found
@@ -173,10 +173,10 @@ async def readable_copies(afr: ReplicaSet, call: Call, gfid: Gfid, fresh: bool =
     The cached result is used unless membership has changed or `fresh` is set. Raises ENOTCONN if too few children are
     online, and EIO if there are copies but none is known to be good. Other errors are those of the children.
     """
-    if not afr.copies.quorum.met(afr.copies.up):
+    if not afr.replicas.quorum.met(afr.replicas.up):
         raise fail(errno.ENOTCONN, f"{afr.name}: quorum is not met")
-    state = afr.copies.inodes.known(gfid)
-    if state is not None and state.generation == afr.copies.generation and not fresh:
+    state = afr.replicas.inodes.known(gfid)
+    if state is not None and state.generation == afr.replicas.generation and not fresh:
         found = state.readable
     else:
         found = (await inspect(afr, call, gfid)).readable
@@ -185,17 +185,17 @@ async def readable_copies(afr: ReplicaSet, call: Call, gfid: Gfid, fresh: bool =
 
 def partial_copy_error(afr: ReplicaSet, gfid: Gfid, incomplete: Collection[int]) -> OSError:
     """Return the error for a file with no complete copy online. It names the replica to bring back."""
-    copies = afr.copies
-    away = [name for copy, name in enumerate(copies.names) if copy not in copies.up and copy not in incomplete]
-    here = " and ".join(map(copies.name_of, sorted(incomplete)))
+    replicas = afr.replicas
+    away = [name for copy, name in enumerate(replicas.names) if copy not in replicas.up and copy not in incomplete]
+    here = " and ".join(map(replicas.name_of, sorted(incomplete)))
     why = f"the copy on {here} is partial" + (f"; bring {' or '.join(away)} online for the whole file" if away else "")
     return ReplicasDiffer(f"{afr.name}: {gfid.text}: {why}", why)
 
 
-def reject_if_data_offline(afr: ReplicaSet, gfid: Gfid, stand_ins: Collection[int]) -> None:
+def reject_if_data_offline(afr: ReplicaSet, gfid: Gfid, file_arbiters: Collection[int]) -> None:
     """Raise ENOTCONN if an offline replica may have the file's data. The others hold none, or stale data."""
-    copies = afr.copies
-    away = [name for copy, name in enumerate(copies.names) if copy not in copies.up and copy not in stand_ins]
+    replicas = afr.replicas
+    away = [name for copy, name in enumerate(replicas.names) if copy not in replicas.up and copy not in file_arbiters]
     if away:
         where = " or ".join(away)
         raise fail(errno.ENOTCONN, f"{afr.name}: the data of {gfid.text} is only on {where}, which is offline")
@@ -203,11 +203,11 @@ def reject_if_data_offline(afr: ReplicaSet, gfid: Gfid, stand_ins: Collection[in
 
 def raise_no_good_copy(afr: ReplicaSet, gfid: Gfid) -> NoReturn:
     """Raise the error for an object that has no good copy."""
-    state = afr.copies.inodes.known(gfid)
+    state = afr.replicas.inodes.known(gfid)
     if state is not None and state.incomplete:
         raise partial_copy_error(afr, gfid, state.incomplete)
-    if state is not None and state.stand_ins:
-        reject_if_data_offline(afr, gfid, state.stand_ins)
+    if state is not None and state.file_arbiters:
+        reject_if_data_offline(afr, gfid, state.file_arbiters)
     raise ReplicasDiffer(f"{afr.name}: no copy of {gfid.text} is known to be good")
 
 
@@ -217,31 +217,33 @@ async def inspect(afr: ReplicaSet, call: Call, gfid: Gfid) -> Inspection:
     Retry if something changed meanwhile, since the replies may not show how that change ended.
     """
     for _ in range(INSPECTIONS_MAX):
-        generation, moment = afr.copies.generation, afr.copies.moment
+        generation, moment = afr.replicas.generation, afr.replicas.moment
         outcomes = await look(afr, call, Loc(gfid))
-        if not afr.copies.quorum.met({child for child, outcome in outcomes.items() if outcome.errno != errno.ENOTCONN}):
+        if not afr.replicas.quorum.met(
+            {child for child, outcome in outcomes.items() if outcome.errno != errno.ENOTCONN}
+        ):
             raise fail(errno.ENOTCONN, f"{afr.name}: too few replicas replied for a quorum")
         require_quorum(afr, outcomes)
-        copies = copies_of(afr.copies.keys, outcomes)
+        copies = copies_of(afr.replicas.keys, outcomes)
         if not copies:
             error = combined_error(list(outcomes.values()))
             raise fail(errno.ESTALE, gfid) if error.errno == errno.ENOENT else error
         if len(copies) < len(outcomes):
             await reject_if_stale(afr, gfid, outcomes, copies)
         inspection = inspection_of(afr, gfid, generation, moment, copies)
-        if afr.copies.inodes[gfid].learn(inspection):
+        if afr.replicas.inodes[gfid].learn(inspection):
             break
     return inspection
 
 
 def inspection_of(afr: ReplicaSet, gfid: Gfid, generation: int, moment: int, copies: Mapping[int, Copy]) -> Inspection:
-    """Evaluate the copies. `generation` and `moment` are the values in `Copies` when the children were asked."""
+    """Evaluate the copies. `generation` and `moment` are the values in `Replicas` when the children were asked."""
     alike = not conflict([copy.iatt for copy in copies.values()])
-    good = afr.suspects.readable(copies) if alike else frozenset[int]()
-    good = afr.laggards.readable(gfid, good)
+    good = afr.unclean.readable(copies) if alike else frozenset[int]()
+    good = afr.fencing.readable(gfid, good)
     for copy in copies.values():
         if any(copy.record.unverified):
-            afr.copies.unverified[gfid] = copy.iatt.size
+            afr.replicas.unverified[gfid] = copy.iatt.size
     return Inspection(generation, moment, copies, good, afr.transactions.own_dirty_counts(gfid, moment))
 
 
@@ -251,7 +253,7 @@ def require_quorum(afr: ReplicaSet, outcomes: dict[int, Outcome[LookedUp]]) -> N
     A child with a failing disk may be the only one that blames another replica.
     """
     answers = (*ABSENT, errno.ENODATA)  # ENODATA: an object without a gfid
-    if not afr.copies.quorum.met(
+    if not afr.replicas.quorum.met(
         {child for child, outcome in outcomes.items() if outcome.ok or outcome.errno in answers}
     ):
         raise combined_error([outcome for outcome in outcomes.values() if outcome.errno not in ABSENT])
@@ -273,11 +275,11 @@ async def readable_for(afr: ReplicaSet, call: Call, target: Loc | Fd, fresh: boo
         if isinstance(target, Loc) or error.errno not in ABSENT:
             raise
         gone = error
-    state = afr.copies.inodes.known(target.gfid)
+    state = afr.replicas.inodes.known(target.gfid)
     if state is None:
         raise gone or fail(errno.ESTALE, target.gfid)
     if not state.readable:
         raise_no_good_copy(afr, target.gfid)
-    if not state.readable & afr.copies.up:
+    if not state.readable & afr.replicas.up:
         raise fail(errno.ENOTCONN, f"{afr.name}: no good copy of {target.gfid.text} is online")
-    return state.readable & afr.copies.up
+    return state.readable & afr.replicas.up

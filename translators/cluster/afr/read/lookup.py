@@ -69,10 +69,10 @@ async def is_abandoned(afr: ReplicaSet, gfid: Gfid, kind: Kind = Kind.ENTRY) -> 
 
     This does not block on the lock.
     """
-    call, loc = afr.copies.own_call(), Loc(gfid)
+    call, loc = afr.replicas.own_call(), Loc(gfid)
     with suppress(OSError):
-        async with held(afr, sorted(afr.copies.up), call, _lock_for(kind, loc), afr.name, wait=False):
-            copies = copies_of(afr.copies.keys, await look(afr, call, loc))
+        async with held(afr, sorted(afr.replicas.up), call, _lock_for(kind, loc), afr.name, wait=False):
+            copies = copies_of(afr.replicas.keys, await look(afr, call, loc))
             return any(copy.record.dirty[kind] for copy in copies.values())
     return False
 
@@ -91,10 +91,10 @@ def _lock_for(kind: Kind, loc: Loc) -> Lock:
 
 def may_differ_on_absent_server(afr: ReplicaSet, directory: Gfid) -> bool:
     """Return whether the directory was dirty when last inspected, and a server now offline was not blamed for it."""
-    if not afr.servers or len(afr.copies.up) == len(afr.children):
+    if not afr.servers or len(afr.replicas.up) == len(afr.children):
         return False
-    state = afr.copies.inodes.known(directory)
-    return state is not None and not state.in_doubt <= afr.copies.up
+    state = afr.replicas.inodes.known(directory)
+    return state is not None and not state.in_doubt <= afr.replicas.up
 
 
 # --- assigning a missing gfid -----------------------------------------------------------------------------------------
@@ -111,7 +111,7 @@ async def assign_gfid(
     The name is locked meanwhile on the children that have the parent. Otherwise two clients that find the object
     concurrently could assign two gfids.
     """
-    own = Call(lk_owner=afr.copies.new_lock_owner())
+    own = Call(lk_owner=afr.replicas.new_lock_owner())
     with afr.transactions.released((loc.parent,)):
         async with held(afr, have_parent, own, EntryLock.on(loc), afr.name, wait=True):
             outcomes = await look(afr, call, loc, asked)
@@ -126,11 +126,11 @@ async def assign_gfid(
             wanted = next(iter(known)) if len(known) == 1 else call.asked("gfid-req")
             if wanted is None:
                 raise fail(errno.ENODATA, f"{afr.name}: {loc.name!r} has no gfid yet")
-            blaming = copies_of(afr.copies.keys, good)
+            blaming = copies_of(afr.replicas.keys, good)
             for child in without_gfid:
                 # If the child is blamed for the previous object, that old blame would make a heal overwrite the
                 # out-of-band file. If it is resyncing, its disk may have come with old files.
-                is_old = child in afr.copies.unfilled and len(known) == 1
+                is_old = child in afr.replicas.resyncing and len(known) == 1
                 if is_old or any(copy.record.pending[child][Kind.DATA] for copy in blaming.values()):
                     await blame_contents(afr, own, Gfid(wanted), child, blaming)
             outcomes = await look(afr, call, loc, {**(asked or {}), "gfid-req": wanted})
@@ -138,7 +138,7 @@ async def assign_gfid(
             if not found and (unusable := [each for each in outcomes.values() if each.errno in UNUSABLE]):
                 raise fail(unusable[0].errno, loc.name)
             if without_gfid and len(found) > 1 and all(iatt.is_file for iatt in found):
-                afr.copies.saved_anew.add(found[0].gfid)  # a common name does not make them identical
+                afr.replicas.saved_anew.add(found[0].gfid)  # a common name does not make them identical
     refusing = [child for child in saved if child in outcomes and outcomes[child].errno == errno.ENODATA]
     if refusing and found and found[0].is_file and call.pid >= 0:
         await _settle_backup(afr, loc, found[0], refusing[0])
@@ -173,7 +173,7 @@ async def _settle_successor(afr: ReplicaSet, loc: Loc, directory: Iatt, child: i
 
 
 async def _still_lacks_gfid(afr: ReplicaSet, loc: Loc, child: int) -> bool:
-    outcomes = await look(afr, afr.copies.own_call(), loc)
+    outcomes = await look(afr, afr.replicas.own_call(), loc)
     return child in outcomes and outcomes[child].errno == errno.ENODATA
 
 
@@ -205,7 +205,7 @@ async def _locked_lookup(
     """
     directory = await look(afr, call.with_xdata(None), Loc(loc.parent))
     holders = sorted(child for child, outcome in directory.items() if outcome.ok)  # the others cannot lock a name in it
-    own, lock = Call(lk_owner=afr.copies.new_lock_owner()), EntryLock(Loc(loc.parent), loc.name, LockType.READ)
+    own, lock = Call(lk_owner=afr.replicas.new_lock_owner()), EntryLock(Loc(loc.parent), loc.name, LockType.READ)
     with afr.transactions.released((loc.parent,)):
         for _ in range(LOOKS_MAX):
             outcomes = await look(afr, call, loc, asked)
@@ -233,7 +233,7 @@ async def _was_moved_out_with_parent(
     would modify files that the user has moved out. Once the brick has the directory again, each of them counts as
     renamed out of band and becomes a separate file.
     """
-    without = {child for child, outcome in outcomes.items() if outcome.errno == errno.ESTALE} - afr.copies.unfilled
+    without = {child for child, outcome in outcomes.items() if outcome.errno == errno.ESTALE} - afr.replicas.resyncing
     files = {each.value.iatt.gfid for each in outcomes.values() if each.value is not None and each.value.iatt.is_file}
     if not without or len(files) != 1:
         return False
@@ -261,11 +261,11 @@ async def _was_moved_out_of_band(
     gfid, absent = iatt.gfid, absent - directory.interrupted - directory.silent
     if not absent or not (iatt.is_dir or await _has_other_name(afr, gfid, absent)):
         return False
-    in_same_directory = iatt.is_dir and not absent.isdisjoint(afr.copies.unfilled)
+    in_same_directory = iatt.is_dir and not absent.isdisjoint(afr.replicas.resyncing)
     if any(copy.record.pending[child][Kind.ENTRY] for copy in parent.copies.values() for child in absent):
         if await _was_only_missed(afr, parent, loc, gfid, absent):
             return False
-        missed = await merged_journal(afr, afr.copies.own_call(), loc.parent)
+        missed = await merged_journal(afr, afr.replicas.own_call(), loc.parent)
         absent -= {child for parts in missed.values() for child, pre_image in parts.items() if pre_image.gfid == gfid}
         absent -= {child for child, pre_image in missed.get(loc.name, {}).items() if pre_image == UNKNOWN}
         blamed = {child for child, pre_image in missed.get(loc.name, {}).items() if pre_image != LACKED}
@@ -278,9 +278,9 @@ async def _was_moved_out_of_band(
     if not has_sibling and (in_same_directory or not await _has_other_name(afr, gfid, absent)):
         return False
     if iatt.size > QUICK_BYTES_MAX and iatt.is_file and iatt.nlink == 1:
-        outcomes, _ = await _locked_lookup(afr, afr.copies.own_call(), loc, None, outcomes)
+        outcomes, _ = await _locked_lookup(afr, afr.replicas.own_call(), loc, None, outcomes)
         if disagree(outcomes):  # otherwise a client has moved it
-            afr.copies.parted.add(gfid)
+            afr.replicas.parted.add(gfid)
         return False
     return True
 
@@ -291,7 +291,7 @@ async def _was_only_missed(afr: ReplicaSet, parent: Inspection, loc: Loc, gfid: 
     This is the common case. They must have it under no other name here, except names from which the volume has removed
     it. Only the journal entries of these names are read, since thousands may have been missed and each one gets here.
     """
-    call = afr.copies.own_call()
+    call = afr.replicas.own_call()
     missed = await pre_images_at(afr, call, loc.parent, loc.name)
     if any(missed.get(child, LACKED) == LACKED or child not in parent.copies for child in absent):
         return False
@@ -313,7 +313,7 @@ async def _has_sibling_name(afr: ReplicaSet, gfid: Gfid, loc: Loc, children: Col
     """
     for child in sorted(children):
         try:
-            entries = await list_directory(afr.children[child], afr.copies.own_call(), loc.parent)
+            entries = await list_directory(afr.children[child], afr.replicas.own_call(), loc.parent)
         except OSError:
             continue
         if any(iatt.gfid == gfid for _, iatt in entries):
@@ -339,7 +339,7 @@ def _record_lacking(
 async def _has_other_name(afr: ReplicaSet, gfid: Gfid, children: Collection[int]) -> bool:
     """Return whether one of these children, which lack a name, has the object under another."""
     nodes = [afr.children[child] for child in sorted(children)]
-    return any(each.ok for each in await wind(nodes, Translator.lookup, afr.copies.own_call(), Loc(gfid)).all())
+    return any(each.ok for each in await wind(nodes, Translator.lookup, afr.replicas.own_call(), Loc(gfid)).all())
 
 
 # --- lookup -----------------------------------------------------------------------------------------------------------
@@ -388,17 +388,17 @@ async def lookup(
     settled = settled or call.pid < 0
     if loc.name.startswith(GLUSTERFS_OWN) and call.pid >= 0:
         raise fail(errno.EPERM, f"{afr.name}: the name is reserved for GlusterFS's healer")
-    voters = await good_copies(afr, call, loc.parent) if loc.name else frozenset(afr.copies.up)
-    if not afr.copies.quorum.met(afr.copies.up):
+    voters = await good_copies(afr, call, loc.parent) if loc.name else frozenset(afr.replicas.up)
+    if not afr.replicas.quorum.met(afr.replicas.up):
         raise fail(errno.ENOTCONN, f"{afr.name}: quorum is not met")
     if not settled and may_differ_on_absent_server(afr, loc.parent) and await is_abandoned(afr, loc.parent):
         await afr.healer.settle_in_doubt((loc.parent,), waits=False)
-    generation, moment = afr.copies.generation, afr.copies.moment
+    generation, moment = afr.replicas.generation, afr.replicas.moment
     asked = call.xdata
     if asked and "gfid-req" in asked:
         asked = {key: value for key, value in asked.items() if key != "gfid-req"}
     if call.pid < 0 and loc.gfid == ROOT_GFID:
-        asked = {**(asked or {}), afr.copies.keys.suspect: 1}
+        asked = {**(asked or {}), afr.replicas.keys.suspect: 1}
     outcomes = await look(afr, call, loc, asked, way)
     answer = fast_lookup(afr, loc, generation, moment, outcomes, voters)
     if answer is not None:
@@ -407,7 +407,7 @@ async def lookup(
         raise absence
     if loc.named and not settled and not way and await _was_moved_out_with_parent(afr, call, loc, outcomes):
         await afr.healer.settle_ancestors(loc.parent)
-        generation, moment = afr.copies.generation, afr.copies.moment
+        generation, moment = afr.replicas.generation, afr.replicas.moment
         outcomes = await look(afr, call, loc, asked)
     replies = await _ask_again(afr, call, loc, asked, Replies(generation, moment, outcomes), voters, bool(way))
     if replies.differ_under_lock and not settled and (await inspect(afr, call, loc.parent)).may_change:
@@ -444,9 +444,9 @@ async def lookup_settled(afr: ReplicaSet, call: Call, loc: Loc) -> LookedUp:
 
 
 async def _has_unknown_outcome(afr: ReplicaSet, gfid: Gfid, kinds: Collection[Kind]) -> bool:
-    if afr.copies.known_readable(gfid):  # the last lookup saw no dirty flag
+    if afr.replicas.known_readable(gfid):  # the last lookup saw no dirty flag
         return False
-    found = await inspect(afr, afr.copies.own_call(), gfid)
+    found = await inspect(afr, afr.replicas.own_call(), gfid)
     return any(copy.record.dirty[kind] for copy in found.good.values() for kind in kinds)
 
 
@@ -498,7 +498,7 @@ async def _holders(
         _record_lacking(afr, await inspect(afr, call, loc.parent), loc, outcomes, list(versions))
 
     difference = conflict(versions.values())
-    if loc.named and not settled and (moved or difference or (versions and not afr.copies.quorum.met(versions))):
+    if loc.named and not settled and (moved or difference or (versions and not afr.replicas.quorum.met(versions))):
         if moved and moved.is_dir:
             await afr.healer.settle_location(loc.parent, moved.gfid)
             return None
@@ -515,7 +515,7 @@ async def _select(
     afr: ReplicaSet, call: Call, directory: Directory, name: bytes, objects: Mapping[int, Iatt]
 ) -> Selection | None:
     """Run `select_versions`. Return None if the result is provisional, or exceeds the budget of an application."""
-    prober = Prober(afr, afr.copies.own_call(), directory, QUERIES_MAX if call.pid >= 0 else math.inf)
+    prober = Prober(afr, afr.replicas.own_call(), directory, QUERIES_MAX if call.pid >= 0 else math.inf)
     try:
         entry = await read_entry(prober, name, objects)
         selection = await prober.run(select_versions(entry))
@@ -523,7 +523,7 @@ async def _select(
     except OverBudget:
         return None
     except OSError as error:
-        if error.errno in ABSENT or not directory.members <= afr.copies.up:
+        if error.errno in ABSENT or not directory.members <= afr.replicas.up:
             raise Overtaken from error
         raise
 
@@ -533,18 +533,18 @@ async def _reply(
 ) -> LookedUp:
     """Choose the copy that supplies the reply, given the replicas that rightly have the object at `loc`."""
     outcomes = replies.outcomes
-    copies = copies_of(afr.copies.keys, outcomes)
+    copies = copies_of(afr.replicas.keys, outcomes)
     gfid = copies[min(holders)].iatt.gfid
     if loc.named and loc.gfid not in (NULL_GFID, gfid):
         raise fail(errno.ESTALE, loc.name)
     same_object = {child: copy for child, copy in copies.items() if copy.iatt.gfid == gfid}
     if loc.named and len(same_object) < len(outcomes):
         outcomes = outcomes | await _at_other_names(afr, call, gfid, asked, outcomes.keys() - same_object.keys())
-        copies = copies_of(afr.copies.keys, outcomes)
+        copies = copies_of(afr.replicas.keys, outcomes)
         same_object = {child: copy for child, copy in copies.items() if copy.iatt.gfid == gfid}
     await reject_if_stale(afr, gfid, outcomes, same_object)
     inspection = inspection_of(afr, gfid, replies.generation, replies.moment, same_object)
-    afr.copies.inodes[gfid].learn(inspection)
+    afr.replicas.inodes[gfid].learn(inspection)
     if loc.named and not settled and _may_be_edited(afr, gfid, inspection) and await afr.healer.examine(gfid):
         return await lookup(afr, call, loc, settled=True)  # the edit is journaled now
     if afr.strict_reads and call.pid >= 0 and may_be_undone(afr, inspection):
@@ -556,7 +556,7 @@ async def _reply(
 
 def _may_be_edited(afr: ReplicaSet, gfid: Gfid, inspection: Inspection) -> bool:
     """Return whether a copy may have been replaced, edited, or restored with old blame, out of band."""
-    if gfid in afr.copies.saved_anew or inspection.looks_edited(afr.choice.shared):
+    if gfid in afr.replicas.saved_anew or inspection.looks_edited(afr.choice.shared):
         return True
     return bool(later_than_accusers(inspection.copies))
 
@@ -574,7 +574,7 @@ async def _at_other_names(
 
 @frozen
 class Replies:
-    """The children's replies, with the `generation` and `moment` of `Copies` when they were asked."""
+    """The children's replies, with the `generation` and `moment` of `Replicas` when they were asked."""
 
     generation: int
     moment: int
@@ -597,16 +597,16 @@ async def _ask_again(
     if has_path_hint and any(outcome.errno == errno.ESTALE for outcome in outcomes.values()):
         raise fail(errno.ESTALE, loc.name)
     without_gfid = {child for child, outcome in outcomes.items() if outcome.errno == errno.ENODATA}
-    if without_gfid and afr.suspects.children:  # the healer needs the missing gfid to spot out-of-band files there
-        without_gfid -= afr.suspects.silent((await inspect(afr, call, loc.parent)).copies)
+    if without_gfid and afr.unclean.children:  # the healer needs the missing gfid to spot out-of-band files there
+        without_gfid -= afr.unclean.silent((await inspect(afr, call, loc.parent)).copies)
     if without_gfid:
         have_parent = sorted(child for child, outcome in outcomes.items() if outcome.errno != errno.ESTALE)
         await assign_gfid(afr, call, loc, asked, voters, have_parent)
-        generation, moment = afr.copies.generation, afr.copies.moment
+        generation, moment = afr.replicas.generation, afr.replicas.moment
         outcomes = await look(afr, call, loc, asked)
     differ = False
     if loc.named and disagree({child: outcomes[child] for child in voters if child in outcomes}):
-        generation, moment = afr.copies.generation, afr.copies.moment
+        generation, moment = afr.replicas.generation, afr.replicas.moment
         outcomes, locked = await _locked_lookup(afr, call, loc, asked, voters)
         differ = locked and disagree({child: outcomes[child] for child in voters if child in outcomes})
     require_quorum(afr, outcomes)
@@ -646,15 +646,15 @@ def _best_reply(
     If no copy is good in every respect, one with good metadata is used. An afr above keeps its changelog in xattrs
     here, and a copy that missed metadata changes does not have all of it.
     """
-    if inspection.stand_ins and not inspection.readable:
+    if inspection.file_arbiters and not inspection.readable:
         reject_if_data_offline(
-            afr, gfid, inspection.stand_ins
+            afr, gfid, inspection.file_arbiters
         )  # an empty or stale file would be taken for the right one
     good = inspection.readable or readable(inspection.copies, [Kind.METADATA]) & found
-    reply = _answer(afr, outcomes, good & found or good or (found - inspection.stand_ins) or found, gfid)
+    reply = _answer(afr, outcomes, good & found or good or (found - inspection.file_arbiters) or found, gfid)
     if not good:  # no copy has good metadata either, so the highest counters of any copy are the safe choice
         merged = highest(outcomes[child].reply.xdata for child in inspection.copies)
-        reply.xdata = without_own(afr.copies.keys, {**(reply.xdata or {}), **merged})
+        reply.xdata = without_own(afr.replicas.keys, {**(reply.xdata or {}), **merged})
     return _merged(afr, reply, outcomes, good)
 
 
@@ -666,7 +666,7 @@ def _merged(
     That is the highest dirty flag of the `good` replicas (see `txn.inode_write`), and drift only if all agree on it.
     """
     merged = highest(outcomes[child].reply.xdata for child in good)
-    flags = {name: value for name, value in merged.items() if is_dirty_key(name) and not afr.copies.keys.owned(name)}
+    flags = {name: value for name, value in merged.items() if is_dirty_key(name) and not afr.replicas.keys.owned(name)}
     if flags:
         reply.xdata = {**(reply.xdata or {}), **flags}
     reply.xdata = with_agreed_drift(reply.xdata, outcomes.values())
@@ -680,7 +680,7 @@ def _absent(afr: ReplicaSet, outcomes: Mapping[int, Outcome[LookedUp]], voters: 
     """
     votes = {child: outcomes[child] for child in voters if child in outcomes}
     reached = {child for child, outcome in votes.items() if outcome.errno != errno.ENOTCONN}
-    if len(reached) < len(votes) and not afr.copies.quorum.met(reached):
+    if len(reached) < len(votes) and not afr.replicas.quorum.met(reached):
         return fail(errno.ENOTCONN, f"{afr.name}: too few replicas reply")
     if any(outcome.ok for outcome in votes.values()):  # their objects are stale
         return fail(errno.ENOENT)
@@ -690,8 +690,8 @@ def _absent(afr: ReplicaSet, outcomes: Mapping[int, Outcome[LookedUp]], voters: 
 def _answer(afr: ReplicaSet, outcomes: dict[int, Outcome[LookedUp]], good: Collection[int], gfid: Gfid) -> LookedUp:
     """Return the read replica's reply, without this afr's own keys."""
     reply = outcomes[afr.choice.of(good, gfid)].reply
-    xdata = afr.suspects.shown(reply.xdata) if gfid == ROOT_GFID else reply.xdata
-    return LookedUp(reply.iatt, reply.postparent, without_own(afr.copies.keys, xdata))
+    xdata = afr.unclean.shown(reply.xdata) if gfid == ROOT_GFID else reply.xdata
+    return LookedUp(reply.iatt, reply.postparent, without_own(afr.replicas.keys, xdata))
 
 
 # --- path-checked lookup ----------------------------------------------------------------------------------------------
@@ -705,7 +705,7 @@ async def hinted_lookup(afr: ReplicaSet, call: Call, way: PathHint) -> LookedUp:
     replica must be known to be good for every ancestor, and all must confirm the ancestor chain. Otherwise a replica
     that has missed a move would lead to the old location.
     """
-    known_readable, up = afr.copies.known_readable, afr.copies.up
+    known_readable, up = afr.replicas.known_readable, afr.replicas.up
     for place in way:
         if afr.strict_reads or known_readable(place.parent) != up:
             return await lookup_components(afr, call, way)

@@ -124,7 +124,7 @@ class JoinedListing:
         if [entry for entry in entries if entry.name.startswith(HIDDEN)]:
             hidden = await self._hidden_from(call, gfid)
             entries = [entry for entry in entries if not entry.name.startswith(hidden)]
-        if not afr.copies.may_hold_removed(gfid):
+        if not afr.replicas.may_hold_removed(gfid):
             return entries
         journal, visible = await self._read_journal(gfid), []
         for entry in entries:
@@ -138,8 +138,8 @@ class JoinedListing:
 
     async def _read_journal(self, gfid: Gfid) -> Journal:
         if self._journal is None:
-            copies = self.afr.copies
-            self._journal = await merged_journal(self.afr, copies.own_call(), gfid, copies.last_stale(gfid))
+            replicas = self.afr.replicas
+            self._journal = await merged_journal(self.afr, replicas.own_call(), gfid, replicas.last_stale(gfid))
         return self._journal
 
     async def _hidden_from(self, call: Call, gfid: Gfid) -> tuple[bytes, ...]:
@@ -149,16 +149,16 @@ class JoinedListing:
         it again.
         """
         if call.pid < 0:
-            found = await inspect(self.afr, self.afr.copies.own_call(), gfid)
+            found = await inspect(self.afr, self.afr.replicas.own_call(), gfid)
             if self.first in found.readable and not found.split:
                 return tuple(each for each in HIDDEN if each != PARKED_PREFIX)
         return HIDDEN
 
     async def _next(self, fd: Fd, offset: int, ask: Ask) -> Entries:
         afr = self.afr
-        others = afr.copies.known_readable(fd.gfid) or afr.copies.up
+        others = afr.replicas.known_readable(fd.gfid) or afr.replicas.up
         try:
-            return await afr.laggards.ask_one(self.first, lambda child: ask(child, offset), others)
+            return await afr.fencing.ask_one(self.first, lambda child: ask(child, offset), others)
         except OSError as error:
             if error.errno != errno.ENOTCONN or not await self._other_copy_has_the_rest(fd.gfid):
                 raise
@@ -170,10 +170,10 @@ class JoinedListing:
         A distributed volume with an offline brick lists what it has and then fails.
         """
         afr = self.afr
-        if self.first not in afr.choice.shared & afr.copies.up or afr.strict_reads or self._seen is None:
+        if self.first not in afr.choice.shared & afr.replicas.up or afr.strict_reads or self._seen is None:
             return False
         self.ask_others(gfid)
-        for child in sorted(await readable_copies(afr, afr.copies.own_call(), gfid) & self._asked.keys()):
+        for child in sorted(await readable_copies(afr, afr.replicas.own_call(), gfid) & self._asked.keys()):
             with suppress(OSError):
                 await self._asked[child]
                 return True
@@ -201,20 +201,20 @@ class JoinedListing:
 
     def _is_listing_trusted(self, child: int) -> bool:
         """Return whether a replica's entries count. An unclean one may have entries that were removed long ago."""
-        return child not in self.afr.suspects.children
+        return child not in self.afr.unclean.children
 
     def ask_others(self, gfid: Gfid) -> None:
         """Request the listings of the other replicas, unless that has been done."""
         afr = self.afr
-        for child in sorted(afr.copies.up - {self.first} - self._asked.keys()):
+        for child in sorted(afr.replicas.up - {self.first} - self._asked.keys()):
             if self._is_listing_trusted(child):
                 self._so_far[child] = []
-                names = entries_of(afr.children[child], afr.copies.own_call(), gfid, into=self._so_far[child])
+                names = entries_of(afr.children[child], afr.replicas.own_call(), gfid, into=self._so_far[child])
                 self._asked[child] = afr.tasks.start(names)
 
     async def _names_of_others(self, call: Call, gfid: Gfid) -> list[Entry]:
         """Return the entries that only other replicas have. Replicas that lack entries are blamed for the next heal."""
-        afr, internal = self.afr, self.afr.copies.own_call()
+        afr, internal = self.afr, self.afr.replicas.own_call()
         self.ask_others(gfid)
         if self._seen is None:
             self._seen = {entry.name for entry in await entries_of(afr.children[self.first], internal, gfid)}
@@ -225,9 +225,9 @@ class JoinedListing:
                 entries = {entry.name: entry for entry in await coming}
                 lacking = self._seen - entries.keys()
             except OSError:  # its other entries are listed next time, if it replies then
-                listed = self._so_far[child] if child in afr.choice.shared & afr.copies.up else ()
+                listed = self._so_far[child] if child in afr.choice.shared & afr.replicas.up else ()
                 entries, lacking = {entry.name: entry for entry in listed}, set()
-            if lacking and child in afr.copies.last_readable(gfid):  # a blamed replica is already pending
+            if lacking and child in afr.replicas.last_readable(gfid):  # a blamed replica is already pending
                 differ[self.first] = min(lacking)
             for name, entry in entries.items():
                 if name not in self._seen and not name.startswith(HIDDEN):
@@ -244,11 +244,11 @@ class JoinedListing:
     async def _not_removed(self, call: Call, gfid: Gfid, found: dict[bytes, tuple[int, Entry]]) -> dict[bytes, Entry]:
         """Return the entries in `found` that exist: all, if the directory has no entry counters."""
         afr = self.afr
-        parent = await inspect(afr, afr.copies.own_call(), gfid)
+        parent = await inspect(afr, afr.replicas.own_call(), gfid)
         if not any(copy.record.has_counters(Kind.ENTRY) for copy in parent.copies.values()):
             return {name: entry for name, (_, entry) in found.items()}
         self._journal = None  # it must not be older than the listings
-        directory, journal = reader_view(afr, gfid, parent, afr.copies.up), await self._read_journal(gfid)
+        directory, journal = reader_view(afr, gfid, parent, afr.replicas.up), await self._read_journal(gfid)
         existing = {}
         for name, (child, entry) in found.items():
             is_safe = entry.kind == FILE and DirEntry(directory, name, {}, journal.get(name, {})).is_safe(child)
@@ -284,37 +284,37 @@ async def compare_listed(
     counters if there may be such objects.
     """
     afr, first = listing.afr, listing.first
-    copies = afr.copies
+    replicas = afr.replicas
     listing.has_marks = True
-    unknown = {each.name: each.gfid for each in entries if each.gfid and not copies.known_readable(each.gfid)}
+    unknown = {each.name: each.gfid for each in entries if each.gfid and not replicas.known_readable(each.gfid)}
     listing.learns = bool(unknown)
     if not (unknown or afr.is_alone) or not entries:
         return
-    generation, moment, up = copies.generation, copies.moment, frozenset(copies.up)
-    others = [copies.children[child] for child in sorted(up - {first})]
+    generation, moment, up = replicas.generation, replicas.moment, frozenset(replicas.up)
+    others = [replicas.children[child] for child in sorted(up - {first})]
     by_name = {entry.name: entry for entry in entries}
     found: dict[Gfid, dict[int, Copy]] = {gfid: {} for gfid in unknown.values()}
 
     def learn(child: int, entry: Entry, iatt: Iatt) -> None:
         gfid = unknown.get(entry.name)
         if gfid is not None and iatt.gfid == gfid:
-            found[gfid][child] = Copy(iatt, Changelog.read(copies.keys, entry.xdata))
+            found[gfid][child] = Copy(iatt, Changelog.read(replicas.keys, entry.xdata))
 
-    for outcome in await afr.laggards.gather(wind(others, Translator.readdirp, call, fd, size, offset), up):
+    for outcome in await afr.fencing.gather(wind(others, Translator.readdirp, call, fd, size, offset), up):
         if outcome.value is None:
             continue
         if outcome.value.end and not offset:
-            listing.store_listing(copies.index[outcome.child], outcome.value.entries)
+            listing.store_listing(replicas.index[outcome.child], outcome.value.entries)
         listed = {(other.name, other.gfid) for other in outcome.value.entries}
         unlisted = [each for each in entries if (each.name, each.gfid) not in listed and each.iatt is not None]
         await _doubt_moved(afr, outcome.child, fd.gfid, unlisted)
         for other in outcome.value.entries:
             entry = by_name.get(other.name)
             if entry is not None and entry.iatt is not None and other.iatt is not None:
-                child = copies.index[outcome.child]
+                child = replicas.index[outcome.child]
                 if alike(entry.iatt, other.iatt):
                     learn(child, other, other.iatt)
-                elif child in copies.known_readable(entry.iatt.gfid):
+                elif child in replicas.known_readable(entry.iatt.gfid):
                     entry.iatt = None
     for entry in entries:
         if entry.iatt is not None:
@@ -323,7 +323,7 @@ async def compare_listed(
         if listed_by.keys() == up:
             inspection = inspection_of(afr, gfid, generation, moment, listed_by)
             if inspection.readable == up:
-                copies.inodes[gfid].learn(inspection)
+                replicas.inodes[gfid].learn(inspection)
 
 
 async def _doubt_moved(afr: ReplicaSet, child: Translator, parent: Gfid, entries: Sequence[Entry]) -> None:
@@ -334,7 +334,7 @@ async def _doubt_moved(afr: ReplicaSet, child: Translator, parent: Gfid, entries
     - directories that a good replica lacks here;
     - files that a local replica has only under another name.
     """
-    is_good = afr.copies.index[child] in afr.copies.last_readable(parent)
+    is_good = afr.replicas.index[child] in afr.replicas.last_readable(parent)
     directories = [entry for entry in entries if entry.kind == DIRECTORY and is_good]
     files = [entry for entry in entries if entry.kind != DIRECTORY and afr.is_alone]
     by_gfid = await _looked_up(afr, child, [Loc(entry.gfid or NULL_GFID) for entry in files])
@@ -348,5 +348,5 @@ async def _doubt_moved(afr: ReplicaSet, child: Translator, parent: Gfid, entries
 async def _looked_up(afr: ReplicaSet, child: Translator, locs: Sequence[Loc]) -> Sequence[Outcome[LookedUp]]:
     answers = Answers[LookedUp]()
     for loc in locs:
-        answers.wind((child,), Translator.lookup, afr.copies.own_call(), loc)
-    return await afr.laggards.gather(answers, afr.copies.up) if locs else ()
+        answers.wind((child,), Translator.lookup, afr.replicas.own_call(), loc)
+    return await afr.fencing.gather(answers, afr.replicas.up) if locs else ()

@@ -26,7 +26,7 @@ from volgraph.graph._attrs import define, field, frozen
 from volgraph.graph.xdata import MOVED_BY_FSCK
 from volgraph.translators.common.missed_changes import LACKED, NOTHING, UNKNOWN, PreImage
 
-from ..changelog import NOBODY, Journal, Kind
+from ..changelog import NO_REPLICAS, Journal, Kind
 from ..listing import PARKED_PREFIX, parked_name
 from ..quorum import Copy, Quorum, conflict, standing
 from .policy import Undecided
@@ -152,18 +152,18 @@ class Directory:
     sources: frozenset[int]
     """The members that are not blamed for entries. If all are blamed, each lacks something, and all are sources."""
     quorum: Quorum
-    journaled: frozenset[int] = NOBODY
+    journaled: frozenset[int] = NO_REPLICAS
     """The replicas about which the journal has entries. For a source, it is enough that it may have some."""
     in_doubt: bool = False
     """True if a change has an unknown outcome, so that even the sources may differ."""
-    dirty: frozenset[int] = NOBODY
+    dirty: frozenset[int] = NO_REPLICAS
     """The replicas that carry the pre-op of an entry operation."""
-    lacking: frozenset[int] = NOBODY
+    lacking: frozenset[int] = NO_REPLICAS
     """The members that lack the directory itself. A heal creates it there before it judges the entries."""
-    resyncing: frozenset[int] = NOBODY
-    unclean: frozenset[int] = NOBODY
+    resyncing: frozenset[int] = NO_REPLICAS
+    unclean: frozenset[int] = NO_REPLICAS
     """The replicas, other than sources, that have lost power."""
-    silent: frozenset[int] = NOBODY
+    silent: frozenset[int] = NO_REPLICAS
     """The unclean replicas whose entries here prove nothing (see `UncleanReplicas.silent`)."""
     has_servers: bool = False
     below_unify: bool = False
@@ -176,7 +176,7 @@ class Directory:
         If the client died then, the operation is in no journal. The server may have executed a rename that the others
         did not, or vice versa. On local disks an out-of-band rename is the more likely cause of such a name.
         """
-        return self.dirty - self.sources if self.has_servers else NOBODY
+        return self.dirty - self.sources if self.has_servers else NO_REPLICAS
 
     def is_fully_journaled(self, child: int) -> bool:
         """Return whether the journal lists every change that the replica has missed here.
@@ -610,11 +610,11 @@ class Selection:
     stale: Mapping[int, Rule] = field(factory=dict)
     rule: Rule | None = None
     """`IN_DOUBT` or `PRESUMED_REMOVED`, if that rule has selected the versions."""
-    good: frozenset[int] = NOBODY
+    good: frozenset[int] = NO_REPLICAS
     """The replicas among the `versions` that have missed no change of this name, if there are any."""
-    competitors: frozenset[int] = NOBODY
+    competitors: frozenset[int] = NO_REPLICAS
     """The replicas that hold a competing version."""
-    superseded: frozenset[int] = NOBODY
+    superseded: frozenset[int] = NO_REPLICAS
     """The replicas whose objects lose whether they are stale or not, so that this has not been checked."""
 
 
@@ -632,7 +632,7 @@ def select_versions(entry: DirEntry) -> Judging[Selection]:
     rest = entry.objects.keys() - stale.keys() - superseded
     if not any(child in directory.sources and not entry.has_missed(child) for child in rest):
         stale |= yield from _stale_among(entry, superseded)
-        rest, superseded = entry.objects.keys() - stale.keys(), NOBODY
+        rest, superseded = entry.objects.keys() - stale.keys(), NO_REPLICAS
 
     if rest and (yield from _are_presumed_removed(entry, rest)):
         return Selection({}, stale, Rule.PRESUMED_REMOVED)
@@ -688,7 +688,7 @@ def competing_versions(entry: DirEntry) -> Judging[frozenset[int]]:
     """
     directory, found = entry.directory, set[int]()
     if directory.quorum.overlaps or directory.below_unify:
-        return NOBODY
+        return NO_REPLICAS
     for child, iatt in sorted(entry.objects.items()):
         others = entry.objects.keys() - entry.holders(iatt)
         if not others or child in directory.resyncing or not entry.has_missed(child):

@@ -77,7 +77,7 @@ async def states_of(healing: HealContext) -> Mapping[int, BaselineState]:
 
     The result is empty if a replica is missing or a brick does not support baselines.
     """
-    if not healing.run.baselines_supported or healing.away or healing.afr.copies.left_out:
+    if not healing.run.baselines_supported or healing.away or healing.afr.replicas.left_out:
         return {}
     answers = await healing.on_each(healing.copies, Translator.getxattr, healing.call, healing.loc, BASELINE_KEY)
     if any(outcome.errno in (errno.ENODATA, errno.EOPNOTSUPP) for outcome in answers.values()):
@@ -139,7 +139,7 @@ async def _trusted_states(healing: HealContext) -> Mapping[int, BaselineState]:
 
     What such a replica holds may be an older state rather than an edit.
     """
-    return {} if healing.afr.copies.unfilled or healing.afr.suspects.children else await states_of(healing)
+    return {} if healing.afr.replicas.resyncing or healing.afr.unclean.children else await states_of(healing)
 
 
 def _fits(state: BaselineState) -> bool:
@@ -273,7 +273,7 @@ async def examine_contents(healing: HealContext, quick: bool = False) -> None:
     iatts = {child: copy.iatt for child, copy in healing.copies.items()}
     if len(iatts) < 2 or healing.marked(Kind.DATA):
         return
-    is_new = healing.gfid in healing.afr.copies.saved_anew
+    is_new = healing.gfid in healing.afr.replicas.saved_anew
     if quick and _seem_alike(iatts) and (not is_new or await _seem_copied(healing, iatts)):
         if is_new and healing.size > 2 * END_BYTES:
             await healing.store(flag(healing.keys.unverified), iatts)
@@ -305,7 +305,7 @@ async def examine_contents(healing: HealContext, quick: bool = False) -> None:
         await _blame(healing, right, iatts.keys() - right, ours(healing.gfid))
     else:
         await mark_conflict(healing)
-    healing.afr.copies.ask_again(healing.gfid)
+    healing.afr.replicas.ask_again(healing.gfid)
 
 
 async def mark_verified(healing: HealContext) -> None:
@@ -313,7 +313,7 @@ async def mark_verified(healing: HealContext) -> None:
     for child, copy in sorted(healing.found.items()) if not healing.away else ():
         if any(copy.record.unverified):
             await healing.store(clear({healing.keys.unverified: copy.record.unverified}), [child])
-            healing.afr.copies.unverified.pop(healing.gfid, None)
+            healing.afr.replicas.unverified.pop(healing.gfid, None)
 
 
 async def contents_seem_alike(healing: HealContext) -> bool:
@@ -374,7 +374,7 @@ async def _blame(healing: HealContext, good: Collection[int], others: Collection
     """
     await healing.store(healing.keys.blame(others, [Kind.DATA], {CONTENTS: pre_image}), good)
     await healing.refresh()
-    healing.afr.copies.missed(healing.gfid, others)
+    healing.afr.replicas.missed(healing.gfid, others)
 
 
 def was_changed_by_others(healing: HealContext) -> bool:
@@ -383,7 +383,7 @@ def was_changed_by_others(healing: HealContext) -> bool:
     The other clients of that replica leave no changelog counters.
     """
     files = {child: copy.iatt for child, copy in healing.copies.items() if copy.iatt.is_file}
-    return not healing.afr.choice.shared.isdisjoint(files) and not healing.stand_ins and not _seem_alike(files)
+    return not healing.afr.choice.shared.isdisjoint(files) and not healing.file_arbiters and not _seem_alike(files)
 
 
 def may_hide_an_edit(healing: HealContext) -> bool:
@@ -391,7 +391,7 @@ def may_hide_an_edit(healing: HealContext) -> bool:
 
     It may have been edited out of band. The heal would reset its mtime, and nothing would reveal the edit any more.
     """
-    if healing.stand_ins or healing.marked(Kind.DATA):
+    if healing.file_arbiters or healing.marked(Kind.DATA):
         return False
     times = {child: copy.iatt.mtime_ns for child, copy in healing.found.items() if copy.iatt.is_file}
     behind = lacking(healing.found)
@@ -434,7 +434,7 @@ async def mark_conflict(healing: HealContext) -> None:
     for child in sorted(healing.copies):
         await blame_contents(healing.afr, healing.call, healing.gfid, child, healing.copies, [Kind.DATA])
     await healing.refresh()
-    healing.afr.copies.missed(healing.gfid, healing.copies)
+    healing.afr.replicas.missed(healing.gfid, healing.copies)
 
 
 async def seem_alike(healing: HealContext, kind: Kind) -> bool:
@@ -452,7 +452,7 @@ def _attributes_seem_alike(healing: HealContext) -> bool:
 
 
 def _has_time_of_writes(healing: HealContext, child: int) -> bool:
-    return healing.copies[child].iatt.is_file and child not in healing.stand_ins
+    return healing.copies[child].iatt.is_file and child not in healing.file_arbiters
 
 
 async def examine_target(healing: HealContext, found: Callable[[Gfid], None]) -> None:
@@ -468,7 +468,7 @@ async def examine_target(healing: HealContext, found: Callable[[Gfid], None]) ->
     target_on = dict(zip(copies, found_targets, strict=True))
     if len(set(found_targets)) > 1:
         groups = [frozenset(c for c in copies if target_on[c] == target) for target in dict.fromkeys(found_targets)]
-        complete = healing.copies.keys() - healing.afr.copies.unfilled
+        complete = healing.copies.keys() - healing.afr.replicas.resyncing
         agreed = next((group for group in groups if complete and complete <= group), None)
         right = agreed or choose(healing, groups, "the copies have different targets")
         for child in sorted(healing.copies.keys() - right):
@@ -498,7 +498,7 @@ async def examine_attributes(healing: HealContext) -> None:
         )
         await healing.blame(Kind.METADATA, right, copies.keys() - right)
         return
-    times = {child: copy.iatt.mtime_ns for child, copy in copies.items() if child not in healing.stand_ins}
+    times = {child: copy.iatt.mtime_ns for child, copy in copies.items() if child not in healing.file_arbiters}
     if copies[min(copies)].iatt.is_file and times and max(times.values()) - min(times.values()) > SAME_TIME_NS:
         older = NewAttributes(mtime_ns=min(times.values()))
         newer = [child for child, time in times.items() if time > min(times.values())]
@@ -510,7 +510,7 @@ def _with_all_translator_xattrs(healing: HealContext, groups: Sequence[frozenset
     """Return the group from which the others differ only by lacking translator xattrs, or None."""
     seen = {child: CopyAttributes(copy.iatt, healing.xattrs[child]) for child, copy in healing.copies.items()}
     firsts = [seen[min(group)] for group in groups]
-    return next((group for group in groups if has_all(healing.afr.copies.keys, seen[min(group)], firsts)), None)
+    return next((group for group in groups if has_all(healing.afr.replicas.keys, seen[min(group)], firsts)), None)
 
 
 async def _changed_access(healing: HealContext) -> frozenset[int] | None:
@@ -554,7 +554,7 @@ def latest_of_equal_directories(healing: HealContext) -> frozenset[int] | None:
     if healing.away or healing.right or not copies[min(copies)].iatt.is_dir:
         return None
     first, *others = (CopyAttributes(copy.iatt, healing.xattrs[child]) for child, copy in copies.items())
-    if not all(differ_only_in_afr_keys(healing.afr.copies.keys, first, other) for other in others):
+    if not all(differ_only_in_afr_keys(healing.afr.replicas.keys, first, other) for other in others):
         return None
     return frozenset((max(sorted(copies), key=lambda child: copies[child].iatt.mtime_ns),))
 
@@ -590,7 +590,7 @@ def _other_difference(healing: HealContext, one: int, two: int) -> str:
     first, second = healing.name(one), healing.name(two)
     if device(a) != device(b):
         return f"the device number differs on {first} and {second}"
-    return difference_of_xattrs(healing.afr.copies.keys, first, healing.xattrs[one], second, healing.xattrs[two])
+    return difference_of_xattrs(healing.afr.replicas.keys, first, healing.xattrs[one], second, healing.xattrs[two])
 
 
 # --- counters restored from a backup ----------------------------------------------------------------------------------
@@ -606,7 +606,7 @@ async def detect_restored_counters(healing: HealContext, quick: bool = False) ->
     entry. The file must be locked. With `quick`, a caller is waiting, so a large file is not read.
     """
     afr, copies = healing.afr, healing.copies
-    later = later_than_accusers(copies) - afr.copies.unfilled - afr.choice.shared
+    later = later_than_accusers(copies) - afr.replicas.resyncing - afr.choice.shared
     if not later:
         return
     journal = (await merged_journal(afr, healing.call, healing.gfid)).get(CONTENTS, {})

@@ -30,8 +30,8 @@ def directory_state(afr: ReplicaSet, gfid: Gfid, copies: Mapping[int, Copy], mem
 
     A resyncing replica is a source only as a last resort: it may have come with old entries for which it is not blamed.
     """
-    members, resyncing = frozenset(members), frozenset(afr.copies.unfilled)
-    blame = direction(afr.suspects.as_if_blamed(copies, Kind.ENTRY), Kind.ENTRY, afr.copies.quorum.majority)
+    members, resyncing = frozenset(members), frozenset(afr.replicas.resyncing)
+    blame = direction(afr.unclean.as_if_blamed(copies, Kind.ENTRY), Kind.ENTRY, afr.replicas.quorum.majority)
     unblamed = blame.sources & members
     sources = members if blame.split else unblamed - resyncing or unblamed
     unknown_outcomes = witnessed(copies, Kind.ENTRY)
@@ -39,13 +39,13 @@ def directory_state(afr: ReplicaSet, gfid: Gfid, copies: Mapping[int, Copy], mem
         gfid,
         members,
         sources,
-        afr.copies.quorum,
+        afr.replicas.quorum,
         in_doubt=not blame.split and any(unknown_outcomes[child] for child in sources),
         dirty=taking_part(copies),
         lacking=members - copies.keys(),
         resyncing=resyncing,
-        unclean=frozenset(afr.suspects.children) - sources,
-        silent=afr.suspects.silent(copies) - sources,
+        unclean=frozenset(afr.unclean.children) - sources,
+        silent=afr.unclean.silent(copies) - sources,
         has_servers=bool(afr.servers),
         below_unify=afr.below_a_unify,
     )
@@ -144,8 +144,8 @@ class Prober:
 
     def _child(self, number: int) -> Translator:
         """Return a child. Raises ENOTCONN if it is fenced, since nothing may be sent to it then."""
-        if number in self.afr.laggards.fenced:
-            raise fail(errno.ENOTCONN, self.afr.copies.name_of(number))
+        if number in self.afr.fencing.fenced:
+            raise fail(errno.ENOTCONN, self.afr.replicas.name_of(number))
         return self.afr.children[number]
 
     async def _gfid_at(self, child: int, loc: Loc) -> Gfid | None:
@@ -160,7 +160,7 @@ class Prober:
         for child, outcome in outcomes.items():
             if outcome.error is not None and outcome.errno not in ABSENT and child in self.directory.members:
                 raise outcome.error
-        return placing_copies(self.afr.copies.keys, outcomes)
+        return placing_copies(self.afr.replicas.keys, outcomes)
 
     async def _path(self, child: int, gfid: Gfid) -> bytes:
         try:
@@ -199,7 +199,7 @@ def reader_view(afr: ReplicaSet, gfid: Gfid, parent: Inspection, members: Collec
 async def read_entry(prober: Prober, name: bytes, objects: Objects) -> DirEntry:
     """Read the journal entries of one name in a `reader_view`."""
     afr, directory = prober.afr, prober.directory
-    missed = await pre_images_at(afr, prober.call, directory.gfid, name, afr.copies.last_stale(directory.gfid))
+    missed = await pre_images_at(afr, prober.call, directory.gfid, name, afr.replicas.last_stale(directory.gfid))
     entry = DirEntry(directory, name, objects, missed)
     directory.journaled = directory.journaled.union(entry.missed)
     if not entry.is_undisputed and objects.keys() - directory.sources - entry.missed.keys():
@@ -209,6 +209,6 @@ async def read_entry(prober: Prober, name: bytes, objects: Objects) -> DirEntry:
 
 async def has_competing_versions(afr: ReplicaSet, parent: Gfid, name: bytes, objects: Objects) -> bool:
     """Return whether `competing_versions` finds any among the objects at a name."""
-    call = afr.copies.own_call()
-    prober = Prober(afr, call, reader_view(afr, parent, await inspect(afr, call, parent), afr.copies.up))
+    call = afr.replicas.own_call()
+    prober = Prober(afr, call, reader_view(afr, parent, await inspect(afr, call, parent), afr.replicas.up))
     return bool(await prober.run(judge.competing_versions(await read_entry(prober, name, objects))))

@@ -54,7 +54,7 @@ class Change(Generic[R]):
     """Extra xdata requests, in addition to those of the call."""
 
     generation: int = field(init=False)
-    """The membership epoch (`Copies.generation`) when the fop was sent."""
+    """The membership epoch (`Replicas.generation`) when the fop was sent."""
     done_on: frozenset[int] = field(init=False, default=frozenset())
     blame: frozenset[int] = field(init=False, default=frozenset())
     """The replicas that missed the change."""
@@ -79,8 +79,8 @@ class Change(Generic[R]):
             about = self.transaction.marked[0].gfid
             if self.transaction.kind is ENTRY and isinstance(any_reply := self.any_reply, (Made, Renamed)):
                 about = any_reply.iatt.gfid
-            copies = self.transaction.afr.copies
-            eligible = self.done_on - copies.stand_ins(about) or self.done_on  # arbiters do not know the size
+            replicas = self.transaction.afr.replicas
+            eligible = self.done_on - replicas.file_arbiters(about) or self.done_on  # arbiters do not know the size
             self._reply = self._outcomes[self.transaction.afr.choice.of(eligible, about)].reply
         return self._reply
 
@@ -118,10 +118,10 @@ class Change(Generic[R]):
         Otherwise `judged` must be run.
         """
         transaction = self.transaction
-        self.generation = transaction.afr.copies.generation
+        self.generation = transaction.afr.replicas.generation
         live, every = transaction.live, transaction.afr.children
-        if transaction.stand_ins or self.behind:
-            live = live - transaction.stand_ins - self.behind
+        if transaction.file_arbiters or self.behind:
+            live = live - transaction.file_arbiters - self.behind
         nodes = every if len(live) == len(every) else [every[child] for child in sorted(live)]
         answers = self._answers = wind(nodes, self.fop, transaction.owned(self.call, self.asks), *self.args)
         return answers.flawless and self._done_everywhere(answers.outcomes)
@@ -134,7 +134,7 @@ class Change(Generic[R]):
         """Wait for the replies and evaluate them."""
         answers, transaction = self._answers, self.transaction
         if answers.ready:
-            index = transaction.afr.copies.index
+            index = transaction.afr.replicas.index
             outcomes = {index[outcome.child]: outcome for outcome in answers.outcomes}
         else:
             outcomes = yield Phase("op", lambda: answers, before=transaction.witnesses)
@@ -173,7 +173,9 @@ class Change(Generic[R]):
             {child: exceptions.get(child, pre_image) for child in sorted(self.missed_by)},
             self.transaction.queued,
         )
-        queued[gfid] = queued.get(gfid, Update()) | self.transaction.afr.copies.keys.journal_entries({name: held}, held)
+        queued[gfid] = queued.get(gfid, Update()) | self.transaction.afr.replicas.keys.journal_entries(
+            {name: held}, held
+        )
 
     def _outcome_unknown_on(self) -> list[int]:
         """Return the blamed replicas whose outcome is unknown, which may have applied the change anyway."""
@@ -184,15 +186,15 @@ class Change(Generic[R]):
     def _done_everywhere(self, outcomes: Sequence[Outcome[R]]) -> bool:
         """Return whether no replica is missing or blamed and all had the same result, and if so record the success."""
         transaction = self.transaction
-        copies = transaction.afr.copies
-        missing = len(copies.keys.pending) - len(outcomes) - len(transaction.stand_ins)
+        replicas = transaction.afr.replicas
+        missing = len(replicas.keys.pending) - len(outcomes) - len(transaction.file_arbiters)
         if missing > 0 or transaction.blamed or not unanimous(outcomes):
             return False
-        if transaction.stand_ins and not copies.quorum.met(transaction.live):
+        if transaction.file_arbiters and not replicas.quorum.met(transaction.live):
             return False
         self._outcomes, self.done_on = outcomes, transaction.good_in_all or transaction.good
-        if transaction.stand_ins:
-            self._outcomes = {copies.index[outcome.child]: outcome for outcome in outcomes}
+        if transaction.file_arbiters:
+            self._outcomes = {replicas.index[outcome.child]: outcome for outcome in outcomes}
         return bool(self.done_on)
 
     def _judge(self, outcomes: Outcomes) -> Phases[None]:
@@ -202,8 +204,8 @@ class Change(Generic[R]):
             del outcomes[child]  # it missed another change while this one was in flight
         fail_short_writes(outcomes)
         fail_gfid_mismatches(outcomes, transaction.good, self.call.asked("gfid-req"))
-        quorum, stand_ins = transaction.afr.copies.quorum, transaction.stand_ins
-        verdict = judge(outcomes, transaction.good, quorum, transaction.witnesses, stand_ins)
+        quorum, file_arbiters = transaction.afr.replicas.quorum, transaction.file_arbiters
+        verdict = judge(outcomes, transaction.good, quorum, transaction.witnesses, file_arbiters)
         self.error = verdict.error
         if verdict.error is not None:
             if verdict.outcome_unknown:
@@ -212,7 +214,7 @@ class Change(Generic[R]):
             return
         succeeded = verdict.succeeded
         self._outcomes, self.done_on = outcomes, succeeded & transaction.good_in_all or succeeded & transaction.good
-        self.blame, self.missed_by = verdict.blame, verdict.blame | transaction.afr.copies.left_out
+        self.blame, self.missed_by = verdict.blame, verdict.blame | transaction.afr.replicas.left_out
         if self.blame:
             transaction.afr.outdated.missed(self._unaware(outcomes), self.done_on)
         if self.missed_by:
@@ -231,7 +233,7 @@ class Change(Generic[R]):
         """
         if self.transaction.kind is not DATA:
             return self.blame
-        up = self.transaction.afr.copies.up
+        up = self.transaction.afr.replicas.up
         replied = {child for child, outcome in outcomes.items() if child in up and outcome.errno != errno.ENOTCONN}
         self.transaction.refused_bytes |= self.blame & replied
         return self.blame - self.transaction.refused_bytes
@@ -247,7 +249,7 @@ class Change(Generic[R]):
             return
         if iatt.is_file:
             self.note(iatt.gfid, CONTENTS, NOTHING, dict.fromkeys(self._outcome_unknown_on(), ours(iatt.gfid)))
-        keys = self.transaction.afr.copies.keys
+        keys = self.transaction.afr.replicas.keys
         update = keys.blame(self.missed_by, contents_of(iatt))
         if self.done_on <= (arbiters := keys.requested_arbiters(self.call.xdata)):
             update |= keys.promote_arbiters(arbiters)  # no intended data replica has the file
@@ -260,7 +262,7 @@ class Change(Generic[R]):
         """
         iatt: Iatt = self.any_reply.iatt  # type: ignore[attr-defined]
         self.transaction.moved = Loc(iatt.gfid)
-        yield from self._mark(self.transaction.moved, self.transaction.afr.copies.keys.move_blame(self.missed_by))
+        yield from self._mark(self.transaction.moved, self.transaction.afr.replicas.keys.move_blame(self.missed_by))
 
     def _mark(self, target: Loc, update: Update) -> Phases[None]:
         """Update an object's counters on the replicas that applied the change, and drop any that fail."""
@@ -272,7 +274,7 @@ class Change(Generic[R]):
 async def run_single_change(change: Change[R]) -> Change[R]:
     """Run a change in a transaction of its own, and raise its error if it fails."""
     transaction = change.transaction
-    under_way = transaction.afr.copies.under_way
+    under_way = transaction.afr.replicas.under_way
     under_way.add(transaction)
     try:
         await transaction.run(_alone(change))
@@ -304,7 +306,7 @@ def plain_reply(transaction: Transaction, call: Call, generation: int, replies: 
     `generation` is the membership epoch in which the fop was sent.
     """
     afr, everywhere, first = transaction.afr, transaction.good_in_all, replies[0]
-    copies = afr.copies
+    replicas = afr.replicas
     if type(first) is Removed:
         chosen = afr.choice.of(everywhere, transaction.gfids[0]) if call.attributes else 0  # else all are identical
         return without_pre_images(call, replies[chosen])
@@ -313,11 +315,11 @@ def plain_reply(transaction: Transaction, call: Call, generation: int, replies: 
         if reply.iatt.gfid != gfid:
             return None
     if type(first) is not Made:  # a replica that missed a write would report stale attributes after a rename
-        is_good = copies.known_readable(gfid) == everywhere
+        is_good = replicas.known_readable(gfid) == everywhere
         return without_pre_images(call, replies[afr.choice.of(everywhere, gfid)]) if is_good else None
-    if gfid != call.asked("gfid-req") or copies.keys.arbiters or copies.keys.requested_arbiters(call.xdata):
+    if gfid != call.asked("gfid-req") or replicas.keys.arbiters or replicas.keys.requested_arbiters(call.xdata):
         return None
-    state = copies.inodes[gfid]
+    state = replicas.inodes[gfid]
     if state.changed_at > transaction.began:
         return None
     state.generation, state.readable = generation, everywhere

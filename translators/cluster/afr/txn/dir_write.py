@@ -53,7 +53,7 @@ from volgraph.translators.common.missed_changes import (
     unpack,
 )
 
-from ..changelog import NOBODY, Keys, Kind
+from ..changelog import NO_REPLICAS, Keys, Kind
 from ..journal import merged_journal, pre_images_at
 from ..locks.internal import EntryLock
 from ..read.inode_read import read
@@ -77,16 +77,16 @@ async def would_lose_last_name(afr: ReplicaSet, call: Call, directory: Gfid, gfi
 
     The result is empty if the unlink needs one of them for a quorum, or as the directory's only good copy.
     """
-    copies, state = afr.copies, afr.copies.inodes[gfid]
-    outcomes = await afr.laggards.fan_out(Translator.stat, copies.own_call(), Loc(gfid))
-    names = {copies.index[each.child]: each.value.iatt.nlink for each in outcomes if each.value is not None}
+    replicas, state = afr.replicas, afr.replicas.inodes[gfid]
+    outcomes = await afr.fencing.fan_out(Translator.stat, replicas.own_call(), Loc(gfid))
+    names = {replicas.index[each.child]: each.value.iatt.nlink for each in outcomes if each.value is not None}
     if len(names) == len(afr.children) and len(set(names.values())) == 1:
-        state.missed_link = NOBODY  # a heal has created the link
+        state.missed_link = NO_REPLICAS  # a heal has created the link
     losing = frozenset(child for child in state.missed_link if names.get(child) == 1)
-    others = copies.up - losing
-    if not losing or max(names.values()) == 1 or not copies.quorum.met(others):
-        return NOBODY
-    return NOBODY if others.isdisjoint(await readable_for(afr, call, Loc(directory))) else losing
+    others = replicas.up - losing
+    if not losing or max(names.values()) == 1 or not replicas.quorum.met(others):
+        return NO_REPLICAS
+    return NO_REPLICAS if others.isdisjoint(await readable_for(afr, call, Loc(directory))) else losing
 
 
 # --- entry operations -------------------------------------------------------------------------------------------------
@@ -125,7 +125,7 @@ class NameChange(Change[R]):
         """Also includes replicas that missed entries in the directory to be removed, which may be empty only there."""
         behind = self.transaction.behind
         for gfid in self.removed:
-            good = self.transaction.afr.copies.last_readable(gfid) - behind
+            good = self.transaction.afr.replicas.last_readable(gfid) - behind
             if good & self.transaction.live:
                 behind |= self.transaction.live - good
         return behind
@@ -144,7 +144,7 @@ class NameChange(Change[R]):
         transaction = self.transaction
 
         def ask(place: Loc, to: Answers[Any], nodes: Sequence[Translator]) -> None:
-            to.wind(nodes, Translator.lookup, transaction.afr.copies.own_call(), place)
+            to.wind(nodes, Translator.lookup, transaction.afr.replicas.own_call(), place)
 
         for place in [Loc(parent=loc.parent, name=loc.name) for loc in self.touched]:
             if disagree((yield transaction.phase("look", transaction.good & transaction.live, partial(ask, place)))):
@@ -175,13 +175,13 @@ class NameChange(Change[R]):
         done: list[Any] = [outcome.reply for outcome in outcomes.values() if outcome.ok]
         if done and self.makes_object and done[0].iatt.gfid != self.call.asked("gfid-req"):
             return {}
-        copies = self.transaction.afr.copies
+        replicas = self.transaction.afr.replicas
         if pre_images := _reported_pre_images(
-            copies.keys, {child: each.reply for child, each in outcomes.items() if each.ok}
+            replicas.keys, {child: each.reply for child, each in outcomes.items() if each.ok}
         ):
             gone = pre_images.get(GONE, {}).get("", NOTHING).gfid
             if gone != NULL_GFID:  # they may have it under another name
-                copies.inodes[gone].missed_removal |= frozenset(behind)
+                replicas.inodes[gone].missed_removal |= frozenset(behind)
             moved = done[0].iatt.gfid if isinstance(done[0], Renamed) else None
             self.asks = {PRE_IMAGE_KEY: expecting(gone, moved)}
         if self.fop is Translator.create:
@@ -224,9 +224,9 @@ class NameChange(Change[R]):
         done: Any = self.any_reply
         if self.makes_object and not self.object_is_new:
             return  # `create` opened an existing file, so no entry changed
-        keys, pre_images = self.transaction.afr.copies.keys, self._pre_images_from(self._done_anywhere())
+        keys, pre_images = self.transaction.afr.replicas.keys, self._pre_images_from(self._done_anywhere())
         if (gone := pre_images.get(GONE, {}).get("")) is not None:
-            self.transaction.afr.copies.inodes[gone.gfid].missed_removal |= self.blame
+            self.transaction.afr.replicas.inodes[gone.gfid].missed_removal |= self.blame
         for loc, which in zip(self.touched, (MOVED, GONE) if isinstance(done, Renamed) else (GONE,), strict=True):
             reported = self._with_arbiters(which, pre_images.get(which, {}))
             otherwise = NOTHING if pre_images or isinstance(done, Made) else UNKNOWN
@@ -240,17 +240,17 @@ class NameChange(Change[R]):
 
     def _pre_images_from(self, children: Iterable[int]) -> dict[bytes, dict[str, PreImage]]:
         replies = {child: self.outcome_on(child).reply for child in children}
-        return _reported_pre_images(self.transaction.afr.copies.keys, replies)
+        return _reported_pre_images(self.transaction.afr.replicas.keys, replies)
 
     def _with_arbiters(self, which: bytes, reported: Mapping[str, PreImage]) -> Mapping[str, PreImage]:
         """Adjust the pre-images of a file that has arbiters: its size must come from the data replicas."""
-        copies = self.transaction.afr.copies
-        stand_ins = copies.stand_ins(reported[""].gfid) if "" in reported else NOBODY
-        if not stand_ins:
+        replicas = self.transaction.afr.replicas
+        file_arbiters = replicas.file_arbiters(reported[""].gfid) if "" in reported else NO_REPLICAS
+        if not file_arbiters:
             return reported
-        gfid, holders = reported[""].gfid, self._done_anywhere() - stand_ins
+        gfid, holders = reported[""].gfid, self._done_anywhere() - file_arbiters
         reported = self._pre_images_from(holders).get(which, {})
-        without_bytes = {copies.keys.tag(child): empty(gfid) for child in stand_ins}
+        without_bytes = {replicas.keys.tag(child): empty(gfid) for child in file_arbiters}
         return {"": ours(gfid), **reported, **without_bytes}
 
 
@@ -293,7 +293,7 @@ def _is_stale(error: OSError) -> bool:
 
 def _may_be_unseen(afr: ReplicaSet, replaced: Iatt, seen: Gfid) -> bool:
     """Return whether a replica may hold a version that the caller has not seen. The lookup may have found an edit."""
-    return replaced.gfid != seen or not afr.copies.all_good(replaced.gfid)
+    return replaced.gfid != seen or not afr.replicas.all_good(replaced.gfid)
 
 
 @define(eq=False)
@@ -329,13 +329,13 @@ class EntryWriter:
     async def link(self, call: Call, old: Loc, new: Loc) -> Made:
         done = await self.change((new,), None, None, Translator.link, call, old, new)
         if done.blame:
-            self._afr.copies.inodes[old.gfid].missed_link |= done.blame
+            self._afr.replicas.inodes[old.gfid].missed_link |= done.blame
         return await self.reply_for_existing(call, done)
 
     async def unlink(self, call: Call, loc: Loc, gfid: Gfid, xflags: int) -> Removed:
         """Remove an entry. `gfid` is the object at the name, if known."""
         afr = self._afr
-        seen, state = expected_by(call) or expecting(loc.gfid), afr.copies.inodes.known(gfid)
+        seen, state = expected_by(call) or expecting(loc.gfid), afr.replicas.inodes.known(gfid)
         if (
             state is not None
             and state.missed_link
@@ -355,7 +355,7 @@ class EntryWriter:
         """
         there = Loc(done.any_reply.iatt.gfid)
         try:
-            good = self._afr.copies.known_readable(there.gfid) or await readable_for(self._afr, call, there)
+            good = self._afr.replicas.known_readable(there.gfid) or await readable_for(self._afr, call, there)
             if done.done_on & good:
                 done.reply_from(good)
                 return done.reply
@@ -381,7 +381,7 @@ class EntryWriter:
         shared = self._transactions.try_join_idle(directory) if touched[-1].parent == directory else None
         if shared is None:
             return self.change(touched, None, seen, fop, call, *args)
-        asks, generation = None if seen is None else {PRE_IMAGE_KEY: seen}, afr.copies.generation
+        asks, generation = None if seen is None else {PRE_IMAGE_KEY: seen}, afr.replicas.generation
         replies = wind_fast(afr.children, fop.__name__, (shared.owned(call, asks), *args))
         try:
             reply: R | None = plain_reply(shared, call, generation, replies) if type(replies) is list else None
@@ -430,7 +430,7 @@ class EntryWriter:
         try:
             return await self._change(touched, emptied, seen, fop, call, args)
         except FileNotFoundError as error:
-            if seen is None or is_outcome_unknown(error) or self._afr.copies.all_good(touched[0].parent):
+            if seen is None or is_outcome_unknown(error) or self._afr.replicas.all_good(touched[0].parent):
                 raise
             if not await self._settle(touched[:1]):
                 raise
@@ -441,22 +441,22 @@ class EntryWriter:
 
         Otherwise that replica would refuse the operation, or a `create` would open the removed file.
         """
-        afr, copies = self._afr, self._afr.copies
-        if not copies.may_hold_removed(loc.parent) or not (stale := copies.last_stale(loc.parent)):
+        afr, replicas = self._afr, self._afr.replicas
+        if not replicas.may_hold_removed(loc.parent) or not (stale := replicas.last_stale(loc.parent)):
             return  # if all replicas are blamed, every touched name is healed anyway
-        outcomes = await look(afr, copies.own_call(), Loc(parent=loc.parent, name=loc.name))
+        outcomes = await look(afr, replicas.own_call(), Loc(parent=loc.parent, name=loc.name))
         if holders := [child for child, outcome in outcomes.items() if outcome.ok and child not in stale]:
-            missed = await pre_images_at(afr, copies.own_call(), loc.parent, loc.name, stale)
+            missed = await pre_images_at(afr, replicas.own_call(), loc.parent, loc.name, stale)
             if any(missed.get(child, LACKED) != LACKED for child in holders):
                 await afr.healer.settle_ancestors(loc.parent)
                 await self._settle([loc])
 
     async def _empty_directory(self, call: Call, gfid: Gfid) -> None:
         """Heal a directory that is about to be removed, if a good replica has removed entries, which listings hide."""
-        afr, copies = self._afr, self._afr.copies
-        if copies.may_hold_removed(gfid):
+        afr, replicas = self._afr, self._afr.replicas
+        if replicas.may_hold_removed(gfid):
             good = (await inspect(afr, call, gfid)).readable
-            journal = await merged_journal(afr, copies.own_call(), gfid, copies.last_stale(gfid))
+            journal = await merged_journal(afr, replicas.own_call(), gfid, replicas.last_stale(gfid))
             if any(missed.get(child, LACKED) != LACKED for missed in journal.values() for child in good):
                 await afr.healer.settle_ancestors(gfid)
                 await afr.healer.settle(gfid, b"")
@@ -484,9 +484,9 @@ class EntryWriter:
             if emptied is None:
                 shared = self._transactions.entered(directory, names) or await self._enter(call, Loc(directory), names)
                 settled_in = NO_EPOCH
-                while shared.needs_blamed_copy and settled_in != self._afr.copies.generation:
+                while shared.needs_blamed_copy and settled_in != self._afr.replicas.generation:
                     self._transactions.leave(shared, names)
-                    settled_in = self._afr.copies.generation
+                    settled_in = self._afr.replicas.generation
                     await self._settle(touched)
                     shared = await self._enter(call, Loc(directory), names)
                 if shared.in_doubt:
@@ -506,16 +506,16 @@ class EntryWriter:
 
     async def _know_and_settle(self, call: Call, touched: Sequence[Loc]) -> None:
         """Find the good copies of the directories, and heal the touched names where necessary."""
-        copies = self._afr.copies
+        replicas = self._afr.replicas
         while True:
-            generation = copies.generation
+            generation = replicas.generation
             for gfid in _marked(touched):
                 await readable_for(self._afr, call, Loc(gfid))
-            states = [(loc, copies.inodes[loc.parent]) for loc in touched]
-            unsettled = [loc for loc, state in states if state.split or not copies.quorum.met(state.readable)]
+            states = [(loc, replicas.inodes[loc.parent]) for loc in touched]
+            unsettled = [loc for loc, state in states if state.split or not replicas.quorum.met(state.readable)]
             await self._settle(unsettled)
             await self._make_one_copy_good_in_both(call, _marked(touched))
-            if generation == copies.generation:  # otherwise the membership changed meanwhile
+            if generation == replicas.generation:  # otherwise the membership changed meanwhile
                 return
 
     async def _make_one_copy_good_in_both(self, call: Call, directories: Sequence[Gfid]) -> None:
@@ -534,7 +534,7 @@ class EntryWriter:
         """
         healed = False
         for loc in touched:
-            outcomes = await look(self._afr, self._afr.copies.own_call(), Loc(parent=loc.parent, name=loc.name))
+            outcomes = await look(self._afr, self._afr.replicas.own_call(), Loc(parent=loc.parent, name=loc.name))
             if disagree(outcomes):
                 # A directory has only one location, so its other name must be healed with it.
                 is_dir = any(each.value is not None and each.value.iatt.is_dir for each in outcomes.values())
@@ -547,7 +547,7 @@ class EntryWriter:
         touched: Sequence[Loc],
         emptied: Loc | None,
         how: Sequence[Any],
-        without: frozenset[int] = NOBODY,
+        without: frozenset[int] = NO_REPLICAS,
         settled: bool = False,
     ) -> Change[Any]:
         """Apply an entry operation in a transaction of its own.
@@ -613,14 +613,14 @@ class EntryWriter:
         the replicas first.
         """
         afr, made = self._afr, done.reply
-        state = afr.copies.inodes[made.iatt.gfid]
+        state = afr.replicas.inodes[made.iatt.gfid]
         if made.iatt.gfid == done.call.asked("gfid-req") and state.changed_at <= done.transaction.began:
             state.generation, state.readable = done.generation, done.done_on
-            keys = afr.copies.keys
-            stand_ins = keys.arbiters | keys.requested_arbiters(done.call.xdata)
-            if stand_ins and made.iatt.is_file and not done.done_on <= stand_ins:
-                state.stand_ins, state.witnesses = stand_ins, stand_ins & done.done_on
-                state.readable -= stand_ins
+            keys = afr.replicas.keys
+            file_arbiters = keys.arbiters | keys.requested_arbiters(done.call.xdata)
+            if file_arbiters and made.iatt.is_file and not done.done_on <= file_arbiters:
+                state.file_arbiters, state.witnesses = file_arbiters, file_arbiters & done.done_on
+                state.readable -= file_arbiters
         else:
             if state.generation == NO_EPOCH and not state.readable:
                 # Used until the next inspection, which is impossible if the object loses its last name first.

@@ -52,7 +52,7 @@ class OpenTransaction(Transaction):
     closing: bool = field(init=False, default=False)
     """Whether further changes are barred from joining."""
     opened_at: int = field(init=False, default=0)
-    """The value of `Copies.moment` after the pre-op; 0 before it."""
+    """The value of `Replicas.moment` after the pre-op; 0 before it."""
     opened: ReplyFuture[None] = field(init=False, factory=ReplyFuture)
     """Settled when changes may join, or when the transaction has failed to begin."""
     over: ReplyFuture[None] = field(init=False, factory=ReplyFuture)
@@ -80,7 +80,7 @@ class OpenTransaction(Transaction):
         """Return whether the transaction is open and every replica is participating and good."""
         if self.closing or not self.opened_at:
             return False
-        return len(self.live) == len(self.good_in_all) == len(self.afr.copies.keys.pending)
+        return len(self.live) == len(self.good_in_all) == len(self.afr.replicas.keys.pending)
 
     def try_enter(self, claim: Claim) -> bool:
         """Acquire a claim without waiting. Return False, doing nothing, if it overlaps an earlier one."""
@@ -219,7 +219,7 @@ class OpenTransactions:
 
         Raise ENOTCONN if the transaction has lost its quorum. Any other error is stored in the change's `error`.
         """
-        if not self._afr.copies.quorum.met(transaction.live):
+        if not self._afr.replicas.quorum.met(transaction.live):
             self.leave(transaction, claim, closes)
             raise fail(errno.ENOTCONN, f"{self._afr.name}: quorum was lost")
         try:
@@ -313,8 +313,8 @@ class OpenTransactions:
             self._opened(transaction)
 
     def _opened(self, transaction: OpenTransaction) -> None:
-        self._afr.copies.moment += 1
-        transaction.opened_at = self._afr.copies.moment
+        self._afr.replicas.moment += 1
+        transaction.opened_at = self._afr.replicas.moment
         transaction.opened.resolve(None)
 
     def may_open(self, gfid: Gfid) -> bool:
@@ -357,7 +357,7 @@ class OpenTransactions:
     def remove_user(self, transaction: OpenTransaction, closes: bool = False) -> None:
         """Remove one user. After the last, end the transaction unless it may stay open for more changes."""
         transaction.users -= 1
-        if closes or transaction.outcome_unknown or not self._afr.copies.quorum.met(transaction.live):
+        if closes or transaction.outcome_unknown or not self._afr.replicas.quorum.met(transaction.live):
             transaction.closing = True
         if not transaction.users and (transaction.closing or not self._afr.post_op_delay):
             transaction.closing = True
@@ -532,7 +532,7 @@ class OpenTransactions:
     def has_dropped_replica(self, gfid: Gfid) -> bool:
         """Return whether the object's transaction has dropped an online replica, which refused an earlier change."""
         transaction = self._by_gfid.get(gfid)
-        return transaction is not None and not self._afr.copies.up <= transaction.live
+        return transaction is not None and not self._afr.replicas.up <= transaction.live
 
     def contended(self, gfid: Gfid, is_dir: bool) -> None:
         """Release an object's eager lock because another client wants it.

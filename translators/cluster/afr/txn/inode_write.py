@@ -118,7 +118,7 @@ class DataChange(Change[R]):
         replica whose reply was lost may hold either the old or the new state.
         """
         before: Iatt | None = getattr(self.any_reply, "pre", None)
-        only_suspects = self.done_on <= self.transaction.afr.suspects.children
+        only_suspects = self.done_on <= self.transaction.afr.unclean.children
         pre_image = UNKNOWN if before is None or only_suspects else PreImage.of(before)
         after: Iatt | None = getattr(self.any_reply, "post", None)
         changed = pre_image if after is None or pre_image == UNKNOWN else pre_image.or_changed_to(after)
@@ -226,12 +226,12 @@ class DataWriter:
         Without an fd a transaction serves only one change, because a file addressed by gfid alone may lose its last
         name at any time and then cannot be found on any replica.
         """
-        if target.gfid in self._afr.copies.parted:
+        if target.gfid in self._afr.replicas.parted:
             raise ReplicasDiffer(
                 f"{self._afr.name}: this file was renamed out of band on one replica; run volgraph heal first"
             )
         afr, transactions = self._afr, self._transactions
-        if target.gfid in afr.copies.unverified:
+        if target.gfid in afr.replicas.unverified:
             await afr.healer.compare(target.gfid)
         stays_open = afr.eager_lock and afr.post_op_delay and transactions.may_open(target.gfid)
         if stays_open and isinstance(target, Fd) and may_defer_lock(afr, target):
@@ -259,7 +259,7 @@ class DataWriter:
         if (
             not call.attributes
             and not transaction.blamed
-            and len(transaction.live) < len(self._afr.copies.keys.pending)
+            and len(transaction.live) < len(self._afr.replicas.keys.pending)
         ):
             # This is the first change that a replica misses, so its pre-image must be fetched for the journal.
             call = attrs.evolve(call, attributes=True)
@@ -275,7 +275,7 @@ class DataWriter:
             chosen = self._afr.choice.of(good, fd.gfid)
             good -= {chosen}
             try:
-                reply = await self._afr.laggards.ask_one(chosen, lambda child: child.fstat(transaction.call, fd), good)
+                reply = await self._afr.fencing.ask_one(chosen, lambda child: child.fstat(transaction.call, fd), good)
             except OSError as error:
                 last = error
             else:
@@ -295,13 +295,13 @@ class TimeChange(Change[R]):
     """
 
     def journal_missed(self) -> None:
-        gfid, copies = self.transaction.gfids[0], self.transaction.afr.copies
+        gfid, replicas = self.transaction.gfids[0], self.transaction.afr.replicas
         reply: Any = self.reply
         before, after = reply.pre, reply.post
         if before is None or after is None or before.is_dir:
             return
         exceptions = dict.fromkeys(self._outcome_unknown_on(), PreImage.of(before).or_changed_to(after))
-        exceptions |= dict.fromkeys(copies.stand_ins(gfid), empty(gfid))
+        exceptions |= dict.fromkeys(replicas.file_arbiters(gfid), empty(gfid))
         self.note(gfid, CONTENTS, PreImage.of(before), exceptions)
 
 
@@ -376,13 +376,13 @@ async def change_counters(
 
 
 async def _may_skip_transaction(afr: ReplicaSet, call: Call, target: Loc | Fd) -> bool:
-    copies = afr.copies
+    replicas = afr.replicas
     if not is_healthy(afr) or not afr.has_only_our_bricks:
         return False
     slot = target.slots.get(afr) if isinstance(target, Fd) else None
     if slot is not None and (slot.missing or slot.lost):
         return False
-    if not copies.last_readable(target.gfid):
+    if not replicas.last_readable(target.gfid):
         await readable_for(afr, call, target)
     return is_healthy(afr, [target.gfid])
 

@@ -54,7 +54,7 @@ from volgraph.graph.features import features_of, send_compound
 from volgraph.graph.xdata import BYPASS_KEY, MISSED_KEY
 from volgraph.translators.common.missed_changes import PreImage, page_of
 
-from ..changelog import NOBODY, Changelog, Kind, Update, flag
+from ..changelog import NO_REPLICAS, Changelog, Kind, Update, flag
 from ..journal import contents_pre_images
 from ..locks.internal import InodeLock, Lock
 from ..quorum import combined_error
@@ -69,9 +69,9 @@ def is_healthy(afr: ReplicaSet, gfids: Collection[Gfid] = ()) -> bool:
     All members are online, including any that the spec omits, and all were good at the last inspection. Stragglers are
     not fenced either, since that needs to know which phase is late.
     """
-    copies = afr.copies
-    is_complete = len(copies.up) == len(copies.keys.pending)
-    return is_complete and not afr.laggard_timeout and all(map(copies.last_all_good, gfids))
+    replicas = afr.replicas
+    is_complete = len(replicas.up) == len(replicas.keys.pending)
+    return is_complete and not afr.laggard_timeout and all(map(replicas.last_all_good, gfids))
 
 
 # --- compound calls ---------------------------------------------------------------------------------------------------
@@ -96,7 +96,7 @@ def accept_compound(afr: ReplicaSet, children: Collection[int]) -> bool:
 
 
 def may_use_compound(afr: ReplicaSet, gfids: Collection[Gfid]) -> bool:
-    return is_healthy(afr, gfids) and accept_compound(afr, afr.copies.up)
+    return is_healthy(afr, gfids) and accept_compound(afr, afr.replicas.up)
 
 
 def lock_and_pre_op(transaction: Transaction) -> Phases[Sequence[tuple[int, Mapping[str, bytes]]]]:
@@ -194,13 +194,13 @@ def check_stale_copies(
     `records` holds the changelogs of the partial copies, which show whether a heal created a copy after its pre-image
     was journaled.
     """
-    target, keys = transaction.marked[0], transaction.afr.copies.keys
+    target, keys = transaction.marked[0], transaction.afr.replicas.keys
     tags = {child: keys.tag(child) for child in behind}
     asking = transaction.call.with_xdata({MISSED_KEY: page_of(target.gfid)})
 
     def ask(to: Answers[Any], nodes: Sequence[Translator]) -> None:
         for node in nodes:
-            if transaction.afr.copies.index[node] not in tags:
+            if transaction.afr.replicas.index[node] not in tags:
                 to.wind([node], Translator.getxattr, asking, ROOT_LOC, MISSED_KEY)
             else:
                 transaction.ask_for_attributes(to, [node], target)
@@ -209,7 +209,7 @@ def check_stale_copies(
     _leave(transaction, {child: each for child, each in outcomes.items() if each.errno == errno.ENOTCONN}, behind)
     witnesses = {child for child, outcome in outcomes.items() if outcome.ok and child not in tags}
     held = contents_pre_images(outcomes[witness].reply for witness in sorted(witnesses))
-    holds = transaction.afr.suspects.holds
+    holds = transaction.afr.unclean.holds
     # A copy journaled as written by the volume was compared in an earlier transaction.
     compared = [child for child, tag in tags.items() if tag in held and not held[tag].is_ours and child in outcomes]
     iatts = {child: outcomes[child].reply.iatt for child in compared if outcomes[child].ok}
@@ -267,14 +267,14 @@ class Transaction:
     """
     steps: Steps = field(init=False)
     began: int = field(init=False)
-    """The value of `Copies.moment` when the transaction was created."""
+    """The value of `Replicas.moment` when the transaction was created."""
     live: set[int] = field(init=False)
     """The participating replicas: those that have not disconnected, failed a phase or missed a change."""
     good: frozenset[int] = field(init=False)
     """The replicas that are good for this kind of change."""
     good_in_all: frozenset[int] = field(init=False)
     """The good replicas that are not blamed for any kind of change, so their replies have correct attributes."""
-    behind: frozenset[int] = field(init=False, default=NOBODY)
+    behind: frozenset[int] = field(init=False, default=NO_REPLICAS)
     """For entry operations: participating replicas that are stale for this directory (docs/design/replication.md)."""
     blamed: frozenset[int] = field(init=False, default=frozenset())
     """The replicas that missed a successful change."""
@@ -300,7 +300,7 @@ class Transaction:
     """The (lock, replica) pairs that are held."""
     queued: dict[Gfid, Update] = field(init=False, factory=dict)
     """Queued journal entries, by the object that carries the blame. They are sent with that object's next xattrop."""
-    stand_ins: frozenset[int] = field(init=False, default=NOBODY)
+    file_arbiters: frozenset[int] = field(init=False, default=NO_REPLICAS)
     """For data changes: the file's arbiters. They get no writes but count towards the quorum."""
     pre_op_sent: Answers[Any] | None = field(init=False, default=None)
     """The pre-op replies, if the lock and pre-op were sent before `begin`."""
@@ -335,36 +335,36 @@ class Transaction:
         self.gfids = [target.gfid for target in self.marked]
         self._renew_lock_owner()
         self.steps = self.new_runner()
-        self.began = self.afr.copies.moment
-        self.live = set(self.afr.copies.up)
+        self.began = self.afr.replicas.moment
+        self.live = set(self.afr.replicas.up)
         self._unblamed = frozenset(self.live)
         for gfid in self.gfids:  # a replica that blames another may be down now, but the cache remembers
-            self._unblamed &= self.afr.copies.last_readable(gfid) or self._unblamed
-        self.good = self.good_in_all = self.afr.suspects.prefer_trusted(self._unblamed)
+            self._unblamed &= self.afr.replicas.last_readable(gfid) or self._unblamed
+        self.good = self.good_in_all = self.afr.unclean.prefer_trusted(self._unblamed)
         if len(self.locks) > 1:
             self.locks = sorted(self.locks, key=lambda lock: lock.order)
 
     def _renew_lock_owner(self) -> None:
         """Switch to a lock owner that no other transaction has used."""
-        self.call = Call(lk_owner=self.afr.copies.new_lock_owner(), attributes=False)
+        self.call = Call(lk_owner=self.afr.replicas.new_lock_owner(), attributes=False)
 
     def new_runner(self) -> Steps:
         """Return a new runner for phases of this transaction."""
         afr = self.afr
-        wait = afr.laggards.wait_policy(self._currently_good) if afr.laggard_timeout else None
-        return Steps(afr.copies.index, afr.tasks, afr.finishing, wait)
+        wait = afr.fencing.wait_policy(self._currently_good) if afr.laggard_timeout else None
+        return Steps(afr.replicas.index, afr.tasks, afr.finishing, wait)
 
     def _currently_good(self) -> frozenset[int]:
         """Return `good` without the replicas that have since missed a change of another kind."""
         good = self.good
         for gfid in self.gfids:
-            good = good & self.afr.copies.last_readable(gfid) or good
+            good = good & self.afr.replicas.last_readable(gfid) or good
         return good
 
     @property
     def needs_blamed_copy(self) -> bool:
         """For entry operations: whether every replica is blamed, or the good ones are not a quorum."""
-        return not self._unblamed or (bool(self.behind) and not self.afr.copies.quorum.met(self.good & self.live))
+        return not self._unblamed or (bool(self.behind) and not self.afr.replicas.quorum.met(self.good & self.live))
 
     @property
     def in_doubt(self) -> bool:
@@ -379,13 +379,13 @@ class Transaction:
     @property
     def has_unblamed_offline(self) -> bool:
         """For a transaction `in_doubt`: whether an offline server would count as a good replica when it returns."""
-        offline = set(range(len(self.afr.children))) - self.afr.copies.up if self.afr.servers else ()
+        offline = set(range(len(self.afr.children))) - self.afr.replicas.up if self.afr.servers else ()
         return any(not marks.pending[child][Kind.ENTRY] for marks in self._foreign_dirty.values() for child in offline)
 
     @property
     def witnesses(self) -> frozenset[int]:
         """The participating arbiters."""
-        return self.stand_ins & self.live
+        return self.file_arbiters & self.live
 
     def owned(self, call: Call, asks: Xdata | None = None) -> Call:
         """Return `call` with this transaction as lock owner and the xdata `asks` added.
@@ -413,7 +413,7 @@ class Transaction:
             yield from self.begin_compound()
         if not self.pre_op_done and not (yield from self._begin_step_by_step()):
             return False
-        if self._returned and (returned := (self._returned & self.live) - self.stand_ins):
+        if self._returned and (returned := (self._returned & self.live) - self.file_arbiters):
             yield from check_stale_copies(self, returned, self._incomplete)
             unflagged = (returned & self._lacking_bytes & self.live).difference(self._incomplete)
             if unflagged and self.kind is Kind.DATA and self.good & self.live:
@@ -471,14 +471,14 @@ class Transaction:
         """Try each lock on all replicas concurrently. On contention, release all and block for them in order."""
         for lock in self.locks:
             answers: Answers[Any] = Answers()
-            asked = sorted(self.live - self.afr.laggards.fences.keys())
-            lock.take(answers, self.afr.laggards.unfenced(asked), self.call, self.domain, False)
+            asked = sorted(self.live - self.afr.fencing.fences.keys())
+            lock.take(answers, self.afr.fencing.unfenced(asked), self.call, self.domain, False)
             if answers.flawless:
                 self.granted += [(lock, child) for child in asked]
                 continue
             outcomes = yield sent("lock", answers)
             failed = {child: outcome.errno for child, outcome in outcomes.items() if outcome.error is not None}
-            fenced = self.afr.laggards.fenced  # a fenced replica may still grant the lock
+            fenced = self.afr.fencing.fenced  # a fenced replica may still grant the lock
             self.granted += [(lock, child) for child in outcomes if child not in failed or child in fenced]
             busy = {child for child, code in failed.items() if code == errno.EAGAIN}
             if busy:
@@ -505,7 +505,7 @@ class Transaction:
             if lock is contended and child in busy:
                 phase.before |= set(free)
             outcomes = yield phase
-            if outcomes[child].ok or child in self.afr.laggards.fenced:
+            if outcomes[child].ok or child in self.afr.fencing.fenced:
                 self.granted.append((lock, child))
             self._drop_refusing(lock.target, outcomes)
 
@@ -541,13 +541,13 @@ class Transaction:
         for target in {target.gfid: target for target in absent.values()}.values():
             asked = self.live | {child for child in absent if absent[child].gfid == target.gfid}
             ask = partial(self.ask_for_attributes, target=target)
-            outcomes = yield self.phase("look", asked & self.afr.copies.up, ask)
+            outcomes = yield self.phase("look", asked & self.afr.replicas.up, ask)
             late |= {child for child, outcome in outcomes.items() if outcome.ok and child not in self.live}
             self._drop_stale({child: outcome for child, outcome in outcomes.items() if child in self.live})
         if not late or not self._may_proceed():
             return False
         yield from self._unlock()
-        self.live |= late & self.afr.copies.up
+        self.live |= late & self.afr.replicas.up
         self.failures.clear()
         return True
 
@@ -562,10 +562,10 @@ class Transaction:
 
         That applies to entry and metadata changes while all replicas participate and are known to be good.
         """
-        copies = self.afr.copies
-        if self.kind is Kind.DATA or not self.afr.optimistic_change_log or len(self.live) < len(copies.keys.pending):
+        replicas = self.afr.replicas
+        if self.kind is Kind.DATA or not self.afr.optimistic_change_log or len(self.live) < len(replicas.keys.pending):
             return False
-        return all(copies.known_readable(gfid) == self.live for gfid in self.gfids)
+        return all(replicas.known_readable(gfid) == self.live for gfid in self.gfids)
 
     def _may_proceed(self) -> bool:
         """Return False and set `error` if the caller was cancelled, or no quorum or no good replica remains."""
@@ -573,14 +573,14 @@ class Transaction:
             self.error = self.error or fail(errno.ECANCELED, self.afr.name)
             return False
         if self.good and self.good.isdisjoint(self.live):
-            index = self.afr.copies.index  # a stale replica may have failed only because it lacks the object
+            index = self.afr.replicas.index  # a stale replica may have failed only because it lacks the object
             of_good = [failure for failure in self.failures if index[failure.child] in self.good]
             self.error = combined_error(of_good or self.failures)
             return False
         if self._incomplete and not self.good:
             self.error = partial_copy_error(self.afr, self.gfids[0], self._incomplete)
             return False
-        if self.stand_ins and not self.good:
+        if self.file_arbiters and not self.good:
             self.error = fail(errno.ENOTCONN, f"{self.afr.name}: no replica with the current data is online")
             return False
         if not self._enough(self.live):
@@ -602,7 +602,7 @@ class Transaction:
         for number, target in enumerate(self.marked, 1):
             answers = self.pre_op_sent
             if answers is None:
-                self.xattrop(answers := Answers(), self.afr.laggards.unfenced(self.live), target, pre_op)
+                self.xattrop(answers := Answers(), self.afr.fencing.unfenced(self.live), target, pre_op)
             outcomes = self.steps.by_child(answers.outcomes) if answers.flawless else (yield sent("pre-op", answers))
             if not answers.flawless:
                 self.drop(outcomes)
@@ -616,13 +616,13 @@ class Transaction:
     def _register_dirty(self) -> None:
         """Register this transaction's dirty flags on directories, just before the pre-op is sent."""
         for gfid in self.gfids if self.kind is Kind.ENTRY else ():
-            own = self.afr.copies.announcing.setdefault(gfid, set())
+            own = self.afr.replicas.announcing.setdefault(gfid, set())
             own.add(self)
             self._own_dirty_max = max(self._own_dirty_max, len(own))
 
     def _unregister_dirty(self) -> None:
         """Unregister this transaction's dirty flags, which are about to be cleared or left to a healer."""
-        announcing = self.afr.copies.announcing
+        announcing = self.afr.replicas.announcing
         for gfid in self.gfids if announcing else ():
             if (own := announcing.get(gfid)) is not None:
                 own.discard(self)
@@ -631,21 +631,21 @@ class Transaction:
 
     def _read_blame(self, child: int, changelog: Mapping[str, bytes]) -> None:
         """Record from a replica's pre-op reply whom it blames and whether its own copy is partial."""
-        keys = self.afr.copies.keys
+        keys = self.afr.replicas.keys
         if changelog == self.pre_op_values and not keys.arbiters:
-            self.stand_ins, self._asked = NOBODY, True
+            self.file_arbiters, self._asked = NO_REPLICAS, True
             return  # it blames nobody, and no other change is in flight
         record = Changelog.read(keys, changelog)
         lacks = [*enumerate(record.pending)]
         if self.kind is Kind.ENTRY and record.dirty[Kind.ENTRY] > self._own_dirty_max:
             self._foreign_dirty = {**self._foreign_dirty, child: record}
-        if self.kind is Kind.DATA and record.stand_ins:
-            self._unblamed -= record.stand_ins
-            self.good, self.good_in_all = self.good - record.stand_ins, self.good_in_all - record.stand_ins
+        if self.kind is Kind.DATA and record.file_arbiters:
+            self._unblamed -= record.file_arbiters
+            self.good, self.good_in_all = self.good - record.file_arbiters, self.good_in_all - record.file_arbiters
         if self.kind is Kind.DATA:  # a replica gets the data unless every copy lists it as an arbiter
-            self.stand_ins = record.stand_ins if not self._asked else self.stand_ins & record.stand_ins
+            self.file_arbiters = record.file_arbiters if not self._asked else self.file_arbiters & record.file_arbiters
             self._asked = True
-        if any(record.incomplete) and child not in record.stand_ins:
+        if any(record.incomplete) and child not in record.file_arbiters:
             self._incomplete = {**self._incomplete, child: record}
             lacks.append((child, record.incomplete))
         for other, counters in lacks:
@@ -660,14 +660,16 @@ class Transaction:
                     # If every replica of a directory is blamed, each lacks some entries. All then count as good, and
                     # each entry is decided separately.
                     unblamed = self._unblamed or frozenset(self.live if self.kind is Kind.ENTRY else ())
-                    self.good = self.afr.suspects.prefer_trusted(unblamed)
+                    self.good = self.afr.unclean.prefer_trusted(unblamed)
 
     def _flag_partial(self, children: frozenset[int]) -> Phases[None]:
         """Flag copies that missed data as partial before they take new writes.
 
         Otherwise a mixture of two versions would be read if no other replica were reachable.
         """
-        self.drop((yield self.update_phase("pre-op", children, self.marked[0], flag(self.afr.copies.keys.incomplete))))
+        self.drop(
+            (yield self.update_phase("pre-op", children, self.marked[0], flag(self.afr.replicas.keys.incomplete)))
+        )
         if self.afr.ensure_durability:
             self.drop((yield self._sync_phase(children & self.live)))
 
@@ -683,7 +685,7 @@ class Transaction:
             self.good -= blame
             self.good_in_all -= blame
             for gfid in self.gfids:
-                self.afr.copies.missed(gfid, blame)
+                self.afr.replicas.missed(gfid, blame)
 
     def set_outcome_unknown(self) -> None:
         """Record that a change failed but may have been applied on some replicas.
@@ -692,7 +694,7 @@ class Transaction:
         """
         self.outcome_unknown = True
         for gfid in self.gfids:
-            self.afr.copies.ask_again(gfid)
+            self.afr.replicas.ask_again(gfid)
 
     def record_blame(self, blame: frozenset[int]) -> Phases[None]:
         """Write the blame for the current change to disk while the transaction stays open.
@@ -703,14 +705,14 @@ class Transaction:
             self.recorded -= blame
         to_blame = (blame if self.kind is Kind.ENTRY else self.blamed) - self.recorded
         if to_blame:
-            yield from self._add_to_counters(self.marked, to_blame, self.afr.copies.keys.blame(to_blame, [self.kind]))
+            yield from self._add_to_counters(self.marked, to_blame, self.afr.replicas.keys.blame(to_blame, [self.kind]))
 
     # --- post-op -----------------------------------------------------------------------------------------------------
 
     def end(self) -> Phases[None]:
         """Fsync overwritten data, then post-op and unlock. After an unknown outcome the dirty flags stay."""
         yield from self._close()
-        if self.outcome_unknown or self.blamed & self.afr.copies.up:
+        if self.outcome_unknown or self.blamed & self.afr.replicas.up:
             self.afr.healer.wake_later()  # a replica that stays online would not otherwise wake the healer
 
     @property
@@ -719,7 +721,7 @@ class Transaction:
 
         Always false with `laggard-timeout`, because the caller must learn of a late reply.
         """
-        everywhere = len(self.live) == len(self.afr.copies.keys.pending)
+        everywhere = len(self.live) == len(self.afr.replicas.keys.pending)
         return everywhere and not (self.outcome_unknown or self.blamed or self.unstable or self.afr.laggard_timeout)
 
     @property
@@ -736,7 +738,9 @@ class Transaction:
         self.afr.changed()
         if self.outcome_unknown:
             if not self.pre_op_done:  # there was no pre-op, but the healer still needs a dirty flag
-                yield from self._add_to_counters(self.marked, NOBODY, flag(self.afr.copies.keys.dirty, self.kind))
+                yield from self._add_to_counters(
+                    self.marked, NO_REPLICAS, flag(self.afr.replicas.keys.dirty, self.kind)
+                )
             yield from self._unlock()
             return
         if self.unstable and self.afr.ensure_durability and not (yield from self._fsync()):
@@ -753,10 +757,10 @@ class Transaction:
         In the second case an unreachable replica is not blamed, because it received all the writes. Another client may
         reach it, continue on it and blame the others, and the replicas would then blame each other.
         """
-        outcomes = yield self._sync_phase(self.live - self.stand_ins)
+        outcomes = yield self._sync_phase(self.live - self.file_arbiters)
         kept = frozenset(child for child, outcome in outcomes.items() if outcome.ok)
-        if kept & self.good and self.afr.copies.quorum.met(kept | self.witnesses):
-            self.happened(frozenset(range(len(self.afr.copies.keys.pending))) - kept - self.stand_ins)
+        if kept & self.good and self.afr.replicas.quorum.met(kept | self.witnesses):
+            self.happened(frozenset(range(len(self.afr.replicas.keys.pending))) - kept - self.file_arbiters)
             return True
         refused = frozenset(outcomes) - kept - {c for c, each in outcomes.items() if each.errno == errno.ENOTCONN}
         self.unsaved = combined_error([outcome for outcome in outcomes.values() if not outcome.ok])
@@ -780,7 +784,7 @@ class Transaction:
             # One xattrop, so that no crash leaves a replica with neither the dirty flag nor the blame.
             post_op = Update(self.post_op_values if self.pre_op_done else {})
             yield from self._add_to_counters(
-                marked, to_blame, post_op | self.afr.copies.keys.blame(to_blame, [self.kind])
+                marked, to_blame, post_op | self.afr.replicas.keys.blame(to_blame, [self.kind])
             )
         if self.granted:
             yield from self._unlock()
@@ -794,7 +798,7 @@ class Transaction:
         children: Collection[int] = self.live
         for target in marked:
             answers: Answers[Any] = Answers()
-            self.xattrop(answers, self.afr.laggards.unfenced(children), target, update)
+            self.xattrop(answers, self.afr.fencing.unfenced(children), target, update)
             if answers.flawless and not to_blame and self.moved is None:
                 continue
             outcomes = yield sent("post-op", answers)
@@ -802,11 +806,11 @@ class Transaction:
             children = {child for child, outcome in outcomes.items() if outcome.ok}
         if self._refusing:
             # If a replica cannot store even this flag, the others' blame has to suffice.
-            refusing, self._refusing = self._refusing & self.afr.copies.up, frozenset()
-            yield self.update_phase("post-op", refusing, marked[0], flag(self.afr.copies.keys.incomplete))
+            refusing, self._refusing = self._refusing & self.afr.replicas.up, frozenset()
+            yield self.update_phase("post-op", refusing, marked[0], flag(self.afr.replicas.keys.incomplete))
         # Invalidate again: a reader may have inspected the replicas after the change but before the blame was stored.
         for gfid in self.gfids if to_blame else ():
-            self.afr.copies.missed(gfid, to_blame)
+            self.afr.replicas.missed(gfid, to_blame)
         if not to_blame or self._enough(children):
             self.recorded |= to_blame
             if self.moved is not None:
@@ -817,7 +821,7 @@ class Transaction:
 
     def _forget_move(self, moved: Loc, children: Collection[int]) -> Phases[None]:
         """Clear the moved object's counter now that both directories record the rename. A healer does it on failure."""
-        yield self.update_phase("post-op", children, moved, self.afr.copies.keys.move_blame(self.blamed, -1))
+        yield self.update_phase("post-op", children, moved, self.afr.replicas.keys.move_blame(self.blamed, -1))
 
     # --- unlock ------------------------------------------------------------------------------------------------------
 
@@ -828,7 +832,7 @@ class Transaction:
         answers: Answers[Any] = Answers()
         for lock in self.locks:
             holders = [child for taken, child in granted if taken is lock]
-            self.afr.laggards.give(answers, holders, lock, self.call, self.domain)
+            self.afr.fencing.give(answers, holders, lock, self.call, self.domain)
         if not answers.flawless:
             yield sent("unlock", answers)
 
@@ -841,7 +845,7 @@ class Transaction:
     @property
     def pre_op_values(self) -> dict[str, bytes]:
         """The xattrop values of the pre-op."""
-        keys = self.afr.copies.keys
+        keys = self.afr.replicas.keys
         if self.kind is Kind.ENTRY and not self.uses_own_dirty and self.afr.reaches_only_our_servers:
             return keys.entry_pre_op
         return keys.pre_op(self.kind, self.uses_own_dirty)
@@ -849,7 +853,7 @@ class Transaction:
     @property
     def post_op_values(self) -> dict[str, bytes]:
         """The xattrop values of a post-op that blames no replica."""
-        return self.afr.copies.keys.post_op(self.kind, self.uses_own_dirty)
+        return self.afr.replicas.keys.post_op(self.kind, self.uses_own_dirty)
 
     def phase(
         self,
@@ -861,7 +865,7 @@ class Transaction:
 
         def send() -> Answers[Any]:
             answers: Answers[Any] = Answers()
-            wind(answers, self.afr.laggards.unfenced(children))
+            wind(answers, self.afr.fencing.unfenced(children))
             return answers
 
         return Phase(name, send)
@@ -885,7 +889,7 @@ class Transaction:
 
     def _enough(self, children: Collection[int]) -> bool:
         """Return whether `children` are a quorum. If not, set `error` from the failures so far."""
-        if self.afr.copies.quorum.met(children):
+        if self.afr.replicas.quorum.met(children):
             return True
         self.error = combined_error(self.failures)
         return False
@@ -906,13 +910,13 @@ def may_defer_lock(afr: ReplicaSet, fd: Fd) -> bool:
     for child in afr.children:
         if child not in fd.slots or not features_of(child).local_locks:
             return False
-    copies = afr.copies
-    if not is_healthy(afr) or not afr.is_alone or afr.suspects.children or copies.keys.arbiters:
+    replicas = afr.replicas
+    if not is_healthy(afr) or not afr.is_alone or afr.unclean.children or replicas.keys.arbiters:
         return False
-    state = copies.inodes.known(fd.gfid)
-    if state is None or state.generation != copies.generation or state.missed_removal:
+    state = replicas.inodes.known(fd.gfid)
+    if state is None or state.generation != replicas.generation or state.missed_removal:
         return False
-    return len(state.readable) == len(copies.up)
+    return len(state.readable) == len(replicas.up)
 
 
 def pre_op_unlocked(transaction: Transaction) -> bool:
@@ -935,7 +939,7 @@ def take_lock(transaction: Transaction) -> None:
     """Take the deferred lock, which turns the transaction into an ordinary one."""
     afr, answers = transaction.afr, Answers[Any]()
     lock = InodeLock.for_data(transaction.marked[0])
-    lock.take(answers, afr.laggards.unfenced(transaction.live), transaction.call, transaction.domain, wait=False)
+    lock.take(answers, afr.fencing.unfenced(transaction.live), transaction.call, transaction.domain, wait=False)
     outcomes = transaction.steps.by_child(answers.outcomes)
     transaction.locks = [lock]
     transaction.granted = [(lock, child) for child, outcome in outcomes.items() if outcome.ok]

@@ -29,7 +29,7 @@ async def test_a_replaced_disk_is_filled_once_it_is_accepted(count: int) -> None
         async with mirror_of_stores(stores) as bench:
             await filled(bench, f"b{place}")
         async with mirror_of_stores(stores) as bench:
-            assert afr_of(bench).copies.up == set(range(count))
+            assert afr_of(bench).replicas.up == set(range(count))
 
 
 async def test_what_an_accepted_brick_has_had_before_never_wins() -> None:
@@ -44,7 +44,7 @@ async def test_what_an_accepted_brick_has_had_before_never_wins() -> None:
     for inode in old.inodes.values():
         inode.xattrs["trusted.afr.b0"] = bytes(3) + b"\1" + bytes(3) + b"\1" + bytes(3) + b"\1"
     async with mirror_of_stores(stores) as bench:
-        assert afr_of(bench).copies.up == {0}
+        assert afr_of(bench).replicas.up == {0}
         await bench.write("d/f", b"precious")
         await filled(bench, "b1")
         assert await bench.read("d/g") == b"new"
@@ -74,9 +74,9 @@ async def test_an_acceptance_that_was_cut_off_can_be_repeated(done: int) -> None
         try:
             await afr_of(bench).accept("b1")
         except OSError:
-            assert 1 not in afr_of(bench).copies.up
+            assert 1 not in afr_of(bench).replicas.up
     async with mirror_of_stores(stores) as bench:
-        assert {0, 2} <= afr_of(bench).copies.up
+        assert {0, 2} <= afr_of(bench).replicas.up
         await bench.write("d/f", b"precious")
         await filled(bench, "b1")
 
@@ -89,7 +89,7 @@ async def test_other_clients_hear_of_an_acceptance(monkeypatch: pytest.MonkeyPat
     async with mirror_of_stores(stores) as one, mirror_of_stores(stores) as other:
         await filled(one, "b1")
         with anyio.fail_after(5):
-            while afr_of(other).copies.up != {0, 1}:
+            while afr_of(other).replicas.up != {0, 1}:
                 await other.graph.next_change()
         assert rejected(afr_of(other)) == {}
 
@@ -123,7 +123,7 @@ async def test_what_a_known_child_knows_better_is_not_overwritten() -> None:
 async def test_one_more_child_is_accepted_and_filled() -> None:
     stores = [*await used(2), MemoryStore()]
     async with mirror_of_stores(stores) as bench:
-        assert afr_of(bench).copies.up == {0, 1}
+        assert afr_of(bench).replicas.up == {0, 1}
         await filled(bench, "b2")
 
 

@@ -58,9 +58,9 @@ def test_what_comes_late_does_not_land_on_what_another_client_has_written(laggar
             await two.write_and_flush(other, b"newer")
             assert anyio.current_time() - began < 5
             assert two.on_disk(laggard, b"f") == b"-----"
-            assert not two.afr.laggards.fenced  # it answers that other client
+            assert not two.afr.fencing.fenced  # it answers that other client
             await anyio.sleep(LATE_SECONDS)
-            assert not one.afr.laggards.fenced
+            assert not one.afr.fencing.fenced
             assert two.on_disk(laggard, b"f") == b"late!"
             assert await one.read(fd) == await two.read(other) == b"newer"
             assert (await two.afr.heal()).clean
@@ -104,7 +104,7 @@ async def test_a_lock_that_is_granted_late_is_given_back() -> None:
         gate.open()
 
         assert locks_left(bench) == 0
-        assert afr_of(bench).copies.up == {0, 1}
+        assert afr_of(bench).replicas.up == {0, 1}
 
 
 @pytest.mark.both_loops
@@ -118,9 +118,9 @@ async def test_a_second_hang_on_the_way_back_is_waited_for_too() -> None:
         write_gate.let_go()
 
         assert unlock_gate.busy
-        assert set(afr_of(bench).laggards.fenced) == {1}
+        assert set(afr_of(bench).fencing.fenced) == {1}
         unlock_gate.open()
-        assert not afr_of(bench).laggards.fenced
+        assert not afr_of(bench).fencing.fenced
         await healed_in_time(bench)
 
 
@@ -148,7 +148,7 @@ async def test_a_caller_cancelled_while_a_laggard_is_waited_for_leaves_nothing_h
         async with gate.holding(write, bench) as group:
             group.cancel_scope.cancel()
         with anyio.fail_after(LONG):
-            while not afr_of(bench).laggards.fenced:  # noqa: ASYNC110 (nothing tells)
+            while not afr_of(bench).fencing.fenced:  # noqa: ASYNC110 (nothing tells)
                 await anyio.sleep(0.01)
             await bench.top.flush(bench.call, await bench.open("f"))
 
@@ -201,10 +201,10 @@ async def test_who_waits_on_a_laggard_for_a_lock_that_its_fence_keeps_does_not_k
                     await anyio.lowlevel.checkpoint()
                 with pytest.raises(FileExistsError):
                     await bench.mkdir("d")
-        assert set(afr_of(bench).laggards.fenced) == {0}
+        assert set(afr_of(bench).fencing.fenced) == {0}
         gate.open()
 
-        assert not afr_of(bench).laggards.fenced
+        assert not afr_of(bench).fencing.fenced
         assert locks_left(bench) == 0
 
 
@@ -223,10 +223,10 @@ async def test_an_application_that_waits_on_a_laggard_for_a_lock_of_another_does
                     await anyio.lowlevel.checkpoint()
                 gate = hung(bench, "mkdir")
                 await bench.mkdir("e")
-                assert set(afr_of(bench).laggards.fenced) == {1}
+                assert set(afr_of(bench).fencing.fenced) == {1}
                 await bench.top.inodelk(first, "app", Loc(gfid), LockCommand.SET, unlock)
         gate.open()
-        assert not afr_of(bench).laggards.fenced
+        assert not afr_of(bench).fencing.fenced
         await bench.top.inodelk(second, "app", Loc(gfid), LockCommand.SET, unlock)
 
         assert locks_left(bench) == 0
@@ -356,13 +356,13 @@ def test_what_a_laggard_opens_late_is_closed_there_when_nobody_has_it_open(
             one.afr.release(await one.make(b"f", b"text"))
             one.connections[2].before[fop] = 30.0
             fd = await opens(one)
-            assert one.afr.laggards.fenced == {2}
+            assert one.afr.fencing.fenced == {2}
             await anyio.sleep(after)
             if opens is not refused_to_open:
                 one.afr.release(fd)
             await anyio.sleep(60.0)
 
-            assert not one.afr.laggards.fenced
+            assert not one.afr.fencing.fenced
             stores = [brick.store for brick in one.bricks]
             left = [inode.open_fds for store in stores for inode in (*store.inodes.values(), *store.unlinked.values())]
             assert not any(left)

@@ -153,7 +153,7 @@ def test_distribute_gives_back_the_other_locks_too():
         top, disks = mirror_over(Buggy)
         async with volgraph.open(top):
             top.children[0].at = "inodelk"
-            children = SimpleNamespace(tasks=top.tasks, own_call=top.copies.own_call)
+            children = SimpleNamespace(tasks=top.tasks, own_call=top.replicas.own_call)
             with pytest.raises(KeyError):
                 async with locked(children, *(layout_lock(child, ROOT_LOC.gfid) for child in top.children)):
                     pass

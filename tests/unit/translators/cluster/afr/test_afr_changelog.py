@@ -22,7 +22,7 @@ GFID = Gfid(bytes(range(16)))
         (KEYS.move_blame([1]).values, "b.volgraph-moved", "00000000 00000001 00000000"),
         (flag(KEYS.incomplete).values, "m.volgraph-incomplete", "00000001 00000000 00000000"),
         (flag(KEYS.unverified).values, "m.volgraph-unverified.dirty", "00000001 00000000 00000000"),
-        (KEYS.standing_in([1]), "b", "40000000 00000000 00000000"),
+        (KEYS.arbiter_markers([1]), "b", "40000000 00000000 00000000"),
         (KEYS.promote_arbiters([1]).values, "b", "c0000000 00000000 00000000"),
         (KEYS.promote_arbiters([1], blamed=True).values, "b", "c0000001 00000000 00000000"),
         (clear({"trusted.afr.a": (0, 0, 0), "trusted.afr.b": (2, 0, 1)}).values, "b", "fffffffe 00000000 ffffffff"),

@@ -107,7 +107,7 @@ def test_progress_counts_only_what_was_healed():
         async with volgraph.open(mirror) as vol:
             c.go_down()
             await vol.write_bytes("/f", b"text")
-            mirror.crawler.listeners.append(lambda *_: done.append(mirror.crawler.at_work.done))
+            mirror.crawler.listeners.append(lambda *_: done.append(mirror.crawler.heal_progress.done))
             assert len((await mirror.heal()).pending) == 2
             assert done == [0]
 

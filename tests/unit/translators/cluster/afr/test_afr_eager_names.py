@@ -420,7 +420,7 @@ async def test_what_is_known_of_a_new_object_is_as_old_as_the_answers() -> None:
             bench.switches[1].turn(True)
             gate.open()
 
-        assert afr_of(bench).copies.known_readable(made[0]) == frozenset()
+        assert afr_of(bench).replicas.known_readable(made[0]) == frozenset()
 
 
 async def test_a_child_that_goes_ends_it_and_the_next_name_is_missed_by_it() -> None:

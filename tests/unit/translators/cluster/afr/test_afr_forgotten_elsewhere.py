@@ -55,15 +55,15 @@ async def test_the_program_goes_on_when_one_more_copy_dies(gone: int) -> None:
             await afr_of(command).take_out(f"b{gone}")
         bench.switches[1].turn(False)
         await bench.write("f", b"after")
-        assert afr_of(bench).copies.up == {0, 2}
+        assert afr_of(bench).replicas.up == {0, 2}
         assert not rejected(afr_of(bench))
         bench.switches[1].turn(True)
-        assert afr_of(bench).copies.up == {0, 1, 2}
+        assert afr_of(bench).replicas.up == {0, 1, 2}
         assert not afr_of(bench).left_out, "nobody is told to forget it again"
         await bench.write("new", b"new")
         assert (await bench.find("new")).gfid not in bench.bricks[0].marks(), "what it misses is not recorded"
     async with opened(stores, left) as bench:
-        assert afr_of(bench).copies.up == {0, 1, 2}
+        assert afr_of(bench).replicas.up == {0, 1, 2}
         assert (await afr_of(bench).heal()).clean
         assert await bench.read("f") == b"after"
 
@@ -79,7 +79,7 @@ async def test_an_older_state_from_before_a_copy_was_forgotten_is_still_found(go
         await afr_of(command).take_out(f"b{gone}")
     stores[left[1]] = backup
     async with opened(stores, left) as bench:
-        assert afr_of(bench).copies.up == {0, 2}
+        assert afr_of(bench).replicas.up == {0, 2}
         assert await bench.read("f") == b"today"
 
 
@@ -98,7 +98,7 @@ async def test_a_copy_that_was_forgotten_and_accepted_again_has_the_last_place(g
         bench.switches[gone].turn(True)
         await bench.write("g", b"g")
     async with opened(stores, range(COUNT)) as bench:
-        assert afr_of(bench).copies.up == set(range(COUNT)), rejected(afr_of(bench))
+        assert afr_of(bench).replicas.up == set(range(COUNT)), rejected(afr_of(bench))
         assert await bench.read("f") == b"today"
 
 

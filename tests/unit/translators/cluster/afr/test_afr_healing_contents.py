@@ -134,7 +134,7 @@ async def test_a_comparison_goes_on_where_the_last_one_was_broken_off() -> None:
             await bench.write(f"f{number}", b"text")
         gfids = sorted([(await bench.find(f"f{number}")).gfid for number in range(4)])
         afr = afr_of(bench)
-        await afr.copies.root(0).store(scrub_cursor=gfids[1])
+        await afr.replicas.root(0).store(scrub_cursor=gfids[1])
         assert (await ScrubCursor(afr, Call()).in_turn(gfids)) == [*gfids[2:], *gfids[:2]]
         assert (await afr.heal(full=True)).clean
         assert (await ScrubCursor(afr, Call()).in_turn(gfids)) == gfids

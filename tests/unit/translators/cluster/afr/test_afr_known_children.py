@@ -47,7 +47,7 @@ async def test_at_first_use_each_child_gets_its_own_id_and_those_of_all() -> Non
     stores = disks(3)
     async with mirror_of_stores(stores) as bench:
         assert bench.top.state is State.UP
-        assert afr_of(bench).copies.up == {0, 1, 2}
+        assert afr_of(bench).replicas.up == {0, 1, 2}
         found = [identity(store) for store in stores]
         assert len({each.own for each in found if each is not None}) == 3
         for number, each in enumerate(found):
@@ -93,7 +93,7 @@ async def test_a_first_use_ends_however_answers_and_events_of_the_children_cross
                 await anyio.lowlevel.checkpoint()
             for gate in gates:
                 gate.open()
-            assert afr_of(bench).copies.up == set(range(count)), seed
+            assert afr_of(bench).replicas.up == set(range(count)), seed
             assert all(map(identity, stores)), seed
 
 
@@ -101,7 +101,7 @@ async def test_empty_mount_points_are_no_new_mirror_for_a_client_that_has_used_t
     """First the disk b1 was unmounted, then b0. The files would seem to be gone, and new ones would go elsewhere."""
     first, empty = (await used(2))[0], disks(2)
     async with mirror_of_stores([first, empty[1]]) as bench:
-        assert afr_of(bench).copies.up == {0}
+        assert afr_of(bench).replicas.up == {0}
         bench.switches[0].turn(False)
         assert rejected(afr_of(bench)) == {"b1": Reject.BLANK}
         bench.bricks[0].store = empty[0]
@@ -125,7 +125,7 @@ async def test_the_next_client_completes_a_first_use_that_was_killed(written: in
     assert sum(identity(store) is not None for store in stores) == min(written, 3)
 
     async with mirror_of_stores(stores) as bench:
-        assert afr_of(bench).copies.up == {0, 1, 2}
+        assert afr_of(bench).replicas.up == {0, 1, 2}
         await bench.write("f", b"x")
         assert bench.images_equal()
 
@@ -143,9 +143,9 @@ async def test_two_clients_that_start_at_once_give_out_one_set_of_ids(child: int
         assert not first.settled
         gate.open()
         await graph.heard_from_all(5)
-        assert first.copies.up == {0, 1}
+        assert first.replicas.up == {0, 1}
         assert await second.graph.up(5)
-        assert afr_of(second).copies.up == {0, 1}
+        assert afr_of(second).replicas.up == {0, 1}
         found = [identity(store) for store in stores]
         assert all(each is not None and each.fits(number) for number, each in enumerate(found))
         assert len({each.everyone for each in found if each is not None}) == 1
@@ -174,7 +174,7 @@ async def test_an_empty_mount_point_stays_out_and_deletes_nothing(empty: int, ot
         bench.switches[empty].turn(True)
         afr = afr_of(bench)
         assert bench.top.state is State.UP
-        assert afr.copies.up == {1 - empty}
+        assert afr.replicas.up == {1 - empty}
         assert rejected(afr) == {f"b{empty}": Reject.BLANK}
         assert afr.health.startswith(f"up, b{empty} kept out: ")
         assert f"heal --accept b{empty}" in afr.kept_out[f"b{empty}"]
@@ -204,7 +204,7 @@ async def test_swapped_bricks_stay_out() -> None:
     stores = await used(3)
     stores[1], stores[2] = stores[2], stores[1]
     async with mirror_of_stores(stores, quorum_type="none") as bench:
-        assert afr_of(bench).copies.up == {0}
+        assert afr_of(bench).replicas.up == {0}
         assert rejected(afr_of(bench)) == {
             "b1": Reject.MISPLACED,
             "b2": Reject.MISPLACED,
@@ -231,7 +231,7 @@ async def test_a_brick_of_another_volume_stays_out(place: int) -> None:
     stores[place] = others[place]
     before = others[place].image()
     async with mirror_of_stores(stores) as bench:
-        assert afr_of(bench).copies.up == {0, 1, 2} - {place}
+        assert afr_of(bench).replicas.up == {0, 1, 2} - {place}
         assert rejected(afr_of(bench)) == {f"b{place}": Reject.FOREIGN}
         await bench.write("d/f", b"new")
         await afr_of(bench).heal(full=True)
@@ -250,7 +250,7 @@ async def test_a_brick_of_another_volume_does_not_take_the_place_of_one_that_ser
     async with mirror_of_stores([others[0], stores[1]], off=[0]) as bench:
         bench.switches[0].turn(True)
         assert bench.top.state is State.UP
-        assert afr_of(bench).copies.up == {1}
+        assert afr_of(bench).replicas.up == {1}
 
 
 # --- children that cannot store ids ----------------------------------------------------------------------------------
@@ -267,7 +267,7 @@ async def test_if_a_child_refuses_ids_no_child_is_checked(
     top = Afr("mirror", switches)
     with caplog.at_level(logging.WARNING, "volgraph.afr"):
         async with Graph(top):
-            assert top.copies.up == {0, 1}
+            assert top.replicas.up == {0, 1}
             assert f"b{child} refuses {KEY}" in caplog.text
 
 
@@ -284,7 +284,7 @@ async def test_if_a_child_drops_its_id_without_an_error_no_child_is_checked(chil
     node.relay = dropping  # type: ignore[method-assign]
     top = Afr("mirror", switches)
     async with Graph(top):
-        assert top.copies.up == {0, 1}
+        assert top.replicas.up == {0, 1}
         assert not top.monitor.checking
 
 
@@ -293,7 +293,7 @@ async def test_a_child_that_is_asked_again_stays_known() -> None:
         for switch in bench.switches:
             switch.rise(ChildChanged(switch))
         assert afr_of(bench).monitor.checking
-        assert afr_of(bench).copies.up == {0, 1}
+        assert afr_of(bench).replicas.up == {0, 1}
 
 
 async def test_with_the_option_off_no_id_is_written_and_all_children_take_part() -> None:
@@ -301,7 +301,7 @@ async def test_with_the_option_off_no_id_is_written_and_all_children_take_part()
     async with mirror_of_stores(stores, off=[1], known_children=False) as bench:
         assert bench.top.state is State.UP
         bench.switches[1].turn(True)
-        assert afr_of(bench).copies.up == {0, 1}
+        assert afr_of(bench).replicas.up == {0, 1}
     assert [identity(store) for store in stores] == [None, None]
 
 
@@ -331,11 +331,11 @@ async def test_a_root_that_cannot_be_looked_up_is_asked_again(monkeypatch: pytes
     switches[1].refuse = lambda name, args: fail(errno.EIO) if name == "lookup" else None
     top = Afr("mirror", switches)
     async with Graph(top) as graph:
-        assert top.copies.up == {0}
+        assert top.replicas.up == {0}
         assert rejected(top) == {"b1": Reject.UNREADABLE}
         switches[1].refuse = lambda name, args: None
         with anyio.fail_after(5):
-            while top.copies.up != {0, 1}:
+            while top.replicas.up != {0, 1}:
                 await graph.next_change()
 
 
@@ -351,7 +351,7 @@ async def test_a_copy_that_is_away_is_down_and_not_kept_out_whatever_other_progr
         bench.switches[2].turn(True)
         assert afr_of(bench).kept_out == {}
         bench.switches[0].turn(True)
-        assert afr_of(bench).copies.up == {0, 1, 2}
+        assert afr_of(bench).replicas.up == {0, 1, 2}
 
 
 # --- in trees --------------------------------------------------------------------------------------------------------
@@ -392,13 +392,13 @@ async def test_a_spec_lists_copies_in_any_order_but_not_under_the_names_of_other
         afr = mirrored(*copies)
         async with Graph(afr) as graph:
             await graph.heard_from_all(5)
-            assert afr.copies.up == up
+            assert afr.replicas.up == up
     afr = mirrored(listed[2], *listed[:2])
     async with Graph(afr) as graph:
         await graph.heard_from_all(5)
         await afr.accept("c")
         assert (await afr.heal(full=True)).clean
-        assert afr.copies.up == {0, 1, 2}
+        assert afr.replicas.up == {0, 1, 2}
 
 
 async def test_swapped_pairs_and_a_replaced_disk_below_are_found_at_their_own_level() -> None:
@@ -414,11 +414,11 @@ async def test_swapped_pairs_and_a_replaced_disk_below_are_found_at_their_own_le
     top = Afr("top", [left, pair("right", stores[2:])])
     async with Graph(top) as graph:
         await graph.heard_from_all(5)
-        assert top.copies.up == {0, 1}
-        assert left.copies.up == {0}
+        assert top.replicas.up == {0, 1}
+        assert left.replicas.up == {0}
         await left.accept("left1")
         assert (await left.heal(full=True)).clean
-        assert left.copies.up == {0, 1}
+        assert left.replicas.up == {0, 1}
 
 
 async def test_a_mirror_of_unifies_knows_its_children() -> None:
@@ -440,7 +440,7 @@ async def test_a_mirror_of_unifies_knows_its_children() -> None:
         async with Graph(afr) as graph:
             await graph.heard_from_all(5)
             assert afr.state is state, afr.down_reason
-            assert len(afr.copies.up) == (2 if state is State.UP else 0)
+            assert len(afr.replicas.up) == (2 if state is State.UP else 0)
 
 
 async def test_applications_neither_see_nor_set_ids() -> None:
@@ -480,7 +480,7 @@ async def test_a_copy_that_was_forgotten_stays_out_though_the_spec_still_names_i
         await afr_of(bench).take_out(forgotten)
 
     async with mirror_of_stores(stores) as bench:
-        assert afr_of(bench).copies.up == {1 - place}
+        assert afr_of(bench).replicas.up == {1 - place}
         assert forgotten in rejected(afr_of(bench))
         assert await bench.read("f") == b"newer"
 
@@ -496,7 +496,7 @@ async def test_disks_of_different_mirrors_are_not_used_until_a_person_accepts_on
         assert rejected(top).keys() == {"b0", "b1"}
         await top.accept("b1", join=True)
         assert await graph.up(5)
-        assert top.copies.up == {0, 1}
+        assert top.replicas.up == {0, 1}
 
 
 # --- a disk and its successor ----------------------------------------------------------------------------------------
@@ -515,12 +515,12 @@ async def drawer() -> tuple[MemoryStore, MemoryStore, MemoryStore]:
 async def test_an_old_disk_in_place_of_a_dead_one_is_filled_from_its_successor() -> None:
     _, old, new = await drawer()
     async with mirror_of_stores([old, new], quorum_type="none") as bench:
-        assert afr_of(bench).copies.up == {1}
+        assert afr_of(bench).replicas.up == {1}
         assert "heal --accept b0" in afr_of(bench).kept_out["b0"]
         assert await bench.read("d/f") == b"new"
         await afr_of(bench).accept("b0")
         assert (await afr_of(bench).heal(full=True)).clean
-        assert afr_of(bench).copies.up == {0, 1}
+        assert afr_of(bench).replicas.up == {0, 1}
         assert bench.images_equal()
         assert await bench.read("d/f") == b"new"
 
@@ -528,7 +528,7 @@ async def test_an_old_disk_in_place_of_a_dead_one_is_filled_from_its_successor()
 async def test_an_old_disk_at_its_place_does_not_serve_beside_its_successor() -> None:
     _, old, new = await drawer()
     async with mirror_of_stores([new, old], quorum_type="none") as bench:
-        assert not afr_of(bench).copies.up
+        assert not afr_of(bench).replicas.up
         assert rejected(afr_of(bench)) == {"b0": Reject.MISPLACED, "b1": Reject.SUPERSEDED}
 
 
@@ -538,7 +538,7 @@ async def test_the_other_copies_tell_which_disk_is_the_successor() -> None:
     async with mirror_of_stores([first, new, third]) as bench:
         await filled(bench, "b1")
     async with mirror_of_stores([old, new, third]) as bench:
-        assert afr_of(bench).copies.up == {1, 2}
+        assert afr_of(bench).replicas.up == {1, 2}
 
 
 @pytest.mark.parametrize("late", [(), (0,), (0, 2)])
@@ -555,12 +555,12 @@ async def test_an_old_disk_that_comes_back_does_not_serve_a_client_that_has_not_
         gates = [Gate(bench.switches[number], "lookup") for number in late]
         bench.switches[1].turn(True)
         assert [gate.busy for gate in gates] == [True] * len(late)
-        assert afr_of(bench).copies.up == {0, 2}
+        assert afr_of(bench).replicas.up == {0, 2}
         for gate in gates:
             gate.open()
 
-        assert afr_of(bench).copies.up == {0, 2}
-        assert afr_of(bench).copies.members.quarantined == {1}
+        assert afr_of(bench).replicas.up == {0, 2}
+        assert afr_of(bench).replicas.members.quarantined == {1}
 
 
 async def test_the_disk_of_another_mirror_does_not_take_over_when_the_last_replica_goes_offline() -> None:

@@ -103,8 +103,8 @@ async def test_a_child_that_hangs_in_any_phase_keeps_nobody(work: Work, fop: str
         afr = afr_of(bench)
         asked = len(bench.switches[1].seen)
 
-        assert set(afr.laggards.fenced) == {1}
-        assert 1 not in afr.copies.up
+        assert set(afr.fencing.fenced) == {1}
+        assert 1 not in afr.replicas.up
         assert afr.health.startswith("up, replica b1 is fenced")
         if fop in MISSED or (fop.endswith("xattrop") and work is not write):
             assert all("trusted.afr.b1" in marks for number, marks in enumerate(bench.marks()) if number != 1), (
@@ -116,7 +116,7 @@ async def test_a_child_that_hangs_in_any_phase_keeps_nobody(work: Work, fop: str
         assert len(bench.switches[1].seen) == asked, "nothing is sent to it, and nothing read from it"
 
         gate.open()
-        assert 1 in afr.copies.up
+        assert 1 in afr.replicas.up
         assert afr.health == "up"
         await healed_in_time(bench)
         name = "f" if "f" in await bench.names() else "g"
@@ -132,14 +132,14 @@ async def test_a_connection_that_is_cut_ends_the_fence_though_the_answer_never_c
         gate = hung(bench, fop)
         with anyio.fail_after(LONG):
             await write(bench)
-        assert set(afr_of(bench).laggards.fenced) == {1}
+        assert set(afr_of(bench).fencing.fenced) == {1}
         gate.closed = False
         with bench.without(1):
-            assert not afr_of(bench).laggards.fenced
+            assert not afr_of(bench).fencing.fenced
         await healed_in_time(bench)
         assert await bench.read("f") == b"new"
         gate.let_go()  # nobody cares any more
-        assert afr_of(bench).copies.up == {0, 1}
+        assert afr_of(bench).replicas.up == {0, 1}
 
 
 @pytest.mark.both_loops
@@ -153,14 +153,14 @@ async def test_a_cluster_that_was_down_keeps_no_lock_that_its_own_children_have_
     async with Graph(top) as graph:
         bench = Bench(graph, top, switches, bricks)
         with anyio.fail_after(LONG):
-            while top.copies.up != {0, 1}:
+            while top.replicas.up != {0, 1}:
                 await anyio.lowlevel.checkpoint()
         await bench.write("f", b"old")
         gate = hung(bench, "writev", child=0)
         with anyio.fail_after(LONG):
             await write(bench)
         switches[1].turn(False)
-        assert set(top.laggards.fenced) == {1}
+        assert set(top.fencing.fenced) == {1}
         assert bricks[0].locks.held
         refused: list[str] = []
 
@@ -179,10 +179,10 @@ async def test_a_cluster_that_was_down_keeps_no_lock_that_its_own_children_have_
         switches[0].refuse = lambda name, args: None
         switches[1].turn(True)
         with anyio.fail_after(LONG):
-            while top.laggards.fenced or top.copies.up != {0, 1}:
+            while top.fencing.fenced or top.replicas.up != {0, 1}:
                 await anyio.lowlevel.checkpoint()
 
-        assert top.copies.up == {0, 1}
+        assert top.replicas.up == {0, 1}
         assert locks_left(bench) == 0
 
 
@@ -225,7 +225,7 @@ async def test_a_read_that_hangs_is_answered_by_another_copy() -> None:
         with anyio.fail_after(LONG):
             assert bytes((await bench.top.readv(bench.call, fd, 10, 0)).data) == b"old"
 
-        assert set(afr_of(bench).laggards.fenced) == {1}
+        assert set(afr_of(bench).fencing.fenced) == {1}
         assert not any(bench.marks())
         gate.open()
         assert bytes((await bench.top.readv(bench.call, fd, 10, 0)).data) == b"old"
@@ -242,7 +242,7 @@ async def test_what_is_known_to_be_good_on_a_laggard_alone_is_read_from_no_other
         gate = hung(bench, "mkdir", child=0)
         with anyio.fail_after(LONG):
             await bench.mkdir("d")
-        assert set(afr_of(bench).laggards.fenced) == {0}
+        assert set(afr_of(bench).fencing.fenced) == {0}
 
         for _ in range(2):
             with pytest.raises(OSError) as refused:
@@ -284,7 +284,7 @@ async def test_a_listing_that_hangs_in_the_midst_ends_in_an_error_and_begins_ane
         with anyio.fail_after(LONG), pytest.raises(OSError) as caught:
             await bench.top.readdir(bench.call, fd, 1, entries[-1].offset)
         assert caught.value.errno == errno.ENOTCONN
-        assert set(afr_of(bench).laggards.fenced) == {1}
+        assert set(afr_of(bench).fencing.fenced) == {1}
         with anyio.fail_after(LONG):
             entries = (await bench.top.readdir(bench.call, fd, 1 << 16, 0)).entries
 
@@ -300,7 +300,7 @@ async def waits_for(bench: Bench, gate: Gate, work: Work) -> None:
     async with gate.holding(work, bench):
         await anyio.sleep(4 * SOON)
         assert gate.busy
-        assert not afr_of(bench).laggards.fenced
+        assert not afr_of(bench).fencing.fenced
         with anyio.fail_after(LONG):
             while gate.busy:
                 gate.let_go()
@@ -332,7 +332,7 @@ async def test_the_only_good_copy_is_waited_for() -> None:
         gate = hung(bench, "writev")
         async with gate.holding(bench.top.writev, bench.call, fd, b"N", 0):
             await anyio.sleep(4 * SOON)
-            assert not afr_of(bench).laggards.fenced
+            assert not afr_of(bench).fencing.fenced
             gate.open()
         await bench.top.flush(bench.call, fd)
 
@@ -350,7 +350,7 @@ def test_children_that_are_all_slow_are_not_late(backend: str) -> None:
 
             assert one.alike
             assert not one.marked
-            assert one.afr.copies.up == {0, 1, 2}
+            assert one.afr.replicas.up == {0, 1, 2}
 
     run(play, 0, backend)
 

@@ -52,7 +52,7 @@ async def test_a_heal_ends_that_also_if_it_began_before_another_program_noted_it
         (afr,) = volume.graph.find(Afr)
         await volume.heal()
         await afr.resync_markers._mark(1, ResyncMarker(("a",), all_blamed=True, is_outdated=True))
-        afr.copies.members[1].resync = None  # as if another program had written it
+        afr.replicas.members[1].resync = None  # as if another program had written it
         await volume.heal()
     (folder / "a").rename(folder / "away")
     async with volgraph.open(without_healer(folder)) as volume:
@@ -107,7 +107,7 @@ async def test_a_program_that_notes_it_after_the_heal_of_another_one_takes_it_ba
         (afr,) = volume.graph.find(Afr)
         await volume.heal()
         await afr.resync_markers.mark_outdated(1, [0])
-        assert not any(member.resync for member in afr.copies.members)
+        assert not any(member.resync for member in afr.replicas.members)
 
 
 async def test_a_disk_that_is_not_accepted_changes_nothing(folder: Path) -> None:
@@ -138,4 +138,4 @@ async def test_two_copies_that_each_miss_changes_of_the_other_work_together(fold
     async with volgraph.open(afr := without_healer(folder)) as volume:
         assert await volume.read_bytes("/f") == b"new"
         assert (await volume.heal()).clean
-        assert not any(member.resync for member in afr.copies.members)
+        assert not any(member.resync for member in afr.replicas.members)

@@ -73,7 +73,7 @@ async def test_a_copy_that_was_restored_is_neither_read_nor_written_until_it_is_
     stores[place] = backup
     async with mirror_of_stores(stores, self_heal_daemon=True) as bench:
         afr = afr_of(bench)
-        assert afr.copies.up == set(range(count)) - {place}
+        assert afr.replicas.up == set(range(count)) - {place}
         assert rejected(afr) == {f"b{place}": WHY}
         assert await bench.read("d/f") == b"today"
         before = backup.image()
@@ -82,7 +82,7 @@ async def test_a_copy_that_was_restored_is_neither_read_nor_written_until_it_is_
         assert backup.image() == before
         await filled(bench, f"b{place}")
     async with mirror_of_stores(stores) as bench:
-        assert afr_of(bench).copies.up == set(range(count))
+        assert afr_of(bench).replicas.up == set(range(count))
 
 
 async def test_two_of_three_copies_from_one_old_backup_are_no_majority() -> None:
@@ -94,7 +94,7 @@ async def test_two_of_three_copies_from_one_old_backup_are_no_majority() -> None
         assert bench.top.state is State.DOWN
         assert rejected(afr_of(bench)) == {"b1": WHY, "b2": WHY}
         await afr_of(bench).accept("b1")
-        assert afr_of(bench).copies.up == {0, 1}
+        assert afr_of(bench).replicas.up == {0, 1}
         assert await bench.read("d/f") == b"precious"
         await filled(bench, "b2")
 
@@ -115,7 +115,7 @@ async def test_copies_that_are_all_restored_from_one_backup_take_part() -> None:
     backups = deepcopy(stores)
     await written(stores, b"today")
     async with mirror_of_stores(backups) as bench:
-        assert afr_of(bench).copies.up == {0, 1, 2}
+        assert afr_of(bench).replicas.up == {0, 1, 2}
         assert await bench.read("d/f") == b"precious"
 
 
@@ -226,7 +226,7 @@ async def test_the_others_are_no_older_states_beside_a_copy_that_was_accepted_ju
         await afr_of(bench).accept("b0")
         killed = deepcopy(stores)
     async with mirror_of_stores(killed) as bench:
-        assert not afr_of(bench).copies.members.rolled_back
+        assert not afr_of(bench).replicas.members.rolled_back
 
 
 @pytest.mark.parametrize("way_out", ["accept", "forget", "replace"])
@@ -287,7 +287,7 @@ async def test_a_disk_that_turns_up_keeps_what_a_restored_copy_never_had(fate: s
     await written(stores, b"today", off=[] if "replaced" in fate else [0])
 
     async with mirror_of_stores([found, stores[1]]) as bench:
-        assert afr_of(bench).copies.up == {1}
+        assert afr_of(bench).replicas.up == {1}
         await afr_of(bench).accept("b0")
         assert (await afr_of(bench).heal(full=True)).clean
         assert await bench.read("d/f") == b"today"
@@ -354,7 +354,7 @@ async def test_a_restored_copy_is_accepted_once_a_dead_one_is_forgotten() -> Non
         await afr_of(bench).take_out("b0")
     async with mirror_of_stores(stores, off=[0], quorum_type="none") as bench:
         await afr_of(bench).accept("b1")
-        assert afr_of(bench).copies.up == {1, 2}
+        assert afr_of(bench).replicas.up == {1, 2}
 
 
 async def test_a_disk_that_is_restored_in_place_does_not_catch_up_at_the_end_of_the_program() -> None:
@@ -394,7 +394,7 @@ async def test_what_a_disk_has_noted_counts_while_another_one_is_in_its_place(th
             bench.bricks[0].store = (disks(2) if there == "an empty disk" else await used(2))[0]
         bench.bricks[1].store = backup
         bench.switches[1].turn(True)
-        assert 1 not in afr.copies.up
+        assert 1 not in afr.replicas.up
         if way_out == "the disk is back":
             with bench.without(0):
                 bench.bricks[0].store = stores[0]
@@ -404,7 +404,7 @@ async def test_what_a_disk_has_noted_counts_while_another_one_is_in_its_place(th
                 await admin_of(bench.graph).accept("b0", anyway=False)
             await admin_of(bench.graph).accept("b0", anyway=True)
             await afr.monitor.quiet()
-            assert afr.copies.up == {0, 1}
+            assert afr.replicas.up == {0, 1}
 
 
 async def test_a_running_program_does_not_go_on_with_the_disks_of_another_mirror() -> None:
@@ -478,7 +478,7 @@ async def test_a_backup_without_milestones_is_found() -> None:
         forget(store)
     backup = deepcopy(stores[1])
     async with mirror_of_stores(stores) as bench:
-        assert afr_of(bench).copies.up == {0, 1}
+        assert afr_of(bench).replicas.up == {0, 1}
         await bench.write("d/f", b"today")
     async with mirror_of_stores([stores[0], backup]) as bench:
         assert rejected(afr_of(bench)) == {"b1": WHY}
@@ -544,7 +544,7 @@ async def test_a_copy_that_was_down_is_not_kept_out() -> None:
         await written(stores, b"today", off=[1])
     assert [numbers(store) for store in stores] == [[1, 1], [1, 1]]
     async with mirror_of_stores(stores) as bench:
-        assert afr_of(bench).copies.up == {0, 1}
+        assert afr_of(bench).replicas.up == {0, 1}
         assert (await afr_of(bench).heal()).clean
         assert bench.images_equal()
 
@@ -571,7 +571,7 @@ async def test_no_copy_is_kept_out_after_a_program_was_killed_at_a_milestone(don
     if power:
         bench.bricks[1].crash("synced")
     async with mirror_of_stores(stores) as bench:
-        assert afr_of(bench).copies.up == {0, 1, 2}
+        assert afr_of(bench).replicas.up == {0, 1, 2}
         assert rejected(afr_of(bench)) == {}
 
 
@@ -592,9 +592,9 @@ async def test_a_copy_is_asked_again_if_another_copy_has_noted_a_newer_milestone
         gate = Gate(bench.switches[1], "lookup")
         bench.switches[0].rise(ChildChanged(bench.switches[0]))
         assert gate.busy
-        assert afr_of(bench).copies.up == {0, 1}
+        assert afr_of(bench).replicas.up == {0, 1}
         gate.open()
-        assert afr_of(bench).copies.up == {0, 1}
+        assert afr_of(bench).replicas.up == {0, 1}
         assert rejected(afr_of(bench)) == {}
 
 
@@ -614,7 +614,7 @@ async def test_a_late_answer_keeps_no_copy_out(late: int) -> None:
         other.turn(True)
         assert top.state is State.UNKNOWN, "it has not heard from all"
         early.open()
-        assert top.copies.up == {0, 1}
+        assert top.replicas.up == {0, 1}
 
 
 async def test_of_two_clients_that_pass_milestones_at_once_the_higher_number_stays() -> None:
@@ -640,7 +640,7 @@ async def test_a_child_that_refuses_milestones_takes_part() -> None:
         )
         await bench.write("d/f", b"precious")
     async with mirror_of_stores(stores) as bench:
-        assert afr_of(bench).copies.up == {0, 1}
+        assert afr_of(bench).replicas.up == {0, 1}
 
 
 async def test_milestones_noted_by_a_copy_of_another_volume_do_not_count() -> None:
@@ -648,7 +648,7 @@ async def test_milestones_noted_by_a_copy_of_another_volume_do_not_count() -> No
     for _ in range(3):
         await written(others, b"theirs")
     async with mirror_of_stores([others[0], *stores[1:]]) as bench:
-        assert afr_of(bench).copies.up == {1, 2}
+        assert afr_of(bench).replicas.up == {1, 2}
         assert rejected(afr_of(bench))["b0"] is Reject.FOREIGN
 
 

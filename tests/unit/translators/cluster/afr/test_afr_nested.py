@@ -57,7 +57,7 @@ async def test_a_write_reaches_all_four_leaves() -> None:
 
 async def test_each_level_has_a_dirty_key_of_its_own() -> None:
     async with binary_tree() as bench:
-        keys = [afr.copies.keys.dirty for afr in bench.graph.find(Afr)]
+        keys = [afr.replicas.keys.dirty for afr in bench.graph.find(Afr)]
 
         assert keys == ["trusted.afr.dirty", "trusted.afr.dirty", "trusted.afr.top.dirty"]
 

@@ -218,7 +218,7 @@ async def test_a_child_that_hangs_while_it_opens_the_fd_keeps_nobody(fop: str) -
             else:
                 await bench.top.writev(bench.call, fd, b"new", 0)
                 await bench.top.flush(bench.call, fd)
-        assert set(afr_of(bench).laggards.fenced) == {2}
+        assert set(afr_of(bench).fencing.fenced) == {2}
         gate.open()
 
         await bench.top.writev(bench.call, fd, b"more", 0)
@@ -287,5 +287,5 @@ async def test_an_fd_whose_opening_was_cancelled_is_given_back_where_it_is_opene
         await bench.graph.tasks.finish()
 
         assert not fd.slots
-        assert not afr_of(bench).copies.under_way
+        assert not afr_of(bench).replicas.under_way
         assert not locks_left(bench)

@@ -32,7 +32,7 @@ async def test_bricks_that_lose_power_right_after_their_first_use_are_known_stil
     async with mirror_of_stores([MemoryStore(), MemoryStore()], **QUIET) as bench:
         lose_power(bench, *losers)
 
-        assert afr_of(bench).copies.up == {0, 1}
+        assert afr_of(bench).replicas.up == {0, 1}
         assert not rejected(afr_of(bench))
 
 
@@ -44,7 +44,7 @@ async def test_a_child_that_was_accepted_is_known_after_a_loss_of_power() -> Non
         await afr_of(bench).accept("b1")
         lose_power(bench, 1)
 
-        assert afr_of(bench).copies.up == {0, 1}
+        assert afr_of(bench).replicas.up == {0, 1}
 
 
 async def test_what_copies_that_all_lost_power_differ_in_is_found_and_healed() -> None:
@@ -244,7 +244,7 @@ async def check_healed(bench: Bench, *nodes: Afr) -> None:
         report = await node.heal(full=True)
         assert report.clean, report
     assert not any(brick.store.suspect for brick in bench.bricks)
-    assert not nodes[-1].suspects.children
+    assert not nodes[-1].unclean.children
     for brick in (bench.bricks[0], bench.bricks[1]):
         assert brick.image()["/f"].content == b"textmore"
     assert bench.bricks[2].image()["/g"].content == b"textmore"
@@ -257,7 +257,7 @@ async def test_what_a_pair_below_a_unify_has_lost_is_healed_from_beside_the_unif
             lose_power(bench, 0)
         await bench.graph.heard_from_all(5)
         assert [bench.bricks[copy].image()["/f"].content for copy in (0, 1)] == [b"text", b"text"]
-        assert top.suspects.children == {0}
+        assert top.unclean.children == {0}
 
         await check_healed(bench, pair, top)
 
@@ -268,7 +268,7 @@ async def test_a_unify_is_suspect_where_one_of_its_bricks_is(loser: int) -> None
         await add_more(bench)
         lose_power(bench, loser)
         await bench.graph.heard_from_all(5)
-        assert top.suspects.children == {0}
+        assert top.unclean.children == {0}
 
         await check_healed(bench, pair, top)
 
@@ -282,7 +282,7 @@ async def test_a_suspect_below_a_unify_that_is_away_is_not_trusted_with_the_othe
             assert [brick.store.suspect for brick in bench.bricks] == [False, False, True, False, False]
 
         await bench.graph.heard_from_all(5)
-        assert top.suspects.children == {0}
+        assert top.unclean.children == {0}
         with pytest.raises(PermissionError):
             await top.children[0].setxattr(Call(), Loc(ROOT_GFID), {SUSPECT_KEY: TRUSTED})
 

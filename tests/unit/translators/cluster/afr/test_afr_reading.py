@@ -108,7 +108,7 @@ async def test_a_file_unlinked_while_open_is_read_where_nothing_was_missed() -> 
 
 async def test_what_is_known_of_a_file_unlinked_while_open_is_kept_until_it_is_closed() -> None:
     async with mirror(3, read_subvolume="b0") as bench:
-        inodes = afr_of(bench).copies.inodes
+        inodes = afr_of(bench).replicas.inodes
         inodes._limit = 4
         await bench.write("f", b"old")
         fd = await bench.open("f")

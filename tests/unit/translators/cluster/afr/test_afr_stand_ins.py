@@ -230,7 +230,7 @@ async def test_who_missed_that_more_copies_are_wanted_does_not_hide_them() -> No
         assert (await afr_of(bench).heal()).clean
 
         with bench.without(0), bench.without(1):
-            afr_of(bench).copies.quorum = Quorum(4, 1)
+            afr_of(bench).replicas.quorum = Quorum(4, 1)
             assert await bench.read("x.pdf") == b"hello"
 
 

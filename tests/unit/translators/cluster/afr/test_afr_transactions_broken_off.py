@@ -81,7 +81,7 @@ async def test_who_looks_before_a_missed_name_is_on_record_does_not_take_the_cop
             await bench.names()
             gate.open()
 
-        assert afr_of(bench).copies.known_readable(ROOT_GFID) <= {0}
+        assert afr_of(bench).replicas.known_readable(ROOT_GFID) <= {0}
         bench.switches[1].refuse = lambda name, args: None
         await afr_of(bench).rest()
         for _ in range(4):
@@ -99,7 +99,7 @@ async def test_a_child_that_failed_the_announcement_and_missed_a_name_is_not_tak
             await bench.names()
             second.open()
 
-        assert afr_of(bench).copies.known_readable(ROOT_GFID) <= {0}
+        assert afr_of(bench).replicas.known_readable(ROOT_GFID) <= {0}
 
 
 @pytest.mark.both_loops

@@ -15,7 +15,7 @@ from volgraph.translators.cluster.afr.locks.internal import InodeLock
 async def heals(other: Bench, path: str, seconds: float) -> None:
     """The other program works on this file for so long. It may also end without having healed it."""
     afr, loc = other.top, Loc((await other.find(path)).gfid)
-    async with held(afr, [0, 1], afr.copies.own_call(), InodeLock.for_data(loc), afr.healing_domain, wait=True):
+    async with held(afr, [0, 1], afr.replicas.own_call(), InodeLock.for_data(loc), afr.healing_domain, wait=True):
         await anyio.sleep(seconds)
 
 

@@ -127,7 +127,7 @@ async def test_a_healer_waits_for_a_step_that_is_under_way(tmp_path, step, offse
                 await file.pwrite(b"new", offset)
 
         async def heal():
-            healing = HealContext(afr, gfid, afr.copies.own_call())
+            healing = HealContext(afr, gfid, afr.replicas.own_call())
             await healing.inspect()
             async with healing.holding(Kind.DATA):
                 seen.extend([(await state(brick))[1] for brick in bricks])
