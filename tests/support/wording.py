@@ -1,4 +1,4 @@
-"""The catalogue of situations whose wording `tests/integration/commands/wording.txt` pins.
+"""The catalogue of situations whose wording `tests/integration/cli/wording.txt` pins.
 
 This is the only place that tests wording; other tests assert on codes, commands or JSON. After rewording a message, run
 `python -m tests.support.wording` and review the diff of that file.
@@ -23,7 +23,7 @@ from tests.support.commands import command
 from tests.support.mirrors import mirror_volfile
 from tests.support.paths import ROOT
 
-GOLDEN = ROOT / "tests/integration/commands/wording.txt"
+GOLDEN = ROOT / "tests/integration/cli/wording.txt"
 SITUATIONS = {}
 VARIABLE = {
     r"<?[\d.]+ ms": "0.1 ms",

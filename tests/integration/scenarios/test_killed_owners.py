@@ -18,11 +18,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.attaching.scene import program, write_mirror_spec
 from tests.support.commands import command, command_process
 from tests.support.paths import ROOT
 from tests.support.scenarios.brick_contents import contents, differences, marks
 from tests.support.scenarios.storm_writer import COUNT, LOG, Promised
+from tests.support.sharing.scene import program, write_mirror_spec
 from tests.support.waiting import HANG_SECONDS, wait_until
 
 WRITERS = 4

@@ -9,10 +9,10 @@ import fsspec
 import pytest
 
 import volgraph
-from tests.support.attaching.scene import program
 from tests.support.commands import Run
 from tests.support.gluster.volfiles import volume
 from tests.support.scenarios.file_clock import advance_file_clock
+from tests.support.sharing.scene import program
 from volgraph.command import main
 
 DISKS = ("red", "blue", "black", "white", "names")

@@ -8,7 +8,7 @@ import attrs
 import pytest
 
 import volgraph
-from tests.support.mounting.fake_kernel import Refused, fake_kernel
+from tests.support.fuse.fake_kernel import Refused, fake_kernel
 from tests.support.protocol.wired import wired
 from tests.support.waiting import HANG_SECONDS
 from volgraph import Translator

@@ -7,7 +7,7 @@ import pytest
 
 import volgraph
 from tests.support.cluster.fips import Fips
-from tests.support.mounting.fake_kernel import Refused, fake_kernel
+from tests.support.fuse.fake_kernel import Refused, fake_kernel
 from volgraph.fuse import abi
 from volgraph.graph import ROOT_GFID, Call, Data, Fd, Gfid, Graph, Loc, Translator, Written, fail
 from volgraph.translators import Afr, Memory, Shard, Unify

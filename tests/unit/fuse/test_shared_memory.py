@@ -5,7 +5,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from tests.support.mounting.fake_kernel import FakeKernel, Refused, one_of_several
+from tests.support.fuse.fake_kernel import FakeKernel, Refused, one_of_several
 from volgraph.fuse import abi
 from volgraph.fuse.abi import Request
 from volgraph.graph import Graph

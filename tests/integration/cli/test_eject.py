@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 import volgraph
-from tests.support.attaching.scene import program, write_mirror_spec
 from tests.support.commands import command
 from tests.support.mirrors import memory_mirror
+from tests.support.sharing.scene import program, write_mirror_spec
 from tests.support.waiting import wait_until
 from volgraph.admin import admin_of
 from volgraph.graph import Graph

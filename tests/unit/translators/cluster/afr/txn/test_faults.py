@@ -18,7 +18,7 @@ from volgraph.translators.cluster.afr.heal.context import HealContext
 
 pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
 
-LINE = "internal error: KeyError at test_afr_faults.py:"
+LINE = "internal error: KeyError at test_faults.py:"
 
 
 class Faulty:

@@ -12,7 +12,7 @@ from unittest import mock
 import pytest
 
 import volgraph
-from tests.support.attaching.scene import SPEC, Program, program, write_mirror_spec
+from tests.support.sharing.scene import SPEC, Program, program, write_mirror_spec
 from tests.support.waiting import HANG_SECONDS
 from volgraph import HealItem, HealReport
 from volgraph.admin.encoding import report_as_json, report_from_json

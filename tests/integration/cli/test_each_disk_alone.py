@@ -11,7 +11,7 @@ from contextlib import contextmanager
 import pytest
 
 import volgraph
-from tests.support.attaching.scene import write_mirror_spec
+from tests.support.sharing.scene import write_mirror_spec
 from volgraph.admin import admin_of
 from volgraph.command import main
 from volgraph.graph import ROOT_GFID, Call, Loc

@@ -3,7 +3,7 @@
 import anyio
 import pytest
 
-from tests.support.mounting.fake_kernel import one_of_several
+from tests.support.fuse.fake_kernel import one_of_several
 from tests.support.waiting import HANG_SECONDS, until
 from volgraph.fuse import abi
 from volgraph.fuse.abi import Request

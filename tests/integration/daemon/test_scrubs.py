@@ -11,7 +11,7 @@ import anyio
 import attrs
 import pytest
 
-from tests.support.keeping.scene import PLAN, Scene, program, scene
+from tests.support.daemon.scene import PLAN, Scene, program, scene
 from volgraph.daemon.events import event_fields
 from volgraph.graph import ROOT_GFID, Call, Fd, Loc, fail
 from volgraph.graph.xdata import OUT_OF_BAND

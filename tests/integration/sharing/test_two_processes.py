@@ -18,8 +18,8 @@ import anyio
 import pytest
 
 import volgraph
-from tests.support.attaching.scene import SPEC, STRANGER, Program, program, write_mirror_spec
 from tests.support.commands import command, command_process
+from tests.support.sharing.scene import SPEC, STRANGER, Program, program, write_mirror_spec
 from tests.support.waiting import until, wait_until
 from volgraph.graph.runtime.syscalls import folder_of
 from volgraph.sharing import acquire, address, client

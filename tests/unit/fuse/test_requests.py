@@ -15,8 +15,8 @@ import volgraph
 from tests.support.clock import backend_options, real_asyncio
 from tests.support.cluster.bench import Switch
 from tests.support.cluster.unify_bench import Gate
+from tests.support.fuse.fake_kernel import FakeKernel, Refused, fake_kernel
 from tests.support.mirrors import memory_mirror
-from tests.support.mounting.fake_kernel import FakeKernel, Refused, fake_kernel
 from volgraph import Translator
 from volgraph.fuse import abi
 from volgraph.fuse.abi import Request

@@ -19,8 +19,8 @@ import pytest
 from anyio.to_thread import run_sync
 
 from tests.support.cluster.bench import Gate, Switch
-from tests.support.keeping.browser import CHROMIUM, browser
-from tests.support.keeping.scene import PLAN
+from tests.support.daemon.browser import CHROMIUM, browser
+from tests.support.daemon.scene import PLAN
 from tests.support.waiting import HANG_SECONDS
 from volgraph import Graph, Volume
 from volgraph.daemon.daemon import kept

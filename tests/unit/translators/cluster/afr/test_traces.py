@@ -3,7 +3,7 @@
 The order of locks, counters, data and syncs is what makes a crash safe, so it must not change by accident. Fops that
 only read are left out. After an intended change, regenerate the file and review its diff:
 
-    REGENERATE=1 pytest tests/unit/translators/cluster/afr/test_afr_traces.py
+    REGENERATE=1 pytest tests/unit/translators/cluster/afr/test_traces.py
 
 A line names the bricks, the fop and its target. Counters are data,metadata,entry. Journal entries are in brackets, as
 replica:name=pre-image, where the name `.` stands for a file's contents.

@@ -15,7 +15,7 @@ import anyio
 import pytest
 
 import volgraph
-from tests.support.keeping.scene import PLAN, Program, Scene, program, scene
+from tests.support.daemon.scene import PLAN, Program, Scene, program, scene
 from tests.support.mirrors import disk_mirror
 from tests.support.status import health_of
 from tests.support.waiting import HANG_SECONDS, until

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 import volgraph
-from tests.support.attaching.scene import STRANGER, Program, program, write_mirror_spec
 from tests.support.commands import command
 from tests.support.gluster.glusterd import lives
+from tests.support.sharing.scene import STRANGER, Program, program, write_mirror_spec
 from tests.support.waiting import HANG_SECONDS, wait_until
 from volgraph.graph import State
 from volgraph.sharing import client, successor
