@@ -312,7 +312,7 @@ class MembershipMonitor:
         again = self.generations.learn(member, root, sent_at)
         for each in sorted(again & {child, *self._members.identities, *self._in_flight}):
             self.probe(each)
-        if child not in again:
+        if child not in again and member.connected:  # those probes run synchronously, and it may have gone down
             self._learn(member, root, xdata)
 
     def _learn(self, member: Member, root: Superblock, xdata: Xdata) -> None:

@@ -712,3 +712,18 @@ async def test_a_unify_that_was_restored_is_kept_out_of_the_mirror_above() -> No
     async with Graph(afr) as graph:
         await graph.heard_from_all(5)
         assert rejected(afr) == {"r": WHY}
+
+
+async def test_a_witness_that_goes_down_while_its_peer_is_probed_again_stays_down() -> None:
+    stores = await used(2)
+    backup = deepcopy(stores[0])
+    await written(stores, b"today")
+    async with mirror_of_stores([backup, stores[1]], off=[1]) as bench:
+        restored, witness = bench.switches
+        probes = itertools.count()  # the first one only confirms the returning replica
+        restored.refuse = lambda fop, args: witness.turn(False) if fop == "lookup" and next(probes) == 1 else None
+        witness.turn(True)
+
+        assert not witness.on
+        assert not afr_of(bench).replicas.members[1].connected
+        assert rejected(afr_of(bench)) == {"b0": WHY}
