@@ -1,4 +1,4 @@
-"""The table of docs/promises.md, cell by cell: what can happen is seen to happen, what cannot is seen to be refused."""
+"""The table of docs/guide/guarantees.md, cell by cell: what is possible happens, and the rest is refused."""
 
 from __future__ import annotations
 
