@@ -33,6 +33,7 @@ from .common import (
     path_or_root,
     report,
     run,
+    spec_options_of,
     strokes,
     suggest_mkdir,
     suggest_similar_path,
@@ -99,7 +100,7 @@ async def at_each(args: argparse.Namespace, parse: Callable[[str], VolumePath], 
                 if error.filename is None:  # not from the volume: stdout is closed, or its disk is full
                     raise
                 await suggest_similar_path(volume, where, error)
-                complain(error)
+                complain(error, SpecWords(where.spec, spec_options_of(args)))
                 status = 1
     return status
 

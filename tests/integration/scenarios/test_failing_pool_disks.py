@@ -124,6 +124,13 @@ def test_the_disk_of_the_names_is_not_taken_for_one_with_files(capsys: pytest.Ca
     assert_whole()
 
 
+def test_the_hint_of_a_file_command_names_the_spec(capsys: pytest.CaptureFixture[str]) -> None:
+    os.rename("n", "aside")
+    os.mkdir("n")
+    assert main(["ls", "p.vol"]) == 1
+    assert "volgraph heal --adopt p.vol" in capsys.readouterr().err
+
+
 class WithoutInodes(SickDisk):
     """Makes no new file. With one inode left, tmpfs makes a file, but no link."""
 
