@@ -178,8 +178,8 @@ def test_an_open_program_uses_a_brick_that_is_added(cluster: Cluster) -> None:
     wait_until(lambda: {name: (new / name).read_text() for name in filled} == filled, "the new brick is filled")
 
 
-PAGE = ROOT / "docs/gluster.md"
-SECTION = PAGE.read_text().partition("## A GlusterFS volume that you already have\n")[2].partition("\n## ")[0]
+PAGE = ROOT / "docs/guide/glusterfs.md"
+SECTION = PAGE.read_text().partition("## Open an existing volume\n")[2].partition("\n## ")[0]
 
 
 def test_the_examples_of_the_page_work_as_printed(cluster: Cluster, tmp_path: Path) -> None:
@@ -199,7 +199,7 @@ def test_the_examples_of_the_page_work_as_printed(cluster: Cluster, tmp_path: Pa
     assert run(sys.executable, "-c", program) == printed
 
 
-OWN_SPEC = PAGE.read_text().partition("## A cluster volume in a spec of your own\n")[2].partition("\n## ")[0]
+OWN_SPEC = PAGE.read_text().partition("## Use a volume in your own spec\n")[2].partition("\n## ")[0]
 
 
 def test_a_volume_is_used_in_a_spec_as_the_page_says(

@@ -1,6 +1,6 @@
-"""Where our replication leaves other marks than GlusterFS's: each difference by name, why, and what still holds.
+"""How volgraph's changelog differs from GlusterFS's: each difference, its reason, and what still holds.
 
-`python -m tests.support.gluster.differences` writes them into docs/gluster.md.
+`python -m tests.support.gluster.differences` writes them into docs/reference/glusterfs-differences.md.
 """
 
 from collections.abc import Callable, Mapping
@@ -23,12 +23,10 @@ class Difference:
 
 # --- everywhere ------------------------------------------------------------------------------------------------------
 
-NAMES_TWICE = "names count twice"
+NAMES_TWICE = "entry operations also count as data"
 NAMES_TWICE_WHY = (
-    "GlusterFS lists each name that changed in an index of its own (`entry-changes`), and its healers look at those "
-    "names alone, unless the data counter of the directory says that the list is not whole. Our clients tell the "
-    "names, too, but our bricks show no such list. So each change of names also counts as a change of the directory's "
-    "data."
+    "GlusterFS's healer checks only the entries in its `entry-changes` index, unless the directory's data counter is "
+    "set. volgraph's bricks do not expose that index, so volgraph sets the data counter."
 )
 
 
@@ -43,10 +41,10 @@ def names_twice(found: Found) -> Found:
     return Found(found.kind, marks)
 
 
-PARTS_MARKED = "a part of a file says so"
+PARTS_MARKED = "incomplete files are flagged"
 PARTS_MARKED_WHY = (
-    "A copy that refused bytes, or missed some and takes new ones, bears a mark of its own, until a heal has made it "
-    "whole. Alone it is not read. GlusterFS reads it: only the other copies know there."
+    "A copy that refused a write, or missed one and then takes more, is flagged until it is healed, and is never "
+    "read alone. GlusterFS reads it if no other replica is reachable."
 )
 
 
@@ -90,53 +88,49 @@ def without_dirty(found: Found) -> Marks:
 
 
 RENAMED_ONCE = Difference(
-    "a rename is one change",
-    "A rename within one directory counts twice with GlusterFS, once for each name; with us it is one change.",
+    "a rename counts once",
+    "GlusterFS counts a rename within one directory twice, once for each name.",
     counted_once,
 )
 TOLD_ONCE = Difference(
-    "a missed copy is told once",
-    "While a file is open, a copy that misses several writes is put on record once, before the first of them is "
-    "answered. GlusterFS counts each write that does not join another.",
+    "missed writes count once",
+    "A replica that misses several writes to an open file is blamed once, before the first returns. GlusterFS counts "
+    "each write that does not join another.",
     told_once,
 )
 ANNOUNCED = Difference(
-    "the shortcut needs good copies",
-    "With `optimistic-change-log` on, we go without announcing a change only while every copy is known to be good. So "
-    "the second change of names that a brick refuses has been announced, and that brick keeps the mark, as every "
-    "refusing brick does without the shortcut.",
+    "optimistic changes need good replicas",
+    "With `optimistic-change-log` on, volgraph skips the pre-op only while all replicas are good. So a brick that "
+    "refuses a second entry operation keeps a dirty flag.",
     only_ours_dirty,
 )
 MARKED = Difference(
-    "what failed is marked",
-    "With `optimistic-change-log` on, a change that failed below its quorum leaves on every copy that took part the "
-    "mark that an announced one would have left. GlusterFS leaves one only where a change of names succeeded; where "
-    "attributes were changed on a copy too few, it leaves none, and no healer finds the difference.",
+    "failed changes stay dirty",
+    "With `optimistic-change-log` on, a change that misses its quorum leaves a dirty flag on every replica involved. "
+    "GlusterFS sets one only where an entry operation succeeded, so no healer finds attributes that changed on too "
+    "few replicas.",
     lambda theirs, ours: only_ours_dirty(theirs, ours) or counted_once(theirs, ours),
 )
 FSYNC_ENDS = Difference(
-    "fsync takes the mark back",
-    "With us nothing is left on record once fsync has answered. GlusterFS's fsync leaves a mark of its own for "
-    "`post-op-delay-secs`.",
+    "fsync clears the dirty flag",
+    "GlusterFS's fsync leaves a dirty flag for `post-op-delay-secs`.",
     only_theirs_dirty,
 )
 TRUNCATE_JOINS = Difference(
-    "ftruncate shares the mark",
-    "With us every change of contents shares the lock and the mark of those before it, and leaves them to those that "
-    "come. With GlusterFS ftruncate ends that at once.",
+    "ftruncate joins the eager lock",
+    "All data changes share one lock and dirty flag. In GlusterFS, ftruncate ends them immediately.",
     only_ours_dirty,
 )
 HEALED_BY_LOOKUP = Difference(
-    "no name is healed by looking it up",
-    "GlusterFS heals a name when a client looks it up: what was missed is there, or gone, before the next change, "
-    "which then succeeds on both copies. Here a healer does that, and the copy is blamed once more.",
+    "lookups do not heal entries",
+    "GlusterFS heals an entry on lookup, so the next change succeeds on both replicas. volgraph leaves that to the "
+    "healer, and blames the replica again.",
     lambda theirs, ours: theirs != ours,
 )
 COMES_BACK = Difference(
-    "a refused unlink does not come back",
-    "A brick that refuses to remove a name refuses GlusterFS's healing lookup too, which then takes the name for one "
-    "that exists (EEXIST), and may make the file again on the copy that had removed it. With us it is gone: the blame "
-    "on the directory says who is right.",
+    "a refused unlink stays removed",
+    "If one brick refuses an unlink, GlusterFS then treats the entry as existing (EEXIST), and may recreate it on "
+    "the other replica. volgraph follows the blame on the directory.",
     lambda theirs, ours: theirs != ours,
 )
 
@@ -147,9 +141,9 @@ def blamed_for_the_sync(theirs: Found, ours: Found) -> bool:
 
 
 UNSYNCED = Difference(
-    "a copy that went before its fsync is blamed",
-    "Bytes of a file were overwritten, and a copy went before it was asked to put them on its disk. The "
-    "client cannot tell whether it has kept them, so it blames the copy. GlusterFS takes them for kept.",
+    "an unsynced replica is blamed",
+    "A replica that disconnects between an overwrite and its fsync may have lost the data, so volgraph blames it. "
+    "GlusterFS assumes that it kept the data.",
     blamed_for_the_sync,
 )
 
@@ -211,33 +205,33 @@ def differences_of(history: History, optimistic: bool) -> Mapping[str, Differenc
 
 # --- the page --------------------------------------------------------------------------------------------------------
 
-PAGE = ROOT / "docs/gluster.md"
-BEGIN, END = "<!-- made by tests.support.gluster.differences -->\n", "<!-- end -->\n"
+PAGE = ROOT / "docs/reference/glusterfs-differences.md"
+BEGIN, END = "<!-- generated by `python -m tests.support.gluster.differences` -->\n", "<!-- end -->\n"
 
 
 def page() -> str:
-    """The page as it stands, with its tables made anew."""
+    """Return the page with its generated part up to date."""
     before, _, rest = PAGE.read_text().partition(BEGIN)
     return before + BEGIN + tables() + END + rest.partition(END)[2]
 
 
 def tables() -> str:
-    rows = ["| what happens | copies | bricks | `optimistic-change-log` | equal but for |", "|---|---|---|---|---|"]
+    rows = ["| scenario | replicas | bricks | `optimistic-change-log` | differences |", "|---|---|---|---|---|"]
     for history in HISTORIES:
         for optimistic in history.optimistic:
             names = sorted({each.name for each in differences_of(history, optimistic).values()})
             cells = (
                 history.told,
                 str(history.copies),
-                "ours" if history.troubled else "GlusterFS",
+                "volgraph" if history.troubled else "GlusterFS",
                 "on" if optimistic else "off",
                 "; ".join(names),
             )
             rows.append(f"| {' | '.join(cells)} |")
     everywhere = ((NAMES_TWICE, NAMES_TWICE_WHY), (PARTS_MARKED, PARTS_MARKED_WHY))
-    told = [f"- **{name}** (everywhere). {why}" for name, why in everywhere]
+    told = [f"- **{name}** (in all scenarios). {why}" for name, why in everywhere]
     told += [f"- **{each.name}**. {each.why}" for each in DIFFERENCES]
-    return "\n" + "\n".join(rows) + "\n\n### The differences\n\n" + "\n".join(told) + "\n\n"
+    return "\n" + "\n".join(rows) + "\n\n### Explanations\n\n" + "\n".join(told) + "\n\n"
 
 
 if __name__ == "__main__":

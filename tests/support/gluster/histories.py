@@ -112,28 +112,28 @@ def all_well(play: Play) -> None:
 
 
 def second_copy_away(play: Play) -> None:
-    """The second copy is away."""
+    """The second replica is offline."""
     prepare(play)
     play.lose(1)
     operate(play)
 
 
 def first_copy_away(play: Play) -> None:
-    """The first copy is away."""
+    """The first replica is offline."""
     prepare(play)
     play.lose(0)
     operate(play)
 
 
 def third_copy_away(play: Play) -> None:
-    """One copy of three is away."""
+    """One of three replicas is offline."""
     prepare(play, SINGLE)
     play.lose(2)
     operate(play, SINGLE)
 
 
 def two_of_three_away(play: Play) -> None:
-    """Two copies of three are away."""
+    """Two of three replicas are offline."""
     prepare(play, SINGLE)
     play.lose(1)
     play.lose(2)
@@ -141,7 +141,7 @@ def two_of_three_away(play: Play) -> None:
 
 
 def away_and_back(play: Play) -> None:
-    """The second copy is away, comes back, is not healed, and all is changed once more."""
+    """The second replica goes offline and returns unhealed, and everything is changed again."""
     prepare(play, REPEATED)
     play.lose(1)
     operate(play, REPEATED)
@@ -151,7 +151,7 @@ def away_and_back(play: Play) -> None:
 
 
 def one_away_then_the_other(play: Play) -> None:
-    """The second copy is away, comes back, is not healed; then the first is away, and all is changed once more."""
+    """The second replica returns unhealed, the first goes offline, and everything is changed again."""
     prepare(play, REPEATED)
     play.lose(1)
     operate(play, REPEATED)
@@ -165,14 +165,14 @@ def one_away_then_the_other(play: Play) -> None:
 
 
 def one_refuses(play: Play) -> None:
-    """The second brick answers every change with ENOSPC."""
+    """The second brick fails every change with ENOSPC."""
     prepare(play)
     play.turn(1, "ENOSPC")
     operate(play)
 
 
 def both_refuse(play: Play) -> None:
-    """Both bricks answer every change with ENOSPC."""
+    """Both bricks fail every change with ENOSPC."""
     prepare(play, SINGLE)
     play.turn(0, "ENOSPC")
     play.turn(1, "ENOSPC")
@@ -180,7 +180,7 @@ def both_refuse(play: Play) -> None:
 
 
 def both_refuse_differently(play: Play) -> None:
-    """The first brick answers every change with ENOSPC, the second with EIO."""
+    """The first brick fails every change with ENOSPC, the second with EIO."""
     prepare(play, SINGLE)
     play.turn(0, "ENOSPC")
     play.turn(1, "EIO")
@@ -195,7 +195,7 @@ def short_writes(play: Play) -> None:
 
 
 def two_of_three_refuse(play: Play) -> None:
-    """Of three bricks the second answers every change with ENOSPC, the third with EIO."""
+    """The second of three bricks fails every change with ENOSPC, the third with EIO."""
     prepare(play, SINGLE)
     play.turn(1, "ENOSPC")
     play.turn(2, "EIO")
@@ -203,7 +203,7 @@ def two_of_three_refuse(play: Play) -> None:
 
 
 def one_of_three_away_one_refuses(play: Play) -> None:
-    """Of three copies the second is away, and the third brick answers every change with EIO."""
+    """The second of three replicas is offline, and the third fails every change with EIO."""
     prepare(play, SINGLE)
     play.lose(1)
     play.turn(2, "EIO")
@@ -214,7 +214,7 @@ def one_of_three_away_one_refuses(play: Play) -> None:
 
 
 def brick_killed_in_the_midst(play: Play) -> None:
-    """The first brick has done changes; the second is killed before it does them, and the client goes on."""
+    """The second brick is killed before it applies changes that the first has applied."""
     prepare(play, SINGLE)
     files = begin_all(play)
     play.kill(1)
@@ -223,7 +223,7 @@ def brick_killed_in_the_midst(play: Play) -> None:
 
 
 def brick_and_client_killed_in_the_midst(play: Play) -> None:
-    """The first brick has done changes; the client is killed, and the second brick before it does them."""
+    """The client and the second brick are killed after only the first has applied changes."""
     prepare(play, SINGLE)
     begin_all(play)
     play.kill_client()
