@@ -16,8 +16,9 @@ volume brick
   type storage/posix
   option directory {directory}
 end-volume
-volume loud
-  type features/upper
+volume meter
+  type features/meter
+  option output totals
   subvolumes brick
 end-volume
 """
@@ -35,26 +36,27 @@ def volgraph(*arguments: str, site: Path | None = None) -> subprocess.CompletedP
 
 def test_an_installed_type_is_used_by_its_name(installed: Path, tmp_path: Path) -> None:
     (tmp_path / "brick").mkdir()
-    spec = tmp_path / "loud.vol"
+    spec = tmp_path / "meter.vol"
     spec.write_text(SPEC.format(directory=tmp_path / "brick"))
     (tmp_path / "text").write_text("quiet text\n")
     copied = volgraph("cp", str(tmp_path / "text"), f"{spec}:/text", site=installed)
     shown = volgraph("cat", f"{spec}:/text", site=installed)
-    explained = volgraph("explain", "features/upper", site=installed)
+    explained = volgraph("explain", "features/meter", site=installed)
 
     assert (copied.returncode, copied.stderr) == (0, "")
-    assert shown.stdout == "QUIET TEXT\n"
-    assert "Upper-case everything that is read." in explained.stdout
+    assert shown.stdout == "quiet text\n"
+    assert (tmp_path / "totals").read_text() == "read 0, written 11\nread 11, written 0\n"
+    assert "Count the bytes read and written" in explained.stdout
     assert "readv" in explained.stdout
 
 
 def test_without_the_package_the_type_is_unknown_and_located(tmp_path: Path) -> None:
-    spec = tmp_path / "loud.vol"
+    spec = tmp_path / "meter.vol"
     spec.write_text(SPEC.format(directory=tmp_path))
     refused = volgraph("check", str(spec))
 
     assert refused.returncode == 1
-    assert f"{spec}:7:8: unknown type 'features/upper'" in refused.stderr
+    assert f"{spec}:7:8: unknown type 'features/meter'" in refused.stderr
     assert "did you mean" not in refused.stderr
     for way in ("--plugin MODULE:CLASS", "types={TYPE: CLASS}", "entry point"):
         assert way in refused.stderr
@@ -64,14 +66,14 @@ def test_a_type_that_two_packages_declare_is_an_error_where_it_is_used_alone(ins
     record = installed / "other-1.dist-info"
     record.mkdir()
     (record / "METADATA").write_text("Metadata-Version: 2.1\nName: other\nVersion: 1\n")
-    (record / "entry_points.txt").write_text("[volgraph.translators]\nfeatures/upper = other:Upper\n")
-    spec = tmp_path / "loud.vol"
+    (record / "entry_points.txt").write_text("[volgraph.translators]\nfeatures/meter = other:Meter\n")
+    spec = tmp_path / "meter.vol"
     spec.write_text(SPEC.format(directory=tmp_path))
     refused = volgraph("check", str(spec), site=installed)
     listed = volgraph("explain", site=installed)
 
     assert refused.returncode == 1
-    assert f"{spec}:7:8: several packages declare the type features/upper: " in refused.stderr
+    assert f"{spec}:7:8: several packages declare the type features/meter: " in refused.stderr
     assert (listed.returncode, listed.stderr) == (0, "")
 
 
@@ -90,5 +92,5 @@ def test_a_plugin_that_takes_the_name_of_a_built_in_type_is_not_used_and_check_s
     assert checked.stdout == f"{spec}: ok, 1 volume, top brick\n"
     assert checked.stderr == (
         f"{spec}: warning: the built-in type storage/posix hides other:Posix of an installed package:"
-        " give that another name\n"
+        " rename that type\n"
     )

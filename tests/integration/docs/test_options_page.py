@@ -1,4 +1,4 @@
-"""docs/options.md has every type of options, and its program prints what it says."""
+"""docs/reference/options.md has every option type, and its program prints what it says."""
 
 import re
 import subprocess
@@ -12,7 +12,7 @@ from tests.support.paths import ROOT
 from volgraph.graph import options
 from volgraph.graph.options import OptionType
 
-PAGE = (ROOT / "docs/options.md").read_text()
+PAGE = (ROOT / "docs/reference/options.md").read_text()
 TYPES = {
     name
     for name, value in vars(options).items()
@@ -38,7 +38,7 @@ def test_the_values_on_the_page_are_read(name: str) -> None:
 
 def test_the_program_prints_what_the_page_says_and_can_be_explained(tmp_path: Path) -> None:
     program, printed = re.search(r"```python\n(.*?)```.*?```text\n(.*?)```", PAGE, re.DOTALL).groups()  # type: ignore[union-attr]
-    (tmp_path / "echoes.py").write_text(program)
+    (tmp_path / "retry.py").write_text(program)
     (command,) = re.findall(r"`volgraph (explain .*?)`", PAGE)
 
     def run(*words: str) -> str:
@@ -51,5 +51,5 @@ def test_the_program_prints_what_the_page_says_and_can_be_explained(tmp_path: Pa
             env={"PYTHONPATH": str(ROOT)},
         ).stdout
 
-    assert run("echoes.py") == printed
-    assert re.search(r"pause-between +time +0.5 +seconds between two echoes", run("-m", "volgraph", *command.split()))
+    assert run("retry.py") == printed
+    assert re.search(r"retry-delay +pause +time +0.5 +seconds between", run("-m", "volgraph", *command.split()))

@@ -26,10 +26,10 @@ def test_a_plugin_is_installed_found_and_proved_by_its_own_tests(tmp_path: Path)
     build = ("build", "--build-lib", site, "egg_info", "--egg-base", site)  # what an installer does, without a network
     site.mkdir()
     run("-c", "import setuptools; setuptools.setup()", "--quiet", *build, folder=project)
-    (project / "upper.py").unlink()  # what is tested is what was installed
+    (project / "meter.py").unlink()  # what is tested is what was installed
 
     # pytest succeeds only if it found tests.
-    run("-m", "pytest", "-q", "-p", "no:cacheprovider", "test_upper.py", folder=project, path=site)
-    shown = run("-m", "volgraph", "explain", "features/upper", folder=tmp_path, path=site)
+    run("-m", "pytest", "-q", "-p", "no:cacheprovider", "test_meter.py", folder=project, path=site)
+    shown = run("-m", "volgraph", "explain", "features/meter", folder=tmp_path, path=site)
 
-    assert "Upper-case everything that is read." in shown
+    assert "Count the bytes read and written" in shown

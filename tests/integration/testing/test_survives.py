@@ -276,7 +276,7 @@ def test_the_table_of_recipes_says_what_survives_finds():
         for name, recipe in recipes.RECIPES.items()
     ]
 
-    assert "\n".join(rows) in (ROOT / "docs/survives.md").read_text()
+    assert "\n".join(rows) in (ROOT / "docs/guide/crash-testing.md").read_text()
 
 
 def test_a_loss_that_only_ext4_rules_out_is_told_as_such():

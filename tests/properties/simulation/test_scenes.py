@@ -2,7 +2,6 @@
 
 import asyncio
 import errno
-import re
 from contextlib import suppress
 from pathlib import Path
 
@@ -11,14 +10,11 @@ import pytest
 from hypothesis import Phase, find, given, settings
 
 from tests.support.cases import soak
-from tests.support.paths import ROOT
 from tests.support.simulation.quorum import Quorum, broken
-from tests.support.whole_seconds import whole_seconds
 from volgraph.testing import Broken, SimLivelock, _options, hunt, play, scenes
 from volgraph.testing.simulation.scene import Done, read, text_of, wrong
 from volgraph.translators import Afr
 
-PAGE = ROOT / "docs/hunt.md"
 SPLIT_BRAIN = """
     0   one put x
     10  one loses b;  10  two loses a
@@ -202,21 +198,6 @@ def test_a_quorum_that_is_right_is_clean_and_the_search_tells_what_it_met(scenes
 @pytest.mark.parametrize("strict", [False, True])
 def test_a_mirror_of_three_is_clean(strict):
     hunt(lambda copies: Afr("mirror", copies, strict_reads=strict), copies=3, scenes=1000)
-
-
-def test_the_page_shows_what_is_printed(capsys):
-    blocks = re.findall(r"^```(python|text)\n(.*?)^```$", PAGE.read_text(), re.MULTILINE | re.DOTALL)
-    (_, shown), (_, split_brain), (_, program), (_, story), (_, kept) = blocks
-    names = {"__name__": "page"}
-    exec(shown, names)
-    exec(program + kept, names)
-    with pytest.raises(Broken) as caught:
-        names["test_copies_lose_nothing"]()
-    with pytest.raises(AssertionError):
-        names["test_copies_survive_a_full_disk"]()
-
-    assert whole_seconds(capsys.readouterr().out) == whole_seconds(split_brain)
-    assert whole_seconds(caught.value.story) == whole_seconds(story.rstrip())
 
 
 @given(scenes(copies=3, clients=3, keys=["x", "other"]))

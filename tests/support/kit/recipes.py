@@ -1,4 +1,4 @@
-"""The usual recipes for saving a file anew. docs/survives.md has them as a table."""
+"""The usual ways to replace a file. docs/guide/crash-testing.md has them as a table."""
 
 import os
 import shutil
@@ -64,15 +64,15 @@ def move_from_another_disk(path, text):
 
 
 RECIPES = {
-    "write into the file": in_place,
-    "write into the file; fsync it": in_place_and_fsync,
-    "write a new file; rename it over the old one": rename,
-    "write a new file; rename; fsync the folder": rename_and_fsync_the_folder,
+    "overwrite in place": in_place,
+    "overwrite in place; fsync": in_place_and_fsync,
+    "write a new file; rename": rename,
+    "write a new file; rename; fsync the directory": rename_and_fsync_the_folder,
     "write a new file; rename; fsync the file": rename_and_fsync_the_file,
-    "write a new file; fsync it; rename": fsync_and_rename,
-    "**write a new file; fsync it; rename; fsync the folder**": fsync_rename_and_fsync_the_folder,
-    "write a new file; fsync it; remove the old one; rename; fsync the folder": remove_the_old_file_first,
-    "write a new file in `/tmp`; fsync it; `shutil.move`": move_from_another_disk,
+    "write a new file; fsync; rename": fsync_and_rename,
+    "**write a new file; fsync; rename; fsync the directory**": fsync_rename_and_fsync_the_folder,
+    "write a new file; fsync; remove the old one; rename; fsync the directory": remove_the_old_file_first,
+    "write a new file in `/tmp`; fsync; `shutil.move`": move_from_another_disk,
 }
 
 

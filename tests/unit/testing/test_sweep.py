@@ -1,5 +1,6 @@
 """The sweep finds what is wrong with a replicator and says how to see it again; with a right one it finds nothing."""
 
+import asyncio
 import errno
 from collections.abc import Sequence
 
@@ -221,3 +222,15 @@ def test_drawn_and_given_choices_are_what_they_say() -> None:
     assert [given.choose(EVERYWHERE[Phase.OP]) for _ in range(2)] == [REQUEST_LOST, OK]
     with pytest.raises(ValueError, match="cannot be chosen"):
         Given([REQUEST_LOST]).choose([OK])
+
+
+def test_a_translator_that_needs_an_event_loop_is_told_where_to_go():
+    class Waits(Translator):
+        async def relay(self, fop, *args):
+            async with asyncio.timeout(1):
+                return await super().relay(fop, *args)
+
+    with pytest.raises(RuntimeError) as caught:
+        testing.sweep(lambda disks: Waits("waits", disks), copies=1)
+
+    assert "try what needs asyncio or anyio by hunt()" in caught.value.__notes__[0]

@@ -151,7 +151,24 @@ def survives(
     `replay` reruns the one case that a failure printed. `most` limits the number of cases; if there are more, `seed`
     selects among them.
 
-    A fault must not make the program hang: `work` and `check` fail if they take `timeout` seconds longer than usual.
+    A fault must not make the program hang. `work` and `check` each get `timeout` seconds, plus four times what both
+    took without a fault (in a replay, only `timeout`). The limit uses SIGALRM, so it does not apply outside the main
+    thread or at a debugger prompt. `math.inf` leaves that signal to the program.
+
+    Promises are deep-copied, and one that cannot be copied raises `TypeError`. An object without `__eq__`, such as a
+    sentinel, reaches `check` itself, also inside a container. If `work` mutates it later, `check` gets the copy, with a
+    warning.
+
+    The directory is in /dev/shm if that has 1 GiB free and TMPDIR is not set. The model has these limits:
+
+    - Of a write with more than eight pages, only the first, the last and six random ones are lost in turn.
+    - A synchronous write, as with O_SYNC, is never torn.
+    - Timestamps and inode numbers are not preserved across the power loss.
+    - A sync by `mmap.flush`, a child process or a C library does not count. A failure report mentions the first two.
+    - `from os import fsync` is intercepted, but a reference stored elsewhere, as in a class attribute, is not.
+    - A change that bypasses Python's file functions is detected only by the file's contents and times. One that leaves
+      both unchanged goes unnoticed, as does a file that is created and removed that way. In /dev/shm, a write through
+      `mmap` to a page that was read before updates no timestamp.
     """
     __tracebackhide__ = True
     if disk not in LOGS:

@@ -1,0 +1,20 @@
+"""The example of docs/guide/crash-testing.md fails as shown, and passes with the corrected function."""
+
+from tests.support.commands import shell
+from tests.support.docs import code_blocks, shown
+
+PROGRAM, REPORT, CORRECTION = (text for _, text in code_blocks("docs/guide/crash-testing.md"))
+
+
+def test_the_example_fails_as_shown(tmp_path):
+    (tmp_path / "test_notes.py").write_text(PROGRAM)
+    without_others = "PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 pytest -p volgraph.testing.plugin"  # they take seconds to load
+
+    assert shown(REPORT, shell(f"{without_others} test_notes.py || true", tmp_path))
+
+
+def test_the_corrected_example_passes():
+    names = {"__name__": "test_notes"}
+    exec(PROGRAM + CORRECTION, names)
+
+    assert names["survives"](names["work"], names["check"]).losses > 0

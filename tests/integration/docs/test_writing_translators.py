@@ -1,0 +1,85 @@
+"""The examples of docs/guide/writing-translators.md run, and print what the page shows."""
+
+import shlex
+import sys
+from types import ModuleType
+
+import anyio
+import pytest
+
+from tests.support.commands import command
+from tests.support.docs import code_blocks
+from tests.support.paths import ROOT
+from volgraph import testing
+from volgraph.graph import ROOT_LOC, Call, Graph, State
+from volgraph.graph.features import MASKED_BY
+from volgraph.translators import Memory
+
+PAGE = ROOT / "docs/guide/writing-translators.md"
+
+
+def blocks(language):
+    return [text for kind, text in code_blocks(PAGE) if kind == language]
+
+
+def program(containing):
+    (found,) = (text for text in blocks("python") if containing in text)
+    return found
+
+
+@pytest.fixture
+def meter(tmp_path, monkeypatch):
+    """Make the page's module importable, and work in an empty directory."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "path", sys.path.copy())  # --plugin extends it
+    monkeypatch.setitem(sys.modules, "meter", ModuleType("meter"))
+    exec(program("class Meter"), vars(sys.modules["meter"]))
+
+
+@pytest.mark.parametrize("name", ["meter.py", "test_meter.py", "pyproject.toml"])
+def test_the_page_shows_the_example_package(name):
+    """The packaging tests install that package and run its tests."""
+    assert (ROOT / "examples/plugin" / name).read_text() in [text for _, text in code_blocks(PAGE)]
+
+
+def test_the_meter_counts(meter, capsys):
+    exec(program("open_sync"), {})
+
+    assert capsys.readouterr().out in blocks("text")
+
+
+def test_the_spec_is_valid(meter, tmp_path):
+    (spec,), (line,) = blocks("vol"), (text for text in blocks("sh") if "--plugin" in text)
+    (tmp_path / "meter.vol").write_text(spec)
+
+    assert command(*shlex.split(line)[1:]).stdout in blocks("text")
+
+
+def test_the_group_is_up_while_all_children_are():
+    names = {}
+    exec(program("class Group"), names)
+    a, b = (testing.Fated(name, [Memory(f"{name}-disk")]) for name in "ab")
+    group = names["Group"]("group", [a, b])
+
+    async def main():
+        async with Graph(group) as graph:
+            assert await graph.up(1)
+            assert (await group.statfs(Call(), ROOT_LOC)).bavail > 0
+            for change, state in [
+                (a.go_down, State.DOWN),
+                (b.go_down, State.DOWN),
+                (a.come_up, State.DOWN),
+                (b.come_up, State.UP),
+            ]:
+                change()
+                await anyio.sleep(1)
+                assert group.state is state
+
+    testing.run(main, seed=0)
+
+
+@pytest.mark.parametrize("feature", [each for each in MASKED_BY if each != "compound"])
+def test_the_table_of_features_names_the_fops_that_mask_each(feature):
+    (row,) = (line for line in PAGE.read_text().splitlines() if line.startswith("| `") and f"`{feature}`" in line)
+
+    assert row.endswith(f"| {', '.join(f'`{fop}`' for fop in MASKED_BY[feature])} |")
