@@ -19,6 +19,7 @@ import anyio
 import pytest
 
 import volgraph as volgraph_library
+from tests.support.docs import code_blocks
 from tests.support.gluster.mounts import (
     NEW,
     PATIENCE,
@@ -394,7 +395,8 @@ def test_it_says_what_an_ordinary_user_lacks(users_folder: Path) -> None:
 
 def test_the_page_does_what_it_says(tmp_path: Path) -> None:
     need_fuse()
-    (script,) = re.findall(r"^```sh\n(.*?)^```$", (ROOT / "docs/mount.md").read_text(), re.MULTILINE | re.DOTALL)
+    blocks = dict(code_blocks("docs/guide/mount.md"))
+    script = f"{blocks['sh']}python -c {shlex.quote(blocks['python'])}"
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     command = ["sh", "-ec", script]
     try:
@@ -404,7 +406,7 @@ def test_the_page_does_what_it_says(tmp_path: Path) -> None:
     finally:
         abort(tmp_path / "photos")
     told = f"volgraph: photos.vol: {NEW}"
-    assert (done.stdout, done.stderr) == ("photos.vol is mounted at photos\nhello\nagain\n", told)
+    assert (done.stdout, done.stderr) == ("photos.vol is mounted at photos\nhello\nagain\nhello\n", told)
     assert (tmp_path / "a/second").read_text() == "again\n"
 
 

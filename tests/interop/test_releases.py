@@ -193,7 +193,7 @@ REMOVALS = [  # every change that takes a name away from a file
 def history(has_journal):
     """Return the calls to make with all replicas online, and those to make while one is offline.
 
-    0.1.0 does not journal removals, so `docs/servers.md` asks for a heal before the upgrade. See
+    0.1.0 does not journal removals, so `docs/upgrading.md` asks for a heal before the upgrade. See
     `test_unjournaled_removals_*`.
     """
     if has_journal:
