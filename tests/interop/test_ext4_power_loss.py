@@ -15,7 +15,7 @@ import pytest
 from tests.support.gluster.disk_images import mounted
 from tests.support.kit import recipes
 from volgraph.testing.crash.images import contents_of_folder, contents_of_image, differences
-from volgraph.testing.crash.interception import Watch, arbiter_markers
+from volgraph.testing.crash.interception import Watch, standing_in
 from volgraph.testing.crash.model import ROOT, Born, Ext4Log, Image, losses
 
 
@@ -55,7 +55,7 @@ def test_a_real_ext4_keeps_what_the_model_says(recipe, tmp_path):
         os.sync()
         st = os.stat(folder)
         log = Ext4Log(Image({ROOT: Born(st.st_mode)}))
-        with arbiter_markers(watch.stand_ins()), watch.following(str(folder), log, {st.st_ino: ROOT}):
+        with standing_in(watch.stand_ins()), watch.following(str(folder), log, {st.st_ino: ROOT}):
             list(recipes.saving(recipes.RECIPES[recipe])(folder))
     for calls in range(1, log.calls + 1):
         with mounted(f"{watch.image}.{calls}", disk):

@@ -12,7 +12,7 @@ import pytest
 from tests.support.kit import ways
 from volgraph.testing import survives
 from volgraph.testing.crash.images import contents_of_folder, contents_of_image, differences
-from volgraph.testing.crash.interception import Watch, arbiter_markers
+from volgraph.testing.crash.interception import Watch, standing_in
 from volgraph.testing.crash.model import ROOT, Born, Image, Log
 
 
@@ -62,7 +62,7 @@ def killed(watch, way, folder, last):
 @pytest.mark.parametrize("way", ways.FOLLOWED, ids=lambda way: way.__name__)
 def test_after_each_call_a_killed_process_leaves_what_the_log_says(way, tmp_path):
     watch = Mortal()
-    with arbiter_markers(watch.stand_ins()):
+    with standing_in(watch.stand_ins()):
         for last in itertools.count(1):
             folder = tmp_path / str(last)
             folder.mkdir()
