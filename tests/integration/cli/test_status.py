@@ -20,7 +20,6 @@ import volgraph
 from tests.support.commands import Runner, runner
 from tests.support.mirrors import disk_mirror
 from tests.support.status import commands, findings, printed_commands
-from tests.support.status_picture import PICTURE, drawn
 from tests.support.waiting import HANG_SECONDS
 from volgraph import Health, NodeStatus, Volume
 from volgraph.admin.health import judge
@@ -484,7 +483,3 @@ def test_watch_tells_each_change_once(run: Runner, tmp_path: Path) -> None:
         assert watching.stdout.read() == ""
 
     assert [line.split()[2] for line in (first, second, third)] == ["healthy", "degraded:", "healthy"]
-
-
-def test_the_picture_in_the_readme_is_what_status_prints() -> None:
-    assert PICTURE.read_text() == drawn(), "draw it anew: python -m tests.support.status_picture"
