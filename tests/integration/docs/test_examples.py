@@ -26,21 +26,16 @@ from volgraph.translators import Server
 
 EXAMPLES = ROOT / "examples"
 SPECS = sorted(
-    path
-    for suffix in ("*.vol", "*.yaml")
-    for path in EXAMPLES.rglob(suffix)
-    if not {"later", "broken"} & set(path.relative_to(EXAMPLES).parts) and "${" not in path.read_text()
+    path for suffix in ("*.vol", "*.yaml") for path in EXAMPLES.rglob(suffix) if "${" not in path.read_text()
 )
 """The specs that need no parameters. test_trees_page.py runs the others."""
-LATER = sorted((EXAMPLES / "later").glob("*.vol"))
 
 
-def test_every_example_stands_in_their_readme() -> None:
-    text = (EXAMPLES / "README.md").read_text()
+def test_the_index_links_to_every_example() -> None:
+    linked = {link.partition("/")[0] for link in re.findall(r"\]\((\S+?)\)", (EXAMPLES / "README.md").read_text())}
+    present = {path.name for path in EXAMPLES.iterdir() if not path.name.startswith(("_", "."))}
 
-    assert [path.name for path in [*SPECS, *EXAMPLES.glob("pandas_*.py")] if f"`{path.name}`" not in text] == []
-    folders = [path.name for path in EXAMPLES.iterdir() if path.is_dir() and not path.name.startswith(("_", "."))]
-    assert [name for name in folders if f"`{name}/`" not in text] == []
+    assert present - linked == {"README.md"}
 
 
 @pytest.mark.parametrize("path", SPECS, ids=lambda path: path.name)
@@ -53,14 +48,6 @@ def test_an_example_checks_clean(path: Path, capsys: pytest.CaptureFixture[str])
     if path.name != "stock-glusterfs-client.vol":  # a stock file has options that mean nothing here
         expected = ("replicas allows split-brain", "the password is sent unencrypted")
         assert [line for line in err.splitlines() if not any(each in line for each in expected)] == []
-
-
-@pytest.mark.parametrize("path", LATER, ids=lambda path: path.name)
-def test_an_example_for_later_is_refused_for_its_type_alone(path: Path) -> None:
-    with pytest.raises(volspec.SpecError) as caught:
-        link(load(path))
-
-    assert ["not supported here" in problem.message for problem in caught.value.problems] == [True]
 
 
 @pytest.mark.parametrize("path", SPECS, ids=lambda path: path.name)
@@ -176,7 +163,7 @@ def test_a_backup_on_another_disk_stays(tmp_path: Path, capsys: pytest.CaptureFi
     assert main(["heal", "--adopt", home_of(tmp_path, red=red, blue={"c.jpg": b"1"}, black=black)]) == 0
 
     told = said(capsys)
-    assert "(as a.from-black.txt, with the same bytes)" in told
+    assert "(as a.from-black.txt, with the same contents)" in told
     assert "(as b.from-black.txt, " in told
     assert (tmp_path / "black/a.from-black.txt").read_bytes() == b"same"
 

@@ -11,7 +11,7 @@ from volgraph.graph import Translator, all_that_is_wrong, link
 from volgraph.volspec import SpecError, load, parse
 from volgraph.volspec.errors import PROBLEMS_MAX
 
-FOLDER = ROOT / "examples" / "broken"
+FOLDER = ROOT / "tests/support/broken_specs"
 
 BROKEN: dict[str, list[tuple[int, int, str]]] = {
     "link-arbiter.vol": [(14, 24, "'c' can be an arbiter only")],

@@ -1,11 +1,11 @@
-"""Every spec in examples/broken gives exactly the diagnostics of this table, in order of position."""
+"""Every spec in tests/support/broken_specs gives exactly the diagnostics of this table, in order of position."""
 
 import pytest
 
 from tests.support.paths import ROOT
 from volgraph.volspec import SpecError, load
 
-FOLDER = ROOT / "examples" / "broken"
+FOLDER = ROOT / "tests/support/broken_specs"
 
 # file: what its text alone tells: (line, column, a part of the message), all of it, in order
 BROKEN: dict[str, list[tuple[int, int, str]]] = {
