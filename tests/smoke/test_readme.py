@@ -1,4 +1,4 @@
-"""The README's examples run as printed, and the links and paths in all pages exist."""
+"""The README's examples run as printed."""
 
 import re
 import tomllib
@@ -7,11 +7,9 @@ from pathlib import Path
 import pytest
 
 from tests.support.commands import shell
-from tests.support.docs import FENCE, code_blocks
+from tests.support.docs import code_blocks
 from tests.support.paths import ROOT
 from volgraph.command import main
-
-PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("[be]*/README.md")])
 
 
 def test_the_examples_run_exactly_as_printed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -53,46 +51,3 @@ def test_every_command_is_named(capsys: pytest.CaptureFixture[str]) -> None:
     commands = re.findall(r"^    ([a-z]+) ", capsys.readouterr().out, re.MULTILINE)
 
     assert [name for name in commands if f"`{name}`" not in text] == []
-
-
-def anchors_of(page: Path) -> set[str]:
-    """What the headings of a page are called in links."""
-    headings = re.findall(r"^#+ (.+)$", FENCE.sub("", page.read_text()), re.MULTILINE)
-    return {re.sub(r"[^\w -]", "", heading).lower().replace(" ", "-") for heading in headings}
-
-
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
-def test_every_link_leads_to_a_file_and_a_heading(page: Path) -> None:
-    for link in re.findall(r"\]\(([^)\s]+)\)", FENCE.sub("", page.read_text())):
-        if "://" in link:
-            continue
-        path, _, anchor = link.partition("#")
-        target = page.parent / path if path else page
-
-        assert target.is_file(), link
-        assert not anchor or anchor in anchors_of(target), link
-
-
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
-def test_every_path_in_the_text_is_there(page: Path) -> None:
-    folders = "benchmarks|docs|examples|graph|tests|translators|volgraph|volspec"
-    named = re.findall(rf"`((?:{folders})/[\w/*.-]*)`", page.read_text())
-
-    assert [path for path in named if not any(ROOT.glob(path))] == []
-
-
-def test_every_page_is_in_the_readme() -> None:
-    linked = re.findall(r"\]\(([^)]+)\)", (ROOT / "README.md").read_text())
-
-    assert [page.name for page in (ROOT / "docs").glob("*.md") if f"docs/{page.name}" not in linked] == []
-
-
-SOURCE = ("graph", "translators", "volgraph", "volspec")
-
-
-def test_every_package_that_the_architecture_names_exists() -> None:
-    text = (ROOT / "docs/architecture.md").read_text()
-    named = re.findall(r"`([a-z/]+/)`", text)
-    packages = [f"/{path.parent.relative_to(ROOT)}/" for top in SOURCE for path in (ROOT / top).rglob("__init__.py")]
-
-    assert [name for name in named if not any(path.endswith(f"/{name}") for path in packages)] == []

@@ -18,6 +18,7 @@ PYPROJECT: dict[str, Any] = tomllib.loads((ROOT / "pyproject.toml").read_text())
 PACKAGE_DIR: dict[str, str] = PYPROJECT["tool"]["setuptools"]["package-dir"]
 LINKED = sorted(package for package in PACKAGE_DIR if "." in package)
 ENTRY_POINTS = PYPROJECT["project"]["entry-points"]["volgraph.translators"]
+DOCS_PINS = "# only for make docs"
 
 
 def packages_below(package: str, folder: Path) -> list[str]:
@@ -69,9 +70,19 @@ def test_type_checkers_are_told_that_the_package_is_typed() -> None:
 
 def test_the_pins_are_exact_versions_and_nothing_else() -> None:
     lines = (ROOT / "pins.txt").read_text().splitlines()
+    lines.remove(DOCS_PINS)
 
     assert lines
     assert [line for line in lines if not re.fullmatch(r"[\w.-]+==[\w.!+]+", line)] == []
+
+
+def test_only_make_docs_installs_the_docs_extra() -> None:
+    for_tests, _, for_docs = (ROOT / "pins.txt").read_text().partition(DOCS_PINS)
+
+    assert f"DOCS_PINS := \\{DOCS_PINS}\n" in (ROOT / "Makefile").read_text()
+    assert "mkdocs" not in for_tests
+    for requirement in PYPROJECT["project"]["optional-dependencies"]["docs"]:
+        assert f"\n{requirement.partition('~=')[0]}==" in for_docs
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""What mirrors and unifies do, shown on real directories and real processes; docs/testing.md lists it."""
+"""What mirrors and unifies do, shown on real directories and real processes."""
 
 import errno
 import time

@@ -1,4 +1,4 @@
-"""Server-side replication in real processes: each server mirrors its own brick with the other's (docs/testing.md)."""
+"""Server-side replication in real processes: each server mirrors its own brick with the other's."""
 
 import errno
 import socket

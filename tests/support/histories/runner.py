@@ -1,4 +1,15 @@
-"""Run a plan against a volume and the model. The same runner drives real processes and simulated servers."""
+"""Run a plan against a volume and the model. The same runner drives real processes and simulated servers.
+
+Servers are killed, or frozen for less or more than their `ping-timeout`, so a freeze ends in a late reply or a lost
+connection. Each mirror has at most one faulty child, and is healed before its next fault; different mirrors of a tree
+have faults concurrently. Operations also run between a server's return and the heal, and some files stay open.
+
+Every result must match the model. After each heal of the volume, so must every brick, and a conflict copy is a
+mismatch. An operation that fails during a fault may or may not have happened. Without a fault, only an operation on an
+unlinked open file may fail. With real processes the seed fixes the plan, but not the timing.
+
+Not covered: attributes and locks; and several clients, client crashes and power loss, which `simulate` covers.
+"""
 
 import errno
 import stat

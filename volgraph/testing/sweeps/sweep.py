@@ -6,6 +6,10 @@
 The replicator's children are `Fated` wrappers over in-memory bricks. The change is driven synchronously and
 deterministically, without an event loop or a real clock. The heal that follows runs on a simulated loop. `sweep_heal`
 injects the faults into the heal instead.
+
+Only distinct runs count: a fault at a phase that a run never reaches makes no new schedule. The bricks and the client
+are prepared once and rewound before each run, because preparing costs more than running. The schedule also applies
+after the reply, since a delayed post-op or unlock can fail too.
 """
 
 from __future__ import annotations

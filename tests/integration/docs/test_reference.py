@@ -1,0 +1,163 @@
+"""The reference is complete, and its generated pages are those that the code produces."""
+
+import inspect
+import re
+import subprocess
+import sys
+from importlib import import_module
+from pathlib import Path
+from types import ModuleType
+
+import pytest
+
+from docs.tools import generate
+from tests.support.paths import ROOT
+from volgraph import Translator, link, parse, translators
+from volgraph.cli import COMMANDS
+from volgraph.cli.pages import GENERATED, by_class, example_of, home_of, pages
+from volgraph.command import main
+from volgraph.graph import FOPS, Types, options_of
+from volgraph.testing.conformance import contracts
+
+REFERENCE = ROOT / "docs/reference"
+CLASSES = {cls: names for cls, names in by_class(Types()).items() if cls.__module__.startswith("volgraph.")}
+PUBLIC_MODULES = [
+    "volgraph",
+    "volgraph.admin",
+    "volgraph.fsspec",
+    "volgraph.graph",
+    "volgraph.graph.admin",
+    "volgraph.graph.status",
+    "volgraph.testing",
+    "volgraph.testing.conformance",
+    "volgraph.volspec",
+]
+
+
+def read(page: str) -> str:
+    return (REFERENCE / page).read_text()
+
+
+def section(page: str, heading: str) -> str:
+    return re.search(rf"^#+ {heading}\n(.*?)(?=^#|\Z)", read(page), re.MULTILINE | re.DOTALL)[1]
+
+
+def test_the_committed_pages_are_current() -> None:
+    texts = {str(path.relative_to(REFERENCE)): path.read_text() for path in REFERENCE.rglob("*.md")}
+    committed = {name: text for name, text in texts.items() if text.startswith(GENERATED)}
+
+    assert committed == generate.pages(), "run: make reference"
+
+
+# --- the Python API ---------------------------------------------------------------------------------------------------
+
+
+def exported(module: ModuleType) -> dict[str, object]:
+    """Return the objects in `__all__`, or else the public classes and functions that the module defines."""
+    own = (name for name, value in vars(module).items() if getattr(value, "__module__", "") == module.__name__)
+    names = getattr(module, "__all__", None) or [name for name in own if not name.startswith("_") and len(name) > 1]
+    return {name: getattr(module, name) for name in names if not inspect.ismodule(getattr(module, name))}
+
+
+def documented() -> dict[str, list[object]]:
+    """Return the objects on the API pages, by the names under which they appear."""
+    found: dict[str, list[object]] = {}
+    for page in (REFERENCE / "api").iterdir():
+        for path in re.findall(r"^::: (\S+)", page.read_text(), re.MULTILINE):
+            module, _, name = path.rpartition(".")
+            found.setdefault(name, []).append(getattr(import_module(module), name))
+    for name, alias in re.findall(r"^\| `(\w+)` \| `(\w+)` \|$", read("api.md"), re.MULTILINE):
+        found[alias] = found[name]
+    return found
+
+
+@pytest.mark.parametrize("module", PUBLIC_MODULES)
+def test_every_exported_name_is_listed_and_has_a_docstring(module: str) -> None:
+    listed, names = documented(), exported(import_module(module))
+    definitions = {name: each for name, each in names.items() if inspect.isclass(each) or inspect.isfunction(each)}
+
+    assert names
+    assert [name for name, each in names.items() if each not in listed.get(name, [])] == []
+    assert [name for name, each in definitions.items() if not each.__doc__] == []
+
+
+# --- fops, commands and contracts -------------------------------------------------------------------------------------
+
+
+def test_every_fop_is_listed_with_the_errnos_of_its_docstring() -> None:
+    for name in FOPS:
+        errnos = re.findall(r"\bE[A-Z]{2,}\b", getattr(Translator, name).__doc__)
+        errors = section("fops.md", name).partition("**Errors:**")[2]
+
+        assert errors.strip(), name
+        assert re.findall(r"`(E[A-Z]+)`", errors) == errnos, name
+
+
+@pytest.mark.parametrize("command", COMMANDS)
+def test_every_command_is_listed_with_its_options_and_exit_status(
+    command: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert main([command, "--help"]) == 0
+    flags = set(re.findall(r"^  (--?[a-zA-Z][\w-]*)", capsys.readouterr().out, re.MULTILINE)) - {"-h"}
+    text = section("commands.md", command)
+
+    assert flags <= set(re.findall(r"`(--?[a-zA-Z][\w-]*)", text))
+    assert "**Exit status:**" in text
+
+
+def test_every_contract_is_listed() -> None:
+    assert re.findall(r"^- `(\w+)`", read("contracts.md"), re.MULTILINE) == [each.name for each in contracts()]
+
+
+# --- translators ------------------------------------------------------------------------------------------------------
+
+
+def test_the_index_links_to_every_page_and_names_every_type_and_class() -> None:
+    index = read("translators/README.md")
+    names = [*translators.__all__, *(name for names in CLASSES.values() for name in names)]
+
+    assert set(re.findall(r"\]\((\S+\.md)\)", index)) == pages().keys() - {"README.md"}
+    assert [name for name in names if f"`{name}`" not in index] == []
+
+
+@pytest.mark.parametrize("cls", CLASSES, ids=lambda cls: cls.__name__)
+def test_the_page_and_explain_give_each_key_with_its_python_keyword(
+    cls: type[Translator], capsys: pytest.CaptureFixture[str]
+) -> None:
+    page = read(f"translators/{home_of(cls).replace('/', '-')}.md")
+    assert main(["explain", CLASSES[cls][0]]) == 0
+    rows = capsys.readouterr().out.partition("\nOPTION ")[2].splitlines()[1:]
+    explained = dict(row.split()[:2] for row in rows)
+    keywords = [name for name, each in inspect.signature(cls).parameters.items() if each.kind is each.KEYWORD_ONLY]
+
+    assert list(explained) == [option.key for option in options_of(cls)]
+    assert list(explained.values()) == [name for name in keywords if name != "store"]  # an object, so not in a spec
+    assert dict(re.findall(r"^\| `(\S+)`<br>`(\w+)=`", page, re.MULTILINE)) == explained
+
+
+def test_the_released_command_writes_the_pages(tmp_path: Path) -> None:
+    subprocess.run([sys.executable, "-m", "volgraph.commands.pages", tmp_path], check=True)
+
+    assert {path.name: path.read_text() for path in tmp_path.iterdir()} == pages()
+
+
+@pytest.mark.parametrize("cls", CLASSES, ids=lambda cls: cls.__name__)
+def test_the_docstring_has_an_example_that_parses_and_links(cls: type[Translator]) -> None:
+    example = example_of(cls)
+    given = set(" ".join(re.findall(r"(?:subvolumes|option namespace) (.+)", example)).split())
+    below = given - set(re.findall(r"volume (\S+)\n", example))
+    bricks = "".join(f"volume {name}\n  type storage/memory\nend-volume\n" for name in sorted(below))
+    top = link(parse(bricks + example)).top
+
+    assert type(top) is cls
+
+
+@pytest.mark.parametrize("cls", CLASSES, ids=lambda cls: cls.__name__)
+def test_every_option_says_what_it_means(cls: type[Translator]) -> None:
+    assert [option.key for option in options_of(cls) if not option.help] == []
+
+
+def test_explain_prints_the_page_of_one_type(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["explain", "--format", "markdown", "storage/memory"]) == 0
+    assert capsys.readouterr().out in pages()["storage-memory.md"]
+    assert main(["explain", "--format", "markdown"]) == 2

@@ -1,0 +1,66 @@
+"""The sdist has the manual and the examples. The wheel has neither, so no message may refer to them."""
+
+import ast
+import inspect
+import re
+import shutil
+import subprocess
+import sys
+import tarfile
+import zipfile
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.support.paths import ROOT
+from volgraph import translators
+
+UNTRACKED = shutil.ignore_patterns(".*", "__pycache__", "*.egg-info", "build", "dist", "*.log", "*.pid")
+REPOSITORY_FILE = re.compile(r"\b(?:docs|examples|benchmarks)/|[\w-]+\.md\b|\bREADME\b")
+WRITE_A_README = {"volgraph/cli/new.py", "volgraph/cli/new_program.py", "volgraph/cli/pages.py"}
+
+
+def build(kind: str, project: Path) -> Path:
+    program = f"from setuptools import build_meta; build_meta.build_{kind}('dist')"
+    done = subprocess.run([sys.executable, "-c", program], cwd=project, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+    (built,) = (project / "dist").iterdir()
+    return built
+
+
+def messages(source: bytes) -> Iterator[str]:
+    """Yield the string constants of a module, without its docstrings."""
+    nodes = list(ast.walk(ast.parse(source)))
+    docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
+    constants = (node.value for node in nodes if isinstance(node, ast.Constant) and node not in docstrings)
+    return (value for value in constants if isinstance(value, str))
+
+
+def test_the_sdist_has_the_manual_and_builds_a_wheel_that_does_not_refer_to_it(tmp_path: Path) -> None:
+    project = tmp_path / "checkout"
+    shutil.copytree(ROOT, project, symlinks=True, ignore=UNTRACKED)
+    files = [path for top in ("docs", "examples") for path in (project / top).rglob("*") if path.is_file()]
+    wanted = {*(str(path.relative_to(project)) for path in files), "mkdocs.yml", "CONTRIBUTING.md", "SECURITY.md"}
+
+    sdist = build("sdist", project)
+    with tarfile.open(sdist) as archive:
+        assert wanted - {name.partition("/")[2] for name in archive.getnames()} == set()
+
+    subprocess.run(["tar", "-xf", sdist, "-C", tmp_path], check=True)
+    with zipfile.ZipFile(build("wheel", tmp_path / sdist.name.removesuffix(".tar.gz"))) as wheel:
+        installed = {name: wheel.read(name) for name in wheel.namelist() if ".dist-info/" not in name}
+    assert {name.partition("/")[0] for name in installed} == {"volgraph"}
+    assert {"volgraph/graph/fops.py", "volgraph/daemon/browser/index.html"} <= installed.keys()
+
+    mentions = []
+    for name, content in installed.items():
+        for text in messages(content) if name.endswith(".py") else [content.decode()]:
+            text = text.replace("README.md", "") if name in WRITE_A_README else text
+            mentions += [(name, found) for found in REPOSITORY_FILE.findall(text)]
+    assert mentions == []
+
+
+@pytest.mark.parametrize("name", translators.__all__)
+def test_what_explain_prints_refers_to_no_file_of_the_repository(name: str) -> None:
+    assert REPOSITORY_FILE.findall(inspect.getdoc(getattr(translators, name))) == []
