@@ -1,4 +1,4 @@
-# `make docs` builds the site into build/site. It can be browsed without a web server.
+# `make docs` builds the site into build/site. Its search needs a web server: python -m http.server -d build/site
 site_name: volgraph
 site_description: Storage stacks from async translators
 site_dir: build/site
@@ -124,7 +124,8 @@ plugins:
         python:
           paths: [.]
           options:
-            extensions: [docs/tools/attrs_fields.py]
+            extensions: [docs/tools/griffe_extensions.py]
+            annotations_path: source
             docstring_style: null # plain Markdown
             filters: ["!^_"]
             heading_level: 3

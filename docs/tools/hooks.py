@@ -68,4 +68,5 @@ def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
             return link[0]
         return f"]({os.path.relpath(site_path(target), os.path.dirname(page.file.src_uri) or '.')}"
 
+    markdown = re.sub(r"\A<!--.*-->\n", "", markdown)  # MkDocs takes the title only from a heading that comes first
     return LINK.sub(relocated, markdown) if origin.suffix == ".md" else markdown

@@ -1,4 +1,4 @@
-"""A Griffe extension that gives attrs classes the constructor signature which attrs generates at run time."""
+"""Griffe extensions that adapt the API reference to this code base."""
 
 from collections.abc import Iterator
 from typing import Any
@@ -6,9 +6,35 @@ from typing import Any
 import griffe
 
 DECORATORS = {"define", "frozen"}
+MODES = {"mode", "permissions", "umask"}
+
+
+class Tidy(griffe.Extension):
+    """Remove noise from signatures and headings."""
+
+    def on_function_instance(self, *, func: griffe.Function, **_: Any) -> None:
+        for parameter in func.parameters:
+            if parameter.name in MODES and str(parameter.default).isdigit():
+                parameter.default = oct(int(str(parameter.default)))
+
+    def on_attribute_instance(self, *, attr: griffe.Attribute, **_: Any) -> None:
+        if attr.labels == {"instance-attribute"} or str(attr.value).startswith("property("):
+            attr.value = None  # not a default, but an expression in `__init__` or a descriptor
+
+    def on_class_members(self, *, cls: griffe.Class, **_: Any) -> None:
+        """List the values of an enum in one block, unless they have docstrings of their own."""
+        values = [member for member in cls.members.values() if member.name.isupper()]
+        is_enum = any(str(base).endswith("Enum") for base in cls.bases)
+        if is_enum and cls.docstring and not any(value.docstring for value in values):
+            lines = "".join(f"{value.name} = {value.value}\n" for value in values)
+            cls.docstring.value += f"\n\n```python\n{lines}```"
+            for value in values:
+                cls.del_member(value.name)
 
 
 class AttrsFields(griffe.Extension):
+    """Give attrs classes the constructor signature that attrs generates at run time."""
+
     def on_package(self, *, pkg: griffe.Module, **_: Any) -> None:
         # Read all fields before changing any, because subclasses inherit them.
         classes = {cls.path: (cls, dict(parameters(cls))) for cls in attrs_classes(pkg)}
