@@ -49,6 +49,7 @@ nav:
           - reference/options.md
           - reference/fops.md
           - reference/contracts.md
+          - reference/glusterfs-differences.md
       - Translators:
           - Overview: reference/translators/README.md
           - reference/translators/cluster-afr.md
