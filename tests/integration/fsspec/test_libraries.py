@@ -21,7 +21,6 @@ import zarr
 import zarr.api.asynchronous
 import zarr.storage
 
-from tests.support.docs import code_blocks
 from tests.support.paths import ROOT
 from tests.support.scenarios.serving import Served, mirror_of
 from volgraph.fsspec.filesystem import _volumes
@@ -171,16 +170,6 @@ def python(*command: str | Path, **options: Any) -> str:
     done = subprocess.run([sys.executable, *command], capture_output=True, text=True, timeout=120, **options)
     assert done.returncode == 0, done.stderr
     return done.stdout
-
-
-def test_the_lines_of_the_readme_write_both_copies(mirror_folder: Path) -> None:
-    (lines,) = (text for kind, text in code_blocks("README.md") if kind == "py")
-    spec = (mirror_folder / "m.vol").read_text().replace("${dir}", str(mirror_folder))
-    (mirror_folder / "mirror.vol").write_text(spec)
-    before = "import pandas\ntable = pandas.DataFrame({'x': [1, 2]})\n"
-
-    assert python("-c", f"{before}{lines}\nprint(table['x'].sum())") == "3\n"
-    assert (mirror_folder / "a/table.parquet").read_bytes() == (mirror_folder / "b/table.parquet").read_bytes()
 
 
 def test_the_example_of_a_lost_disk(tmp_path: Path) -> None:

@@ -1,0 +1,161 @@
+"""The examples of the quickstart and of the pages on stacks, specs, Python and fsspec run as printed."""
+
+import os
+import random
+import re
+import shutil
+import signal
+import socket
+import subprocess
+from collections.abc import Iterator
+from contextlib import ExitStack, suppress
+from pathlib import Path
+
+import pytest
+
+import volgraph
+from benchmarks import tiers
+from tests.support.cases import soak
+from tests.support.commands import shell_environment
+from tests.support.docs import FENCE, code_blocks, shown
+from tests.support.paths import ROOT
+
+BUILDING, FAILURES = (ROOT / "docs/guide/stacks.md").read_text().split("\n## Failures in a tree\n")
+LOCAL, TREE = BUILDING.split("\n## A tiered tree\n")
+IN_PYTHON, AS_SPECS = TREE.split("\n### As specs\n")
+FOUR_LEAVES = ("east1", "east2", "west1", "west2")
+SIX_LEAVES = (*FOUR_LEAVES, "north1", "north2")
+
+
+def free_port_prefix() -> str:
+    """Return three digits to use instead of the examples' 241, below the range of ephemeral ports."""
+    for prefix in random.sample(range(200, 250), 50):
+        with suppress(OSError), ExitStack() as sockets:
+            for port in range(prefix * 100 + 10, prefix * 100 + 33):
+                sockets.enter_context(socket.create_server(("127.0.0.1", port)))
+            return str(prefix)
+    raise AssertionError("no free ports")
+
+
+class Reader:
+    """Follows a page in a directory, on free ports."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.jobs: list[subprocess.Popen[str]] = []
+        self._starting: list[subprocess.Popen[str]] = []  # a job is listed once for each of its servers
+        self._prefix = free_port_prefix()
+
+    def save(self, name: str, text: str) -> None:
+        (self.directory / name).write_text(text.replace("241", self._prefix))
+
+    def follow(self, page: str) -> None:
+        """Save each block that starts with a file name, and run each console block."""
+        for kind, text in FENCE.findall(page):
+            if name := re.match(r"# (\S+\.\w+)\n", text):
+                self.save(name[1], text)
+            elif kind == "console":
+                for step in re.split(r"^\$ ", text.replace("\\\n", ""), flags=re.MULTILINE)[1:]:
+                    command, _, expected = step.partition("\n")
+                    output = self.run(command).replace(str(self.directory), "/tmp/demo")
+                    assert shown(expected, output), f"{command}\n{output}"
+
+    def run(self, command: str) -> str:
+        """Return a command's output. A foreground command first waits for the servers that are starting."""
+        background, invalid = command.endswith("&"), command == "volgraph check typo.vol"
+        while self._starting and not background:
+            assert self._starting.pop().stdout.readline().startswith("serving ")
+        job = subprocess.Popen(
+            command.replace("241", self._prefix).removesuffix("&"),
+            shell=True,
+            cwd=self.directory,
+            env=shell_environment(),
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT if invalid else None,
+            text=True,
+            start_new_session=True,
+        )
+        self.jobs.append(job)
+        if background:
+            self._starting += [job] * (9 if command == "./start.sh &" else 1)
+            return ""
+        output = job.stdout.read()
+        assert job.wait() == int(invalid), f"{command}\n{output}"
+        return output
+
+    def contents(self, name: str, *bricks: str) -> set[str]:
+        return {(self.directory / brick / name).read_text() for brick in bricks}
+
+
+@pytest.fixture
+def reader(tmp_path: Path) -> Iterator[Reader]:
+    reader = Reader(tmp_path)
+    yield reader
+    for job in reader.jobs:
+        with job:
+            if job.poll() is None:
+                os.killpg(job.pid, signal.SIGKILL)
+
+
+def test_the_quickstart(reader: Reader) -> None:
+    reader.follow((ROOT / "docs/guide/quickstart.md").read_text())
+
+    assert reader.contents("three.txt", "left", "right") == {"one\n"}
+
+
+def test_the_page_on_specs(reader: Reader) -> None:
+    reader.follow((ROOT / "docs/reference/specs.md").read_text())
+
+    assert volgraph.load(reader.directory / "disk.vol") == volgraph.load(reader.directory / "disk.yaml")
+
+
+@pytest.mark.parametrize(("page", "written"), [("python", "names.csv"), ("fsspec", "tables/weather.parquet")])
+def test_the_programs_print_what_the_page_shows(reader: Reader, page: str, written: str) -> None:
+    blocks = code_blocks(f"docs/guide/{page}.md")
+    reader.save("mirror.vol", code_blocks("docs/guide/quickstart.md")[0][1])
+    reader.save("page.py", "\n".join(text for kind, text in blocks if kind == "python"))
+
+    assert reader.run("mkdir left right && python page.py") == "".join(text for kind, text in blocks if kind == "text")
+    assert (reader.directory / "left" / written).read_bytes() == (reader.directory / "right" / written).read_bytes()
+
+
+def test_the_nested_and_the_remote_stack(reader: Reader) -> None:
+    reader.follow(LOCAL)
+    reader.run("python nested.py && python remote.py")
+
+    assert reader.contents("hello", "a", "b", "c") == {"hello\n"}
+    assert [path.read_text() for path in reader.directory.glob("[de]/hello")] == ["hello\n"]
+
+
+def test_a_tiered_tree_over_four_servers_in_python_and_then_as_specs(reader: Reader) -> None:
+    """The specs open the bricks that the program wrote, so both describe the same tree."""
+    reader.follow(IN_PYTHON)
+    assert reader.contents("hello", *FOUR_LEAVES) == {"hello\n"}
+
+    reader.follow(AS_SPECS)
+    assert reader.contents("copy", *FOUR_LEAVES) == {(reader.directory / "top.vol").read_text()}
+    with volgraph.open_sync(reader.directory / "top.vol", wait=60) as vol:
+        assert vol.read_text("/hello") == "hello\n"
+
+
+def test_the_failures_in_a_tree(reader: Reader) -> None:
+    shutil.copytree(ROOT / "examples/tree", reader.directory, dirs_exist_ok=True)
+    for path in reader.directory.iterdir():
+        reader.save(path.name, path.read_text())
+
+    reader.follow(FAILURES)
+
+    for name in ("hello", "second", "third"):
+        assert reader.contents(name, *SIX_LEAVES) == {"hello\n"}
+
+
+@pytest.mark.parametrize("replicas", [2, 4, soak(8), soak(16)])
+@pytest.mark.parametrize("shape", tiers.SHAPES)
+def test_the_figures_of_trees_are_those_of_the_benchmark(shape: str, replicas: int) -> None:
+    lines = (ROOT / "benchmarks/README.md").read_text().splitlines()
+    rows = [[cell.strip() for cell in line.split("|")[1:-1]] for line in lines if " / " in line]
+    header, *rows = [row for row in rows if len(row) == 3]
+    column, index = 1 + tiers.SHAPES.index(shape), re.findall(r"\d+", header[1]).index(str(replicas))
+    printed = {row[0]: float(row[column].split(" / ")[index]) for row in rows}
+
+    assert printed == pytest.approx(tiers.measure(shape, replicas), rel=0.15)  # task order moves the creates by a tenth
