@@ -34,7 +34,7 @@ from typing import ClassVar, TypeAlias, TypeVar
 
 from ._attrs import define, field, frozen
 from .healing import Backlog, HealHistory, HealProgress, HealReport, HealRequest
-from .status import Problem
+from .status import Problem, Remedy
 from .status.text import with_remedies
 from .translator import State, Translator, implementation_of
 from .types import Gfid, Iatt, Loc
@@ -318,6 +318,7 @@ class Finding:
     path: bytes
     children: tuple[str, ...] = ()
     note: str = ""
+    remedies: tuple[Remedy, ...] = ()
 
 
 class Checkable(ABC):
@@ -353,6 +354,7 @@ class Unmoved:
 
     path: bytes
     why: str
+    remedies: tuple[Remedy, ...] = ()
 
 
 @define

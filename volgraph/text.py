@@ -34,9 +34,9 @@ def decoded(data: bytes, encoding: str | None = None, errors: str | None = None,
         return file.read()
 
 
-def spec_words(graph: Graph) -> SpecWords:
-    """Return a graph's spec as a command names it, or the placeholder `SPEC` if it is not a file."""
-    return SpecWords(spec_file(graph) or "SPEC")
+def spec_words(graph: Graph, name: str = "") -> SpecWords:
+    """Return a graph's spec as a command names it: by `name`, else by its file, else by the placeholder `SPEC`."""
+    return SpecWords(name or spec_file(graph) or "SPEC", tuple(graph.options.spec_options))
 
 
 def spec_file(graph: Graph) -> str:

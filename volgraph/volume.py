@@ -212,10 +212,9 @@ class Volume(VolumeFiles):
         `spec` is the name to use for the spec in the suggested commands. It defaults to the label or the spec's file.
         """
         from .admin.health import judge
-        from .text import SpecWords, spec_words
+        from .text import spec_words
 
-        words = SpecWords(spec or self._caller.label or spec_words(self.graph).name)
-        return judge(await self.admin.status(), words)
+        return judge(await self.admin.status(), spec_words(self.graph, spec or self._caller.label))
 
 
 # --- a move that rename(2) allows but mv(1) refuses, because it would lose a file -------------------------------------

@@ -19,6 +19,7 @@ from volgraph.graph.healing import HealProgress
 from volgraph.graph.render import Strokes
 from volgraph.graph.status import SPEC, Code, Impact, Problem, Remedy, SpecWords
 from volgraph.graph.status.diagnosis import remedies_in
+from volgraph.graph.status.probe import with_problems
 from volgraph.graph.status.problems import FLAGS, STALE_READS
 from volgraph.graph.status.text import counted, duration, hint, human, lines, moment
 from volgraph.graph.status.tree import (
@@ -161,7 +162,16 @@ def judge(tree: NodeStatus, spec: SpecWords) -> Health:
             line, purpose = spec.line(remedy.argv), f"on {remedy.host}: " * bool(remedy.host) + remedy.purpose
             commands.setdefault((line, remedy.host), NextCommand(line, purpose, remedy.host))
     sentence = _PREFIXES[verdict] + facts if facts else verdict
-    return Health(verdict, sentence, tree, tuple(commands.values()), tuple(findings))
+    return Health(verdict, sentence, with_spec(tree, spec), tuple(commands.values()), tuple(findings))
+
+
+def with_spec(node: NodeStatus, spec: SpecWords) -> NodeStatus:
+    """Return a status tree whose problems and text fields name the spec. Served volumes name their own."""
+    children = tuple(with_spec(child, spec) for child in node.children)
+    behind = node.behind and with_spec(node.behind, _server_spec(node.behind))
+    problems = tuple(map(spec.resolve_problem, node.problems))
+    named = attrs.evolve(node, children=children, behind=behind)
+    return named if (children, problems) == (node.children, node.problems) else with_problems(named, problems)
 
 
 _PREFIXES = {"healthy": "healthy; ", "degraded": "degraded: ", "healing": "", "conflicts": "", "down": "down: "}

@@ -345,7 +345,7 @@ async def linked(args: argparse.Namespace, spec: str, serve: bool = False) -> Gr
             error.strerror = "is a mount point, not a spec"
             with_remedies(error, [Remedy(f"name its spec instead: {quoted(point.source)}")])
         raise
-    graph.options.wait_for_servers = patient(args)
+    graph.options.wait_for_servers, graph.options.spec_options = patient(args), spec_options_of(args)
     args.opened = SpecWords(spec, spec_options_of(args))  # for the hints of an error that ends the command
     return graph
 

@@ -482,7 +482,8 @@ async def heal(args: argparse.Namespace) -> int:
         all_seen = False
     status = 0 if report.clean and all_seen and not out and not advised and not is_left(found) else 1
     if args.format == "json":
-        print(json.dumps({**report_as_json(report, out, advised, missing), "found": found_as_json(found)}, indent=2))
+        result = {**report_as_json(report, out, advised, missing, words), "found": found_as_json(found, words)}
+        print(json.dumps(result, indent=2))
         return status
     healed.end(report.healed)
     waiting = limit if args.info or args.list else SHOWN  # keep the hints below from being buried

@@ -24,7 +24,7 @@ from volgraph.graph.status.diagnosis import remedies_in
 from volgraph.graph.status.text import duration, hint, hints
 from volgraph.volspec.errors import printable
 
-from ..admin.health import offline
+from ..admin.health import offline, with_spec
 from ..text import SpecWords, human
 from .common import DirectoryCounts
 from .files import when
@@ -279,6 +279,7 @@ def report_as_json(
     quarantined: Iterable[NodeStatus],
     advice: Iterable[Problem],
     missing: Iterable[tuple[NodeStatus, NodeStatus]],
+    spec: SpecWords,
 ) -> dict[str, Any]:
     """Return the report as a JSON value. Undecodable bytes in names become U+DC80 to U+DCFF, as in `os.fsdecode`."""
     return {
@@ -286,8 +287,8 @@ def report_as_json(
         "pending": list(map(_item, report.pending)),
         "conflicts": list(map(_item, report.split_brain)),
         "failed": list(map(_item, report.failed)),
-        "kept_out": {node.name: node.kept_out for node in quarantined},
-        "advice": {each.node: one_line(each.message, each.remedies) for each in advice},
+        "kept_out": {node.name: with_spec(node, spec).kept_out for node in quarantined},
+        "advice": {each.node: one_line(each.message, each.remedies, spec) for each in advice},
         "away": {child.name: child.reason for _, child in missing},
     }
 
@@ -399,6 +400,7 @@ def found_lines(found: Sequence[Finding], spec: SpecWords, path: str = "/", limi
         at = os.fsdecode(each.path)
         where = f"  on {', '.join(each.children)}" if each.children else ""
         yield printable(f"{each.kind:11}  {at}{where}{f'  ({each.note})' if each.note else ''}")
+        yield from hint_lines(each.remedies, spec)
         if each.kind == "double":
             for child in each.children:
                 yield f"    {spec.command('heal', '--keep', child, path=at)}"
@@ -427,8 +429,13 @@ def is_left(found: Sequence[Finding]) -> bool:
     return any(each.kind not in ("adopted", "discarded", "empty", "few", "older", "skipped") for each in found)
 
 
-def found_as_json(found: Sequence[Finding]) -> list[dict[str, Any]]:
+def found_as_json(found: Sequence[Finding], spec: SpecWords) -> list[dict[str, Any]]:
     return [
-        {"kind": each.kind, "path": os.fsdecode(each.path), "children": list(each.children), "note": each.note}
+        {
+            "kind": each.kind,
+            "path": os.fsdecode(each.path),
+            "children": list(each.children),
+            "note": one_line(each.note, each.remedies, spec),
+        }
         for each in found
     ]

@@ -29,7 +29,7 @@ from .common import (
     run,
     spec_options_of,
 )
-from .heal_output import Speed
+from .heal_output import Speed, hint_lines
 
 if TYPE_CHECKING:
     from volgraph.graph.admin import MigrationReport
@@ -76,7 +76,7 @@ async def drain_command(args: argparse.Namespace) -> int:
             return 0
         with _on_interrupt(resume, spec), _progress(f"{args.spec}: draining {args.child}", has_end=True) as step:
             moved = await admin.drain(args.child, step)
-    _print(moved)
+    _print(moved, spec)
     if moved.left:
         print(printable(f"{args.child} is not empty"), hint(resume, spec), sep="\n")
         return 1
@@ -92,7 +92,7 @@ async def balance_command(args: argparse.Namespace) -> int:
     async with _opened(args) as admin:
         with _on_interrupt(resume, spec), _progress(f"{args.spec}: balancing", has_end=False) as step:
             moved = await admin.balance(step, args.fewer_copies)
-    _print(moved)
+    _print(moved, spec)
     if moved.more_copies:
         files = "1 file was" if moved.more_copies == 1 else f"{moved.more_copies:,} files were"
         print(f"{files} not moved, because the disks of the pattern keep fewer replicas")
@@ -109,7 +109,7 @@ async def _opened(args: argparse.Namespace) -> AsyncIterator[Admin]:
         yield admin_of(graph)
 
 
-def _print(moved: MigrationReport) -> None:
+def _print(moved: MigrationReport, spec: SpecWords) -> None:
     print(f"moved {moved.files:,} file{'' if moved.files == 1 else 's'}, {human(moved.bytes)}")
     for why, group in groupby(sorted(moved.left, key=lambda each: each.why), key=lambda each: each.why):
         files = list(group)
@@ -117,6 +117,8 @@ def _print(moved: MigrationReport) -> None:
             print(printable(f"{'stays':11}  {each.path.decode(errors='surrogateescape')}  ({why})"))
         if len(files) > SHOWN:
             print(printable(f"{'stay':11}  {len(files) - SHOWN:,} more  ({why})"))
+        for line in hint_lines((remedy for each in files for remedy in each.remedies), spec):
+            print(line)
 
 
 @contextmanager

@@ -223,7 +223,7 @@ class FailoverClient(Translator, Attached):
         node = cls(client.remote_subvolume, [client])
         node.type_name, node._successor = "attached", Successor.of(graph)
         attached = Graph(node, graph.seams)
-        attached.spec = graph.spec
+        attached.spec, attached.options.spec_options = graph.spec, graph.options.spec_options
         return attached
 
     @property

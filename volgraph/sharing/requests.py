@@ -4,7 +4,7 @@ A request names a row and carries the keyword arguments of its handler. Names an
 versions. A client states its version (`rpc.FORMAT`), and the owner replies in the form that it understands:
 
 1. Results are sentences, and heal items have no codes. Clients that state no version have this one.
-2. Results are problems, heal items have codes, and errors have remedies.
+2. Results are problems, heal items have codes, and errors, findings and unmoved files have remedies.
 """
 
 from __future__ import annotations
@@ -18,10 +18,18 @@ from volgraph.graph import State
 from volgraph.graph._attrs import frozen
 from volgraph.graph.admin import Finding, Handover, MigrationReport, Remaining, Unmoved, find_all
 from volgraph.graph.graph import exported_volume
-from volgraph.graph.status import Code, Problem, one_line
+from volgraph.graph.status import Code, Problem, Remedy, one_line
 from volgraph.graph.status.diagnosis import absences, quarantines
 from volgraph.graph.status.probe import query
-from volgraph.graph.status.tree import NodeStatus, node_as_json, node_from_json, problem_as_json, problem_from_json
+from volgraph.graph.status.tree import (
+    NodeStatus,
+    node_as_json,
+    node_from_json,
+    problem_as_json,
+    problem_from_json,
+    remedy_as_json,
+    remedy_from_json,
+)
 
 from ..admin import LocalAdmin
 from ..admin.encoding import report_as_json, report_from_json
@@ -59,23 +67,39 @@ def _remaining_from_json(value: Any) -> Remaining:
     return Remaining(tuple(map(str, value["empty"])), incomplete)
 
 
-def _findings_as_json(findings: Sequence[Finding]) -> Any:
-    return [[each.kind, os.fsdecode(each.path), list(each.children), each.note] for each in findings]
+def _note_as_json(fact: str, remedies: Sequence[Remedy], version: int) -> list[Any]:
+    """Return the last items of a row: a fact, then each remedy. Version 1 has one text for all."""
+    return [one_line(fact, remedies)] if version < 2 else [fact, *map(remedy_as_json, remedies)]
+
+
+def _note_from_json(fact: object, *remedies: object) -> tuple[str, tuple[Remedy, ...]]:
+    return str(fact), tuple(map(remedy_from_json, remedies))
+
+
+def _findings_as_json(findings: Sequence[Finding], version: int = 2) -> Any:
+    return [
+        [each.kind, os.fsdecode(each.path), list(each.children), *_note_as_json(each.note, each.remedies, version)]
+        for each in findings
+    ]
 
 
 def _findings_from_json(value: Any) -> list[Finding]:
-    return [Finding(kind, os.fsencode(path), tuple(children), note) for kind, path, children, note in value]
+    return [
+        Finding(str(kind), os.fsencode(path), tuple(map(str, children)), *_note_from_json(*note))
+        for kind, path, children, *note in value
+    ]
 
 
-def _migration_as_json(report: MigrationReport, with_unmoved: bool = True) -> Any:
-    unmoved = [[os.fsdecode(each.path), each.why] for each in report.left] if with_unmoved else []
+def _migration_as_json(report: MigrationReport, with_unmoved: bool = True, version: int = 2) -> Any:
+    left = report.left if with_unmoved else ()
+    unmoved = [[os.fsdecode(each.path), *_note_as_json(each.why, each.remedies, version)] for each in left]
     return [report.files, report.bytes, report.total, report.total_bytes, report.more_copies, unmoved]
 
 
 def _migration_from_json(value: Any) -> MigrationReport:
     *numbers, unmoved = value
     files, size, total, total_size, *copies = map(int, numbers)  # an owner of version 1 may omit the copies
-    left = [Unmoved(os.fsencode(path), str(why)) for path, why in unmoved]
+    left = [Unmoved(os.fsencode(path), *_note_from_json(*why)) for path, *why in unmoved]
     return MigrationReport(files, size, total, total_size, left, sum(copies[:1]))
 
 
@@ -99,7 +123,8 @@ def _sentences_by_node(problems: Sequence[Problem]) -> dict[str, str]:
 
 PLAIN = Codec()
 REPORT = Codec(report_as_json, report_from_json, partial(report_as_json, with_codes=False))
-MIGRATION = Codec(_migration_as_json, _migration_from_json)
+FINDINGS = Codec(_findings_as_json, _findings_from_json, partial(_findings_as_json, version=1))
+MIGRATION = Codec(_migration_as_json, _migration_from_json, partial(_migration_as_json, version=1))
 MIGRATION_STEP = Codec(partial(_migration_as_json, with_unmoved=False), _migration_from_json)
 
 # --- handlers that are not methods of `Admin` -------------------------------------------------------------------------
@@ -160,7 +185,7 @@ REQUESTS: Mapping[str, Request] = {
     "advice": Request(LocalAdmin.needs_decision, Codec(_problems_as_json, _problems_from_json, _sentences_by_node)),
     "pending": Request(LocalAdmin.pending, REPORT),
     "heal": Request(LocalAdmin.heal, REPORT, REPORT),
-    "look_over": Request(LocalAdmin.check, Codec(_findings_as_json, _findings_from_json)),
+    "look_over": Request(LocalAdmin.check, FINDINGS),
     "accept": Request(LocalAdmin.accept, REPORT),
     "forget": Request(LocalAdmin.forget, Codec(_remaining_as_json, _remaining_from_json)),
     "eject": Request(LocalAdmin.eject, Codec(decode=lambda points: list(map(str, points)))),

@@ -23,6 +23,7 @@ from volgraph.graph.admin import Attached, LocalDisk, find, find_all
 from volgraph.graph.errors import ReplicasDiffer, with_errno
 from volgraph.graph.runtime.futures import running_loop
 from volgraph.graph.runtime.seams import monotonic_here
+from volgraph.graph.status.text import remedies_of, with_remedies
 
 from ..errors import OTHER_LOOP, StrPath
 from ..text import SpecWords, spec_file, spec_words
@@ -103,9 +104,11 @@ class Caller:
         """Add the cause and a hint to an error, and return it.
 
         ENOTCONN gets the nodes that are down, `ReplicasDiffer` the command that lists the conflict, and EROFS the
-        process that has the whole volume open.
+        process that has the whole volume open. The error's own remedies get the name of this volume's spec.
         """
         with_errno(error)
+        if remedies := remedies_of(error):
+            with_remedies(error, remedies, self.spec)
         if error.errno == errno.ENOTCONN and self._ended:
             error.strerror = self._ended  # another thread may have closed the volume in mid-call
         if isinstance(error, ReplicasDiffer) and error.strerror == os.strerror(errno.EIO):
@@ -121,7 +124,7 @@ class Caller:
 
     @property
     def spec(self) -> SpecWords:
-        return SpecWords(self.label) if self.label else spec_words(self.graph)
+        return spec_words(self.graph, self.label)
 
     @property
     def volume_name(self) -> str:

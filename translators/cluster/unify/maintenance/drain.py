@@ -31,7 +31,7 @@ from volgraph.graph import (
 from volgraph.graph._attrs import define, field
 from volgraph.graph.admin import LocalDisk, MigrationProgress, MigrationReport, Unmoved, find
 from volgraph.graph.helpers import entries_of
-from volgraph.graph.status import SPEC, Remedy, one_line, refusal
+from volgraph.graph.status import SPEC, Remedy, refusal
 
 from .. import dir_heal
 from ..attrs import ABSENT, NO_SPACE, merged
@@ -417,7 +417,7 @@ async def balance(
         await _begin(members)
         for child in members.children_up:
             if stale := staleness(child):
-                moved.left.append(Unmoved(b"/", one_line(stale.message, stale.remedies)))
+                moved.left.append(Unmoved(b"/", stale.message, stale.remedies))
             elif child.name not in members.draining:
                 balancing = Balancer(scheduler, child, fewer_copies)
                 await Migrator(members, child, balancing.targets, placed, report, moved, concurrency=1).run()

@@ -21,7 +21,7 @@ from volgraph.graph.admin import Finding
 from volgraph.graph.errors import DAMAGED
 from volgraph.graph.helpers import entries_of
 from volgraph.graph.replies import DIRECTORY
-from volgraph.graph.status import SPEC, Remedy, one_line
+from volgraph.graph.status import SPEC, Remedy
 from volgraph.graph.xdata import NAMELESS_KEY
 from volgraph.translators.common.cluster import Remembered, is_conflict_copy
 
@@ -131,7 +131,7 @@ class ConsistencyCheck:
                 async with sole_migration(members):
                     await clear_staging(members)
         if stale := staleness(members.namespace):  # it would revert renames, and new files would look like orphans
-            self._report("failed", self.below, note=one_line(f"not checked: {stale.message}", stale.remedies))
+            self._report("failed", self.below, note=f"not checked: {stale.message}", remedies=stale.remedies)
             return self.found
         if is_new and members.maybe_outdated:
             await self._walk(self._adopt_directories)
@@ -224,9 +224,16 @@ class ConsistencyCheck:
         if 0 < len(empty) < len(self.members.children):
             self._report("empty", b"/", empty)
 
-    def _report(self, kind: str, path: bytes, children: Sequence[Translator] = (), note: str = "") -> None:
+    def _report(
+        self,
+        kind: str,
+        path: bytes,
+        children: Sequence[Translator] = (),
+        note: str = "",
+        remedies: tuple[Remedy, ...] = (),
+    ) -> None:
         if self._is_wanted(path):
-            self.found.append(Finding(kind, path, tuple(child.name for child in children), note))
+            self.found.append(Finding(kind, path, tuple(child.name for child in children), note, remedies))
 
     def _is_wanted(self, path: bytes) -> bool:
         return self.below == b"/" or path == self.below or path.startswith(self.below + b"/")
