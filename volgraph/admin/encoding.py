@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import operator
 import os
 from collections.abc import Callable
 from typing import Any, TypeVar
@@ -19,7 +20,7 @@ def decoded(decode: Callable[[Any], T], value: Any) -> T:
     """Apply a decoder to another process's reply. Raise EPROTO if the reply is malformed."""
     try:
         return decode(value)
-    except (ValueError, TypeError, KeyError, AttributeError, IndexError) as error:
+    except (ValueError, TypeError, KeyError, AttributeError, IndexError, OverflowError) as error:
         raise OSError(errno.EPROTO, f"the other process sent a malformed reply: {error!r:.200}") from None
 
 
@@ -65,7 +66,9 @@ def _item_from_json(value: Any) -> HealItem:
         str(reason),
         None if path is None else NamedPath(os.fsencode(path)),
         tuple(
-            Conflict(str(why), tuple(Version(*each) for each in versions), os.fsencode(name), number in metadata)
+            Conflict(
+                str(why), tuple(_version_from_json(*each) for each in versions), os.fsencode(name), number in metadata
+            )
             for number, (why, name, versions) in enumerate(conflicts)
         ),
         removed,
@@ -74,3 +77,7 @@ def _item_from_json(value: Any) -> HealItem:
         next((code for code in HealCode if code == codes.get("code")), HealCode.NONE),
         tuple((str(replica), int(number)) for replica, number in codes.get("errors", ())),
     )
+
+
+def _version_from_json(replica: object, size: Any, mtime_ns: Any, kind: object = "file") -> Version:
+    return Version(str(replica), operator.index(size), operator.index(mtime_ns), str(kind))
