@@ -457,6 +457,11 @@ class Remote(ABC):
         return ()
 
     @property
+    def failure(self) -> tuple[str, str] | None:
+        """While one server is the whole reason why the node is down: the address, and what is wrong there."""
+        return None
+
+    @property
     def server_heals(self) -> bool | None:
         """Whether the server has anything to heal on a request by `HEAL_KEY`. None if it is too old to be asked."""
         return False

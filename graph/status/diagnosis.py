@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import errno
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 
 import anyio
 
-from ..admin import Attached, Diagnosable, find_all
+from ..admin import Attached, Diagnosable, Remote, find_all
 from ..graph import children_first, copies_below
 from ..helpers import NO_FILES, entries_of
 from ..translator import State, Translator, implementation_of
@@ -122,17 +122,25 @@ def _absence(cluster: Translator, child: Translator, reported: Sequence[Problem]
 
 
 def not_up(top: Translator, waited: float, spec: SpecWords) -> OSError:
-    """Return the ENOTCONN for a volume that did not come up. It has the reason of each node, lowest first."""
+    """Return the ENOTCONN for a volume that did not come up. It has each reason once, lowest node first."""
     down = [node for node in children_first(top) if node.state is not State.UP]
-    names = dict[str, list[str]]()  # by reason
+    groups = dict[str, dict[str, str]]()  # by reason: the address of each node, if it has one
     for node in down:
-        reason = node.down_reason or (f"no reply in {waited:g} s" if node.state is State.UNKNOWN else "down")
-        if not any(child.name in names.get(reason, ()) for child in node.below) or not node.down_reason:
-            names.setdefault(reason, []).append(node.name)
-    reasons = "; ".join(f"{', '.join(group)}: {reason}" for reason, group in names.items())
+        remote = implementation_of(node, Remote)
+        address, reason = (remote and remote.failure) or ("", node.down_reason)
+        if not reason or not any(child.down_reason == reason for child in node.below):
+            reason = reason or (f"no reply in {waited:g} s" if node.state is State.UNKNOWN else "down")
+            groups.setdefault(reason, {})[node.name] = address
+    reasons = "; ".join(f"{_with_addresses(group)}: {reason}" for reason, group in groups.items())
     blocking = (Impact.OFFLINE, Impact.QUARANTINED)
     problems = [problem for node in down for problem in diagnose(node) if problem.impact in blocking]
     return refusal(errno.ENOTCONN, f"{top.name} is not up: {reasons}", *remedies_in(problems), spec=spec)
+
+
+def _with_addresses(nodes: Mapping[str, str]) -> str:
+    """Format one node as `b: nas:/b`, and several as `b (nas:/b), c (nas:/c)`."""
+    form = "{}: {}" if len(nodes) == 1 else "{} ({})"
+    return ", ".join(form.format(name, address) if address else name for name, address in nodes.items())
 
 
 async def blank_clusters(nodes: Sequence[Translator]) -> list[Problem]:

@@ -549,7 +549,7 @@ class Client(Translator, Remote, Diagnosable):
         elif self._ready is None:
             self._ready = self._attached
             for each in self._candidates:
-                each.failure, each.reason = None, ""
+                each.failure = None
             self.rise(ChildUp(self))
 
     @property
@@ -565,8 +565,8 @@ class Client(Translator, Remote, Diagnosable):
         self._ready = None
         current = self._candidates[0]
         names_volume = failure in (Failure.VOLUME_DOWN, Failure.NO_SUBVOLUME, Failure.ACCESS_DENIED)
-        current.failure, current.reason = failure, f"{self.server if names_volume else self._place}: {reason}"
-        reason = "; ".join(sorted(each.reason for each in self._candidates if each.failure))
+        current.failure, current.reason = failure, (self.server if names_volume else self._place, reason)
+        reason = "; ".join(sorted(": ".join(each.reason) for each in self._candidates if each.failure))
         if self.state is State.DOWN or (self.state is State.UNKNOWN and 0 < self._attempts < self._first_attempts):
             self.down_reason = reason
         else:
@@ -591,6 +591,12 @@ class Client(Translator, Remote, Diagnosable):
         elif failure in NEED_SPEC_EDIT and not self._cluster_volume:
             code = Code.MISCONFIGURED
         return [Problem(code, self.name, self.down_reason or "no reply yet", tuple(remedies), Impact.OFFLINE)]
+
+    @property
+    def failure(self) -> tuple[str, str] | None:
+        current = self._candidates[0]
+        is_whole_reason = self.state is State.DOWN and current.failure and not self.standbys and self._attached is None
+        return current.reason if is_whole_reason else None
 
     @property
     def _current_failure(self) -> Failure:

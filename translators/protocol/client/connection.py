@@ -483,8 +483,8 @@ class Candidate:
     retry_at: float = -math.inf
     """The monotonic time before which it is not tried again."""
     failure: Failure | None = None
-    reason: str = ""
-    """The failure as text, starting with the server."""
+    reason: tuple[str, str] = ("", "")
+    """The failure as text: the server or brick, and what is wrong with it."""
 
     @property
     def may_start(self) -> bool:
