@@ -35,7 +35,6 @@ from typing import ClassVar, TypeAlias, TypeVar
 from ._attrs import define, field, frozen
 from .healing import Backlog, HealHistory, HealProgress, HealReport, HealRequest
 from .status import Problem, Remedy
-from .status.text import with_remedies
 from .translator import State, Translator, implementation_of
 from .types import Gfid, Iatt, Loc
 
@@ -202,18 +201,6 @@ class Replicating(Healable):
 
 
 # --- membership -------------------------------------------------------------------------------------------------------
-
-
-class Refused(OSError):
-    """A node refuses an operator's command. `problem` gives the reason and the remedies, also to another process."""
-
-    def __init__(self, code: int, problem: Problem) -> None:
-        super().__init__(code, problem.message)
-        self.problem = problem
-        with_remedies(self, problem.remedies)
-
-    def __reduce__(self) -> tuple[type[OSError], tuple[object, ...]]:
-        return Refused, (self.errno, self.problem)
 
 
 @frozen

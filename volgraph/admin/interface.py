@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from collections.abc import Sequence
 from typing import ClassVar
 
 from volgraph.graph.admin import Finding, MigrationProgress, MigrationReport, Remaining
 from volgraph.graph.healing import HealReport, Progress
 from volgraph.graph.status import Problem
 from volgraph.graph.status.tree import NodeStatus
+
+from .heal import OldDiskEntries
 
 
 class Admin(ABC):
@@ -91,6 +94,21 @@ class Admin(ABC):
 
         Raise EINVAL if the name is unknown, and EBUSY if the member is in use.
         """
+
+    @abstractmethod
+    async def latest_change(self) -> int | None:
+        """Return the newest mtime on the available replicas in nanoseconds, or None if it is not quickly found."""
+
+    async def entries_only_on(self, name: str) -> Sequence[OldDiskEntries]:
+        """Before `accept`: list the entries that only this replica has, if other clients may restore them.
+
+        Only the process that runs a mirror can list its replicas, so the default is none.
+        """
+        return ()
+
+    async def add_restored_entries(self, old: Sequence[OldDiskEntries], report: HealReport) -> None:
+        """After the heal that follows `accept`: add to its report those of `old` that other clients have restored."""
+        return
 
     @abstractmethod
     async def eject(self, name: str, undo: bool = False) -> list[str]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from functools import cached_property
 
 from volgraph.graph import Graph
@@ -16,7 +17,7 @@ from volgraph.graph.status.tree import NodeStatus
 from ..errors import at_path
 from ..vfs.attr_ops import VolumeAttributes
 from . import membership, pools, report
-from .heal import add_restored_entries, entries_only_on, heal, parse_resolution
+from .heal import OldDiskEntries, add_restored_entries, entries_only_on, heal, parse_resolution
 from .interface import Admin
 
 
@@ -77,12 +78,12 @@ class LocalAdmin(Admin):
         progress: Progress | None = None,
     ) -> HealReport:
         resolution = parse_resolution(self.graph, resolve, discard)
-        old = () if accept is None else await entries_only_on(self.graph, accept)
+        old = () if accept is None else await self.entries_only_on(accept)
         if accept is not None:
             await self.accept(accept, join)
         healed = await heal(self._client, path, verify or accept is not None, resolution, progress, rate or math.inf)
         if old:
-            await add_restored_entries(self.graph, old, healed)
+            await self.add_restored_entries(old, healed)
         self._backlogs = await backlogs(self.graph.nodes)
         return healed
 
@@ -96,6 +97,15 @@ class LocalAdmin(Admin):
 
     async def forget(self, name: str, anyway: bool = True) -> Remaining:
         return await membership.forget(self.graph, name, anyway)
+
+    async def latest_change(self) -> int | None:
+        return await report.latest_change(self.graph.top)
+
+    async def entries_only_on(self, name: str) -> Sequence[OldDiskEntries]:
+        return await entries_only_on(self.graph, name)
+
+    async def add_restored_entries(self, old: Sequence[OldDiskEntries], report: HealReport) -> None:
+        await add_restored_entries(self.graph, old, report)
 
     async def eject(self, name: str, undo: bool = False) -> list[str]:
         return await membership.eject(self.graph, name, undo)

@@ -91,7 +91,7 @@ async def objects_below(graph: Graph, top: Iatt) -> list[Gfid]:
     return list(found)
 
 
-async def latest_change(graph: Graph) -> int | None:
+async def latest_change(top: Translator) -> int | None:
     """Return the newest mtime in nanoseconds, or None if there are no objects or too many to scan quickly."""
     newest, left = 0, SCANNED_MAX
 
@@ -100,7 +100,7 @@ async def latest_change(graph: Graph) -> int | None:
         newest, left = max(newest, iatt.mtime_ns), left - 1
         return left > 0
 
-    await visit_tree(graph.top, visit)
+    await visit_tree(top, visit)
     return newest if newest and left > 0 else None
 
 

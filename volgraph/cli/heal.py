@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 import anyio
 
-from volgraph.graph import Graph, State
+from volgraph.graph import State
 from volgraph.graph.admin import Finding, Remaining
 from volgraph.graph.errors import ReplicasDiffer
 from volgraph.graph.healing import HealItem, HealReport
@@ -28,12 +28,11 @@ from volgraph.graph.status.tree import nodes_of
 from volgraph.graph.walk import fill_paths
 from volgraph.volspec.errors import printable
 
-from ..admin import admin_of, without_self_heal
-from ..admin.heal import OldDiskEntries, add_restored_entries, entries_only_on
+from ..admin import Admin, admin_of, without_self_heal
+from ..admin.heal import OldDiskEntries
 from ..admin.health import is_tiered, missing_children, progress_of, remedies_on_servers
 from ..admin.membership import children_of_mirrors, children_of_pools
 from ..admin.pools import has_mirrored_pools
-from ..admin.report import latest_change
 from ..opening import entered, started, warn_of_missing_replicas
 from ..text import SpecWords
 from ..vfs.dirs import stat_result
@@ -77,9 +76,9 @@ from .heal_output import (
 # --- --forget: permanently remove a mirror's replica or a unify's disk ------------------------------------------------
 
 
-async def _stale_warning(graph: Graph) -> str:
+async def _stale_warning(admin: Admin) -> str:
     """Say how recent the available replicas are, since the missing one may have newer data. Return "" if unknown."""
-    newest = await latest_change(graph)
+    newest = await admin.latest_change()
     return f"the available replicas were last changed at {when(newest // 10**9)}" if newest else ""
 
 
@@ -93,8 +92,9 @@ async def heal_forget(args: argparse.Namespace, where: VolumePath) -> int:
     in_spec = without_self_heal(await linked(args, where.spec))
     replicas = children_of_mirrors(in_spec)
     async with entered(in_spec, args.wait, brief=True) as graph:
-        left = await admin_of(graph).forget(name, args.anyway)
-        last_change = await _stale_warning(graph)
+        admin = admin_of(graph)
+        left = await admin.forget(name, args.anyway)
+        last_change = await _stale_warning(admin)
     if not left.is_whole and not args.anyway:
         _list_incomplete(left)
         raise _refused(name, left)
@@ -454,7 +454,7 @@ async def heal(args: argparse.Namespace) -> int:
                 report = await (volume.pending(where) if args.info else _healed(args, volume, where, healed))
         if before is not None:
             report.healed = [*(await fill_paths(volume.graph.top, before)).healed, *report.healed]
-            await add_restored_entries(volume.graph, old, report)
+            await volume.admin.add_restored_entries(old, report)
         try:
             with _with_resume_hint(args):
                 found = adopted + await volume.admin.check(where.path, args.adopt, args.keep, not args.info)
@@ -510,13 +510,14 @@ async def heal(args: argparse.Namespace) -> int:
 async def _accepted(args: argparse.Namespace, where: VolumePath) -> tuple[HealReport, Sequence[OldDiskEntries]]:
     """Accept a replica. Return what that healed, and the entries that only its disk had beforehand."""
     async with entered(without_self_heal(await linked(args, where.spec)), args.wait, brief=True) as graph:
+        admin = admin_of(graph)
         try:
             with _with_resume_hint(args):
-                old = await entries_only_on(graph, args.accept)
-                return await admin_of(graph).accept(args.accept, args.join, args.anyway), old
+                old = await admin.entries_only_on(args.accept)
+                return await admin.accept(args.accept, args.join, args.anyway), old
         except OSError as error:
             remedies = remedies_of(error)
-            if any("--forget" in each.argv for each in remedies) and (last_change := await _stale_warning(graph)):
+            if any("--forget" in each.argv for each in remedies) and (last_change := await _stale_warning(admin)):
                 error.strerror = f"{error.strerror}; {last_change}"
             elif error.errno == errno.ENOTCONN and not remedies:  # a replica went offline midway
                 with_remedies(error, [Remedy("when it is back, repeat this command")])

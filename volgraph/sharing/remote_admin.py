@@ -14,6 +14,7 @@ from volgraph.graph.status.tree import NodeStatus
 
 from ..admin import Admin
 from ..admin.encoding import decoded
+from ..admin.report import latest_change
 from .requests import REQUESTS
 
 T = TypeVar("T")
@@ -78,6 +79,9 @@ class RemoteAdmin(Admin):
 
     async def forget(self, name: str, anyway: bool = True) -> Remaining:
         return await self._request("forget", name=name, anyway=anyway)
+
+    async def latest_change(self) -> int | None:
+        return await latest_change(self._top)  # by fops, which an owner of any version serves
 
     async def eject(self, name: str, undo: bool = False) -> list[str]:
         return await self._request("eject", name=name, undo=undo)
