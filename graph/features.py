@@ -99,7 +99,7 @@ INTERCEPTORS = ("relay", "wrap_fops", "detours")
 
 def masked_features(cls: type, base: type) -> frozenset[str]:
     """Return the fast paths of `base` that `cls` loses by overriding fops: itself, in a mixin or by a decorator."""
-    overridden = {name for each in cls.__mro__[: cls.__mro__.index(base)] for name in vars(each)}
+    overridden = {name for each in cls.__mro__ if each not in base.__mro__ for name in vars(each)}
     return frozenset(name for name, fops in MASKED_BY.items() if not overridden.isdisjoint((*fops, *INTERCEPTORS)))
 
 

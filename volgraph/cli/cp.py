@@ -19,7 +19,7 @@ from volgraph.volspec.reading import YAML_SUFFIXES
 
 from ..admin.membership import children_of_mirrors
 from ..copy import Copy, LocalTree, Tree
-from ..copy.copy import IN_A_BRICK
+from ..copy.copy import InsideBrick
 from ..copy.trees import VolumeReader, VolumeTree
 from ..text import SpecWords
 from ..vfs.bricks import bricks_of
@@ -144,7 +144,7 @@ async def cp(args: argparse.Namespace) -> int:
             try:
                 failed = await _copy(args, here, source, there, destination_of(source))
             except OSError as error:
-                if error.strerror == IN_A_BRICK and isinstance(target, VolumePath) and isinstance(source, str):
+                if isinstance(error, InsideBrick) and isinstance(target, VolumePath) and isinstance(source, str):
                     error.strerror += _brick_path_hint(args, (await volume_of(target.spec)).graph, source, target.spec)
                 if isinstance(source, VolumePath) and error.filename == str(source):
                     await suggest_similar_path(await read_from(source.spec), source, error)

@@ -483,8 +483,12 @@ async def refuse_aliased_source(st: os.stat_result, name: str, target: Tree, pat
         raise OSError(errno.EINVAL, ONTO_ITSELF, name)
 
 
+class InsideBrick(OSError):
+    """EINVAL for a copy between a volume and one of its own bricks."""
+
+
 def _in_a_brick(tree: Tree, path: str) -> OSError:
-    return OSError(errno.EINVAL, IN_A_BRICK, tree.named(path))
+    return InsideBrick(errno.EINVAL, IN_A_BRICK, tree.named(path))
 
 
 async def _found(tree: Tree, path: str, follow: bool) -> os.stat_result | None:
