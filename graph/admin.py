@@ -238,6 +238,9 @@ class Membership(ABC):
     Only `prepare_eject` is required: the defaults suit a cluster that uses every child that is up, and remembers none.
     """
 
+    logs_outages: ClassVar[bool] = False
+    """Whether the cluster logs the events `lost` and `back` itself. For any other mirror, a daemon logs them."""
+
     @abstractmethod
     async def prepare_eject(self, name: str) -> None:
         """Finish the work in flight on a child whose disk is about to be released.
@@ -250,7 +253,7 @@ class Membership(ABC):
         return ()
 
     def log_missing(self) -> None:
-        """Log a `lost` event for each member that was offline from the start. A daemon calls this once."""
+        """With `logs_outages`: log `lost` for each member that was offline from the start. A daemon calls this once."""
         return
 
     async def check_accept(self, name: str) -> None:

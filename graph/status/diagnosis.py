@@ -53,6 +53,11 @@ def down_reason(node: Translator) -> str:
     return f"no reply yet from {', '.join(silent)}" if silent else "no reply yet"
 
 
+def down_with(node: Translator) -> list[str]:
+    """Return the name of a node, and those of the nodes above it that are down too."""
+    return [node.name, *(name for above in node.parents if above.state is State.DOWN for name in down_with(above))]
+
+
 def _explains(problem: Problem, node: Translator) -> bool:
     return problem.impact is Impact.OFFLINE and problem.node == node.name
 

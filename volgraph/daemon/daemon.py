@@ -18,8 +18,8 @@ from volgraph.graph import Graph, State, Translator
 from volgraph.graph._attrs import frozen
 from volgraph.graph.admin import Listening, Membership, SelfHealing, find_all, members_of
 from volgraph.graph.status import Code, Problem, Remedy, one_line
-from volgraph.graph.status.diagnosis import causes, quarantines, remedies_in
-from volgraph.graph.translator import exporting_server
+from volgraph.graph.status.diagnosis import causes, down_reason, quarantines, remedies_in
+from volgraph.graph.translator import exporting_server, implementation_of
 
 from ..admin.report import unhealable
 from ..sharing.successor import is_wanted
@@ -36,6 +36,7 @@ ACCEPTING_SECONDS = 1.0
 async def log_state_changes(graph: Graph, spec: SpecWords, changed: Callable[[], object] = lambda: None) -> None:
     """Log state changes for as long as the graph runs. Call `changed` after each one."""
     down, quarantined = dict[Translator, set[Remedy]](), dict[Translator, set[str]]()
+    lost = dict[Translator, set[str]]()
     while True:
         mirrors = list(healers_of(graph))  # when a cluster changes, its mirrors are replaced
         for mirror in mirrors:
@@ -46,6 +47,9 @@ async def log_state_changes(graph: Graph, spec: SpecWords, changed: Callable[[],
             quarantined[mirror] = set(problems)
             for name in sorted(problems.keys() - before):
                 _log_quarantine(mirror, problems[name], spec)
+        for mirror in mirrors:
+            if not ((membership := implementation_of(mirror, Membership)) and membership.logs_outages):
+                _log_outages(mirror, lost.setdefault(mirror, set()))
         for node in dict.fromkeys([*mirrors, graph.top]):
             remedies = _ways_back(node) if node.state is State.DOWN else ()
             if node.state is State.DOWN and not (node in down and down[node].issuperset(remedies)):
@@ -57,6 +61,20 @@ async def log_state_changes(graph: Graph, spec: SpecWords, changed: Callable[[],
                 log_event(logging.WARNING, f"{node.name} is up again", "up", volume=node.name)
         changed()
         await graph.next_change()
+
+
+def _log_outages(mirror: Translator, lost: set[str]) -> None:
+    """Log the replicas that have gone offline or come back. `lost` has those that were last logged as offline."""
+    members = members_of(mirror)
+    for child in mirror.children:
+        replica, facts = f"{mirror.name}: replica {child.name}", {"mirror": mirror.name, "copy": child.name}
+        if child.state is not State.UP and child.name not in lost:
+            lost.add(child.name)
+            reason = down_reason(child) or "down"
+            log_event(logging.WARNING, f"{replica} is offline: {reason}", "lost", **facts, reason=reason)
+        elif child.state is State.UP and members[child.name].active and child.name in lost:
+            lost.remove(child.name)
+            log_event(logging.WARNING, f"{replica} is back online", "back", **facts)
 
 
 def _log_quarantine(mirror: Translator, problem: Problem, spec: SpecWords) -> None:

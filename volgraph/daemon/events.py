@@ -76,16 +76,21 @@ class _TimestampFormatter(logging.Formatter):
 
 
 class _DuplicateFilter(logging.Filter):
-    """Passes events and warnings, except a brick's warning that repeats the reason in the preceding event."""
+    """Passes events and warnings, except a brick's warning of the outage that its mirror has just reported.
 
-    _reason = ""
+    That warning has `record.offline`: the names of the brick and of the nodes that went down with it.
+    """
+
+    _lost: str | None = None
 
     def filter(self, record: logging.LogRecord) -> bool:
         if (facts := event_fields(record)) is not None:
-            self._reason = facts.get("reason", "")
+            self._lost = facts["copy"] if facts["event"] == "lost" else None
             return True
-        repeats = bool(self._reason) and record.getMessage().endswith(f": {self._reason}")
-        return record.levelno >= logging.WARNING and not repeats
+        if self._lost in getattr(record, "offline", ()):
+            self._lost = None
+            return False
+        return record.levelno >= logging.WARNING
 
 
 @contextmanager

@@ -243,9 +243,9 @@ async def test_a_lost_disk_is_one_line_though_its_brick_tells_it_too(
     with logging_to_stderr():
         async with volgraph.open(Afr("mirror", [a, b])):
             b.go_down("gone")
-        logging.getLogger("volgraph.posix").warning("a is down: gone, too")
+        logging.getLogger("volgraph.posix").warning("a is down: gone")
     lines = [line.partition("WARNING ")[2] for line in capsys.readouterr().err.splitlines()]
-    assert lines == ["mirror: replica b went offline: gone", "a is down: gone, too"]
+    assert lines == ["mirror: replica b went offline: gone", "a is down: gone"]
 
 
 def test_a_copy_that_waits_for_a_person_is_told_with_the_command(

@@ -15,6 +15,7 @@ import volgraph
 from tests.support.commands import command
 from tests.support.paths import ROOT
 from tests.support.waiting import HANG_SECONDS
+from volgraph.admin import admin_of
 from volgraph.daemon.daemon import Plan, kept
 from volgraph.daemon.events import event_fields
 from volgraph.graph import State, Translator
@@ -126,6 +127,24 @@ async def test_keep_repairs_it_and_reports_that(spec: str, tmp_path: Path) -> No
         logging.getLogger("volgraph").removeHandler(handler)
 
     assert tree(tmp_path / "b") == HEALED
+
+
+@pytest.mark.anyio
+async def test_keep_reports_a_replica_that_is_lost_and_back(spec: str, caplog: pytest.LogCaptureFixture) -> None:
+    def outages() -> list[tuple[str, str, str]]:
+        events = filter(None, map(event_fields, caplog.records))
+        return [(each["event"], each["mirror"], each["copy"]) for each in events if each["event"] in ("lost", "back")]
+
+    graph = volgraph.link(volgraph.load(spec), types={"example/backup": import_module("plugin_mirror").Backup})
+    async with graph, kept(graph, Plan(SpecWords(spec), wait=HANG_SECONDS)):
+        await graph.heard_from_all(HANG_SECONDS)
+        for count, undo in enumerate((False, True), 1):
+            await admin_of(graph).eject("b", undo)
+            with anyio.fail_after(HANG_SECONDS):
+                while len(outages()) < count:
+                    await anyio.wait_all_tasks_blocked()
+
+    assert outages() == [("lost", "photos", "b"), ("back", "photos", "b")]
 
 
 @pytest.mark.anyio

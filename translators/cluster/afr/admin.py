@@ -151,6 +151,8 @@ class AfrAdmin(SelfHealing, Replicating, Membership, Handover, EagerLocking):
 
     # --- Membership --------------------------------------------------------------------------------------------------
 
+    logs_outages = True
+
     def members(self) -> Sequence[MemberInfo]:
         if not self._started:
             return ()

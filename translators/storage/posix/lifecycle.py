@@ -36,6 +36,7 @@ from volgraph.graph.options import Share, boolean, duration, one_of, path, uuid
 from volgraph.graph.runtime.mounts import is_unplugged, may_hang
 from volgraph.graph.runtime.syscalls import Disk
 from volgraph.graph.status import SPEC, Code, Impact, Problem, Remedy, cause_of, refusal, with_remedies
+from volgraph.graph.status.diagnosis import down_with
 from volgraph.graph.status.text import advice, one_line
 from volgraph.translators.common.mountpoints import create_on_empty_disk, may_create
 
@@ -522,7 +523,7 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable):
         if self.state is not State.UNKNOWN:
             # Notify before failing any call, so that a client that gets its reply does not consider the brick up.
             self.rise(ChildDown(self, reason))
-        log.warning("%s is down: %s", self.name, reason)
+        log.warning("%s is down: %s", self.name, reason, extra={"offline": down_with(self)})
         self._worker.give_up(f"{self.name}: {reason}")
         locks.close()
         self._watch.check_soon()
