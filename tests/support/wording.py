@@ -1,7 +1,8 @@
 """The catalogue of situations whose wording `tests/integration/cli/wording.txt` pins.
 
 This is the only place that tests wording; other tests assert on codes, commands or JSON. After rewording a message, run
-`python -m tests.support.wording` and review the diff of that file.
+`python -m tests.support.wording` and review the diff of that file. The `--help` texts are pinned by the generated
+`docs/reference/commands.md`.
 
 To add a situation, write a function with `@situation`. It gets a `Terminal` in a new directory, sets things up with
 `terminal.quietly(...)`, and calls `terminal.show(...)` for each command whose output is to be pinned.
@@ -29,6 +30,7 @@ VARIABLE = {
     r"<?[\d.]+ ms": "0.1 ms",
     r"[\d.]+ [KMGTP]?i?B of [\d.]+ [KMGTP]?i?B free": "1.0 GiB of 2.0 GiB free",
     r"(\d{4}-\d\d-\d\d )?\b\d\d:\d\d(:\d\d)?\b": "12:00",
+    r"(?<=-)\d{4}-\d\d-\d\d": "2025-12-31",
     r"127\.0\.0\.1:\d+": "127.0.0.1:24007",
 }
 """What differs between runs, and the text that stands for it."""
@@ -139,6 +141,8 @@ def offline_replica(terminal):
     terminal.show("status m.vol")
     terminal.show("status --check m.vol")
     terminal.show("ls m.vol")
+    terminal.show("heal m.vol")
+    terminal.show("eject m.vol a")
 
 
 @situation
@@ -146,6 +150,10 @@ def stale_replica(terminal):
     used_mirror(terminal)
     write_without(terminal, "b", "second")
     terminal.show("status m.vol")
+    terminal.show("heal --info m.vol")
+    terminal.show("eject m.vol a")
+    terminal.show("heal m.vol")
+    terminal.show("eject m.vol a")
 
 
 @situation
@@ -172,6 +180,8 @@ def blank_disk_in_a_mirror(terminal):
     os.mkdir("b")
     terminal.show("status m.vol")
     terminal.show("ls m.vol")
+    terminal.show("heal m.vol")
+    terminal.show("heal --accept b m.vol")
 
 
 @situation
@@ -203,7 +213,7 @@ def forgetting_a_replica(terminal):
     used_mirror(terminal)
     terminal.show("heal --forget b m.vol")
     os.rename("b", "dead")
-    terminal.quietly("heal --forget b m.vol")
+    terminal.show("heal --forget b m.vol")
     terminal.show("status m.vol")
 
 
@@ -213,6 +223,9 @@ def conflict(terminal):
     write_without(terminal, "b", "written on a")
     write_without(terminal, "a", "written on b, later")
     terminal.show("status m.vol")
+    terminal.show("heal m.vol")
+    terminal.quietly("heal --resolve source=b m.vol")
+    terminal.show("heal --versions m.vol")
 
 
 # --- pools and servers ------------------------------------------------------------------------------------------------
@@ -231,6 +244,16 @@ def blank_disk_in_a_pool(terminal):
     os.rename("b", "unplugged")
     os.mkdir("b")
     terminal.show("status p.vol")
+
+
+@situation
+def blank_namespace_of_a_pool(terminal):
+    used_pool(terminal)
+    os.rename("names", "unplugged")
+    os.mkdir("names")
+    terminal.show("ls p.vol")
+    terminal.show("cp p.vol:/f download")
+    terminal.show("cp upload p.vol:/g")
 
 
 @situation

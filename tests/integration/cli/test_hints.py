@@ -201,3 +201,17 @@ def test_a_file_of_root_on_the_disks_of_a_user(run: Runner, mirror_folder: Path)
         said = in_a_process_of_its_own(healed_by_user)
         assert said[0] == "0", said
         assert (folder / "b/f").read_text() == "made by root"
+
+
+@pytest.mark.parametrize("words", ["ls m.vol", "status --format json m.vol", "heal --format json m.vol"])
+def test_a_hint_names_the_spec_with_its_options(run: Runner, mirror_folder: Path, words: str) -> None:
+    assert run("mkdir", "m.vol:/d")[0] == 0
+    (mirror_folder / "b").rename(mirror_folder / "unplugged")
+    (mirror_folder / "b").mkdir()
+
+    _, output, error = run(*words.split())
+
+    text = output if "json" in words else error
+    assert f"volgraph heal --set dir={mirror_folder} --accept b m.vol" in text
+    assert "SPEC" not in text
+    assert "{spec}" not in text

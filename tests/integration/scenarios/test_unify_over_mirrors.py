@@ -134,7 +134,8 @@ def test_a_heal_does_not_go_by_names_whose_newer_copy_may_be_away(run: Run) -> N
     status, told = run("heal", "home.vol")
     assert status == 1
     assert "not checked: names is running without blue" in told
-    assert "heal --forget blue" in told
+    assert "heal --forget blue home.vol" in told
+    assert "SPEC" not in told + run("heal", "--format", "json", "home.vol")[1]
     assert "--adopt" not in told
     assert "--discard" not in told
     assert disks_with("here.txt") == {"black"}

@@ -17,8 +17,10 @@ from tests.support.waiting import HANG_SECONDS
 from volgraph import HealItem, HealReport
 from volgraph.admin.encoding import report_as_json, report_from_json
 from volgraph.graph import Gfid
+from volgraph.graph.admin import Finding, MigrationReport, Unmoved
 from volgraph.graph.healing import Conflict, HealCode, NameChange, Version
-from volgraph.graph.status import remedies_of
+from volgraph.graph.status import Remedy, remedies_of
+from volgraph.sharing.requests import REQUESTS
 from volgraph.vfs import bricks
 
 SMALL_PARTS = "from volgraph.sharing import server; server.PART_BYTES = 7"
@@ -105,6 +107,27 @@ def test_an_answer_that_makes_no_sense_is_an_error(told: object) -> None:
     with pytest.raises(OSError, match="malformed") as caught:
         report_from_json(told)
     assert caught.value.errno == errno.EPROTO
+
+
+@pytest.mark.parametrize("version", [["a", "large", 1], ["a", 1, None], ["a", 1.5, 1], ["a"]])
+def test_a_malformed_version_of_a_conflict_is_an_error(version: list) -> None:
+    with pytest.raises(OSError) as caught:
+        report_from_json([[], [], [["00" * 16, [], [], "", "/f", [["", "", [version]]]]], []])
+    assert caught.value.errno == errno.EPROTO
+
+
+def test_the_remedies_of_a_pool_travel_as_data_and_as_text_to_a_released_client() -> None:
+    remedies = (Remedy("if b is lost", ("volgraph", "heal", "--forget", "b", "{spec}")),)
+    findings = [Finding("failed", b"/", note="not checked", remedies=remedies)]
+    moved = MigrationReport(left=[Unmoved(b"/", "stale", remedies)])
+    for name, result in (("look_over", findings), ("balance", moved)):
+        codec = REQUESTS[name].result
+        assert codec.decode(json.loads(json.dumps(codec.encoder(2)(result)))) == result
+
+    ((_, _, _, note),) = REQUESTS["look_over"].result.encoder(1)(findings)
+    ((_, why),) = REQUESTS["balance"].result.encoder(1)(moved)[-1]
+    assert "--forget b" in note
+    assert "--forget b" in why
 
 
 @pytest.mark.parametrize(("line", "stopped"), [(b"", False), (b"7 (a) T) S 1", False), (b"7 (a) T 1", True)])

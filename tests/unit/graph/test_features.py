@@ -71,6 +71,17 @@ def test_wrappers_and_subclasses_lose_what_would_bypass_their_fops(fop, lost):
         assert features_of(node).only() == Features(**FACTS)
 
 
+def test_a_mixin_after_the_class_that_declares_features_masks_them():
+    class OptsIn(Translator):
+        def features(self, inherited):
+            return inherited
+
+    class Both(OptsIn, overriding(Translator, "writev")):
+        pass
+
+    assert offered(Both("wrapper", [Leaf("leaf")])) == MASKED_BY.keys() - {"inline_contents", "compound"}
+
+
 def test_masking_does_not_change_the_class():
     cls = overriding(Leaf, "lookup")
     before = dict(vars(cls))

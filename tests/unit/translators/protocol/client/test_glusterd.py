@@ -189,7 +189,8 @@ def test_bricks_that_deny_calls_get_one_command_that_lets_clients_in(backend: st
         told = str(caught.value)
         commands = [" ".join(remedy.argv) for remedy in remedies_of(caught.value) if remedy.argv]
         assert commands == ["gluster volume set photos server.allow-insecure on"]
-        assert all(f"{name}: server:/bricks/{name}: " in told for name in names)
+        assert told.count("1024") == 1, "the reason, which is about ports below 1024, is stated once"
+        assert all(f"{name} (server:/bricks/{name})" in told for name in names)
 
     run(main, 1, backend)
 
