@@ -72,7 +72,7 @@ class OpenOptions:
     """The caller gave an explicit timeout and not all nodes have reported yet, so wait for servers to start."""
     listen: bool = True
     """If false, nodes with `listens` bind no port. The process only uses the volume, and a server may run beside it."""
-    spec_options: Sequence[str] = ()
+    spec_options: Sequence[str] = field(default=(), repr=False)  # they may hold secrets
     """The command-line options with which the spec was read, such as `--top a`. Suggested commands repeat them."""
     disabled_features: frozenset[str] = field(factory=lambda: fast_paths(os.environ.get(DISABLE_FEATURES, "")))
     """The fast paths that no node offers. See `fast_paths`."""

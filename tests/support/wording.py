@@ -113,9 +113,11 @@ def used_mirror(terminal, replicas="ab"):
     write(terminal, "m.vol:/f", "first")
 
 
-def used_pool(terminal):
-    pool = volume("pool", "cluster/unify", "option namespace names", "option scheduler rr", "subvolumes a b")
-    Path("p.vol").write_text(bricks("a", "b", "names") + pool)
+def used_pool(terminal, disks="ab"):
+    pool = volume(
+        "pool", "cluster/unify", "option namespace names", "option scheduler rr", f"subvolumes {' '.join(disks)}"
+    )
+    Path("p.vol").write_text(bricks(*disks, "names") + pool)
     write(terminal, "p.vol:/f", "first")
 
 
@@ -248,7 +250,7 @@ def blank_disk_in_a_pool(terminal):
 
 @situation
 def blank_namespace_of_a_pool(terminal):
-    used_pool(terminal)
+    used_pool(terminal, "a")
     os.rename("names", "unplugged")
     os.mkdir("names")
     terminal.show("ls p.vol")

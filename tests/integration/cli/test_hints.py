@@ -204,14 +204,16 @@ def test_a_file_of_root_on_the_disks_of_a_user(run: Runner, mirror_folder: Path)
 
 
 @pytest.mark.parametrize("words", ["ls m.vol", "status --format json m.vol", "heal --format json m.vol"])
-def test_a_hint_names_the_spec_with_its_options(run: Runner, mirror_folder: Path, words: str) -> None:
+def test_a_hint_names_the_spec_with_its_options(
+    run: Runner, mirror_folder: Path, caplog: pytest.LogCaptureFixture, words: str
+) -> None:
     assert run("mkdir", "m.vol:/d")[0] == 0
     (mirror_folder / "b").rename(mirror_folder / "unplugged")
     (mirror_folder / "b").mkdir()
 
-    _, output, error = run(*words.split())
+    _, output, _ = run(*words.split())
 
-    text = output if "json" in words else error
+    text = output if "json" in words else caplog.text
     assert f"volgraph heal --set dir={mirror_folder} --accept b m.vol" in text
     assert "SPEC" not in text
     assert "{spec}" not in text

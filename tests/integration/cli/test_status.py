@@ -377,7 +377,7 @@ def test_a_copy_that_the_spec_leaves_out_may_be_newer(
     assert (found.verdict, findings(found)) == ("degraded", [("left-out", "a")])
     caplog.clear()
     run("ls", "alone.vol")
-    assert printed_commands(caplog.text) == ["volgraph heal --forget a alone.vol"]
+    assert printed_commands(caplog.text) == [f"volgraph heal --set dir={tmp_path} --forget a alone.vol"]
     run(*commands(found)[0].split()[1:])
     assert health(run, "alone.vol").verdict == "healthy"
 
