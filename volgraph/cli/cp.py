@@ -145,7 +145,8 @@ async def cp(args: argparse.Namespace) -> int:
                 failed = await _copy(args, here, source, there, destination_of(source))
             except OSError as error:
                 if isinstance(error, InsideBrick) and isinstance(target, VolumePath) and isinstance(source, str):
-                    error.strerror += _brick_path_hint(args, (await volume_of(target.spec)).graph, source, target.spec)
+                    graph = (await volume_of(target.spec)).graph
+                    error.strerror = f"{error.strerror}{_brick_path_hint(args, graph, source, target.spec)}"
                 if isinstance(source, VolumePath) and error.filename == str(source):
                     await suggest_similar_path(await read_from(source.spec), source, error)
                 complain(error)
