@@ -12,12 +12,12 @@ import volgraph
 from volgraph.translators import Afr, Posix
 
 
-def mirror(folder: str = "/srv") -> Afr:
-    return Afr("mirror", [Posix("a", directory=f"{folder}/a"), Posix("b", directory=f"{folder}/b")])
+def mirror(root: str = "/srv") -> Afr:
+    return Afr("mirror", [Posix("a", directory=f"{root}/a"), Posix("b", directory=f"{root}/b")])
 
 
-async def main(folder: str = "/srv") -> None:
-    async with volgraph.open(mirror(folder)) as vol:
+async def main(root: str = "/srv") -> None:
+    async with volgraph.open(mirror(root)) as vol:
         await vol.write_bytes("/hello", b"world\n")
         print((await vol.read_bytes("/hello")).decode(), end="")
 
