@@ -112,7 +112,7 @@ markdown_extensions:
   - pymdownx.highlight
   - pymdownx.superfences:
       custom_fences:
-        - name: mermaid
+        - name: mermaid # the browser loads the renderer from a CDN; offline, it shows a diagram's source
           class: mermaid
           format: !!python/name:pymdownx.superfences.fence_code_format
 

@@ -5,7 +5,7 @@ available immediately, or a `ReplyFuture` if the work has started and the reply 
 
 Errors are `OSError` with an errno. One raised without an errno, such as `PermissionError("use /scratch")`, gets that of
 its class. Any fop may raise ENOTCONN (the node is down), EIO or EOPNOTSUPP, and any fop on a gfid or fd may raise
-ESTALE (no object has that gfid). Each docstring lists the other errors. "Pre/post" means that the reply carries the
+ESTALE (no object has that gfid). Each fop lists its other errors. "Pre/post" means that the reply carries the
 attributes from before and after the fop.
 """
 
