@@ -22,6 +22,7 @@ Do = Callable[..., Awaitable[Any]]
 
 INNER = {"close", "aclose", "graph", "drop", "pread_buffer", "set_attributes", "set_xattrs", "xattrs", "closed", "name"}
 INNER |= {"mounted"}  # it needs /dev/fuse: tests/interop/test_mount_life.py
+INNER |= {"admin"}  # the commands are built on it: tests/integration/cli
 
 
 OF_IO = set(dir(io.RawIOBase)) - set(dir(File)) | {"mode"}

@@ -196,7 +196,7 @@ async def test_what_the_background_healer_mends_meanwhile_counts_as_healed(anyio
 async def test_a_rate_is_a_number_of_bytes(anyio_backend: str) -> None:
     async with volgraph.open(without_healer("m", Memory("a"), Memory("b"))) as vol:
         for wrong in (0, -1, float("nan")):
-            with pytest.raises(OSError, match="write a number of bytes above 0"):
+            with pytest.raises(OSError, match="a number of bytes above 0"):
                 await vol.heal(rate=wrong)
 
 

@@ -516,6 +516,7 @@ async def _select(
 ) -> Selection | None:
     """Run `select_versions`. Return None if the result is provisional, or exceeds the budget of an application."""
     prober = Prober(afr, afr.replicas.own_call(), directory, QUERIES_MAX if call.pid >= 0 else math.inf)
+    selection = None
     try:
         entry = await read_entry(prober, name, objects)
         selection = await prober.run(select_versions(entry))
@@ -525,6 +526,8 @@ async def _select(
     except OSError as error:
         if error.errno in ABSENT or not directory.members <= afr.replicas.up:
             raise Overtaken from error
+        if selection is not None and error.errno == errno.ENOTCONN:
+            return selection  # part of a stale replica is offline: as when all of it is, the others decide
         raise
 
 
