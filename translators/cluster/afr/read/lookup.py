@@ -516,7 +516,6 @@ async def _select(
 ) -> Selection | None:
     """Run `select_versions`. Return None if the result is provisional, or exceeds the budget of an application."""
     prober = Prober(afr, afr.replicas.own_call(), directory, QUERIES_MAX if call.pid >= 0 else math.inf)
-    selection = None
     try:
         entry = await read_entry(prober, name, objects)
         selection = await prober.run(select_versions(entry))
@@ -526,9 +525,12 @@ async def _select(
     except OSError as error:
         if error.errno in ABSENT or not directory.members <= afr.replicas.up:
             raise Overtaken from error
-        if selection is not None and error.errno == errno.ENOTCONN:
-            return selection  # part of a stale replica is offline: as when all of it is, the others decide
-        raise
+        if error.errno != errno.ENOTCONN or directory.members <= directory.sources:
+            raise
+    # A stale replica may be a cluster that has lost a child. As when all of it is offline, the sources decide.
+    directory.members = directory.sources
+    objects = {child: iatt for child, iatt in objects.items() if child in directory.sources}
+    return await _select(afr, call, directory, name, objects) if objects else Selection({})
 
 
 async def _reply(
