@@ -525,9 +525,9 @@ async def _select(
     except OSError as error:
         if error.errno in ABSENT or not directory.members <= afr.replicas.up:
             raise Overtaken from error
-        if error.errno != errno.ENOTCONN or directory.members <= directory.sources:
+        if error.errno not in (errno.ENOTCONN, *DAMAGED) or directory.members <= directory.sources:
             raise
-    # A stale replica may be a cluster that has lost a child. As when all of it is offline, the sources decide.
+    # A stale replica may be damaged, or a cluster that has lost a child. The sources decide, as if it were offline.
     directory.members = directory.sources
     objects = {child: iatt for child, iatt in objects.items() if child in directory.sources}
     return await _select(afr, call, directory, name, objects) if objects else Selection({})
