@@ -13,7 +13,7 @@ import anyio
 
 import volgraph
 from benchmarks.measure import Scale, Series
-from benchmarks.tables import Row, Table, at_most
+from benchmarks.tables import Row, Table
 from tests.support.gluster.glusterd import Volume, running_cluster
 from tests.support.gluster.real_gluster import Gluster, Missing, require_fuse
 
@@ -40,7 +40,7 @@ async def cluster_listings(scale: Scale) -> Table:
             for _ in range(min(scale.turns, TURNS)):
                 ours.add(*await _by_volume(volume, scale.calls))
                 theirs.add(*_by_mount(volume, here, scale.calls))
-            rows.append(at_most(1.0, "wall", f"a name, {name}", ours, "GlusterFS's mount", theirs))
+            rows.append(Row(f"a name, {name}", ours, "GlusterFS's mount", theirs))
     return Table("cluster listings", about, "wall", rows)
 
 

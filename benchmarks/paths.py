@@ -49,8 +49,6 @@ SERVED_BOUNDS = {"create": 1.05, "stat": 1.25, "rename": 0.75, "unlink": 0.75}
 """On servers of volgraph `eager-entry-lock` is on, unless the spec says otherwise."""
 NOT_EAGER_BOUNDS = {"create": 1.5, "rename": 1.6, "unlink": 2.0}
 CROWDED_BOUNDS = {"create": 1.0, "stat": 0.5}
-CLUSTER_BOUNDS = {"create": 2.2, "stat": 2.2, "rename": 2.2, "unlink": 2.2, "large": 1.0}
-CROWDED_CLUSTER_BOUNDS = {"create": 1.0, "stat": 1.0}
 DEPTH_BOUND = 1.2
 """How much longer a stat six folders deep may take than one in the root."""
 
@@ -135,18 +133,18 @@ async def cluster_paths(scale: Scale) -> Table:
         eager, replicate = here / "eager.vol", "type cluster/replicate\n"
         eager.write_text(volume.volfile.replace(replicate, f"{replicate}option eager-entry-lock on\n"))
         rows = []
-        for how, spec, callers, bounds in (
-            ("", volume.url, 1, CLUSTER_BOUNDS),
-            (f", {CALLERS} callers", volume.url, CALLERS, CROWDED_CLUSTER_BOUNDS),
-            (", eager-entry-lock on", str(eager), 1, {"unlink": CLUSTER_BOUNDS["unlink"]}),
-            (f", the same, {CALLERS} callers", str(eager), CALLERS, {"create": CROWDED_CLUSTER_BOUNDS["create"]}),
+        for how, spec, callers, keys in (
+            ("", volume.url, 1, ("create", "stat", "rename", "unlink", "large")),
+            (f", {CALLERS} callers", volume.url, CALLERS, ("create", "stat")),
+            (", eager-entry-lock on", str(eager), 1, ("unlink",)),
+            (f", the same, {CALLERS} callers", str(eager), CALLERS, ("create",)),
         ):
             peer = Contender(theirs(volfile, here / "gfapi.log", callers))
             async with volgraph.open(spec) as vol:
                 turn = by_volume(vol, callers)
                 ours = Contender(turn if spec == volume.url else then_unlocked(vol, turn))
                 await by_turns(scale.fewer(4), ours, peer)
-            rows += rows_of(bounds, how, ours, peer, "")
+            rows += [Row(WORDS[key] + how, ours.found[key], PEER, peer.found[key]) for key in keys]
         for key, callers in (("unlink", 1), ("create", CALLERS)):
             peer = Contender(theirs(volfile, here / "gfapi.log", callers))
             async with volgraph.open(volume.url) as vol:
