@@ -301,12 +301,10 @@ class Assembly(ReplicaSet):
 
     # --- commands ----------------------------------------------------------------------------------------------------
 
-    async def accept(
-        self, child_name: str, join: bool = False, on_healed: Callable[[HealItem], object] = ignore
-    ) -> None:
+    async def accept(self, child_name: str, join: bool = False, told: Callable[[HealItem], object] = ignore) -> None:
         """Accept a rejected replica. It is treated as empty, and the next full heal resyncs it.
 
-        The other replicas are healed first, and `on_healed` is called for each object healed. A change that one of them
+        The other replicas are healed first, and `told` is called for each object healed. A change that one of them
         missed may now exist on a single replica, since the replaced disk is gone. If that replica went offline, the new
         disk and the stale one would form a quorum.
 
@@ -316,7 +314,7 @@ class Assembly(ReplicaSet):
         await self.monitor.quiet()
         if len(self.replicas.up) > 1 and child_name in self.kept_out:
             with suppress(OSError):  # a failing disk must not block the replacement of another
-                await self.heal(on_healed=on_healed)
+                await self.heal(told=told)
         self.crawler.after_accept = []
         numbers = [number for number, child in enumerate(self.children) if child.name == child_name]
         for other in [other for number in numbers for other in self.monitor.generations.discard_former(number)]:
@@ -355,22 +353,22 @@ class Assembly(ReplicaSet):
         full: bool = False,
         policy: Policy | None = None,
         name: bytes = b"",
-        on_healed: Callable[[HealItem], object] = ignore,
+        told: Callable[[HealItem], object] = ignore,
         pace: Throttle | None = None,
     ) -> HealReport:
         """Heal one object, or every object in the bricks' heal indices.
 
         `full` compares the whole tree. `policy` resolves split-brain. `name` restricts the heal to one directory entry.
-        `on_healed` is called for each object as soon as it is healed. `pace` throttles the heal.
+        `told` is called for each object as soon as it is healed. `pace` throttles the heal.
         """
         await self.monitor.quiet()
         await self.rest()
-        report = await self.crawler.heal(gfid, full, policy, name, on_healed, pace, waits_for_others=True)
+        report = await self.crawler.heal(gfid, full, policy, name, told, pace, waits_for_others=True)
         if gfid is None and report.failed and await self.crawler.drop_unwanted_copies(report.failed, full):
-            healed, report = report.healed, await self.crawler.heal(None, full, policy, name, on_healed, pace)
+            healed, report = report.healed, await self.crawler.heal(None, full, policy, name, told, pace)
             report.healed[:0] = healed
         if gfid is None and report.clean:
-            await self.crawler.apply_replica_counts(report, full, on_healed, pace)
+            await self.crawler.apply_replica_counts(report, full, told, pace)
         return report
 
     async def pending(self, on: Collection[int] | None = None) -> HealReport:
