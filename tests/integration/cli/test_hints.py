@@ -48,7 +48,7 @@ def test_status_says_which_disk_has_the_files_and_how_to_keep_them_all(full_besi
     found = status_of_spec("--set", f"dir={tmp_path}", "m.vol")
     (mismatch,) = (each for each in found.findings if each.code == "mismatched-disks")
 
-    assert printed_commands(error) == ["volgraph status m.vol"]
+    assert printed_commands(error) == [f"volgraph status --set dir={tmp_path} m.vol"]
     assert "a has 2 files and b has 1 file" in mismatch.message
     assert [remedy.argv[-4:] for remedy in mismatch.remedies] == [(), ("--accept", "b", "--join", "m.vol")]
     assert run("heal", "--accept", "b", "--join", "m.vol")[0] == 0

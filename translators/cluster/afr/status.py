@@ -176,7 +176,7 @@ class AfrStatus(Diagnosable):
             case Reject.BLANK:
                 yield Remedy(f"mount the disk of {name}, or bring another replica back online")
             case Reject.FOREIGN:
-                yield Remedy("check that each replica has the right disk mounted; `volgraph status` counts their files")
+                yield check_again("check that each replica has the right disk mounted; to count their files")
             case Reject.OTHER_MIRROR:
                 yield Remedy(f"mount the right disk for {name}; if this one is intended, restart the process")
             case Reject.MISPLACED:
@@ -201,7 +201,7 @@ class AfrStatus(Diagnosable):
                         f"only if this disk is to replace the newer one ({RESURRECTS})", "--accept", name
                     )
             case Reject.AMBIGUOUS:
-                yield Remedy("remove the older disk; `volgraph status` shows which was used last")
+                yield check_again("remove the older disk; to see which was used last")
             case Reject.ROLLED_BACK if lost:
                 yield Remedy(f"bring back the disk of {self._names(lost, 'or')}, which has the newer state")
             case Reject.ROLLED_BACK:
