@@ -122,8 +122,9 @@ async def test_shared_disks_are_closed_with_the_last_volume(tmp_path: Path, anyi
     await two.aclose()
 
     assert not _graph_holders
-    with pytest.raises(OSError, match="opens once"):
+    with pytest.raises(OSError, match="already belongs to a graph") as caught:
         await volgraph.connect(top)
+    assert caught.value.errno == errno.EBUSY
 
 
 async def test_a_file_keeps_its_disks_open(tmp_path: Path, anyio_backend: str) -> None:

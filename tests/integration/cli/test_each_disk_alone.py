@@ -12,6 +12,7 @@ import pytest
 
 import volgraph
 from tests.support.sharing.scene import write_mirror_spec
+from tests.support.status import printed_commands
 from volgraph.admin import admin_of
 from volgraph.command import main
 from volgraph.graph import ROOT_GFID, Call, Loc
@@ -322,7 +323,10 @@ def test_a_decision_that_finds_no_room_names_the_disk_and_is_typed_again(spec, a
         patch.setattr(conflict_copies, "_copy", full)
         assert main(resolve) == 1
 
-    assert re.search("^b has no room: .*; then type this again$", capsys.readouterr().out, re.MULTILINE)
+    output = capsys.readouterr().out
+    assert "b is full" in output.splitlines()
+    assert printed_commands(output)[-1] == f"volgraph rm {spec}:/PATH"
+    assert output.endswith("repeat this command\n")
     assert main(resolve) == 0
 
 

@@ -45,11 +45,11 @@ def test_an_unsupported_option_is_accepted_with_a_warning(option: str, capsys: p
 @pytest.mark.parametrize(
     ("text", "told"),
     [
-        ("ro,chache=5", "no option 'chache': did you mean cache?"),
-        ("allow-other", "no option 'allow-other': did you mean allow_other?"),
-        ("nofial", "no option 'nofial': did you mean nofail?"),
-        ("RO", "no option 'RO'"),
-        ("read_only", "no option 'read_only': it has ro, noexec, .*, cache, wait"),
+        ("ro,chache=5", "option 'chache': did you mean cache?"),
+        ("allow-other", "option 'allow-other': did you mean allow_other?"),
+        ("nofial", "option 'nofial': did you mean nofail?"),
+        ("RO", "option 'RO'"),
+        ("read_only", "option 'read_only': choose from ro, noexec, .*, cache, wait"),
     ],
 )
 def test_an_unknown_option_is_refused(text: str, told: str) -> None:

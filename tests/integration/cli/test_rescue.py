@@ -26,6 +26,7 @@ def test_a_part_of_a_file_is_named_when_one_copy_is_saved(tmp_path, monkeypatch,
 
     assert main(["cp", "-r", "--copy", "b", f"{spec}:/", str(tmp_path / "saved")]) == 1
 
-    (told,) = capsys.readouterr().err.splitlines()
-    assert f"{spec}:/video: b may have only a part of this file" in told
+    warning, hint = capsys.readouterr().err.splitlines()
+    assert f"{spec}:/video: b may have only a part of this file" in warning
+    assert hint.startswith("hint: ")
     assert sorted(os.listdir(tmp_path / "saved")) == ["video", "whole"]

@@ -107,7 +107,7 @@ def test_keep_leaks_no_secret_parameter(tmp_path: Path) -> None:
     ) as keep:
         try:
             assert keep.stdout is not None
-            url = keep.stdout.readline().split()[0].rstrip("/")
+            url = keep.stdout.readline().split()[-1].rstrip("/")
 
             def page_with_decisions() -> str:
                 with urlopen(f"{url}/health.json", timeout=HANG_SECONDS) as reply:

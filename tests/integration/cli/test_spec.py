@@ -197,7 +197,7 @@ def test_check_finds_certificates_that_are_not_there(run: Runner, tmp_path: Path
     error = run("check", "c.vol")[2]
 
     assert error.count("warning") == 1
-    assert f"there is no file {tmp_path}/authorty.pem on this machine: correct transport.socket.ssl-ca-list" in error
+    assert f"{tmp_path}/authorty.pem does not exist on this machine: correct transport.socket.ssl-ca-list" in error
 
 
 def test_show_of_a_broken_spec_is_its_diagnosis(run: Runner) -> None:

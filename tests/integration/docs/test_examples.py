@@ -149,7 +149,7 @@ def test_old_disks_become_one_tree_with_each_photo_twice(tmp_path: Path, capsys:
 def test_a_file_loses_a_copy_only_on_request(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     spec = home_of(tmp_path, red={"letter.txt": b"dear"}, blue={"a.jpg": b"1"}, black={"s.mp3": b"2"})
     assert main(["heal", "--adopt", spec]) == 0
-    assert "fewer copies" not in said(capsys)
+    assert "fewer replicas" not in said(capsys)
 
     assert main(["balance", spec]) == 0
     assert f"volgraph balance --fewer-copies {spec}" in said(capsys)

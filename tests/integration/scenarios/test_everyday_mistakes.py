@@ -2,7 +2,6 @@
 
 import errno
 import os
-import re
 import shlex
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -13,6 +12,7 @@ import pytest
 import volgraph
 from tests.support.commands import Run
 from tests.support.gluster.volfiles import volume
+from tests.support.status import printed_commands
 
 
 @pytest.fixture(autouse=True)
@@ -64,7 +64,8 @@ def test_the_version_of_a_file_with_a_long_name_takes_its_place(run: Run) -> Non
 
     told = run("heal", "--versions", "p.vol")[1]
     assert "newer than" not in told
-    assert run(*shlex.split(re.findall(r"in place of its file: volgraph (.*)", told)[0]))[0] == 0
+    (move,) = (line for line in printed_commands(told) if line.startswith("volgraph mv "))
+    assert run(*shlex.split(move)[1:])[0] == 0
     assert Path("a", name).read_bytes() == b"older"
 
 

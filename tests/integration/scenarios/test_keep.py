@@ -88,13 +88,13 @@ def lose_and_bring_back(b: Served, in_order: bool, workload: Workload, log: Log)
 
     If the end cuts a write off, its outcome is unknown on b. The heal then takes either copy, and may name a, too.
     """
-    losses = len(log.events("lost b"))
+    losses = len(log.events("b went offline"))
     (b.stop if in_order else b.kill)()
-    wait_until(lambda: len(log.events("lost b")) > losses, "the loss is told")
+    wait_until(lambda: len(log.events("b went offline")) > losses, "the loss is told")
     done = workload.changes
     wait_until(lambda: workload.changes > done + 20, "work goes on")
     b.start()
-    wait_until(lambda: re.search(r" on (a, )?b$", log.events("lost b", "has healed")[-1]), "what b missed is healed")
+    wait_until(lambda: re.search(r" on (a, )?b$", log.events("b went offline", "has healed")[-1]), "what b missed is healed")
 
 
 def check(folder: Path, rounds: int) -> None:

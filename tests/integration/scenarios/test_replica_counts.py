@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 import volgraph
+from tests.support.status import printed_commands
 from volgraph.command import main
 from volgraph.translators import Afr, Memory
 from volgraph.translators.storage.memory import MemoryStore
@@ -109,7 +110,9 @@ def test_a_new_disk_is_not_accepted_if_a_file_would_go_back_in_time(
     (disks.folder / "a").rename(disks.folder / "dead")
     (disks.folder / "a").mkdir()
     assert main(["heal", "--accept", "a", str(disks.spec)]) == 1
-    assert "as /film.mkv would be used without changes that only the former disk of a has" in capsys.readouterr().err
+    refusal = capsys.readouterr().err
+    assert "/film.mkv would lack changes that only the former disk of a has" in refusal
+    assert printed_commands(refusal) == [f"volgraph heal --accept a --anyway {disks.spec}"]
     assert main(["heal", "--accept", "a", "--anyway", str(disks.spec)]) == 0
     assert (disks.folder / "a/film.mkv").read_text() == "old"
 
@@ -138,7 +141,7 @@ def test_a_file_of_which_only_stand_ins_are_here_is_out_of_reach_each_time(disks
 def test_a_pattern_with_a_folder_gets_a_warning(disks: Disks, capsys: pytest.CaptureFixture[str]) -> None:
     disks.want("photos/*:3,*:2")
     assert main(["check", str(disks.spec)]) == 0
-    assert "the pattern 'photos/*' fits no file" in "".join(capsys.readouterr())
+    assert "the pattern 'photos/*' matches no file" in "".join(capsys.readouterr())
 
 
 class SmallDisk:

@@ -210,7 +210,7 @@ def test_a_photo_that_was_written_under_any_other_name_is_told_of(
             vol.unlink("/a.txt")
     assert "'a.jpg' stays on black, with fewer replicas" in caplog.text
     assert run("status", "--check", "home.vol")[0] == 1
-    assert "1 file has fewer copies" in run("heal", "home.vol")[1]
+    assert "1 file has fewer replicas" in run("heal", "home.vol")[1]
 
     assert run("balance", "home.vol")[0] == 0
     assert disks_with("a.jpg") == {"red", "blue"}
@@ -220,11 +220,11 @@ def test_a_photo_that_was_written_under_any_other_name_is_told_of(
 def test_a_heal_counts_the_files_of_a_new_pattern_and_sees_when_they_are_gone(run: Run) -> None:
     put(a_png=b"a", b_png=b"b", c_txt=b"c")
     write_spec("*.png:twice")
-    assert "2 files have fewer copies" in run("heal", "home.vol")[1]
+    assert "2 files have fewer replicas" in run("heal", "home.vol")[1]
     assert run("status", "--check", "home.vol")[0] == 1
 
     assert run("rm", "home.vol:/a.png", "home.vol:/b.png")[0] == 0
-    assert "fewer copies" not in run("heal", "home.vol")[1]
+    assert "fewer replicas" not in run("heal", "home.vol")[1]
     assert run("status", "--check", "home.vol")[0] == 0
 
 

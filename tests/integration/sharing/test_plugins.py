@@ -87,7 +87,7 @@ def test_a_second_volume_of_one_program_is_shared_only_with_the_same_settings(tm
         for same in (seen, []):
             with volgraph.open_sync(on_disk(tmp_path, same)) as second:
                 assert second.listdir("/") == []
-        with pytest.raises(OSError, match=r"another value of shift .* Close the other volume first") as caught:
+        with pytest.raises(OSError, match=r"another value of shift.*\nhint: close the other volume first") as caught:
             volgraph.connect_sync(on_disk(tmp_path, 7))
     assert caught.value.errno == errno.EBUSY
     assert not caplog.messages

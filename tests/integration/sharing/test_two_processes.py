@@ -20,6 +20,8 @@ import pytest
 import volgraph
 from tests.support.commands import command, command_process
 from tests.support.sharing.scene import SPEC, STRANGER, Program, program, write_mirror_spec
+from tests.support.status import findings
+from tests.support.status import status as status_of_spec
 from tests.support.waiting import until, wait_until
 from volgraph.graph.runtime.syscalls import folder_of
 from volgraph.sharing import acquire, address, client
@@ -44,7 +46,8 @@ def test_the_state_is_that_of_the_disks_whichever_program_has_them(spec: str, ow
         os.rename(tmp_path / "b", tmp_path / "away")
         vol.write_bytes("/f", b"")
         assert [(copy.name, copy.state) for copy in vol.status().children] == [("a", "up"), ("b", "down")]
-        assert str(vol.health()).startswith("degraded: copy b is away")
+        health = vol.health()
+        assert (health.verdict, findings(health)) == ("degraded", [("offline", "b")])
 
 
 def test_both_see_at_once_what_the_other_writes(spec: str, owner: Program, tmp_path: Path) -> None:
@@ -225,7 +228,8 @@ def test_a_disk_that_was_just_taken_away_is_missed_at_once(
     (tmp_path / "b").rename(tmp_path / "away")
     if replaced:
         (tmp_path / "b").mkdir()
-    assert "degraded: copy b is away" in command("status", spec).stdout
+    health = status_of_spec(spec)
+    assert (health.verdict, findings(health)) == ("degraded", [("offline", "b")])
     with volgraph.open_sync(spec) as vol:
         vol.write_bytes("/new", b"text")
     assert (tmp_path / "a/new").exists()
@@ -251,7 +255,7 @@ def test_no_program_removes_the_versions_of_a_conflict(spec: str, owner: Program
             with pytest.raises(OSError) as caught:
                 change()
             assert caught.value.errno == errno.EIO
-            assert f"if the copies differ: volgraph heal --info {spec}" in str(caught.value)
+            assert f"if the replicas differ: volgraph heal --info {spec}" in str(caught.value)
     assert (tmp_path / "a/x").read_text() == "edited on a"
     assert (tmp_path / "b/x").read_text() == "by hand"
 
@@ -380,7 +384,7 @@ def test_an_owner_that_does_not_answer_is_named_with_what_helps(
     with program(spec, COMPUTES) as owner, volgraph.open_sync(spec) as vol, ThreadPoolExecutor() as threads:
         with silent(owner, tmp_path) as why:
             listed = threads.submit(vol.listdir, "/")
-            with pytest.raises(OSError, match=f"pid {owner.pid} .*{why}"):
+            with pytest.raises(OSError, match=f"pid {owner.pid} .*\nhint: {why}"):
                 anyio.run(come_in_late)
             (message,) = wait_until(lambda: caplog.messages, "the warning")
             assert message.startswith(f"mirror waits for pid {owner.pid}, which owns the bricks: {why}")
@@ -402,7 +406,9 @@ def test_the_state_of_a_volume_that_is_down_is_told(tmp_path: Path) -> None:
         status = command("status", spec)
         assert status.returncode == 1
         assert "b (storage/posix) down" in status.stdout
-        assert f"mirror is down there (mount the disk at {tmp_path}/b)" in command("ls", spec).stderr
+        fact, hint = command("ls", spec).stderr.splitlines()
+        assert "mirror is down" in fact
+        assert hint == f"hint: mount the disk at {tmp_path}/b"
         os.rename(tmp_path / "away", tmp_path / "b")
         told = command("ls", spec)
         assert told.returncode == 0 or "is reopening its disks: try again in a few seconds" in told.stderr
@@ -431,7 +437,7 @@ def test_an_owner_of_an_earlier_version_is_named_at_once(spec: str, owner: Progr
         record = tmp_path / name / ".glusterfs/volgraph.owner"
         lines = record.read_text().splitlines(keepends=True)
         record.write_text("".join(line for line in lines if not line.startswith(("door", "host"))))
-    with pytest.raises(OSError, match="`volgraph serve`") as caught, volgraph.open_sync(spec, wait=60):
+    with pytest.raises(OSError, match="earlier version.*\nhint: .*volgraph serve") as caught, volgraph.open_sync(spec, wait=60):
         pass
     assert f"pid {owner.pid} (" in str(caught.value)
 

@@ -44,7 +44,8 @@ def test_a_volume_shows_its_spec_or_its_top(tmp_path: Path) -> None:
 
 
 def test_every_public_method_of_the_async_classes_has_its_blocking_twin() -> None:
-    for there, here, inner in ((volgraph.Volume, VolumeSync, {"close", "aclose"}), (File, FileSync, INNER)):
+    async_only = {"admin", "close", "aclose"}
+    for there, here, inner in ((volgraph.Volume, VolumeSync, async_only), (File, FileSync, INNER)):
         public = {name for name, _ in inspect.getmembers(there) if not name.startswith("_")} - inner
 
         assert public - set(dir(here)) - {"closed", "name"} == set()
