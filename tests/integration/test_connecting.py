@@ -252,8 +252,8 @@ def test_another_spec_for_the_same_disks_is_told_what_differs(tmp_path: Path) ->
     edited = mirror_below(tmp_path)
     edited.read_subvolume = "b"
     for other, difference in (
-        (edited, "mirror has read-subvolume its default there, b here"),
-        (Posix("a", directory=str(tmp_path / "a")), "there a is a part of mirror"),
+        (edited, "mirror has option read-subvolume unset in that spec, but b in this one"),
+        (Posix("a", directory=str(tmp_path / "a")), "a is a part of mirror in that spec"),
     ):
         with pytest.raises(OSError, match=f"{difference}\nhint: close") as caught:
             volgraph.connect_sync(other)

@@ -195,7 +195,7 @@ def _why_not_shared(graph: Graph) -> tuple[str, str]:
             here, there = exported_volume(graph.top), exported_volume(other.top)
             what = difference(described(here), described(there))
             if not what and here.name != there.name:
-                what = f"there {here.name} is a part of {there.name}"
+                what = f"{here.name} is a part of {there.name} in that spec"
             if what:
                 return f"that is this process, with another spec: {what}", "close the other volume first"
     keep = spec_words(graph).command("keep")

@@ -78,11 +78,11 @@ def difference(here: Description, there: Any) -> str:
 def _first_difference(here: Description, there: Description) -> str:
     known = {node["name"]: node for node in there}
     if here[-1]["name"] not in known:
-        return f"there the volume is {there[-1]['name']}, here {here[-1]['name']}"
+        return _contrast("the top volume is", there[-1]["name"], here[-1]["name"])
     for node in reversed(here):
         other = known.get(node["name"])
         if other is None:
-            return f"{node['name']} is not in the volume there"
+            return f"{node['name']} is missing from that spec"
         if what := _difference(node, other):
             return f"{node['name']} {what}"
     return ""
@@ -90,22 +90,26 @@ def _first_difference(here: Description, there: Description) -> str:
 
 def _difference(ours: Mapping[str, Any], theirs: Mapping[str, Any]) -> str:
     if ours["type"] != theirs["type"]:
-        return f"is a {theirs['type']} there, a {ours['type']} here"
+        return _contrast("has type", theirs["type"], ours["type"])
     if ours["code"] != theirs["code"]:
-        return f"has other code there: {ours['type']} has changed"
+        return f"runs different code in that process: {ours['type']} has changed"
     if ours["below"] != theirs["below"]:
-        return f"has the subvolumes {' '.join(theirs['below'])} there, {' '.join(ours['below'])} here"
+        return _contrast("has subvolumes", " ".join(theirs["below"]), " ".join(ours["below"]))
     for key in sorted({*ours["options"], *theirs["options"]}):
-        here, there = (options.get(key, "its default") for options in (ours["options"], theirs["options"]))
+        here, there = (options.get(key, "unset") for options in (ours["options"], theirs["options"]))
         if here != there:
-            return f"has {key} {there} there, {here} here"
+            return _contrast(f"has option {key}", there, here)
     settings = theirs.get("settings", {})  # older versions send none
     for name in sorted({*ours["settings"], *settings}):
         if ours["settings"].get(name) != settings.get(name):
-            return f"has another value of {name} there than here"
+            return f"has a different value of {name} in that spec"
     if not _same_directory(ours["folder"], theirs["folder"]):
-        return f"is the directory {theirs['folder'][0]} there, {ours['folder'][0]} here"
+        return _contrast("has directory", theirs["folder"][0], ours["folder"][0])
     return ""
+
+
+def _contrast(what: str, theirs: object, ours: object) -> str:
+    return f"{what} {theirs} in that spec, but {ours} in this one"
 
 
 def _same_directory(ours: Sequence[Any] | None, theirs: Sequence[Any] | None) -> bool:

@@ -63,7 +63,7 @@ def adding(number):
 )
 def test_a_setting_that_differs_is_named_and_not_shown(kind, name, one, other):
     here, there = node(kind, **{name: one}), node(kind, **{name: other})
-    assert compared(here, there) == f"mine has another value of {name} there than here"
+    assert compared(here, there) == f"mine has a different value of {name} in that spec"
     assert "secret" not in json.dumps(described(there))
 
 
@@ -87,7 +87,7 @@ def test_a_second_volume_of_one_program_is_shared_only_with_the_same_settings(tm
         for same in (seen, []):
             with volgraph.open_sync(on_disk(tmp_path, same)) as second:
                 assert second.listdir("/") == []
-        with pytest.raises(OSError, match=r"another value of shift.*\nhint: close the other volume first") as caught:
+        with pytest.raises(OSError, match=r"different value of shift.*\nhint: close the other volume first") as caught:
             volgraph.connect_sync(on_disk(tmp_path, 7))
     assert caught.value.errno == errno.EBUSY
     assert not caplog.messages
@@ -134,4 +134,5 @@ def test_a_plugin_that_is_edited_is_not_the_one_that_runs(tmp_path, monkeypatch,
         return node(sys.modules["edited"].Mine)
 
     running, later = imported(PLUGIN), imported(PLUGIN.replace(old, new))
-    assert compared(later, running) == ("" if same else "mine has other code there: edited.Mine has changed")
+    changed = "mine runs different code in that process: edited.Mine has changed"
+    assert compared(later, running) == ("" if same else changed)

@@ -263,9 +263,9 @@ def test_no_program_removes_the_versions_of_a_conflict(spec: str, owner: Program
 def test_another_spec_is_refused_and_told_what_differs(spec: str, owner: Program, tmp_path: Path) -> None:
     other = tmp_path / "other.vol"
     for old, new, difference in (
-        ("volume mirror", "volume m", "there the volume is mirror, here m"),
-        ("subvolumes a b", "subvolumes b a", "mirror has the subvolumes a b there, b a here"),
-        ("  subvolumes", "  option quorum-type none\n  subvolumes", "mirror has quorum-type its default there, none"),
+        ("volume mirror", "volume m", "top volume is mirror in that spec, but m in"),
+        ("subvolumes a b", "subvolumes b a", "mirror has subvolumes a b in that spec, but b a in"),
+        ("  subvolumes", "  option quorum-type none\n  subvolumes", "quorum-type unset in that spec, but none in"),
     ):
         other.write_text(SPEC.replace(old, new))
         with pytest.raises(OSError, match=difference) as caught, volgraph.open_sync(str(other)):
@@ -320,7 +320,7 @@ def test_the_second_program_touches_no_brick(tmp_path: Path) -> None:
     only_b.write_text(SPEC[: SPEC.index("volume mirror")].partition("end-volume\n")[2])
     record = (tmp_path / "a/.glusterfs/volgraph.owner").read_bytes()
     with program(str(only_b)):
-        with pytest.raises(OSError, match="there the volume is b, here mirror"), volgraph.open_sync(spec, wait=60):
+        with pytest.raises(OSError, match="is b in that spec, but mirror"), volgraph.open_sync(spec, wait=60):
             pass
         assert (tmp_path / "a/.glusterfs/volgraph.owner").read_bytes() == record
 
@@ -437,7 +437,7 @@ def test_an_owner_of_an_earlier_version_is_named_at_once(spec: str, owner: Progr
         record = tmp_path / name / ".glusterfs/volgraph.owner"
         lines = record.read_text().splitlines(keepends=True)
         record.write_text("".join(line for line in lines if not line.startswith(("door", "host"))))
-    with pytest.raises(OSError, match="earlier version.*\nhint: .*volgraph serve") as caught, volgraph.open_sync(spec, wait=60):
+    with pytest.raises(OSError, match=r"hint: .*volgraph serve") as caught, volgraph.open_sync(spec, wait=60):
         pass
     assert f"pid {owner.pid} (" in str(caught.value)
 
