@@ -113,6 +113,7 @@ class Caller:
             error.strerror = self._ended  # another thread may have closed the volume in mid-call
         if isinstance(error, ReplicasDiffer) and error.strerror == os.strerror(errno.EIO):
             error.strerror = f"{error.strerror} ({error.why}: {self.spec.command('heal', '--info')})"
+            error.filename = error.filename.removesuffix(f": {error.why}")  # state the reason only once
         if error.errno == errno.EROFS and error.strerror == os.strerror(errno.EROFS):
             attached = find(self.top, Attached)
             if attached is not None and attached.why_read_only:

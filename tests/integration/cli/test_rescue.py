@@ -22,7 +22,10 @@ def test_a_part_of_a_file_is_named_when_one_copy_is_saved(tmp_path, monkeypatch,
                 patch.setattr(vol.graph.node("b"), "writev", full)
                 file.write(b"second")
                 (tmp_path / "a").rename(tmp_path / "away")
-    capsys.readouterr()
+    assert main(["cp", f"{spec}:/video", str(tmp_path / "video")]) == 1
+    (refusal,) = (line for line in capsys.readouterr().err.splitlines() if f"{spec}:/video" in line)
+    assert refusal.count("is partial") == 1
+    assert refusal.endswith("(from mirror)")
 
     assert main(["cp", "-r", "--copy", "b", f"{spec}:/", str(tmp_path / "saved")]) == 1
 

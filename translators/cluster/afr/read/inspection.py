@@ -183,13 +183,13 @@ async def readable_copies(afr: ReplicaSet, call: Call, gfid: Gfid, fresh: bool =
     return found or raise_no_good_copy(afr, gfid)
 
 
-def partial_copy_error(afr: ReplicaSet, gfid: Gfid, incomplete: Collection[int]) -> OSError:
+def partial_copy_error(afr: ReplicaSet, incomplete: Collection[int]) -> OSError:
     """Return the error for a file with no complete copy online. It names the replica to bring back."""
     replicas = afr.replicas
     away = [name for copy, name in enumerate(replicas.names) if copy not in replicas.up and copy not in incomplete]
     here = " and ".join(map(replicas.name_of, sorted(incomplete)))
     why = f"the copy on {here} is partial" + (f"; bring {' or '.join(away)} online for the whole file" if away else "")
-    return ReplicasDiffer(f"{afr.name}: {gfid.text}: {why}", why)
+    return ReplicasDiffer(f"{afr.name}: {why}", why)
 
 
 def reject_if_data_offline(afr: ReplicaSet, gfid: Gfid, file_arbiters: Collection[int]) -> None:
@@ -205,7 +205,7 @@ def raise_no_good_copy(afr: ReplicaSet, gfid: Gfid) -> NoReturn:
     """Raise the error for an object that has no good copy."""
     state = afr.replicas.inodes.known(gfid)
     if state is not None and state.incomplete:
-        raise partial_copy_error(afr, gfid, state.incomplete)
+        raise partial_copy_error(afr, state.incomplete)
     if state is not None and state.file_arbiters:
         reject_if_data_offline(afr, gfid, state.file_arbiters)
     raise ReplicasDiffer(f"{afr.name}: no copy of {gfid.text} is known to be good")

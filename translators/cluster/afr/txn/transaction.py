@@ -578,7 +578,7 @@ class Transaction:
             self.error = combined_error(of_good or self.failures)
             return False
         if self._incomplete and not self.good:
-            self.error = partial_copy_error(self.afr, self.gfids[0], self._incomplete)
+            self.error = partial_copy_error(self.afr, self._incomplete)
             return False
         if self.file_arbiters and not self.good:
             self.error = fail(errno.ENOTCONN, f"{self.afr.name}: no replica with the current data is online")
