@@ -214,6 +214,7 @@ def test_three_servers_are_started_as_their_example_says(
         os.killpg(servers.pid, signal.SIGTERM)
         _, logged = servers.communicate(timeout=HANG_SECONDS)
     assert re.search(rb"^\d{4}-\d\d-\d\d \d\d:\d\d:\d\d,\d+ WARNING .* may not attach", logged, re.MULTILINE)
+    assert b"may not attach: 'Brick not found: brook'" in logged
 
 
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="NOT RUN: systemd-analyze (apt install systemd)")

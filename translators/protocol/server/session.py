@@ -247,8 +247,9 @@ class Session:
                 raise fail(errno.EBUSY, "this connection is already attached")
             volume = self._server.admitted(self.connection, options)
         except OSError as error:
-            log.warning("%s: %s may not attach: %s", self._server.name, self.connection.peer, error)
-            answer = {"ERROR": str(error.filename or error.strerror)}
+            reason = str(error.filename or error.strerror)
+            log.warning("%s: %s may not attach: %r", self._server.name, self.connection.peer, reason)  # quotes the peer
+            answer = {"ERROR": reason}
             self._reply(xid, handshake.setvolume_reply(-1, error.errno or errno.EINVAL, answer))
             return
         if handshake.is_client_of_first_release(options):
