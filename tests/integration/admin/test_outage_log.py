@@ -13,7 +13,7 @@ import pytest
 import volgraph
 from tests.support.cluster.bench import Switch
 from tests.support.waiting import HANG_SECONDS, until
-from volgraph.graph import State
+from volgraph.graph import Graph, State
 from volgraph.translators import Afr, Memory, Posix
 from volgraph.translators.storage.posix.disk import health
 
@@ -38,6 +38,32 @@ async def test_the_log_has_one_line_for_each_change(caplog: pytest.LogCaptureFix
                 await vol.write_bytes("/f", b"x")
                 b.turn(True)
     assert caplog.messages == ["mirror: replica b went offline: switched off", "mirror: replica b is back online"] * 2
+
+
+async def test_a_replica_that_was_never_online_is_not_back(caplog: pytest.LogCaptureFixture) -> None:
+    a, b = (Switch(name, (Memory(f"{name}-disk"),)) for name in "ab")
+    b.on = False
+    async with Graph(Afr("mirror", (a, b))) as graph:
+        await graph.heard_from_all(HANG_SECONDS)
+        b.turn(True)
+        await until(lambda: caplog.messages)
+    assert caplog.messages == ["mirror: replica b is online"]
+
+
+async def test_the_health_of_a_mirror_names_its_quarantined_replicas(tmp_path: Path) -> None:
+    def mirror() -> Afr:
+        return Afr("mirror", [Posix(name, directory=str(tmp_path / name)) for name in "ab"])
+
+    for name in "ab":
+        (tmp_path / name).mkdir()
+    async with volgraph.open(mirror()) as vol:
+        await vol.write_bytes("/f", b"text")
+    (tmp_path / "b").rename(tmp_path / "away")
+    (tmp_path / "b").mkdir()
+    async with volgraph.open(mirror()) as vol:
+        status = vol.status()
+    assert status.children[1].kept_out
+    assert status.health == (f"b quarantined: {status.children[1].kept_out}",)
 
 
 async def test_enotconn_names_the_nodes_that_are_down() -> None:

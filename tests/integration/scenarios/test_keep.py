@@ -94,7 +94,9 @@ def lose_and_bring_back(b: Served, in_order: bool, workload: Workload, log: Log)
     done = workload.changes
     wait_until(lambda: workload.changes > done + 20, "work goes on")
     b.start()
-    wait_until(lambda: re.search(r" on (a, )?b$", log.events("b went offline", "has healed")[-1]), "what b missed is healed")
+    wait_until(
+        lambda: re.search(r" on (a, )?b$", log.events("b went offline", "has healed")[-1]), "what b missed is healed"
+    )
 
 
 def check(folder: Path, rounds: int) -> None:

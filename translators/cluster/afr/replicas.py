@@ -387,10 +387,10 @@ class OfflineLog:
     def log_returns(self, active: Collection[int]) -> None:
         """Log the return of those among the `active` replicas that were offline."""
         for child in sorted(self._logged.keys() & active):
-            del self._logged[child]
+            what = "is back online" if self._logged.pop(child) else "is online"
             mirror, replica = self._replicas.name, self._replicas.name_of(child)
             facts = {"event": "back", "mirror": mirror, "copy": replica}
-            log.warning("%s: replica %s is back online", mirror, replica, extra={"facts": facts})
+            log.warning("%s: replica %s %s", mirror, replica, what, extra={"facts": facts})
 
     def close(self) -> None:
         """Stop logging departures, because the graph is shutting down."""
