@@ -202,7 +202,7 @@ class Afr(Assembly):
         if state.incomplete | state.file_arbiters >= self.replicas.up:
             return
         if not state.readable:
-            raise ReplicasDiffer(f"{self.name}: the copies of {gfid.text} differ, and a person must decide")
+            raise ReplicasDiffer(f"{self.name}: the copies of {gfid.text} are in conflict")
         await self.crawler.keep_edits(gfid)
 
     async def _there(self, call: Call, loc: Loc) -> Gfid:

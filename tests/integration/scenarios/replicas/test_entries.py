@@ -451,7 +451,7 @@ def test_what_somebody_put_at_a_name_of_the_volume_outlives_what_stood_there(a: 
         elif goes == "moved away":
             vol._portal.call(afr.rename, Call(), x, Loc(parent=ROOT_GFID, name=b"w"))
         else:
-            with pytest.raises(OSError, match="a person must decide"):
+            with pytest.raises(OSError, match="are in conflict"):
                 vol._portal.call(afr.rename, Call(), y, x)
     left = {
         "removed": {"x": b"by hand", "y": b"old too"},
