@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import math
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 
 import anyio.lowlevel
@@ -138,15 +138,15 @@ def walk(
     return TreeWalk(children, call, skips, needs_all, deque([top]), {top})
 
 
-async def walk_objects(children: Sequence[Translator], call: Call) -> AsyncIterator[Iatt]:
-    """Yield each object below the root once, a directory before its contents. Other tasks run before each."""
+async def visit_objects(children: Sequence[Translator], call: Call, visit: Callable[[Iatt], Awaitable[None]]) -> None:
+    """Visit each object below the root once, a directory before its contents. Other tasks run before each."""
     seen = {ROOT_GFID}
     async for directory in walk(children, call):
         for iatt in directory.objects:
             if iatt.gfid not in seen:
                 seen.add(iatt.gfid)
                 await anyio.lowlevel.checkpoint()
-                yield iatt
+                await visit(iatt)
 
 
 # --- heal indices -----------------------------------------------------------------------------------------------------

@@ -43,7 +43,7 @@ from ..quorum import Copy, conflict, contents_of, direction
 from ..read.inspection import ABSENT, copies_of, look
 from ..replica_set import ReplicaSet
 from ..replicas import UNRECONCILED
-from ..scan import walk_objects
+from ..scan import visit_objects
 from .compare import compare_bytes, device, keep_keys_from_above, own_xattrs, targets, without_dirty_flags
 from .context import HealContext
 
@@ -132,8 +132,7 @@ async def flag_differing_objects(afr: ReplicaSet) -> None:
     """
     await _heal_below(afr)
     await _flag_if_different(afr, ROOT_GFID)
-    async for iatt in walk_objects(afr.children, afr.replicas.own_call()):
-        await _flag_if_different(afr, iatt.gfid)
+    await visit_objects(afr.children, afr.replicas.own_call(), lambda iatt: _flag_if_different(afr, iatt.gfid))
 
 
 async def _heal_below(afr: ReplicaSet) -> None:

@@ -39,7 +39,7 @@ from ..read.inspection import ABSENT
 from ..replica_set import ReplicaSet
 from ..replicas import Replicas
 from ..report import difference, heal_command
-from ..scan import find_on, probe, walk, walk_objects
+from ..scan import find_on, probe, visit_objects, walk
 from ..superblock import NO_ID, Identity, Superblock, Tombstones
 from .admission import agreeing, is_on_no_list, was_removed
 from .clients import require_known_to_all, require_used_by_none, warn_of_first_release
@@ -194,8 +194,8 @@ async def flag_possible_conflicts(afr: ReplicaSet, child: int, others: Collectio
     Its own counters are kept, so a rerun after a crash finds the same objects.
     """
     await _flag_conflict(afr, child, others, ROOT_GFID)
-    async for iatt in walk_objects([afr.children[child]], afr.replicas.own_call()):
-        await _flag_conflict(afr, child, others, iatt.gfid)
+    call = afr.replicas.own_call()
+    await visit_objects([afr.children[child]], call, lambda iatt: _flag_conflict(afr, child, others, iatt.gfid))
 
 
 async def _flag_conflict(afr: ReplicaSet, child: int, others: Collection[int], gfid: Gfid) -> None:
@@ -530,8 +530,8 @@ async def blame_everything(
             await older.journal_replaced_files(gfid)
 
     await visit(ROOT_GFID, is_dir=True)
-    async for iatt in walk_objects([afr.children[witness] for witness in sorted(witnesses)], afr.replicas.own_call()):
-        await visit(iatt.gfid, iatt.is_dir)
+    nodes = [afr.children[witness] for witness in sorted(witnesses)]
+    await visit_objects(nodes, afr.replicas.own_call(), lambda iatt: visit(iatt.gfid, iatt.is_dir))
 
 
 async def _blame_for(
