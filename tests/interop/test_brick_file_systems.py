@@ -156,7 +156,7 @@ def test_an_xattr_that_only_one_replica_can_store_is_not_reported_as_a_full_disk
             vol.setxattr("/f", "user.stream", bytes(20000))
         status, output = command("heal", spec)
         assert status == 1
-        assert "exceed the limit of the file system of a" in output
+        assert "too large for the file system of a" in output
         assert "is full" not in output
         with volgraph.open_sync(spec) as vol:
             vol.removexattr("/f", "user.stream")

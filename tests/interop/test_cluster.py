@@ -391,7 +391,7 @@ def test_errors_name_the_next_step(cluster: Cluster, photos: Volume, capsys: pyt
     cluster.volume("stopped", "replica", "3", bricks=3, start=False)
 
     assert main(["ls", f"gluster://{cluster.host}/photoz:/"]) == 1
-    assert "No volume photoz there. The server has: " in (said := capsys.readouterr().err)
+    assert "has no volume photoz" in (said := capsys.readouterr().err)
     assert photos.name in said
     assert main(["ls", f"gluster://{cluster.host}/stopped:/"]) == 1
     assert "run: gluster volume start stopped force\n" in capsys.readouterr().err

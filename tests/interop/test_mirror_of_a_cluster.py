@@ -112,7 +112,7 @@ def test_all_files_are_listed_and_read_while_a_brick_is_dead(
 ) -> None:
     hybrid.volume.kill_brick(brick)
     assert main(["cp", "-r", f"{hybrid.spec}:/", str(tmp_path / "out")]) == 0
-    assert "its files are read from local, without changes that were not healed yet" in caplog.text
+    assert "are read from local, without changes that were not healed yet" in caplog.text
     assert {file.read_bytes() for file in (tmp_path / "out").rglob("f*")} == {name.encode() for name in NAMES}
 
     hybrid.volume.start()
@@ -124,7 +124,7 @@ def test_a_local_disk_that_has_missed_names_does_not_complete_a_listing(hybrid: 
         for number in range(12):
             vol.write_bytes(f"/new{number}", b"")
     hybrid.volume.kill_brick(1)
-    with volgraph.open_sync(hybrid.spec) as vol, pytest.raises(OSError, match="may have more of its files"):
+    with volgraph.open_sync(hybrid.spec) as vol, pytest.raises(OSError, match="may have more entries"):
         vol.listdir("/")
 
 

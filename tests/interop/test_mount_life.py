@@ -66,7 +66,7 @@ def test_unmount_says_at_once_that_it_waits_for_a_stopped_program(folder: Path) 
         mount.process.send_signal(signal.SIGSTOP)
         with subprocess.Popen([*VOLGRAPH, "unmount", mount.path], stderr=subprocess.PIPE, text=True) as command:
             try:
-                said = command.stderr.readline()
+                said = command.stderr.readline() + command.stderr.readline()  # the fact and its hint
             finally:
                 mount.process.send_signal(signal.SIGCONT)
             assert said.endswith(f"kill -CONT {mount.process.pid}\n")
@@ -221,7 +221,7 @@ def test_a_directory_that_cannot_be_used(folder: Path, directory: str, says: str
 
 def test_unmount_takes_away_no_other_mount(folder: Path) -> None:
     assert "nothing is mounted" in volgraph("unmount", folder / "mnt").stderr
-    assert "type proc" in volgraph("unmount", "/proc").stderr
+    assert "type is proc" in volgraph("unmount", "/proc").stderr
 
 
 # --- from Python -----------------------------------------------------------------------------------------------------
@@ -375,7 +375,7 @@ def test_an_ordinary_user_mounts(users_folder: Path) -> None:
     if not os.stat("/dev/fuse").st_mode & stat.S_IWOTH:
         assert (done.returncode, "chmod 666 /dev/fuse" in done.stderr) == (1, True), done.stderr
         pytest.skip("NOT RUN: a mount by an ordinary user, as /dev/fuse is closed to them here")
-    assert (done.returncode, done.stderr.count("\n")) == (0, 1), "the question whether the disks are mounted"
+    assert (done.returncode, done.stderr.count("\n")) == (0, 2), "the notice of a new mirror, and its hint"
     script = f"cd {directory} && echo text > f && cat f && id -u"
     done = subprocess.run([*NOBODY, "sh", "-c", script], capture_output=True, text=True, timeout=PATIENCE)
     assert (done.stdout, done.stderr) == ("text\n65534\n", "")
