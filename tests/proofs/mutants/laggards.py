@@ -50,7 +50,7 @@ def gives_the_locks_of_a_laggard_back_at_once() -> AbstractContextManager[object
     def give(
         self: Fencing, answers: Answers[Any], children: Collection[int], lock: Lock, call: Call, domain: str
     ) -> None:
-        lock.give(answers, [self._copies.children[child] for child in children], call, domain)
+        lock.give(answers, [self._replicas.children[child] for child in children], call, domain)
 
     return mock.patch.object(Fencing, "give", give)
 

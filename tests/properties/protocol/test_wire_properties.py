@@ -287,7 +287,7 @@ def test_a_caller_arrives_with_as_many_groups_as_fit(call: Call) -> None:
     ("why", "raw"),
     [
         ("padding", opaque(b"abc")[:-1] + b"x"),
-        ("3 bytes wanted", WORD.pack(3) + b"ab"),
+        ("3 bytes expected", WORD.pack(3) + b"ab"),
         ("2147483647 bytes", WORD.pack(2**31 - 1)),
     ],
 )

@@ -174,8 +174,11 @@ class ReplicaSet(AfrSettings):
     """The callers that are mirrors."""
     is_inner: bool = attrs.field(init=False, default=False, repr=False)
     """Whether a mirror above has called this one or left its id on the roots. It may be remote and offline."""
-    finishing: set[ReplyFuture[None]] = attrs.field(init=False, factory=set, repr=False)
-    """Background work, such as changes whose callers were cancelled. Each future settles when its work ends."""
+    finishing: dict[ReplyFuture[None], None] = attrs.field(init=False, factory=dict, repr=False)
+    """Background work, such as changes whose callers were cancelled. Each future settles when its work ends.
+
+    This is a dict for its order, so that a simulation is reproducible.
+    """
 
     async def heal(self, gfid: Gfid | None = None, full: bool = False) -> HealReport:
         """Heal one object, or all with pending counters. With `full`, heal all objects regardless of counters."""

@@ -74,7 +74,7 @@ async def were_never_filled(afr: ReplicaSet, children: Collection[int]) -> bool:
 
     Always false for a GlusterFS volume, which legitimately starts with empty bricks.
     """
-    return not afr.pending_names and not any([await unmarked_names(afr, child) != set() for child in children])
+    return not afr.pending_names and not any([await unmarked_names(afr, child) != set() for child in sorted(children)])
 
 
 # --- foreign disks ----------------------------------------------------------------------------------------------------

@@ -65,7 +65,7 @@ class Steps:
 
     index: dict[Translator, int]
     tasks: Tasks
-    finishing: set[ReplyFuture[None]]
+    finishing: dict[ReplyFuture[None], None]
     """The `over` futures of all the afr's `Steps` that are being finished in the background."""
     wait: Wait | None = None
     """How to wait for a phase; None waits for all children."""
@@ -127,8 +127,8 @@ class Steps:
         """Finish the phases in a task of the graph, which reports any exception other than `OSError`."""
         if self.over is None:
             self.over = ReplyFuture()
-            self.finishing.add(self.over)
-            self.over.when_settled(partial(self.finishing.discard, self.over))
+            self.finishing[self.over] = None
+            self.over.when_settled(partial(self.finishing.pop, self.over, None))
         self._finishers += 1
         self.tasks.start(self._finish()).when_settled(self._finisher_ended)
 
