@@ -103,7 +103,7 @@ def test_status_takes_the_disk_of_today_for_the_right_one_though_it_has_fewer_fi
     health = command("status", a, b)
     assert health is not None
     assert "a has 1 file and b has 3 files; a has the later state" in health.sentence
-    assert [each.line for each in health.commands] == ["volgraph heal --accept b --join SPEC"]
+    assert [each.line for each in health.commands] == ["volgraph status SPEC", "volgraph heal --accept b --join SPEC"]
 
 
 @pytest.mark.parametrize("accepted", ["a", "b"])
