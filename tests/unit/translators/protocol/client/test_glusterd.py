@@ -426,7 +426,7 @@ def test_programs_have_the_same_volume_though_one_has_followed_a_change_of_the_c
                 there = described(volume.graph.top)
         assert difference(described(link(parse(text)).top), there) == ""
         other = text.replace("volfile-id photos", "volfile-id music")
-        assert "volfile-id photos there" in difference(described(link(parse(other)).top), there)
+        assert "volfile-id photos in that spec" in difference(described(link(parse(other)).top), there)
 
     on_simulated_time(test, backend)
 
