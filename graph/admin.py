@@ -157,7 +157,7 @@ class SelfHealing(Healable):
 
     @abstractmethod
     def subscribe(self, listener: HealListener) -> Callable[[], None]:
-        """Report every heal to a listener, whoever has started it. Return the function that unsubscribes."""
+        """Report every heal to a listener, including background heals. Return the function that unsubscribes."""
 
     async def watch(self) -> None:
         """Look for work that other clients have left, until cancelled. Only a daemon such as `keep` runs this."""

@@ -242,7 +242,7 @@ class HealRequest:
     rate: float = math.inf
     """The limit on copying and comparing, in bytes per second."""
     background: bool = False
-    """This is a scheduled scrub. Nobody waits for it, so clients should barely notice it."""
+    """This is a scheduled scrub. No caller waits for it, so clients should barely notice it."""
     progress: Progress = _ignore
     """May be called with parts of the result as soon as they are known."""
 

@@ -1,6 +1,6 @@
 """Problems and remedies as text: the fact, then one hint per line.
 
-Everything that shows a problem to a person goes through this module: `status`, warnings, log records and errors. No
+Everything that shows a problem to the user goes through this module: `status`, warnings, log records and errors. No
 code reads the result. The input may come from a peer, so commands are quoted and control characters are escaped.
 """
 
