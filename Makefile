@@ -18,7 +18,7 @@ PYTEST = $(BIN)/python -m pytest -q -rfEs -n $(JOBS)
 PIP := python -m pip --disable-pip-version-check
 NEWEST := .venv-newest
 OLDEST := .venv-oldest
-TEST_EXTRAS := cli,fast,fsspec,test,programs
+TEST_EXTRAS := bucket,cipher,cli,fast,fsspec,test,programs
 EXTRAS := $(TEST_EXTRAS),dev
 # In pins.txt, this line precedes the packages that only the `docs` extra needs.
 DOCS_PINS := \# only for make docs
