@@ -36,7 +36,10 @@ class Features(NamedTuple):
     """What a node can do beyond plain fops. The record may change, as when a client reconnects: do not keep it."""
 
     resolve: Resolver | None = None
-    """Stats whole paths without a lookup per component. Call it through `resolve` or `resolve_cached`."""
+    """Stats whole paths without a lookup per component. Call it through `resolve` or `resolve_cached`.
+
+    Unlike the record, a resolver is kept once it has been offered. It must decline whenever it cannot answer.
+    """
     batched_resolve: bool = False
     """`resolve` also answers without `cached`, so a round trip to ask it is worthwhile."""
     checked_lookup: bool = False
@@ -120,6 +123,7 @@ class Node(Protocol):
     def tasks(self) -> Tasks: ...
     def lookup(self, call: Call, loc: Loc) -> Awaitable[LookedUp]: ...
     def _current_features(self) -> Features: ...
+    def _resolver(self) -> Resolver | None: ...
 
 
 def features_of(node: Node) -> Features:
@@ -169,7 +173,7 @@ Lookup: TypeAlias = Callable[[Call, Loc], Awaitable[LookedUp]]
 
 def resolve(node: Node, call: Call, queries: Sequence[PathQuery], cached: bool = False) -> Awaitable[Resolved]:
     """Stat several paths at a node, if it can."""
-    resolver = node._current_features().resolve
+    resolver = node._resolver()
     return unresolved(queries) if resolver is None else resolver(call, queries, cached)
 
 

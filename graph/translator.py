@@ -13,10 +13,10 @@ from typing import Any, ClassVar, Protocol, Self, TypeAlias, TypeVar
 
 import attrs
 
-from ._attrs import define, field, frozen
+from ._attrs import define, field
 from .class_checks import reject_shadowing_fields, reject_undecorated, remember_source, warn_of_misspelt_fops
 from .compat import ADDED_MEMBERS, RetiredHooks, find_hook, retired_overrides, with_retired_hooks
-from .features import NO_FEATURES, Features, fast_paths, masked_features
+from .features import NO_FEATURES, Features, Resolver, fast_paths, masked_features
 from .fops import Fops
 from .runtime.seams import Seams
 from .runtime.tasks import Tasks
@@ -117,7 +117,7 @@ def _validate_name(node: Any, attribute: Any, name: Any) -> None:
         raise TypeError(f"the first argument of {kind} is its name: {kind}('some-name', ...)")
 
 
-@frozen
+@define
 class _FeatureSource:
     """How the features of one node are determined. It is derived from the node's class on first use."""
 
@@ -125,6 +125,8 @@ class _FeatureSource:
     masked: frozenset[str]
     retired: frozenset[str]
     """The retired hooks that the node overrides."""
+    resolver: Resolver | None = None
+    """The first resolver that the node offered. Building the whole record would double the cost of a local stat."""
 
     @classmethod
     def of(cls, node: Translator) -> _FeatureSource:
@@ -360,6 +362,15 @@ class Translator(Fops, RetiredHooks):
             features = with_retired_hooks(self, features, self._feature_source.retired)
         disabled = self._graph is not None and self._graph.options.disabled_features
         return features.without(*disabled) if disabled else features
+
+    def _resolver(self) -> Resolver | None:
+        """Return `Features.resolve`, which is kept once the node has offered it."""
+        source = self._feature_source
+        if source is None:
+            source = self._feature_source = _FeatureSource.of(self)
+        if source.resolver is None:
+            source.resolver = self._current_features().resolve
+        return source.resolver
 
     # --- callbacks: synchronous, without a reply, forwarded to every node below ---------------------------------------
 

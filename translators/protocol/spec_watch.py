@@ -43,7 +43,16 @@ from volgraph.graph import (
 )
 from volgraph.graph import options as kinds
 from volgraph.graph.admin import Diagnosable
-from volgraph.graph.features import Features, HintedLoc, features_of, lookup_components
+from volgraph.graph.features import (
+    Features,
+    HintedLoc,
+    PathQuery,
+    Resolved,
+    features_of,
+    lookup_components,
+    resolve,
+    unresolved,
+)
 from volgraph.graph.graph import inherited_fops
 from volgraph.graph.render import options_set
 from volgraph.graph.status import Impact, Problem, Remedy, remedies_of
@@ -127,7 +136,12 @@ class Exchange(Translator):
                     raise fail(self._lost[fd], fd.gfid)
 
     def features(self, inherited: Features) -> Features:
-        return inherited.only("resolve", "checked_lookup") if self._no_calls is None else inherited.only()
+        kept = inherited.only("checked_lookup") if self._no_calls is None else inherited.only()
+        return kept._replace(resolve=self._resolve)
+
+    def _resolve(self, call: Call, queries: Sequence[PathQuery], cached: bool) -> Awaitable[Resolved]:
+        """Ask the current child. Callers keep a resolver, so the child's own must not be passed on."""
+        return resolve(self.child, call, queries, cached) if self._no_calls is None else unresolved(queries)
 
     async def lookup(self, call: Call, loc: Loc) -> LookedUp:
         await self._wait_for_child("lookup", ())

@@ -89,6 +89,7 @@ def play(folder: Path, steps: Sequence[Step], at_once: bool, seed: int = 0) -> t
         async with volgraph.open(top, seams=testing.simulated(seed)) as vol:
             if not at_once:
                 vol.graph.options.disabled_features = frozenset({"resolve"})
+                vol.graph.relink()  # drops the resolvers that the nodes have kept
             for step in steps:
                 found.append(await made(vol, bricks, step))
             await anyio.sleep(60)  # the healer does what the calls have noticed

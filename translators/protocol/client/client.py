@@ -728,7 +728,7 @@ class Client(Translator, Remote, Diagnosable):
         return self._ready is not None and self._ready.limits.known and self._ready.limits.heals
 
     def _resolve(self, call: Call, queries: Sequence[PathQuery], cached: bool) -> Awaitable[Resolved]:
-        if cached or self._ready is None:
+        if cached or self._ready is None or not self._ready.limits.glances:
             return unresolved(queries)
         if call.groups and not self.send_gids:
             call = attrs.evolve(call, groups=())
