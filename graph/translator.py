@@ -39,6 +39,7 @@ class Capability(Enum):
     HARD_LINKS = "hard links"
     LOCKS = "inodelk and entrylk"
     ATOMIC_RENAME = "atomic rename"
+    JOURNAL = "the journal of missed changes"
 
 
 EVERYTHING = frozenset(Capability)
