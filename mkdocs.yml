@@ -65,6 +65,8 @@ nav:
           - reference/translators/features-snapview-client.md
           - reference/translators/features-utime.md
           - reference/translators/performance-pass-through.md
+          - reference/translators/performance-read-ahead.md
+          - reference/translators/performance-write-behind.md
           - reference/translators/protocol-client.md
           - reference/translators/protocol-server.md
           - reference/translators/protocol-spec-watch.md

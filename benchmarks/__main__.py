@@ -25,6 +25,7 @@ from benchmarks import (
     names,
     paths,
     sharing,
+    slow_link,
     specs,
     start,
     tiers,
@@ -57,8 +58,9 @@ LOCAL: dict[str, Callable[[Scale], Awaitable[Table]]] = {
     "specs": specs.specs,
 }
 WIRE = "wire"
-TIERS = "tiers"
-TABLES = [*LOCAL, TIERS, WIRE]
+SIMULATED: dict[str, Callable[[Scale], Table]] = {"tiers": tiers.tiers, "slow link": slow_link.slow_link}
+"""These run on a simulated event loop."""
+TABLES = [*LOCAL, *SIMULATED, WIRE]
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -85,8 +87,8 @@ def _tables(scale: Scale, wanted: Sequence[str], loop: str) -> Iterator[Table]:
     for name in wanted:
         if name == WIRE:
             yield from wire.wire(scale)
-        elif name == TIERS:  # it runs on a simulated event loop
-            yield tiers.tiers(scale)
+        elif name in SIMULATED:
+            yield SIMULATED[name](scale)
         else:
             yield anyio.run(LOCAL[name], scale, backend_options={"use_uvloop": loop == "uvloop"})
 

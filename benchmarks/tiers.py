@@ -41,14 +41,15 @@ Figures = dict[str, float]
 class LimitedUplinks(SimNetwork):
     """A network on which all connections of a host share one uplink, first come, first served."""
 
-    def __init__(self) -> None:
-        super().__init__(SEED, delay=(ONE_WAY_SECONDS, ONE_WAY_SECONDS))
+    def __init__(self, one_way: float = ONE_WAY_SECONDS, bytes_per_second: float = UPLINK_BYTES_PER_SECOND) -> None:
+        super().__init__(SEED, delay=(one_way, one_way))
+        self._bytes_per_second = bytes_per_second
         self._queued: Counter[str] = Counter()
         self._busy_until: defaultdict[str, float] = defaultdict(float)
 
     def transit_time(self, sender: str, receiver: str) -> float:
         size, self._queued[sender] = self.bytes_sent[sender] - self._queued[sender], self.bytes_sent[sender]
-        self._busy_until[sender] = max(now(), self._busy_until[sender]) + size / UPLINK_BYTES_PER_SECOND
+        self._busy_until[sender] = max(now(), self._busy_until[sender]) + size / self._bytes_per_second
         return self._busy_until[sender] - now() + super().transit_time(sender, receiver)
 
 

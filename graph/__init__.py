@@ -79,6 +79,7 @@ from .translator import (
     ParentUp,
     State,
     Translator,
+    cluster_above,
 )
 from .types import (
     NOW_NS,
@@ -177,6 +178,7 @@ __all__ = [
     "all_capabilities",
     "all_that_is_wrong",
     "children_first",
+    "cluster_above",
     "copies_below",
     "fail",
     "fan_out",

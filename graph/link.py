@@ -151,7 +151,8 @@ def link(
     graph = Graph(linker.nodes[chosen] if serve else exported_volume(linker.nodes[chosen]), seams or Seams())
     graph.options.listen = serve
     fetched = {each.name for node in graph.nodes if node.exchanges_child for each in children_first(node)}
-    graph.warnings = [text for name, text in linker.without_effect if name not in fetched] + linker.warnings
+    graph.warnings = [text for name, text in linker.without_effect if name not in fetched]
+    graph.warnings += [f"volume {name}: {text}" for name, node in linker.nodes.items() for text in node.warnings()]
     graph.spec = None if types else spec
     unused = set(spec.volumes) - {node.name for node in graph.nodes}
     graph.warnings += spec.warnings()
@@ -181,7 +182,6 @@ class _Linker:
     nodes: dict[str, Translator] = field(factory=dict)
     known: dict[Translator, Capabilities] = field(factory=dict)
     problems: list[Problem] = field(factory=list)
-    warnings: list[str] = field(factory=list)
     without_effect: list[tuple[str, str]] = field(factory=list)
     """Warnings about settings without effect, each with its volume's name.
 
@@ -227,8 +227,6 @@ class _Linker:
         if ignored := [f"'{key}'" for key in options.ignored(cls, volume.option_map)]:
             what = "option {} has" if len(ignored) == 1 else "options {} have"
             self._has_no_effect(volume, f"{what.format(', '.join(ignored))} no effect here")
-        if cls.warning:
-            self._has_no_effect(volume, f"{volume.type.text}: {cls.warning}")
         reported = bad or volume.name.text in self.flawed  # a missing option may be one that failed to parse
         absent = [] if reported else list(self._missing_parts(volume, cls))
         for message, hint in absent:
@@ -245,7 +243,8 @@ class _Linker:
         node.type_name = volume.type.text
         for option, message, hint in problems_of(node, self.known):
             self._problem(volume, written[option].value if option in written else volume.name, message, hint)
-        self.warnings += [f"volume {volume.name.text}: {text}" for text in node.warnings()]
+        if node.warning:
+            self._has_no_effect(volume, f"{volume.type.text}: {node.warning}")
         self.known[node] = capabilities(node, self.known)
         self.nodes[volume.name.text] = node
 

@@ -272,7 +272,10 @@ class Translator(Fops, RetiredHooks):
         return ()
 
     def warnings(self) -> Sequence[str]:
-        """Return warnings about settings that are valid but have consequences the spec's author should know."""
+        """Return warnings about settings that are valid but have consequences the spec's author should know.
+
+        `parents` is already set, so a node can also warn about its position.
+        """
         return ()
 
     def implementation(self, protocol: type[P]) -> P | None:
@@ -406,6 +409,12 @@ def exporting_server(node: Translator) -> Translator | None:
     """Return the server above a node that is part of an exported volume, or None."""
     above = (parent if is_server(parent) else exporting_server(parent) for parent in node.parents)
     return next((server for server in above if server is not None), None)
+
+
+def cluster_above(node: Translator) -> Translator | None:
+    """Return a node above this one that combines several volumes, such as a mirror or a unify, or None."""
+    above = (each if len(each.below) > 1 and not is_server(each) else cluster_above(each) for each in node.parents)
+    return next((cluster for cluster in above if cluster is not None), None)
 
 
 def implementation_of(node: Translator, protocol: type[P]) -> P | None:

@@ -20,6 +20,8 @@ if TYPE_CHECKING:
     from .features.snapview_client import SnapviewClient
     from .features.utime import Utime
     from .performance.pass_through import PassThrough
+    from .performance.read_ahead import ReadAhead
+    from .performance.write_behind import WriteBehind
     from .protocol import Client, Server, SpecWatch
     from .storage.memory import Memory
     from .storage.posix import Posix
@@ -38,6 +40,7 @@ _HOMES = {
     "Memory": ".storage.memory",
     "PassThrough": ".performance.pass_through",
     "Posix": ".storage.posix",
+    "ReadAhead": ".performance.read_ahead",
     "ReadOnly": ".features.read_only",
     "Server": ".protocol.server",
     "Shard": ".features.shard",
@@ -46,6 +49,7 @@ _HOMES = {
     "Trace": ".debug.trace",
     "Unify": ".cluster.unify",
     "Utime": ".features.utime",
+    "WriteBehind": ".performance.write_behind",
 }
 
 __all__ = [
@@ -59,6 +63,7 @@ __all__ = [
     "Memory",
     "PassThrough",
     "Posix",
+    "ReadAhead",
     "ReadOnly",
     "Server",
     "Shard",
@@ -67,6 +72,7 @@ __all__ = [
     "Trace",
     "Unify",
     "Utime",
+    "WriteBehind",
 ]
 
 

@@ -6,7 +6,8 @@ from typing import ClassVar
 
 import attrs
 
-from volgraph.graph import Translator
+from volgraph.graph import Translator, option
+from volgraph.graph.options import boolean
 
 
 @attrs.define(eq=False)
@@ -25,3 +26,16 @@ class PassThrough(Translator):
 
     ignored_options: ClassVar[frozenset[str]] = frozenset(("*",))
     warning: ClassVar[str] = "forwards every fop unchanged"
+
+
+@attrs.define(eq=False)
+class OptIn(PassThrough):
+    """The base class of a type that is in stock volfiles, and so must forward every fop unless a spec activates it."""
+
+    active: bool = option(boolean, default=False, help="off: forward every fop unchanged, as in stock volfiles")
+
+    warning: ClassVar[str] = "forwards every fop unchanged without `option active on`"
+
+    def __attrs_post_init__(self) -> None:
+        if self.active:
+            self.warning = ""  # type: ignore[misc]

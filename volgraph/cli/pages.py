@@ -52,6 +52,8 @@ def fops_of(cls: type[Translator]) -> str:
         return f"every fop but {', '.join(missing)}"
     if own:
         return ", ".join(own)
+    if cls.wrap_fops is not Translator.wrap_fops:
+        return "the fops that its options call for"
     return "no fop (all are forwarded to the child)" if cls.children_allowed[1] == 1 else "no fop"
 
 

@@ -214,3 +214,11 @@ def test_without_a_real_glusterfs_its_rows_say_why_they_did_not_run(tmp_path: Pa
             assert row["not_run"]
             assert f"NOT RUN: {row['not_run']}" in printed
     assert all(row["ours"]["wall"] for row in tables["protocol/server"].values())
+
+
+def test_write_behind_and_read_ahead_use_more_of_a_slow_link(tmp_path):
+    _, tables = quick_run(tmp_path, "slow link")
+    shares = {name: int(row["figure"].rstrip("%")) for name, row in tables["slow link"].items()}
+
+    for name in ("write, a server", "read, a server", "write, a local brick and a server"):
+        assert 0 < shares[f"{name}, off"] < shares[f"{name}, active"] < 100

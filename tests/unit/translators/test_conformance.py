@@ -25,11 +25,13 @@ from volgraph.translators import (
     Memory,
     PassThrough,
     Posix,
+    ReadAhead,
     ReadOnly,
     Shard,
     Trace,
     Unify,
     Utime,
+    WriteBehind,
 )
 
 BRICKS: dict[str, Callable[[str], Translator]] = {
@@ -46,6 +48,9 @@ LAYERS: dict[str, Callable[[str], Translator]] = {
     "layers-over-posix": lambda folder: Trace("t", [Locks("l", [Index("i", [Posix("brick", directory=folder)])])]),
     "cut-into-small-blocks-over-memory": lambda _: Shard("s", [Memory("brick")], shard_block_size=1024),
     "cut-into-blocks-over-posix": lambda folder: Shard("s", [Posix("brick", directory=folder)]),
+    "write-behind-and-read-ahead": lambda _: WriteBehind(
+        "w", [ReadAhead("r", [Memory("brick")], active=True)], active=True
+    ),
     "times-of-this-client-over-posix": lambda folder: Utime("u", [Posix("brick", directory=folder)]),
 }
 

@@ -1,0 +1,232 @@
+"""write-behind and read-ahead: fewer round trips, with the same results."""
+
+import errno
+import random
+from contextlib import asynccontextmanager
+
+import anyio
+import pytest
+
+import volgraph
+from volgraph.graph import Translator, features_of, link
+from volgraph.testing import SimNetwork, run, simulated
+from volgraph.translators import Afr, Client, Memory, PassThrough, ReadAhead, Server, WriteBehind
+from volgraph.volspec import SpecError, parse
+
+pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
+
+KIB, MIB = 1 << 10, 1 << 20
+
+
+class Distant(Translator):
+    """Delays each read and write, by default for one second, and records the most bytes in flight."""
+
+    delay = staticmethod(lambda: 1)
+    refuses_from = None
+    in_flight = peak = writes = bytes_read = 0
+
+    async def _travel(self, size):
+        self.in_flight += size
+        self.peak = max(self.peak, self.in_flight)
+        await anyio.sleep(self.delay())
+        self.in_flight -= size
+
+    async def writev(self, call, fd, data, offset, flags=0):
+        self.writes += 1
+        await self._travel(len(data))
+        if self.refuses_from is not None and offset >= self.refuses_from:
+            raise OSError(errno.ENOSPC, "full")
+        return await self.child.writev(call, fd, data, offset, flags)
+
+    async def readv(self, call, fd, size, offset, flags=0):
+        reply = await self.child.readv(call, fd, size, offset, flags)
+        self.bytes_read += len(reply.data)
+        await self._travel(size)
+        return reply
+
+
+def buffered(child, window=MIB):
+    return WriteBehind("behind", [ReadAhead("ahead", [child], active=True, window=window)], active=True, window=window)
+
+
+@asynccontextmanager
+async def distant_volume():
+    distant = Distant("distant", [Memory("brick")])
+    async with volgraph.open(buffered(distant)) as vol:
+        yield vol, distant
+
+
+async def test_sequential_writes_share_round_trips_within_the_window():
+    data = random.Random(1).randbytes(4 * MIB)
+    async with distant_volume() as (vol, distant):
+        began = anyio.current_time()
+        async with vol.open("/f", "w") as file:
+            for at in range(0, len(data), 4 * KIB):
+                await file.write(data[at : at + 4 * KIB])
+
+        assert anyio.current_time() - began < 10
+        assert distant.peak <= MIB
+        assert await vol.read_bytes("/f") == data
+
+
+async def test_sequential_reads_share_round_trips_within_the_window():
+    data = random.Random(1).randbytes(4 * MIB + 5)
+    async with distant_volume() as (vol, distant):
+        await vol.write_bytes("/f", data)
+        distant.peak, began, pieces = 0, anyio.current_time(), []
+        async with vol.open("/f") as file:
+            while piece := await file.read(64 * KIB):
+                pieces.append(piece)
+
+        assert b"".join(pieces) == data
+        assert anyio.current_time() - began < 15
+        assert distant.peak <= MIB + 64 * KIB
+
+
+async def test_random_reads_prefetch_nothing():
+    async with distant_volume() as (vol, distant):
+        await vol.write_bytes("/f", bytes(4 * MIB))
+        async with vol.open("/f") as file:
+            for at in (3, 1, 2, 0):
+                await file.pread(KIB, at * MIB)
+
+        assert distant.bytes_read == 4 * KIB
+
+
+@pytest.mark.parametrize("next_call", ["write", "fsync", "fsync of another fd", "close"])
+async def test_a_deferred_error_is_raised_by_the_next_call_and_by_close(next_call):
+    async with distant_volume() as (vol, distant):
+        file = await vol.open("/f", "w")
+        distant.refuses_from = 1
+        await file.write(b"a")
+        assert await file.write(b"b") == 1
+        await anyio.sleep(5)
+
+        calls = {
+            "write": lambda: file.pwrite(b"c", 0),
+            "fsync": file.fsync,
+            "fsync of another fd": lambda: vol.fsync("/f"),
+        }
+        for call in filter(None, (calls.get(next_call), file.close)):
+            with pytest.raises(OSError) as caught:
+                await call()
+            assert caught.value.errno == errno.ENOSPC
+        assert await vol.read_bytes("/f") == b"a"
+
+
+async def test_the_caller_may_reuse_its_buffer():
+    async with distant_volume() as (vol, _):
+        buffer = bytearray(1)
+        async with vol.open("/f", "w") as file:
+            for buffer[0] in b"abc":
+                await file.write(buffer)
+
+        assert await vol.read_bytes("/f") == b"abc"
+
+
+async def test_pending_writes_are_sent_before_the_volume_closes(tmp_path):
+    brick = volgraph.translators.Posix("brick", directory=tmp_path, io_mode="inline")
+    async with volgraph.open(buffered(Distant("distant", [brick]))) as vol:
+        file = await vol.open("/f", "w")
+        await file.write(b"a")
+        await file.write(b"b")
+
+    assert (tmp_path / "f").read_bytes() == b"ab"
+
+
+async def test_below_a_mirror_a_failed_write_is_blamed_and_healed():
+    distant = Distant("distant", [Memory("b")])
+    async with volgraph.open(Afr("mirror", [Memory("a"), buffered(distant)])) as vol:
+        distant.refuses_from = 1
+        async with vol.open("/f", "w") as file:
+            await file.write(b"a")
+            await file.write(b"b")
+        distant.refuses_from = None
+        await vol.heal()
+
+        async with volgraph.Volume(vol.graph.subgraph(distant)).open("/f") as copy:
+            assert await copy.read() == b"ab"
+
+
+@pytest.mark.parametrize("seed", range(10))
+async def test_every_fd_sees_every_earlier_change_although_requests_overtake_each_other(seed):
+    rng, model, position = random.Random(seed), bytearray(MIB), 0
+    async with distant_volume() as (vol, distant):
+        distant.delay = rng.random
+        await vol.write_bytes("/f", model)
+        async with vol.open("/f", "r+") as one, vol.open("/f", "r+") as other:
+            for _ in range(60):
+                file, at, size = rng.choice((one, other)), rng.randrange(MIB), rng.randrange(1, 100 * KIB)
+                match rng.choice(("write", "write", "read", "read", "truncate", "stat")):
+                    case "write":
+                        for start in range(at, at + 3 * size, size):
+                            data = rng.randbytes(size)
+                            await file.pwrite(data, start)
+                            model.extend(bytes(max(0, start - len(model))))
+                            model[start : start + size] = data
+                    case "read":
+                        for start in range(position, position + 3 * size, size):
+                            assert await one.pread(size, start) == model[start : start + size]
+                        position = (position + 3 * size) % MIB
+                    case "truncate":
+                        await vol.truncate("/f", MIB + at)
+                        model = model[: MIB + at].ljust(MIB + at, b"\0")
+                    case "stat":
+                        assert (await vol.stat("/f")).st_size == len(model)
+
+        assert await vol.read_bytes("/f") == model
+
+
+def test_a_change_by_another_client_discards_the_prefetched_data():
+    def client(name):
+        return Client(name, remote_host="host", remote_port=1, remote_subvolume="brick")
+
+    async def main():
+        network = SimNetwork(0)
+        server = Server("server", [Memory("brick")], listen_port=1, auth={"brick": "*"})
+        async with (
+            volgraph.Graph(server, simulated(0, "host", network)),
+            volgraph.open(buffered(client("a")), seams=simulated(0, "a", network)) as reader,
+            volgraph.open(client("b"), seams=simulated(0, "b", network)) as writer,
+        ):
+            await writer.write_bytes("/f", b"abcdef")
+            async with reader.open("/f") as file, writer.open("/f", "r+") as other:
+                first = await file.read(1) + await file.read(1)
+                await other.pwrite(b"C", 2)
+                await anyio.sleep(1)
+                return first + await file.read(1)
+
+    assert run(main, 0).value == b"abC"
+
+
+def linked(type_name, options="", above=""):
+    brick = "volume {}\n type storage/memory\nend-volume\n"
+    node = f"volume node\n type {type_name}\n {options}\n subvolumes a\nend-volume\n"
+    return link(parse(brick.format("a") + node + (brick.format("b") + above if above else "")))
+
+
+@pytest.mark.parametrize("type_name", ["performance/write-behind", "performance/read-ahead"])
+async def test_a_stock_volfile_behaves_as_before(type_name):
+    async with linked(type_name, "option cache-size 1MB") as graph:
+        node = graph.top
+
+        assert isinstance(node, PassThrough)
+        assert (node.readv, node.writev) == (node.child.readv, node.child.writev)
+        assert features_of(node) == features_of(node.child)
+    assert linked(type_name, "option active on").warnings == []
+
+
+@pytest.mark.parametrize("type_name", ["performance/write-behind", "performance/read-ahead"])
+def test_a_bad_window_is_refused_with_its_position(type_name):
+    with pytest.raises(SpecError) as caught:
+        linked(type_name, "option window 1")
+
+    assert [problem.position.line for problem in caught.value.problems] == [6]
+
+
+def test_an_active_write_behind_below_a_cluster_gets_a_warning():
+    mirror = "volume mirror\n type cluster/afr\n subvolumes node b\nend-volume\n"
+
+    (warning,) = linked("performance/write-behind", "option active on", mirror).warnings
+
+    assert "'mirror'" in warning
