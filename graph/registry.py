@@ -46,9 +46,9 @@ BUILT_IN = {
     "performance/nl-cache": "performance.pass_through:PassThrough",
     "performance/open-behind": "performance.pass_through:PassThrough",
     "performance/quick-read": "performance.pass_through:PassThrough",
-    "performance/read-ahead": "performance.pass_through:PassThrough",
+    "performance/read-ahead": "performance.read_ahead:ReadAhead",
     "performance/readdir-ahead": "performance.pass_through:PassThrough",
-    "performance/write-behind": "performance.pass_through:PassThrough",
+    "performance/write-behind": "performance.write_behind:WriteBehind",
     "protocol/client": "protocol.client:Client",
     "protocol/server": "protocol.server:Server",
     "protocol/spec-watch": "protocol.spec_watch:SpecWatch",
@@ -56,6 +56,9 @@ BUILT_IN = {
     "storage/posix": "storage.posix:Posix",
 }
 """Maps a type name to `module:Class`, relative to `volgraph.translators`."""
+
+OVERRIDABLE = frozenset(("features/cipher", "features/follow", "features/trash"))
+"""Built-in types that yield to an installed plugin of the same name, which may have stored data in its own format."""
 
 
 # --- type lookup ------------------------------------------------------------------------------------------------------
@@ -92,7 +95,11 @@ USE_GLUSTERFS = "mount the volume with GlusterFS; without this translator files 
 
 
 class Types(Mapping[str, type[Translator]]):
-    """Translator classes by type name. The caller's classes take precedence, then built-in ones, then entry points."""
+    """Translator classes by type name.
+
+    The caller's classes take precedence, then built-in ones, then entry points. Only the types in `OVERRIDABLE` yield
+    to an entry point.
+    """
 
     def __init__(self, own: Mapping[str, type[Translator]] | None = None) -> None:
         try:
@@ -107,7 +114,7 @@ class Types(Mapping[str, type[Translator]]):
             if not _is_translator_class(own):
                 raise TypeError(f"the values of types must be classes: write {{{name!r}: MyClass}}, not {own!r:.80}")
             return _checked(own)
-        if name in BUILT_IN:
+        if name in BUILT_IN and not is_overridden(name):
             module, _, cls = BUILT_IN[name].partition(":")
             return getattr(import_module(f"volgraph.translators.{module}"), cls)  # type: ignore[no-any-return]
         return _load(*_entry_points()[name])
@@ -133,21 +140,25 @@ def load_class(reference: str) -> type[Translator]:
 
 
 def also_declared(name: str) -> list[str]:
-    """Return the classes of other packages that a built-in type of the same name shadows."""
-    if name not in BUILT_IN:
-        return []
-    return [entry.value for entry in _entry_points().get(name, ()) if not entry.value.endswith(f".{BUILT_IN[name]}")]
+    """Return the classes of other packages that have the same name as a built-in type."""
+    return [entry.value for entry in _entry_points().get(name, ())] if name in BUILT_IN else []
+
+
+def is_overridden(name: str) -> bool:
+    """Return whether an installed plugin takes precedence over the built-in type of this name."""
+    return name in OVERRIDABLE and bool(also_declared(name))
 
 
 @cache
 def _entry_points() -> dict[str, tuple[EntryPoint, ...]]:
-    """Return the entry points by type name. A duplicate is an error only for specs that use that type."""
+    """Return the entry points of plugins by type name. A duplicate is an error only for specs that use that type."""
     from importlib.metadata import entry_points
 
     found: dict[str, tuple[EntryPoint, ...]] = {}
     for entry in entry_points(group=GROUP):
         others = found.get(entry.name, ())
-        if entry.value not in (other.value for other in others):
+        is_built_in = entry.name in BUILT_IN and entry.value.startswith("volgraph.translators.")
+        if not is_built_in and entry.value not in (other.value for other in others):
             found[entry.name] = (*others, entry)
     return found
 

@@ -13,7 +13,7 @@ from volgraph.graph import Graph, Option, Translator, Types, options_of, render
 from volgraph.graph.admin import Listening, find_all
 from volgraph.graph.options import nearest
 from volgraph.graph.redaction import secret_options
-from volgraph.graph.registry import also_declared
+from volgraph.graph.registry import also_declared, is_overridden
 from volgraph.volspec import Spec, SpecError
 
 from ..vfs.bricks import Overlap, bricks_of, overlaps, same_exports
@@ -78,7 +78,12 @@ async def check(args: argparse.Namespace) -> int:
             complain(error)
             status = 1
             continue
-        for warning in [*graph.warnings, *_unused_plugins(graph), *same_exports(graph), *await _unknown_hosts(graph)]:
+        for warning in [
+            *graph.warnings,
+            *_name_clashes(graph),
+            *same_exports(graph),
+            *await _unknown_hosts(graph),
+        ]:
             print(f"{spec}: warning: {warning}", file=sys.stderr)
         if shared := list(overlaps(bricks_of(graph))):
             print(_refused(await read(args, spec), shared), file=sys.stderr)
@@ -104,10 +109,13 @@ def _refused(spec: Spec, shared: list[Overlap]) -> SpecError:
     return SpecError(problems)
 
 
-def _unused_plugins(graph: Graph) -> Iterator[str]:
+def _name_clashes(graph: Graph) -> Iterator[str]:
     for name in sorted({node.type_name for node in graph.nodes}):
         for reference in also_declared(name):
-            yield f"the built-in type {name} hides {reference} of an installed package: rename that type"
+            if is_overridden(name):
+                yield f"{name} is {reference} of an installed package, not the built-in type of that name"
+            else:
+                yield f"the built-in type {name} hides {reference} of an installed package: rename that type"
 
 
 async def show(args: argparse.Namespace) -> int:

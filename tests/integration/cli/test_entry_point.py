@@ -94,3 +94,18 @@ def test_a_plugin_that_takes_the_name_of_a_built_in_type_is_not_used_and_check_s
         f"{spec}: warning: the built-in type storage/posix hides other:Posix of an installed package:"
         " rename that type\n"
     )
+
+
+@pytest.mark.parametrize("name", ["features/cipher", "features/follow", "features/trash"])
+def test_a_plugin_keeps_a_name_that_a_later_built_in_type_has_and_check_says_so(name, installed, tmp_path):
+    record = installed / "other-1.dist-info"
+    record.mkdir()
+    (record / "METADATA").write_text("Metadata-Version: 2.1\nName: other\nVersion: 1\n")
+    (record / "entry_points.txt").write_text(f"[volgraph.translators]\n{name} = other:Mine\n")
+    (installed / "other.py").write_text("from volgraph import Translator\nclass Mine(Translator): pass\n")
+    spec = tmp_path / "mine.vol"
+    spec.write_text(f"volume a\n type storage/memory\nend-volume\nvolume b\n type {name}\n subvolumes a\nend-volume\n")
+    checked = volgraph("check", str(spec), site=installed)
+
+    assert checked.returncode == 0
+    assert f"{name} is other:Mine of an installed package, not the built-in type" in checked.stderr
