@@ -69,6 +69,8 @@ class OpenOptions:
     """Other processes may use the graph through a control socket. The disk locks record this."""
     one_shot: bool = False
     """The process exits after one command."""
+    dry_run: bool = False
+    """The graph is opened only to read its status. A node must not change anything that it stores by itself."""
     wait_for_servers: bool = False
     """The caller gave an explicit timeout and not all nodes have reported yet, so wait for servers to start."""
     listen: bool = True
