@@ -38,6 +38,8 @@ class Code(StrEnum):
     """The directory of a brick is empty or unknown: a new disk, or the mount point of a missing one."""
     REPLACED = "replaced"
     """Another disk is where the brick was."""
+    DISK_FAILED = "disk-failed"
+    """The disk of a brick returns errors."""
     EJECTED = "ejected"
     READ_ONLY = "read-only"
     FULL = "full"

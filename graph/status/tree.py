@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import math
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, TypeAlias, TypeVar
 
 import attrs
@@ -170,11 +170,11 @@ _Placed: TypeAlias = "tuple[str, NodeStatus]"
 """A node with the chain of servers that leads to it, since names are unique only within one graph."""
 
 
-def tree_text(top: NodeStatus, strokes: Strokes, brief: bool = False) -> str:
-    """Draw one row for each node. `brief` omits the sentences that `status` prints above the tree."""
+def tree_text(top: NodeStatus, strokes: Strokes, row: Callable[[NodeStatus], str] | None = None) -> str:
+    """Draw one row for each node. `row` replaces `row_text`."""
     return drawn(
         ("", top),
-        describe=lambda placed: row_text(placed[1], brief),
+        describe=lambda placed: (row or row_text)(placed[1]),
         below=_below,
         key=lambda placed: (placed[0], placed[1].name),
         strokes=strokes,
@@ -182,7 +182,10 @@ def tree_text(top: NodeStatus, strokes: Strokes, brief: bool = False) -> str:
 
 
 def row_text(node: NodeStatus, brief: bool = False) -> str:
-    """Format a node: `near (storage/posix) up, suspect, 0.1 ms, 7.5 GiB of 20 GiB free`."""
+    """Format a node: `near (storage/posix) up, suspect, 0.1 ms, 7.5 GiB of 20 GiB free`.
+
+    `brief` omits the sentences that `status` prints above the tree.
+    """
     reason = "" if brief and node.children and node.state == "down" else node.reason
     facts = [f"{node.state}: {reason}" if reason else node.state]
     if node.is_up and node.is_quarantined:

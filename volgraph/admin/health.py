@@ -10,7 +10,7 @@ module adds what follows from states and counts, and holds for any cluster.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any, Literal, TypeAlias, get_args
+from typing import Any, Literal, NamedTuple, TypeAlias, get_args
 
 import attrs
 
@@ -30,6 +30,7 @@ from volgraph.graph.status.tree import (
     nodes_of,
     problem_as_json,
     problem_from_json,
+    row_text,
     tree_text,
     unreadable,
     with_served,
@@ -50,6 +51,14 @@ class NextCommand:
     """What it is for, or when to run it."""
     host: str = ""
     """The host to run it on, if not this one."""
+
+
+class Redundancy(NamedTuple):
+    """How many replicas a volume has, and how many of them are online and lack nothing."""
+
+    good: int | None
+    """None if that is unknown, as when the volume is down."""
+    total: int
 
 
 @frozen
@@ -90,12 +99,19 @@ class Health:
         known = [time for time in times if time is not None]
         return min(known) if known and len(known) == len(times) else None
 
+    @property
+    def replicas(self) -> Redundancy:
+        """The number of good replicas, and of all. For a pool of mirrors, those of the weakest mirror."""
+        found = _redundancy(self.tree)
+        return found if self.tree.is_up else Redundancy(None, found.total)
+
     def as_json(self) -> dict[str, Any]:
-        """Return a JSON value with the keys of the top node, plus `verdict`, `sentence`, `commands` and `findings`."""
+        """Return a JSON value with the keys of the top node, plus `replicas` and the other fields of this class."""
         return {
             **node_as_json(self.tree),
             "verdict": self.verdict,
             "sentence": self.sentence,
+            "replicas": self.replicas._asdict(),
             "commands": [attrs.asdict(command) for command in self.commands],
             "findings": [problem_as_json(finding) for finding in self.findings],
         }
@@ -133,6 +149,22 @@ def progress_of(tree: NodeStatus) -> HealProgress | None:
         bytes=sum(each.bytes for each in running),
         fills=any(each.fills for each in running),
     )
+
+
+def _redundancy(node: NodeStatus) -> Redundancy:
+    """Count the replicas at and below a node, including those behind servers."""
+    below = [node.behind] if node.behind else [each for each in node.children if each.name != node.namespace]
+    parts = [_redundancy(each) for each in below] or [Redundancy(1, 1)]
+    if node.is_mirror:
+        # A problem of the mirror itself, such as replicas that differ, does not show which of them are good.
+        is_known = not node.problems_of(Impact.DEGRADED) and all(part.good is not None for part in parts)
+        good = sum(part.good or 0 for part in parts) if is_known else None
+        total = sum(part.total for part in parts)
+    else:
+        mirrored = [] if node.is_pool else [part for part in parts if part.total > 1]
+        good, total = min(mirrored or parts, key=lambda part: (part.good or 0, -part.total))
+    is_good = node.is_active and not (node.misses or node.damaged or node.has(Code.SUSPECT))
+    return Redundancy(good if is_good else 0, total)
 
 
 def is_tiered(tree: NodeStatus) -> bool:
@@ -186,8 +218,19 @@ def _verdict(finding: Problem) -> Verdict:
     return "conflicts" if finding.code == Code.CONFLICTS else "healing" if finding.code == Code.HEALING else "degraded"
 
 
-def health_text(health: Health, strokes: Strokes) -> str:
-    """Format the verdict, each finding with its hints, and the tree."""
+def _plain(text: str, verdict: Verdict) -> str:
+    return text
+
+
+def health_text(health: Health, strokes: Strokes, paint: Callable[[str, Verdict], str] = _plain) -> str:
+    """Format the verdict, each finding with its hints, and the tree. `paint` colours a line by its severity."""
+
+    def row(node: NodeStatus) -> str:
+        text = row_text(node, brief=True)
+        if not node.is_active:
+            return paint(text, "down")
+        return paint(text, "degraded") if node.health else text
+
     if health.findings:
         first, *others = health.findings
         labelled = [attrs.evolve(first, message=_PREFIXES[health.verdict] + first.message)]
@@ -198,11 +241,22 @@ def health_text(health: Health, strokes: Strokes) -> str:
     else:  # the volume is healthy, or an older process has judged it
         head = list(lines(Problem(Code.UNKNOWN, health.tree.name, health.sentence)))
         head += [hint(Remedy(f"{command.purpose}: {command.line}")) for command in health.commands]
-    parts = ["\n".join(head), tree_text(health.tree, strokes, brief=True)]
-    if any(node.is_mirror for node in with_served(health.tree)):
-        healed, compared = ("never" if at is None else moment(at) for at in (health.healed_at, health.compared_at))
-        parts.append(f"last heal: {healed}; last comparison of all files: {compared}")
-    return "\n\n".join(parts)
+    head[0] = paint(head[0], health.verdict)
+    return "\n\n".join(filter(None, ["\n".join(head), tree_text(health.tree, strokes, row), _summary(health)]))
+
+
+def _summary(health: Health) -> str:
+    """Format the number of good replicas and the times of the last heals, or return "" if there is no mirror."""
+    mirrors = [node for node in with_served(health.tree) if node.is_mirror]
+    if not mirrors:
+        return ""
+    good, total = health.replicas
+    absent = "never" if all(node.is_up for node in mirrors) else "unknown"  # the times are stored on the replicas
+    healed, compared = (absent if at is None else moment(at) for at in (health.healed_at, health.compared_at))
+    return (
+        f"good replicas: {'unknown' if good is None else f'{good} of {total}'}\n"
+        f"last heal: {healed}; last comparison of all files: {compared}"
+    )
 
 
 # --- findings ---------------------------------------------------------------------------------------------------------
@@ -347,6 +401,9 @@ def offline(cluster: NodeStatus, child: NodeStatus) -> Problem:
         remedies += (_run(f"when {name} is back", "heal"),)
     if cluster.is_mirror and Code.BLANK in codes:
         remedies += (_run(f"if {name} has a new disk, to fill it from the others", "heal", "--accept", name),)
+    elif codes & {Code.UNMOUNTED, Code.DISK_FAILED}:
+        replace = "mount an empty disk in its place; volgraph status then shows the next step"
+        remedies += (Remedy(f"if the disk of {name} has failed, {replace}"),)
     since = "" if child.away_since is None else f" since {moment(child.away_since)}"
     return Problem(Code.OFFLINE, name, f"{_title(cluster, child)} is offline{since}{_because(child)}", remedies)
 

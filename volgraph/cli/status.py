@@ -13,12 +13,13 @@ from typing import Any, NoReturn
 import anyio
 
 from volgraph.graph.status import Remedy, SpecWords
-from volgraph.graph.status.text import refusal
+from volgraph.graph.status.text import hint, refusal
 from volgraph.graph.status.tree import with_served
 from volgraph.volspec.errors import printable
 
-from ..admin import admin_of, without_self_heal
-from ..admin.health import Health, health_text, judge
+from ..admin import admin_of
+from ..admin.dry_run import as_dry_run
+from ..admin.health import Health, Verdict, health_text, judge
 from ..opening import entered
 from .common import (
     UsageError,
@@ -35,6 +36,8 @@ from .common import (
 WATCH_SECONDS = 2.0
 HOME, CLEAR_LINE, CLEAR_BELOW = "\x1b[H", "\x1b[K", "\x1b[K\x1b[J"
 """ANSI escapes: cursor to the top, clear to the end of the line, clear to the end of the screen."""
+COLOURS: dict[Verdict, int] = {"healthy": 32, "degraded": 33, "healing": 33, "conflicts": 31, "down": 31}
+"""The ANSI colour of each verdict: green, yellow or red."""
 
 
 def register(commands: Any) -> None:
@@ -43,9 +46,14 @@ def register(commands: Any) -> None:
         "status",
         "The output begins with the verdict: healthy, degraded, healing, down, or a number of conflicts such as"
         " `1 conflict` (`conflicts` in JSON). Each problem follows with its hints, and then the state of each node."
-        " Nothing is changed. The exit status is 1 if the volume is down.",
+        " Nothing is changed. The exit status is 1 if the volume is down. Set NO_COLOR to turn off colour.",
     )
-    parser.add_argument("spec", metavar="SPEC", help="a spec file, gluster://HOST[:PORT]/ID, or a mount point")
+    parser.add_argument(
+        "spec",
+        metavar="SPEC",
+        nargs="?",
+        help="a spec file, gluster://HOST[:PORT]/ID, or a mount point; by default, list the mounted volumes",
+    )
     parser.add_argument("--format", choices=("tree", "json"), default="tree", help="output format (default tree)")
     parser.add_argument(
         "--check",
@@ -70,23 +78,72 @@ async def status(args: argparse.Namespace) -> int:
     if check + args.watch + (args.format != "tree") > 1:
         flag = "--strict" if args.strict else "--check"
         raise UsageError(f"status: {flag}, --watch and --format json exclude each other")
+    if args.spec is None:
+        return await _list_mounts(args)
     if args.spec.endswith(":/") and not os.path.lexists(args.spec):  # accept `SPEC:/`, like the other commands
         args.spec = args.spec.removesuffix(":/")
     if args.watch:
         await _watch(args)
     health = await _health(args)
     if check:
-        failed = health.verdict != "healthy" or (
-            args.strict and any(node.versions for node in with_served(health.tree))
-        )
-        if failed:
+        if failed := _fails_check(health, args.strict):
             print(printable(f"{args.spec}: {health.sentence}"))
         return int(failed)
     if args.format == "json":
         print(json.dumps(health.as_json(), indent=2))
     else:
-        print(health_text(health, strokes()))
+        print(health_text(health, strokes(), _paint))
     return 0 if health.tree.is_up else 1
+
+
+def _fails_check(health: Health, strict: bool) -> bool:
+    return health.verdict != "healthy" or (strict and any(node.versions for node in with_served(health.tree)))
+
+
+def _paint(text: str, verdict: Verdict) -> str:
+    """Colour text on a terminal, unless NO_COLOR is set (https://no-color.org)."""
+    if not sys.stdout.isatty() or os.environ.get("NO_COLOR") or os.environ.get("TERM") == "dumb":
+        return text
+    return f"\x1b[{COLOURS[verdict]}m{text}\x1b[0m"
+
+
+async def _list_mounts(args: argparse.Namespace) -> int:
+    """Print the verdict of each mounted volume. Those of other users are `unknown`, and never count as failed."""
+    from ..fuse.mountpoint import TYPE, mount_points
+    from ..fuse.status import ask
+
+    if args.watch:
+        raise UsageError("status --watch needs a spec or a mount point")
+    check = args.check or args.strict
+    topmost = {point.directory: point for point in mount_points()}
+    mounts = [{"directory": each.directory, "spec": each.source} for each in topmost.values() if each.type == TYPE]
+    failed = set[str]()
+
+    async def query(mount: dict[str, str]) -> None:
+        try:
+            health = await ask(mount["directory"])
+            mount.update(verdict=health.verdict, sentence=health.sentence)
+            has_failed = _fails_check(health, args.strict) if check else not health.tree.is_up
+        except OSError as error:
+            has_failed = error.errno != errno.EACCES
+            verdict = "down" if has_failed else "unknown"
+            mount.update(verdict=verdict, sentence=f"{verdict}: {error.strerror}")
+        if has_failed:
+            failed.add(mount["directory"])
+
+    async with anyio.create_task_group() as queries:  # concurrently, as several may hang
+        for mount in mounts:
+            queries.start_soon(query, mount)
+    if args.format == "json":
+        print(json.dumps(mounts, indent=2))
+    elif not mounts and not check:
+        print("no volume is mounted", hint(Remedy("for any other volume", ("volgraph", "status", "SPEC"))), sep="\n")
+    else:
+        for mount in (each for each in mounts if not check or each["directory"] in failed):
+            sentence, verdict = printable(mount["sentence"]), mount["verdict"]
+            place = printable(f"{mount['directory']} ({mount['spec']}):")
+            print(place, _paint(sentence, verdict) if verdict in COLOURS else sentence)
+    return int(bool(failed))
 
 
 async def _health(args: argparse.Namespace) -> Health:
@@ -99,7 +156,7 @@ async def _health(args: argparse.Namespace) -> Health:
     if os.path.isdir(args.spec):
         mount = Remedy("to mount a volume here", ("volgraph", "mount", "SPEC", args.spec))
         raise refusal(errno.EINVAL, f"{args.spec}: no volume is mounted here", Remedy("name the volume's spec"), mount)
-    async with entered(without_self_heal(await linked(args, args.spec)), args.wait, brief=True) as graph:
+    async with entered(as_dry_run(await linked(args, args.spec)), args.wait, brief=True) as graph:
         health = judge(await admin_of(graph).status(), SpecWords(args.spec, spec_options_of(args)))
         await warn_if_new(graph, args.spec)
     return health
@@ -108,7 +165,7 @@ async def _health(args: argparse.Namespace) -> Health:
 async def _watch(args: argparse.Namespace) -> NoReturn:
     """Poll the status until a signal arrives.
 
-    The bricks are released between polls. If another process holds them with a different spec, that error is shown as
+    If another process holds the bricks with a different spec, that error is shown as
     the status.
     """
     last: object = None
@@ -116,7 +173,7 @@ async def _watch(args: argparse.Namespace) -> NoReturn:
         try:
             health = await _health(args)
             news, sentence = _news(health), printable(health.sentence)
-            screen = health_text(health, strokes())
+            screen = health_text(health, strokes(), _paint)
         except OSError as error:
             if last is None and error.errno != errno.EBUSY:
                 raise

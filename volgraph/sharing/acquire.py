@@ -42,7 +42,7 @@ async def enter_or_attach(stack: AsyncExitStack, graph: Graph, wait: float, brie
     except DiskBusy as busy:  # a new brick, or one that may hang, is locked only when it is opened
         used = await _attach_with_retry(graph, busy, wait)
         await stack.enter_async_context(used)
-    if used is graph:
+    if used is graph and not graph.options.dry_run:  # a dry run has released the bricks again
         _owning.add(graph)
         stack.callback(_owning.discard, graph)
         _start_listener(graph, BRIEF_SECONDS if brief else 0)

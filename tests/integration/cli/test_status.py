@@ -23,6 +23,7 @@ from tests.support.status import commands, findings, printed_commands
 from tests.support.waiting import HANG_SECONDS
 from volgraph import Health, NodeStatus, Volume
 from volgraph.admin.health import judge
+from volgraph.fuse.mountpoint import TYPE, MountPoint
 from volgraph.graph.status.tree import row_text
 from volgraph.graph.xdata import SUSPECT_KEY
 from volgraph.text import SpecWords, human
@@ -354,6 +355,7 @@ def test_a_copy_that_is_empty_beside_a_full_one_says_so_also_when_it_is_alone(
     run: Runner, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     (tmp_path / "a/beach.jpg").write_text("beach")
+    assert run("df", "m.vol")[0] == 0  # initializes the mirror, without listing it
     assert findings(health(run)) == [("empty", "mirror")]
     (tmp_path / "a").rename(tmp_path / "away")
 
@@ -483,3 +485,70 @@ def test_watch_tells_each_change_once(run: Runner, tmp_path: Path) -> None:
         assert watching.stdout.read() == ""
 
     assert [line.split()[2] for line in (first, second, third)] == ["healthy", "degraded:", "healthy"]
+
+
+# --- the summary, colour and the list of mounts -----------------------------------------------------------------------
+
+
+def test_the_history_of_a_volume_that_is_down_is_unknown(run: Runner, tmp_path: Path) -> None:
+    assert run("heal", "--verify", "m.vol")[0] == 0
+    for name in "ab":
+        (tmp_path / name).rename(tmp_path / f"gone-{name}")
+
+    assert "never" not in run("status", "m.vol")[1].split("\n\n")[-1]
+    assert health(run).replicas == (None, 2)
+
+
+def test_good_replicas_are_counted_through_servers_and_pools() -> None:
+    def brick(name: str, state: str = "up", **fields: Any) -> NodeStatus:
+        return NodeStatus(name, "storage/posix", state, **fields)
+
+    def mirror(name: str, *children: NodeStatus) -> NodeStatus:
+        return NodeStatus(name, "cluster/afr", "up", is_mirror=True, children=children)
+
+    def count(tree: NodeStatus) -> tuple[int | None, int]:
+        return judge(tree, SpecWords("m.vol")).replicas
+
+    whole, degraded = mirror("whole", brick("a"), brick("b")), mirror("degraded", brick("c"), brick("d", "down"))
+    assert count(mirror("top", brick("east", behind=whole), brick("west", behind=degraded))) == (3, 4)
+    assert count(mirror("top", brick("east", behind=whole, misses=1), degraded)) == (1, 4)
+    assert count(NodeStatus("pool", "cluster/unify", "up", is_pool=True, children=(whole, degraded))) == (1, 2)
+
+
+@pytest.mark.parametrize(
+    ("is_terminal", "no_color", "coloured"), [(True, "", True), (True, "1", False), (False, "", False)]
+)
+def test_colour_is_only_for_terminals(
+    run: Runner, monkeypatch: pytest.MonkeyPatch, is_terminal: bool, no_color: str, coloured: bool
+) -> None:
+    monkeypatch.setenv("TERM", "xterm")
+    monkeypatch.setenv("NO_COLOR", no_color)
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: is_terminal)
+
+    assert run("status", "m.vol")[1].splitlines()[0] == ("\x1b[32mhealthy\x1b[0m" if coloured else "healthy")
+
+
+def test_without_a_spec_the_mounted_volumes_are_listed(run: Runner, monkeypatch: pytest.MonkeyPatch) -> None:
+    healthy = health(run)
+    points = [MountPoint("0:1", "/", "ext4", "/dev/sda")]
+
+    async def ask(directory: str) -> Health:
+        if code := {"/other": errno.EACCES, "/killed": errno.ENOTCONN}.get(directory):
+            raise OSError(code, os.strerror(code))
+        return healthy
+
+    def mount(directory: str) -> None:
+        points.append(MountPoint("0:2", directory, TYPE, "/m.vol"))
+
+    monkeypatch.setattr("volgraph.fuse.mountpoint.mount_points", lambda: points)
+    monkeypatch.setattr("volgraph.fuse.status.ask", ask)
+    assert run("status", "--format", "json")[:2] == (0, "[]\n")
+    mount("/good")
+    mount("/other")
+    assert run("status")[1].splitlines()[0] == "/good (/m.vol): healthy"
+    assert run("status", "--check")[:2] == (0, "")
+    mount("/killed")
+    status, out, _ = run("status", "--format", "json")
+    assert (status, [each["verdict"] for each in json.loads(out)]) == (1, ["healthy", "unknown", "down"])
+    assert [line.split()[0] for line in run("status", "--check")[1].splitlines()] == ["/killed"]
+    assert run("status", "--watch")[0] == 2

@@ -90,7 +90,8 @@ class AfrStatus(Diagnosable):
         if afr.state is not State.UP:
             problems.append(self.down())
         if self.monitor.began_new:
-            fact = f"initialized a new mirror on {self._names(range(len(afr.children)))}"
+            verb = "the first use will initialize" if afr.graph.options.dry_run else "initialized"
+            fact = f"{verb} a new mirror on {self._names(range(len(afr.children)))}"
             check = Remedy("if you expected existing data, check that the disks are mounted")
             problems.append(Problem(Code.NEW, afr.name, fact, (check,), Impact.NOTICE))
         return problems

@@ -424,7 +424,8 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable):
             self._may_create = is_missing and may_create(blocking.disk, self.directory)
         else:
             self._come_up()
-        self.tasks.start_daemon(self._watch.run())
+        if not self.graph.options.dry_run:  # a health check writes
+            self.tasks.start_daemon(self._watch.run())
 
     async def _run(self, call: Callable[[], None]) -> None:
         """Run `call` where fops run: on the worker thread, or inline."""
@@ -439,11 +440,13 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable):
         On the worker thread this may finish after the timeout. The health check then brings the brick up, or `stop`
         releases it.
         """
-        disk, shares = self._real_disk, self.graph.options.control_socket
+        disk, shares, dry_run = self._real_disk, self.graph.options.control_socket, self.graph.options.dry_run
         claimed, self._claimed = self._claimed, None
         try:
             alone, new_gfid = not self._in_cluster(), self.seams.new_gfid
-            brick = open_brick(disk, self.directory, self.metadata, self.volume_id, new_gfid, alone, claimed, shares)
+            brick = open_brick(
+                disk, self.directory, self.metadata, self.volume_id, new_gfid, alone, claimed, shares, dry_run
+            )
         except OSError as error:
             _add_brick_path(error, self.directory)
             raise

@@ -14,6 +14,7 @@ import sqlite3
 from collections.abc import Iterator
 from contextlib import closing, suppress
 from itertools import islice
+from pathlib import Path
 from typing import Any, NoReturn
 
 from volgraph.graph import ROOT_GFID
@@ -27,7 +28,7 @@ from .handles import handle_name
 
 SUBDIRECTORIES_MAX = 1000
 """The maximum number of subdirectories examined. A brick that is down is checked every second."""
-FAILED = "disk-failed"
+FAILED = Code.DISK_FAILED
 """The problem code for an error that has no better one."""
 HUNG = "disk-hung"
 """The problem code for a system call or a health check that has timed out."""
@@ -157,7 +158,7 @@ class ReadOnlyDisk(Disk):
         self._reason = reason
         calls = {name: getattr(disk, name) for name in dir(Disk) if not name.startswith("_")}
         calls |= dict.fromkeys(CHANGING_CALLS, self._refuse)
-        self.__dict__.update(calls, open=self._open, database=self._database)
+        self.__dict__.update(calls, open=self._open, database=self._database, syncfs=lambda fd: None)
 
     def _open(self, path: Any, flags: int, *args: Any, **more: Any) -> int:
         if flags & CHANGING_FLAGS:
@@ -165,17 +166,33 @@ class ReadOnlyDisk(Disk):
         return self._disk.open(path, flags, *args, **more)
 
     def _database(self, path: str) -> sqlite3.Connection:
+        self._disk.close(self._disk.open(path, os.O_RDONLY))  # SQLite's error would have no errno
+        if not os.path.exists(f"{path}-wal"):
+            return _in_memory(f"{Path(path).absolute().as_uri()}?immutable=1")
         import tempfile  # slow to import, and rarely needed
 
         with tempfile.TemporaryDirectory() as scratch:
-            copy = f"{scratch}/copy"
-            shutil.copyfile(path, copy)
-            with suppress(FileNotFoundError):
-                shutil.copyfile(f"{path}-wal", f"{copy}-wal")
-            in_memory = sqlite3.connect(":memory:", isolation_level=None)
-            with closing(sqlite3.connect(copy)) as database:
-                database.backup(in_memory)
-        return in_memory
+            for suffix in ("", "-wal"):
+                shutil.copyfile(f"{path}{suffix}", f"{scratch}/copy{suffix}")
+            return _in_memory(Path(scratch, "copy").as_uri())
 
     def _refuse(self, *_: object, **__: object) -> NoReturn:
         raise OSError(errno.EROFS, self._reason)
+
+
+def _in_memory(uri: str) -> sqlite3.Connection:
+    copy = sqlite3.connect(":memory:", isolation_level=None)
+    with closing(sqlite3.connect(uri, uri=True)) as database:
+        database.backup(copy)
+    return copy
+
+
+class BlankDisk(ReadOnlyDisk):
+    """A `ReadOnlyDisk` without xattrs. Those in a directory that is not a brick are left over from earlier use."""
+
+    def __init__(self, disk: Disk) -> None:
+        super().__init__(disk)
+        self.__dict__.update(getxattr=self._absent, listxattr=lambda *_, **__: [])
+
+    def _absent(self, *_: object, **__: object) -> NoReturn:
+        raise OSError(errno.ENODATA, os.strerror(errno.ENODATA))

@@ -27,13 +27,15 @@ from . import health, records
 from .access_checks import restore_mode
 from .brick import LANDFILL, LINK_REFUSED, UNLINKED, Brick
 from .create import empty_trash
-from .diagnose import LOWER_LAYER, ReadOnlyDisk, check_no_nested_brick
+from .diagnose import LOWER_LAYER, BlankDisk, ReadOnlyDisk, check_no_nested_brick
 from .handles import NEW, STAGED, Handles, handle_name, is_directory_handle
 from .index import FOLDER, DiskIndex
+from .lockfile import FILE_NAME as OWNER_FILE
 from .lockfile import Owner
 from .metadata import GFID_KEY, InodeMetadata, reset_if_emptied, trusted_allowed
 from .paths import READ_DIRECTORY, itself, where
 from .recovery import drop_handles_without_gfid
+from .sidecar import FILE_NAME as SIDECAR_FILE
 from .sidecar import SidecarMetadata
 
 if TYPE_CHECKING:
@@ -136,11 +138,13 @@ def open_brick(
     or_read: bool = False,
     claimed: Owner | None = None,
     shares: bool = False,
+    dry_run: bool = False,
 ) -> Brick:
     """Open a brick, initializing the directory on first use.
 
     With `or_read`, a brick that cannot be written is opened read-only and unchanged. `claimed` is the brick's lock, if
-    it is already held. For `shares`, see `Owner`.
+    it is already held. For `shares`, see `Owner`. With `dry_run`, any brick is opened read-only, and is not locked
+    afterwards.
 
     Besides `FileNotFoundError`, `NotADirectoryError` and EROFS, this raises:
 
@@ -151,6 +155,8 @@ def open_brick(
     - ENODEV if the brick would be new and its disk is not mounted, or is mounted at the wrong place.
     """
     try:
+        if dry_run:
+            return _open_dry(disk, directory, metadata, volume_id, new_gfid, claimed)
         return _open(disk, directory, metadata, volume_id, new_gfid, claimed, shares)
     except OSError as error:
         if not or_read or error.errno not in (errno.EROFS, errno.EACCES):
@@ -178,10 +184,7 @@ def _open(
         if claimed is not None:
             undo.callback(claimed.abandon)
         root_fd = _root(disk, directory, volume_id, undo)
-        if _is_new(disk, root_fd):
-            if volume_id is None:
-                check_mounted(disk, directory, root_fd)
-            check_no_nested_brick(disk, directory, root_fd)
+        _check_place(disk, directory, root_fd, volume_id)
         if reset_if_emptied(disk, root_fd):
             log.info("brick %s was emptied, so a mirror treats it as a new disk", directory)
         with suppress(FileExistsError):
@@ -220,8 +223,78 @@ def _open(
         return brick
 
 
+def _open_dry(
+    disk: Disk,
+    directory: str,
+    metadata: str,
+    volume_id: str | None,
+    new_gfid: Callable[[], Gfid],
+    claimed: Owner | None,
+) -> Brick:
+    """Open a brick without writing to it. Raise the errors of `_open`, except those that only a write reveals.
+
+    The lock is released on return. Other processes cannot attach to a dry run, and must not have to wait for it.
+    """
+    with ExitStack() as stack:
+        if claimed is not None:
+            stack.callback(claimed.abandon)
+        root_fd = _root(disk, directory, volume_id, stack)
+        _check_place(disk, directory, root_fd, volume_id)
+        fd = None
+        with suppress(FileNotFoundError):
+            fd = _inside(disk, directory, root_fd, stack)
+        _check_writable(disk, root_fd, fd)
+        if fd is None or not _is_initialized(disk, directory, root_fd, fd):
+            return _open_blank(BlankDisk(disk), root_fd, new_gfid)
+        brick = _open_read_only(ReadOnlyDisk(disk), directory, metadata, volume_id, new_gfid, claimed)
+        brick.owner.reads = brick.owner.swept = True
+        brick.owner.abandon()
+        return brick
+
+
+def _check_writable(disk: Disk, root_fd: int, fd: int | None) -> None:
+    """Raise EROFS or EACCES if the brick could not be written. `fd` is its `.glusterfs`, if it has one."""
+    if fd is not None:
+        with suppress(FileNotFoundError):
+            disk.close(disk.open(OWNER_FILE, os.O_RDWR | os.O_NOFOLLOW, dir_fd=fd))
+            return
+    if not os.access(".", os.W_OK, dir_fd=root_fd if fd is None else fd, effective_ids=True):
+        code = errno.EROFS if disk.fstatvfs(root_fd).f_flag & os.ST_RDONLY else errno.EACCES
+        raise OSError(code, os.strerror(code))
+
+
+def _is_initialized(disk: Disk, directory: str, root_fd: int, fd: int) -> bool:
+    """Return whether a brick has its metadata. Raise EINVAL if this process cannot access that."""
+    mode = _recorded_mode(disk, root_fd, fd)
+    if mode != "xattr":
+        return bool(mode) and os.access(SIDECAR_FILE, os.F_OK, dir_fd=fd)
+    if InodeMetadata(disk).get(ROOT_GFID, itself(root_fd), GFID_KEY) is not None:
+        return True
+    try:  # Without the privilege, reading also reports ENODATA. Removing an absent key tells the two apart.
+        disk.removexattr(fd, "trusted.volgraph.absent")
+    except OSError as error:
+        if error.errno != errno.ENODATA:
+            raise _xattrs_refused(directory) from None
+    return False
+
+
+def _open_blank(disk: BlankDisk, root_fd: int, new_gfid: Callable[[], Gfid]) -> Brick:
+    """Present a directory as the new brick that it would become. A deleted directory stands in for `.glusterfs`."""
+    import tempfile  # slow to import, and rarely needed
+
+    with tempfile.TemporaryDirectory() as empty:
+        fd = disk.open(empty, READ_DIRECTORY)
+    owner, index = Owner(disk, -1, swept=True, reads=True), DiskIndex(disk, fd, new_gfid, read_only=True)
+    return _assemble_brick(disk, disk.dup(root_fd), fd, owner, InodeMetadata(disk), index, links=True)
+
+
 def _open_read_only(
-    disk: Disk, directory: str, metadata: str, volume_id: str | None, new_gfid: Callable[[], Gfid]
+    disk: Disk,
+    directory: str,
+    metadata: str,
+    volume_id: str | None,
+    new_gfid: Callable[[], Gfid],
+    claimed: Owner | None = None,
 ) -> Brick:
     """Open a brick read-only, without creating or repairing anything."""
     with ExitStack() as undo:
@@ -230,7 +303,7 @@ def _open_read_only(
             fd = _inside(disk, directory, root_fd, undo)
         except FileNotFoundError:
             raise _never_a_brick(directory) from None
-        owner = Owner.lock_shared(disk, fd, directory)
+        owner = claimed or Owner.lock_shared(disk, fd, directory)
         undo.callback(owner.abandon)
         mode = _recorded_mode(disk, root_fd, fd)
         if not mode:
@@ -264,6 +337,14 @@ def _root(disk: Disk, directory: str, volume_id: str | None, undo: ExitStack) ->
     if volume_id is not None:
         _check_volume(disk, directory, root_fd, volume_id)
     return root_fd
+
+
+def _check_place(disk: Disk, directory: str, root_fd: int, volume_id: str | None) -> None:
+    """Raise ENODEV if the brick would be new and its disk is not mounted, or is mounted at the wrong place."""
+    if _is_new(disk, root_fd):
+        if volume_id is None:
+            check_mounted(disk, directory, root_fd)
+        check_no_nested_brick(disk, directory, root_fd)
 
 
 def _is_new(disk: Disk, root_fd: int) -> bool:

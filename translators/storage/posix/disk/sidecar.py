@@ -79,7 +79,8 @@ class SidecarMetadata(InodeMetadata):
     def __attrs_post_init__(self) -> None:
         if not self.read_only:
             self._check_writable()
-        self._database = self.disk.database(self.path)
+        with _OsErrors(opening=True):  # a read-only disk reads the whole database here
+            self._database = self.disk.database(self.path)
         try:
             with _OsErrors(opening=True):
                 # Only the brick's owner opens this file, so SQLite needs neither a shared memory file nor a lock per
