@@ -9,8 +9,9 @@ import shlex
 import shutil
 import signal
 import sys
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import anyio
@@ -18,6 +19,7 @@ import anyio
 from volgraph.graph import Graph, Types
 from volgraph.graph.options import duration
 from volgraph.graph.translator import is_server
+from volgraph.volspec import SpecError
 
 from .common import (
     WAIT_SECONDS,
@@ -32,14 +34,14 @@ from .common import (
 )
 
 if TYPE_CHECKING:
-    from ..daemon.daemon import Plan
+    from ..daemon.daemon import Monitor, Plan
 
 log = logging.getLogger("volgraph")
 
 ABOUT = (
     "Replicas are healed when they come back online. Each outage, heal and conflict is logged. If"
     " the volume is down, the command waits for it. While another process owns the bricks, that"
-    " process heals, and this one waits to take over."
+    " process heals, and this one monitors it and waits to take over."
 )
 
 
@@ -93,27 +95,44 @@ def add_daemon_options(parser: argparse.ArgumentParser) -> None:
 
 
 async def keep(args: argparse.Namespace) -> int:
-    from ..daemon.daemon import until_idle
+    from ..daemon.daemon import monitored, until_idle
     from ..daemon.events import logging_to_stderr
 
     graph = from_stdin(args) if args.spec == "-" else await linked(args, args.spec)
     with logging_to_stderr(), anyio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
         if args.until_idle is None and _describes_server(graph, Types(plugins(args))):
             log.warning("keep exports nothing: to serve %s as well, run volgraph serve instead", args.spec)
-        if args.until_idle is None and not await _wait_for_ownership(args, graph, signals):
-            return 0
-        async with keeping(args, graph), anyio.create_task_group() as ends:
-
-            async def end_when_idle() -> None:
-                await until_idle(graph, args.until_idle)
-                ends.cancel_scope.cancel()
-
-            if args.until_idle is not None:
-                ends.start_soon(end_when_idle)
-            print(f"keeping {graph.top.name}", flush=True)
-            async for _ in signals:
-                ends.cancel_scope.cancel()
+        async with monitored(_plan(args), graph.seams) as monitor:
+            signalled = partial(anext, signals)
+            if args.until_idle is None:
+                acquired = await _first(partial(_acquire, args, graph, monitor), signalled)
+                if not isinstance(acquired, Graph):
+                    return 0
+                graph = acquired
+            async with keeping(args, graph, monitor):
+                print(f"keeping {graph.top.name}", flush=True)
+                idle = [] if args.until_idle is None else [partial(until_idle, graph, args.until_idle)]
+                await _first(signalled, *idle)
     return 0
+
+
+async def _first(*jobs: Callable[[], Awaitable[object]]) -> object:
+    """Run jobs concurrently until one ends. Return its result, or raise its OSError."""
+    outcomes: list[object] = []
+
+    async def run_job(job: Callable[[], Awaitable[object]]) -> None:
+        try:
+            outcomes.append(await job())
+        except OSError as error:
+            outcomes.append(error)
+        group.cancel_scope.cancel()
+
+    async with anyio.create_task_group() as group:
+        for job in jobs:
+            group.start_soon(run_job, job)
+    if isinstance(outcomes[0], OSError):
+        raise outcomes[0]
+    return outcomes[0]
 
 
 def _describes_server(graph: Graph, types: Types) -> bool:
@@ -122,47 +141,64 @@ def _describes_server(graph: Graph, types: Types) -> bool:
     return any(name in types and is_server(types[name]) for name in names)
 
 
-async def _wait_for_ownership(args: argparse.Namespace, graph: Graph, signals: AsyncIterator[signal.Signals]) -> bool:
-    """Wait while another process owns the bricks. Return False if a signal arrives first."""
-    from ..daemon.daemon import ServiceManager
-    from ..sharing.acquire import wait_for_ownership
+async def _acquire(args: argparse.Namespace, graph: Graph, monitor: Monitor) -> Graph:
+    """Monitor any other owner of the bricks until they are free. Return the graph that has locked them.
 
-    ended: list[OSError | None] = []
+    It is a new graph if the owner has reloaded the spec meanwhile.
+    """
+    from ..daemon.daemon import ServiceManager
+    from ..daemon.standby import Standby
+    from ..sharing.acquire import prepare_sharing, wait_for_ownership
+
+    standby, has_owner = Standby(graph, _plan(args).spec), anyio.Event()
 
     def waits_for(busy: OSError) -> None:
-        text = f"{busy.filename}, which heals the volume; this process takes over when it exits"
+        text = f"{busy.filename}, which heals the volume; this process monitors it, and takes over when it exits"
         log.warning("%s", text)
         manager = ServiceManager()
         manager.ready()  # otherwise systemd's start timeout would kill us
         manager.status(text)
+        _announce(monitor)
+        if monitor.page is not None:
+            monitor.page.source = standby
+        has_owner.set()
 
-    async def wait() -> None:
-        try:
-            await wait_for_ownership(graph, args.wait, waits_for)
-            ended.append(None)
-        except OSError as error:
-            ended.append(error)
-        group.cancel_scope.cancel()
+    async def relink() -> Graph | None:
+        with suppress(OSError, SpecError):
+            if args.spec != "-":
+                prepare_sharing(new := await linked(args, args.spec))
+                return new
+        return None
 
-    async with anyio.create_task_group() as group:
-        group.start_soon(wait)
-        async for _ in signals:
-            group.cancel_scope.cancel()
-    if ended and ended[0] is not None:
-        raise ended[0]
-    return bool(ended)
+    async def watch() -> None:
+        await has_owner.wait()
+        scrub = [] if args.verify_every is None else [partial(standby.scrub, args.verify_every, args.rate)]
+        await _first(partial(standby.watch, relink), *scrub)
+
+    while not graph.entered:  # locking the bricks sets it
+        graph = standby.graph
+        await _first(partial(wait_for_ownership, graph, args.wait, waits_for), watch)
+    return graph
+
+
+def _announce(monitor: Monitor) -> None:
+    """Print the URL of the status page, when that is about to get its first source."""
+    if monitor.page is not None and monitor.page.source is None:
+        print(f"status page: {monitor.url}", flush=True)
 
 
 @asynccontextmanager
-async def keeping(args: argparse.Namespace, graph: Graph) -> AsyncIterator[None]:
+async def keeping(args: argparse.Namespace, graph: Graph, monitor: Monitor | None = None) -> AsyncIterator[None]:
     """Open a graph as its owner and run the daemon tasks. Other processes attach to this one."""
-    from ..daemon.daemon import kept
+    from ..daemon.daemon import kept, monitored
     from ..sharing.acquire import owned
 
-    async with owned(graph, getattr(args, "wait", WAIT_SECONDS)), kept(graph, _plan(args)) as url:
-        if url:
-            print(f"status page: {url}", flush=True)
-        yield
+    async with AsyncExitStack() as stack:
+        monitor = monitor or await stack.enter_async_context(monitored(_plan(args), graph.seams))
+        async with owned(graph, getattr(args, "wait", WAIT_SECONDS)):
+            _announce(monitor)
+            async with kept(graph, _plan(args), monitor):
+                yield
 
 
 def _plan(args: argparse.Namespace) -> Plan:

@@ -3,5 +3,6 @@
 daemon    runs the tasks for an open graph; state changes, systemd notifications and idle shutdown
 events    structured log records, heal events and `--on-event`
 schedule  periodic scrubs, and heals that nothing else would trigger
+standby   the events and scrubs while another process owns the bricks
 web       the status page, its JSON and its metrics; static files are in `browser/`
 """

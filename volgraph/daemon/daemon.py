@@ -1,6 +1,6 @@
 """The daemon tasks of an open graph: healing, state events, systemd notifications and idle shutdown.
 
-`kept` runs the tasks that a `Plan` selects. Mounts also use the state events.
+`monitored` and `kept` run the tasks that a `Plan` selects. Mounts also use the state events.
 """
 
 from __future__ import annotations
@@ -10,22 +10,25 @@ import math
 import os
 import socket
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from typing import TYPE_CHECKING
 
-import attrs
-
-from volgraph.graph import Graph, State, Translator
+from volgraph.graph import Graph, Seams, State, Translator
 from volgraph.graph._attrs import frozen
 from volgraph.graph.admin import Listening, Membership, SelfHealing, find_all, members_of
-from volgraph.graph.status import Code, Problem, Remedy, one_line
+from volgraph.graph.runtime.tasks import Tasks
+from volgraph.graph.status import Code, Remedy, one_line
 from volgraph.graph.status.diagnosis import causes, down_reason, quarantines, remedies_in
 from volgraph.graph.translator import exporting_server, implementation_of
 
 from ..admin.report import unhealable
 from ..sharing.successor import is_wanted
 from ..text import SpecWords
-from .events import EventHook, HealReporter, events_sent_to, log_event
+from .events import EventHook, HealReporter, events_sent_to, log_back, log_down, log_lost, log_quarantine, log_up
 from .schedule import ScrubSchedule, healers_of
+
+if TYPE_CHECKING:
+    from .web import HealthPage
 
 # --- state events: volume down or up, replica quarantined -------------------------------------------------------------
 
@@ -46,7 +49,8 @@ async def log_state_changes(graph: Graph, spec: SpecWords, changed: Callable[[],
             problems = quarantines(mirror)
             quarantined[mirror] = set(problems)
             for name in sorted(problems.keys() - before):
-                _log_quarantine(mirror, problems[name], spec)
+                host = "" if exporting_server(mirror) is None else os.uname().nodename
+                log_quarantine(mirror.name, problems[name], spec, host)
         for mirror in mirrors:
             if not ((membership := implementation_of(mirror, Membership)) and membership.logs_outages):
                 _log_outages(mirror, lost.setdefault(mirror, set()))
@@ -54,11 +58,10 @@ async def log_state_changes(graph: Graph, spec: SpecWords, changed: Callable[[],
             remedies = _ways_back(node) if node.state is State.DOWN else ()
             if node.state is State.DOWN and not (node in down and down[node].issuperset(remedies)):
                 down.setdefault(node, set()).update(remedies)  # log again for a new one, as after a wrong password
-                reason = one_line(node.down_reason or "down", remedies, spec)
-                log_event(logging.WARNING, f"{node.name} is down: {reason}", "down", volume=node.name, reason=reason)
+                log_down(node.name, one_line(node.down_reason or "down", remedies, spec))
             elif node.state is State.UP and node in down:
                 del down[node]
-                log_event(logging.WARNING, f"{node.name} is up again", "up", volume=node.name)
+                log_up(node.name)
         changed()
         await graph.next_change()
 
@@ -67,31 +70,12 @@ def _log_outages(mirror: Translator, lost: set[str]) -> None:
     """Log the replicas that have gone offline or come back. `lost` has those that were last logged as offline."""
     members = members_of(mirror)
     for child in mirror.children:
-        replica, facts = f"{mirror.name}: replica {child.name}", {"mirror": mirror.name, "copy": child.name}
         if child.state is not State.UP and child.name not in lost:
             lost.add(child.name)
-            reason = down_reason(child) or "down"
-            log_event(logging.WARNING, f"{replica} is offline: {reason}", "lost", **facts, reason=reason)
+            log_lost(mirror.name, child.name, down_reason(child) or "down")
         elif child.state is State.UP and members[child.name].active and child.name in lost:
             lost.remove(child.name)
-            log_event(logging.WARNING, f"{replica} is back online", "back", **facts)
-
-
-def _log_quarantine(mirror: Translator, problem: Problem, spec: SpecWords) -> None:
-    """Log a quarantine with its remedies, since only the operator can end it."""
-    host = "" if exporting_server(mirror) is None else os.uname().nodename
-    remedies = [attrs.evolve(remedy, host=remedy.host or host) for remedy in problem.remedies]
-    # The event names the decision, such as `heal --accept b`, and not a plain `heal` or `status` that precedes it.
-    commands = sorted((each.argv for each in remedies if each.argv), key=lambda argv: problem.node not in argv)
-    log_event(
-        logging.WARNING,
-        one_line(f"{mirror.name} has quarantined {problem.node}: {problem.message}", remedies, spec),
-        "kept-out",
-        mirror=mirror.name,
-        copy=problem.node,
-        reason=spec.fill(problem.message),
-        command=spec.line(commands[0]) if commands else "",
-    )
+            log_back(mirror.name, child.name)
 
 
 def _ways_back(top: Translator) -> tuple[Remedy, ...]:
@@ -154,42 +138,65 @@ class Plan:
     """The host and port of the status page."""
 
 
+@frozen
+class Monitor:
+    """The status page of a running daemon. The fields are empty if the plan has none."""
+
+    url: str = ""
+    page: HealthPage | None = None
+
+
 @asynccontextmanager
-async def kept(graph: Graph, plan: Plan) -> AsyncIterator[str]:
+async def monitored(plan: Plan, seams: Seams) -> AsyncIterator[Monitor]:
+    """Run the event hook and serve the status page. They need no graph, and continue while its owner changes."""
+    hook = EventHook(plan.on_event, plan.spec.name)
+    async with Tasks() as tasks, AsyncExitStack() as stack:
+        stack.push_async_callback(tasks.finish)
+        stack.enter_context(events_sent_to(hook))
+        tasks.start_daemon(hook.run())
+        stack.push_async_callback(hook.rest)
+        if plan.http is None:
+            yield Monitor()
+            return
+        from .web import HealthPage, HttpServer
+
+        page = HealthPage(plan.spec)
+        server = HttpServer(seams, tasks, *plan.http, page.pages)
+        stack.enter_context(events_sent_to(page))
+        await server.start()
+        stack.callback(server.stop)
+        yield Monitor(server.url, page)
+
+
+@asynccontextmanager
+async def kept(graph: Graph, plan: Plan, monitor: Monitor | None = None) -> AsyncIterator[str]:
     """Run the daemon tasks for a graph, and yield the URL of the status page, or "".
 
-    Enter this right after the graph, with no `await` in between, or the first heals go unreported.
+    Enter this right after the graph, with no `await` in between, or the first heals go unreported. Starting a status
+    page awaits too, so pass a `monitor` that is already running.
     """
-    manager, healers, on_event = ServiceManager(), healers_of(graph), EventHook(plan.on_event, plan.spec.name)
-    heals = HealReporter(graph, plan.spec, healers)
-    with events_sent_to(on_event):
-        async with _shown(graph, plan, heals) as url:
-            for daemon in (heals.run(), on_event.run(), _keep(graph, plan, manager, healers, heals)):
-                graph.tasks.start_daemon(daemon)
-            try:
-                yield url
-            finally:
-                manager.stopping()
-                heals.log_remaining()
-                await on_event.rest()
-
-
-@asynccontextmanager
-async def _shown(graph: Graph, plan: Plan, heals: HealReporter) -> AsyncIterator[str]:
-    """Serve the status page if the plan asks for it."""
-    if plan.http is None:
-        yield ""
-        return
-    from .web import HealthPage, HttpServer
-
-    page = HealthPage(graph, plan.spec, heals)
-    server = HttpServer(graph, *plan.http, page.pages)
-    with events_sent_to(page):
-        await server.start()
+    manager = ServiceManager()
+    async with AsyncExitStack() as stack:
+        monitor = monitor or await stack.enter_async_context(monitored(plan, graph.seams))
+        heals = _start_tasks(graph, plan, manager, monitor)
         try:
-            yield server.url
+            yield monitor.url
         finally:
-            server.stop()
+            manager.stopping()
+            heals.log_remaining()
+
+
+def _start_tasks(graph: Graph, plan: Plan, manager: ServiceManager, monitor: Monitor) -> HealReporter:
+    """Start the tasks that belong to the nodes of a graph."""
+    healers = healers_of(graph)
+    heals = HealReporter(graph, plan.spec, healers)
+    graph.tasks.start_daemon(heals.run())
+    graph.tasks.start_daemon(_keep(graph, plan, manager, healers, heals))
+    if monitor.page is not None:
+        from .web import GraphSource
+
+        monitor.page.source = GraphSource(graph, plan.spec, heals)
+    return heals
 
 
 async def _keep(

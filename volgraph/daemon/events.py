@@ -29,12 +29,13 @@ from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
 
 import anyio
+import attrs
 
 from volgraph.graph import Gfid, Graph, ReplyFuture, Translator
 from volgraph.graph._attrs import define, field, frozen
 from volgraph.graph.admin import SelfHealing
 from volgraph.graph.healing import Conflict, HealItem, HealReport
-from volgraph.graph.status import SPEC, Remedy, SpecWords, hint
+from volgraph.graph.status import SPEC, Problem, Remedy, SpecWords, hint, one_line
 from volgraph.graph.walk import fill_paths
 
 from ..admin.health import LIST_CONFLICT_COPIES, LIST_CONFLICTS, conflict_copies_notice
@@ -47,6 +48,44 @@ log = logging.getLogger("volgraph")
 def log_event(level: int, text: str, event: str, **facts: str) -> None:
     """Log one event."""
     log.log(level, "%s", text, extra={"facts": {"event": event, **facts}})
+
+
+def log_lost(mirror: str, replica: str, reason: str) -> None:
+    text = f"{mirror}: replica {replica} is offline: {reason}"
+    log_event(logging.WARNING, text, "lost", mirror=mirror, copy=replica, reason=reason)
+
+
+def log_back(mirror: str, replica: str) -> None:
+    log_event(logging.WARNING, f"{mirror}: replica {replica} is back online", "back", mirror=mirror, copy=replica)
+
+
+def log_down(volume: str, reason: str) -> None:
+    log_event(logging.WARNING, f"{volume} is down: {reason}", "down", volume=volume, reason=reason)
+
+
+def log_up(volume: str) -> None:
+    log_event(logging.WARNING, f"{volume} is up again", "up", volume=volume)
+
+
+def log_failing(mirror: str, path: str, reason: str) -> None:
+    text = f"{mirror} cannot heal {path} now: {reason}"
+    log_event(logging.WARNING, text, "failing", mirror=mirror, path=path, reason=reason)
+
+
+def log_quarantine(mirror: str, problem: Problem, spec: SpecWords, host: str = "") -> None:
+    """Log a quarantine with its remedies, since only the operator can end it. `host` is where to run them."""
+    remedies = [attrs.evolve(remedy, host=remedy.host or host) for remedy in problem.remedies]
+    # The event names the decision, such as `heal --accept b`, and not a plain `heal` or `status` that precedes it.
+    commands = sorted((each.argv for each in remedies if each.argv), key=lambda argv: problem.node not in argv)
+    log_event(
+        logging.WARNING,
+        one_line(f"{mirror} has quarantined {problem.node}: {problem.message}", remedies, spec),
+        "kept-out",
+        mirror=mirror,
+        copy=problem.node,
+        reason=spec.fill(problem.message),
+        command=spec.line(commands[0]) if commands else "",
+    )
 
 
 def event_fields(record: logging.LogRecord) -> Mapping[str, str] | None:
@@ -319,11 +358,20 @@ class HealReporter:
         """
         for mirror, healable in mirrors_up(self.graph).items():
             with suppress(OSError):  # a replica went offline; the next heal reports it
-                count = await healable.conflict_copies()
-                if count > self._versions[mirror.name]:
-                    fact = f"{mirror.name}: {conflict_copies_notice(count)}"
-                    self._ask_operator(fact, LIST_CONFLICT_COPIES, "versions", mirror=mirror.name, count=str(count))
-                self._versions[mirror.name] = count
+                self.log_versions(mirror.name, await healable.conflict_copies())
+
+    def log_versions(self, mirror: str, count: int) -> None:
+        """Record a mirror's number of conflict copies, and warn if it has grown."""
+        if count > self._versions[mirror]:
+            fact = f"{mirror}: {conflict_copies_notice(count)}"
+            self._ask_operator(fact, LIST_CONFLICT_COPIES, "versions", mirror=mirror, count=str(count))
+        self._versions[mirror] = count
+
+    def log_conflicts(self, mirror: str, items: Sequence[HealItem]) -> None:
+        """Replace the known conflicts with those that another process lists, and report the new ones."""
+        self.conflicts = {key: each for key, each in self.conflicts.items() if key[0] == mirror}
+        new = self._new_conflicts(mirror, None, True, HealReport(split_brain=list(items)))
+        self._log_results(mirror, UnreportedHeals(conflicts=new))
 
     def log_remaining(self) -> None:
         """Report everything outstanding, before the volume is closed."""
@@ -347,9 +395,7 @@ class HealReporter:
             fact = f"{mirror} has {others:,} more conflicts"
             self._ask_operator(fact, LIST_CONFLICTS, "conflict", mirror=mirror, count=str(others))
         for item in new.failed:
-            path, reason = path_of(item), item.reason
-            text = f"{mirror} cannot heal {path} now: {reason}"
-            log_event(logging.WARNING, text, "failing", mirror=mirror, path=path, reason=reason)
+            log_failing(mirror, path_of(item), item.reason)
 
     def _log_healed(self, mirror: str, items: Iterable[HealItem], unlisted: int) -> None:
         """Log one event for each set of healed replicas.

@@ -30,6 +30,12 @@ SCRUB_RETRY_SECONDS = 60.0
 """The pause after an error."""
 
 
+def log_scrub(mirror: str, report: HealReport) -> None:
+    healed, conflicts = len(report.healed), len(report.split_brain)
+    text = f"{mirror} has compared all files: {healed:,} healed, {conflicts:,} in conflict"
+    log_event(logging.INFO, text, "verified", mirror=mirror, healed=str(healed), conflicts=str(conflicts))
+
+
 @define(eq=False)
 class ScrubSchedule:
     """The scrub schedule of one mirror."""
@@ -74,9 +80,7 @@ class ScrubSchedule:
             await self.node.seams.clock.sleep(SCRUB_RETRY_SECONDS)
             return
         self._ended_at = self._now()
-        healed, conflicts = len(report.healed), len(report.split_brain)
-        text = f"{self.node.name} has compared all files: {healed:,} healed, {conflicts:,} in conflict"
-        log_event(logging.INFO, text, "verified", mirror=self.node.name, healed=str(healed), conflicts=str(conflicts))
+        log_scrub(self.node.name, report)
 
     def _now(self) -> float:
         return self.node.seams.clock.time_ns() / 1e9

@@ -5,7 +5,8 @@ server is read-only: it supports GET and HEAD, with one request per connection.
 
 To prevent DNS rebinding, the Host header must be an IP address, `localhost` or the name configured for this server. Any
 client that reaches the port may read, but another site's page must not. Such a site could point its own name at this
-machine and read through a visitor's browser, which would send that name as the host.
+machine and read through a visitor's browser, which would send that name as the host. An HTTP/1.0 client
+may send no Host header, since no browser omits it.
 """
 
 from __future__ import annotations
@@ -16,20 +17,22 @@ import json
 import logging
 import math
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 from functools import partial
 from http import HTTPStatus
 from pathlib import Path
-from typing import Any, Generic, TypeAlias, TypeVar
+from typing import Any, Generic, Protocol, TypeAlias, TypeVar
+from urllib.parse import urlsplit
 
 import anyio
 import attrs
 
-from volgraph.graph import Buffer, Graph, ReplyFuture, State
+from volgraph.graph import Buffer, Graph, ReplyFuture, Seams, State
 from volgraph.graph._attrs import define, field, frozen
 from volgraph.graph.admin import SelfHealing, find_all
 from volgraph.graph.healing import Backlog
 from volgraph.graph.net.base import Connection, Listener
+from volgraph.graph.runtime.tasks import Tasks
 from volgraph.graph.status import Remedy, SpecWords
 from volgraph.graph.status.probe import Probe, backlogs, probe, status_of
 from volgraph.graph.status.text import with_remedies
@@ -42,10 +45,13 @@ log = logging.getLogger("volgraph")
 
 HEAD_BYTES_MAX = 8192
 CONNECTIONS_MAX = 64
+"""Beyond this, the oldest connection that is not waiting for its response is closed."""
+METHODS = ("GET", "HEAD")
 CONNECTION_SECONDS = 30.0
 """The maximum lifetime of a connection, active or not."""
 CHECK_SECONDS = 5.0
 HEADERS = {
+    "Allow": ", ".join(METHODS),
     "Cache-Control": "no-store",
     "Connection": "close",
     "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self';"
@@ -75,8 +81,8 @@ class Refusal(Exception):
 
 
 class HttpServer:
-    def __init__(self, graph: Graph, host: str, port: int, pages: Pages) -> None:
-        self.graph, self.pages = graph, pages
+    def __init__(self, seams: Seams, tasks: Tasks, host: str, port: int, pages: Pages) -> None:
+        self.tasks, self.pages, self._seams = tasks, pages, seams
         self.connections: dict[HttpConnection, None] = {}
         self._host, self._port = host, port
         self._listener: Listener | None = None
@@ -84,12 +90,12 @@ class HttpServer:
     async def start(self) -> None:
         """Start listening. Raise EADDRINUSE or another network error on failure."""
         try:
-            self._listener = await self.graph.seams.network.listen(self._host, self._port, self._accept)
+            self._listener = await self._seams.network.listen(self._host, self._port, self._accept)
         except OSError as error:
             why = "the port is in use" if error.errno == errno.EADDRINUSE else error.strerror
             failure = OSError(error.errno, why, f"{self._host}:{self._port}")
             raise with_remedies(failure, [Remedy("choose another address with --http")]) from None
-        self.graph.tasks.start_daemon(self._close_old())
+        self.tasks.start_daemon(self._close_old())
 
     def stop(self) -> None:
         if self._listener is not None:
@@ -115,14 +121,16 @@ class HttpServer:
             raise Refusal(HTTPStatus.MISDIRECTED_REQUEST, advice) from None
 
     def _accept(self, connection: Connection) -> HttpConnection:
-        accepted = HttpConnection(self, connection, self.graph.seams.clock.monotonic())
+        accepted = HttpConnection(self, connection, self._seams.clock.monotonic())
         self.connections[accepted] = None
         if len(self.connections) > CONNECTIONS_MAX:
-            connection.close()
+            oldest = next(each for each in self.connections if not each.is_waiting)
+            del self.connections[oldest]
+            oldest.connection.close()
         return accepted
 
     async def _close_old(self) -> None:
-        clock = self.graph.seams.clock
+        clock = self._seams.clock
         while True:
             await clock.sleep(CHECK_SECONDS)
             for each in list(self.connections):
@@ -137,18 +145,22 @@ class HttpConnection:
         self.connection, self.began_at = connection, began_at
         self._server = server
         self._head = bytearray()
-        self._answered = False
+        self._is_complete = False
+        """Whether the request has been received."""
+        self.is_waiting = False
+        """Whether the response is being prepared."""
 
     def received(self, data: Buffer) -> None:
-        if self._answered:
+        if self._is_complete:
             return
         self._head += data
         end = self._head.find(b"\r\n\r\n")
         if 0 <= end <= HEAD_BYTES_MAX:
-            self._answered = True
-            self._server.graph.tasks.start_daemon(self._answer(self._head[:end].decode("latin-1")))
+            self._is_complete = self.is_waiting = True
+            self.connection.stop_reading()  # the client may close its sending side, which would end the connection
+            self._server.tasks.start_daemon(self._answer(self._head[:end].decode("latin-1")))
         elif len(self._head) > HEAD_BYTES_MAX:
-            self._answered = True
+            self._is_complete = True
             self._refuse(Refusal(HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE))
 
     def drained(self) -> None:
@@ -159,11 +171,12 @@ class HttpConnection:
 
     async def _answer(self, head: str) -> None:
         try:
-            method, path, host = _read(head)
-            self._server.check_host(host)
+            path, host = _read(head)
+            if host is not None:
+                self._server.check_host(host)
             if path not in self._server.pages:
                 raise Refusal(HTTPStatus.NOT_FOUND, f"the pages are {', '.join(self._server.pages)}")
-            self._send(HTTPStatus.OK, await self._server.pages[path](), method == "HEAD")
+            self._send(HTTPStatus.OK, await self._server.pages[path]())
         except Refusal as refusal:
             self._refuse(refusal)
         except Exception:  # a failing page must not stop the volume
@@ -174,26 +187,35 @@ class HttpConnection:
         text = f"{refusal.status.phrase}{f': {refusal.advice}' if refusal.advice else ''}\n"
         self._send(refusal.status, Page("text/plain; charset=utf-8", text.encode()))
 
-    def _send(self, status: HTTPStatus, page: Page, without_content: bool = False) -> None:
+    def _send(self, status: HTTPStatus, page: Page) -> None:
         headers = {**HEADERS, "Content-Type": page.kind, "Content-Length": str(len(page.content))}
         lines = [f"HTTP/1.1 {status.value} {status.phrase}", *(f"{key}: {value}" for key, value in headers.items())]
         head = "\r\n".join([*lines, "", ""]).encode("latin-1")
-        self.connection.send([head] if without_content else [head, page.content])
+        self.connection.send([head] if self._head.startswith(b"HEAD ") else [head, page.content])
         self.connection.finish()
+        self.is_waiting = False
 
 
-def _read(head: str) -> tuple[str, str, str]:
-    """Parse a request head into method, path without query, and host."""
+def _read(head: str) -> tuple[str, str | None]:
+    """Parse a request head into the path without its query, and the host if there is one."""
     first, *lines = head.split("\r\n")
     words = first.split(" ")
     if len(words) != 3 or not words[2].startswith("HTTP/1."):
         raise Refusal(HTTPStatus.BAD_REQUEST)
-    if words[0] not in ("GET", "HEAD"):
+    if words[0] not in METHODS:
         raise Refusal(HTTPStatus.METHOD_NOT_ALLOWED, "these pages are read-only")
     hosts = [value.strip() for name, _, value in (line.partition(":") for line in lines) if name.lower() == "host"]
-    if len(hosts) != 1:
+    if len(hosts) > 1 or not (hosts or words[2] == "HTTP/1.0"):
         raise Refusal(HTTPStatus.BAD_REQUEST, "exactly one Host is needed")
-    return words[0], words[1].partition("?")[0], hosts[0]
+    if words[1].startswith("/"):
+        return words[1].partition("?")[0], hosts[0] if hosts else None
+    try:  # the host of an absolute URL overrides the header (RFC 9112, section 3.2.2)
+        url = urlsplit(words[1])
+    except ValueError:
+        raise Refusal(HTTPStatus.BAD_REQUEST) from None
+    if url.scheme != "http":
+        raise Refusal(HTTPStatus.BAD_REQUEST)
+    return url.path or "/", url.netloc
 
 
 # --- a cache for an expensive result that many callers poll -----------------------------------------------------------
@@ -286,6 +308,10 @@ def _lines(health: Health) -> Iterator[str]:
     yield "# TYPE volgraph_verdict gauge"
     for verdict in VERDICTS:
         yield f'volgraph_verdict{{verdict="{verdict}"}} {int(verdict == health.verdict)}'
+    if health.replicas.good is not None:
+        yield "# HELP volgraph_good_replicas replicas that are online and lack nothing"
+        yield "# TYPE volgraph_good_replicas gauge"
+        yield f"volgraph_good_replicas {health.replicas.good}"
     nodes = nodes_of(health.tree)
     for name, (text, value_of) in NODE_METRICS.items():
         samples = [(node, value) for node in nodes if (value := value_of(node)) is not None]
@@ -297,6 +323,8 @@ def _lines(health: Health) -> Iterator[str]:
 
 
 def _escaped(text: str) -> str:
+    """Escape a label value. It must be UTF-8, so any other byte of a name becomes text such as `\\xe9`."""
+    text = "".join(visible(char) if "\ud800" <= char <= "\udfff" else char for char in text)
     return text.replace("\\", r"\\").replace('"', r"\"").replace("\n", r"\n")
 
 
@@ -315,28 +343,43 @@ EVENTS_SHOWN = 20
 CONFLICTS_SHOWN = 100
 
 
-class HealthPage(logging.Handler):
-    """The status pages, and a log handler that collects recent events for them."""
+class Source(Protocol):
+    """What the pages show: a graph of this process, or the volume of the process that owns the bricks."""
+
+    async def health(self) -> Health: ...
+
+    @property
+    def conflicts(self) -> Collection[OpenConflict]: ...
+
+    @property
+    def heals_itself(self) -> bool:
+        """Whether every mirror is known to have its background healer turned on."""
+        ...
+
+    def expire(self) -> None:
+        """Discard what is cached, because an event has occurred."""
+        ...
+
+
+class GraphSource:
+    """The `Source` for a running graph."""
 
     def __init__(self, graph: Graph, spec: SpecWords, heals: HealReporter) -> None:
-        super().__init__()
         self._graph, self._spec, self._heals = graph, spec, heals
-        self._events: deque[dict[str, Any]] = deque(maxlen=EVENTS_SHOWN)
         self._measurements: CachedResult[Measurements] = CachedResult(graph, self._measure, ({}, {}))
 
     @property
-    def pages(self) -> Pages:
-        files = {path: partial(_file, *file) for path, file in FILES.items()}
-        return {**files, "/health.json": self._as_json, "/metrics": self._metrics}
+    def conflicts(self) -> Collection[OpenConflict]:
+        return self._heals.conflicts.values()
 
-    def emit(self, record: logging.LogRecord) -> None:
-        facts = event_fields(record)
-        if facts is not None:
-            event = {"time": record.created, "event": facts["event"], "text": visible(record.getMessage())}
-            self._events.appendleft(event)
-            self._measurements.expire()
+    @property
+    def heals_itself(self) -> bool:
+        return all(healer.auto_heal for healer in find_all(self._graph.nodes, SelfHealing).values())
 
-    async def _health(self) -> Health:
+    def expire(self) -> None:
+        self._measurements.expire()
+
+    async def health(self) -> Health:
         """Return the volume's health.
 
         Node states are always current; only probe results may be cached. Those of offline bricks are dropped, so that
@@ -355,8 +398,37 @@ class HealthPage(logging.Handler):
         except OSError:  # a replica went offline during the query
             return {}, {}
 
+
+class HealthPage(logging.Handler):
+    """The status pages, and a log handler that collects recent events for them."""
+
+    def __init__(self, spec: SpecWords) -> None:
+        super().__init__()
+        self.source: Source | None = None
+        self._spec = spec
+        self._events: deque[dict[str, Any]] = deque(maxlen=EVENTS_SHOWN)
+
+    @property
+    def pages(self) -> Pages:
+        files = {path: partial(_file, *file) for path, file in FILES.items()}
+        return {**files, "/health.json": self._as_json, "/metrics": self._metrics}
+
+    def emit(self, record: logging.LogRecord) -> None:
+        facts = event_fields(record)
+        if facts is not None:
+            event = {"time": record.created, "event": facts["event"], "text": visible(record.getMessage())}
+            self._events.appendleft(event)
+            if self.source is not None:
+                self.source.expire()
+
+    @property
+    def _source(self) -> Source:
+        if self.source is None:
+            raise Refusal(HTTPStatus.SERVICE_UNAVAILABLE, "the volume is being opened")
+        return self.source
+
     async def _as_json(self) -> Page:
-        health, conflicts = await self._health(), list(self._heals.conflicts.values())
+        health, conflicts = await self._source.health(), list(self._source.conflicts)
         content = {
             **self._without_needless_heal(health).as_json(),
             "decisions": [self._decision(each) for each in conflicts[:CONFLICTS_SHOWN]],
@@ -366,7 +438,7 @@ class HealthPage(logging.Handler):
 
     def _without_needless_heal(self, health: Health) -> Health:
         """Drop the plain `heal` command, unless a mirror has its background healer turned off."""
-        if not all(healer.auto_heal for healer in find_all(self._graph.nodes, SelfHealing).values()):
+        if not self._source.heals_itself:
             return health
         heal = self._spec.command("heal")
         return attrs.evolve(health, commands=tuple(each for each in health.commands if each.line != heal))
@@ -394,7 +466,7 @@ class HealthPage(logging.Handler):
         }
 
     async def _metrics(self) -> Page:
-        return Page("text/plain; version=0.0.4; charset=utf-8", metrics(await self._health()).encode())
+        return Page("text/plain; version=0.0.4; charset=utf-8", metrics(await self._source.health()).encode())
 
 
 async def _file(name: str, kind: str) -> Page:

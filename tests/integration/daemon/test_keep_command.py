@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import json
 import os
 import re
 import signal
@@ -12,9 +13,12 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import Any
+from urllib.request import ProxyHandler, build_opener
 
 import pytest
 
+import volgraph
 from tests.support.volumes import MIRROR
 from volgraph.cli.serve import unlogged_warnings
 from volgraph.command import main
@@ -233,3 +237,49 @@ def test_serve_repeats_no_warning_that_a_client_has_logged() -> None:
 
     assert any(text.startswith("volume far: the password") for text in graph.warnings)
     assert [text.partition(": the password")[0] for text in unlogged_warnings(graph)] == ["volume server"]
+
+
+# --- beside another owner of the bricks ------------------------------------------------------------------------------
+
+
+def test_page_and_events_work_beside_an_owner_and_after_the_takeover(mirror_folder: Path, keep: Start) -> None:
+    with volgraph.open_sync("m.vol", params={"dir": str(mirror_folder)}) as owner:
+        process = keep("--http", "0", "--on-event", f'{sys.executable} -c "{RECORDER}"', "m.vol")
+        assert process.process.stdout is not None
+        url = process.process.stdout.readline().split()[-1]
+
+        def health() -> dict[str, Any]:
+            with build_opener(ProxyHandler({})).open(f"{url}health.json") as response:
+                return json.load(response)
+
+        assert health()["verdict"] == "healthy"
+        owner.write_text("/first", "old")
+        (mirror_folder / "b").rename(mirror_folder / "away")
+        process.read_until("b is offline")
+        assert health()["replicas"] == {"good": 1, "total": 2}
+        (mirror_folder / "away").rename(mirror_folder / "b")
+        process.read_until("b is back online")
+    assert process.process.stdout.readline() == "keeping mirror\n"
+    (mirror_folder / "a").rename(mirror_folder / "away")
+    assert main(["status", "--check", f"--set=dir={mirror_folder}", "m.vol"]) == 1  # the owner checks its disks
+    process.read_until("replica a")
+
+    assert [event["event"] for event in health()["events"] if event["event"] != "healed"] == ["lost", "back", "lost"]
+    assert process.end() == 0
+    events = [eval(line) for line in (mirror_folder / "told").read_text().splitlines()]
+    assert [(each["VOLGRAPH_EVENT"], each["VOLGRAPH_COPY"]) for each in events if "VOLGRAPH_COPY" in each] == [
+        ("lost", "b"),
+        ("back", "b"),
+        ("lost", "a"),
+    ]
+
+
+def test_a_scrub_beside_an_owner_reports_its_conflict(mirror_folder: Path, keep: Start) -> None:
+    with volgraph.open_sync("m.vol", params={"dir": str(mirror_folder)}) as owner:
+        owner.write_text("/f", "text")
+        for name in "ab":
+            (mirror_folder / name / "f").write_text(f"edited on {name}")
+        process = keep("--verify-every", "30d", "m.vol")
+
+        assert "1 in conflict" in process.read_until("has compared all files")[-1]
+        process.read_until("has a conflict at /f")

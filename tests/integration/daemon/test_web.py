@@ -7,7 +7,7 @@ import http.client
 import json
 import re
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -215,6 +215,58 @@ async def test_a_bad_request_gets_an_answer_and_the_next_one_too(sent: bytes, an
         assert (await here.ask("/"))[0] == 200
 
 
+async def exchange(url: str, request: bytes) -> tuple[bytes, bytes]:
+    """Send a request and close the sending side, as `nc -N` does. Return the head and the body of the response."""
+    place = urlsplit(url)
+    async with await anyio.connect_tcp(str(place.hostname), place.port or 0) as stream:
+        await stream.send(request)
+        await stream.send_eof()
+        head, _, body = b"".join([data async for data in stream]).partition(b"\r\n\r\n")
+    return head, body
+
+
+@pytest.mark.both_loops
+@pytest.mark.parametrize(
+    ("sent", "status"),
+    [
+        (b"GET /metrics HTTP/1.1\r\nHost: localhost", 200),
+        (b"GET /metrics HTTP/1.0", 200),
+        (b"GET /metrics HTTP/1.0\r\nHost: evil.example", 421),
+        (b"GET http://localhost:80/metrics?x HTTP/1.1\r\nHost: other.example", 200),
+        (b"GET HTTP://[::1] HTTP/1.0", 200),
+        (b"GET http://evil.example/metrics HTTP/1.1\r\nHost: localhost", 421),
+        (b"GET http://[/ HTTP/1.0", 400),
+        (b"GET metrics HTTP/1.0", 400),
+        (b"DELETE / HTTP/1.0", 405),
+        (b"HEAD /none HTTP/1.1\r\nHost: localhost", 404),
+        (b"HEAD / HTTP/1.1", 400),
+    ],
+)
+async def test_requests_of_simple_clients(sent: bytes, status: int) -> None:
+    async with shown() as here:
+        head, body = await exchange(here.url, sent + b"\r\n\r\n")
+
+    assert int(head.split()[1]) == status
+    assert b"Allow: GET, HEAD" in head.split(b"\r\n")
+    assert bool(body) != sent.startswith(b"HEAD")
+
+
+async def test_silent_connections_do_not_block_a_scrape() -> None:
+    async with shown() as here, AsyncExitStack() as silent:
+        for _ in range(CONNECTIONS_MAX):
+            await silent.enter_async_context(await anyio.connect_tcp("127.0.0.1", urlsplit(here.url).port or 0))
+
+        assert (await here.ask("/metrics"))[0] == 200
+
+
+async def test_metrics_escape_a_name_that_is_not_utf8() -> None:
+    async with Graph(Afr("m", (Memory("caf\udce9"), Memory("b")))) as graph, kept(graph, SHOWN) as url:
+        _, body = await exchange(url, b"GET /metrics HTTP/1.0\r\n\r\n")
+
+    assert r'volgraph_up{node="caf\\xe9",' in body.decode()
+    assert "\nvolgraph_good_replicas 2\n" in body.decode()
+
+
 async def test_a_port_that_is_taken_is_an_error_with_a_hint() -> None:
     async with shown() as first:
         plan = attrs.evolve(PLAN, http=("127.0.0.1", urlsplit(first.url).port))
@@ -243,7 +295,9 @@ def test_a_visitor_who_says_nothing_is_shown_out() -> None:
             for visitor in visitors:
                 await network.at("visitor").connect("host", 80, visitor)
             await anyio.sleep(100)
-        assert visitors[-1].ended_at < 1  # there were too many
-        assert all(CONNECTION_SECONDS <= visitor.ended_at < 40 for visitor in visitors[:-1])
+        early, *others = sorted(visitors, key=lambda visitor: visitor.ended_at)
+        assert early is visitors[0]  # there were too many, and it was the oldest
+        assert early.ended_at < CONNECTION_SECONDS
+        assert all(CONNECTION_SECONDS <= visitor.ended_at < 40 for visitor in others)
 
     run(main, seed=1)

@@ -150,7 +150,8 @@ function draw(health) {
   at("sentence").className = health.verdict;
   const nodes = [...levels(health).nodes.values()];
   const last = (key) => Math.max(0, ...nodes.map(({ node }) => node[key] ?? 0));
-  const times = [];
+  const { good, total } = health.replicas;
+  const times = total > 1 ? [`good replicas: ${good === null ? "unknown" : `${good} of ${total}`}`] : [];
   if (last("healed_at")) times.push(`last heal ${moment(last("healed_at"))}`);
   if (last("compared_at")) times.push(`all files compared ${moment(last("compared_at"))}`);
   at("times").textContent = times.join(", ");
