@@ -570,8 +570,10 @@ def _progress_shown(volume: Volume, title: str) -> Iterator[ProgressLine]:
 
     async def poll(line: ProgressLine) -> None:
         while not over:
-            line.progressed(progress_of(volume.status()))
-            await anyio.sleep(PROGRESS_SECONDS)
+            began = time.monotonic()
+            with suppress(OSError):  # the owner of the bricks has exited, which the heal reports
+                line.progressed(progress_of(await volume.admin.current()))
+            await anyio.sleep(PROGRESS_SECONDS + 5 * (time.monotonic() - began))  # each query slows an owner down
 
     with at_work(title, PeriodicProgress(title, time.monotonic).say) as say:
         line = ProgressLine(say, time.monotonic)
