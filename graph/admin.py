@@ -522,6 +522,10 @@ class LocalDisk(ABC):
         """Whether the node is up and the previous owner did not shut down cleanly, so changes may be half done."""
         return False
 
+    def check_file_system(self) -> None:
+        """Raise a `status.refusal` if the directory's file system cannot hold the brick. This needs no start."""
+        return
+
     def check_location(self) -> None:
         """Go down now if the directory was removed, replaced or unmounted. This never blocks."""
         return

@@ -123,8 +123,10 @@ def any_path(text: str) -> VolumePath | str:
 
     The first `:/` separates spec and path, or the second in `gluster://HOST/ID:/path`. A local path that contains `:/`
     is written `./a:/b`, which names a volume only if a file `a` exists and `a:` does not. Raise ENOENT if the spec does
-    not exist and the text looks like a GlusterFS volume.
+    not exist and the text looks like a GlusterFS volume. `SPEC:` is the root, unless a local file has that very name.
     """
+    if text.endswith(":") and not os.path.lexists(text) and any_path(f"{text}/") == VolumePath(text[:-1], "/"):
+        return VolumePath(text[:-1], "/")
     scheme = SCHEME if text.startswith(SCHEME) else ""
     spec, divider, path = text.removeprefix(scheme).partition(":/")
     spec = scheme + spec
@@ -157,7 +159,7 @@ def path_or_root(text: str) -> VolumePath:
 
 
 def with_slash(text: str) -> str:
-    """Suggest `photos.vol:/2020` for `photos.vol:2020`, or `photos.vol:/` for `photos.vol:`.
+    """Suggest `photos.vol:/2020` for `photos.vol:2020`.
 
     Return "" unless `photos.vol` is a file and nothing exists under the whole text.
     """

@@ -559,12 +559,12 @@ async def _healed(args: argparse.Namespace, volume: Volume, where: VolumePath, h
                 healed.show(item)
 
     how = {"resolve": args.resolve, "verify": args.verify or args.accept is not None, "discard": args.discard}
-    with _progress_shown(volume, f"{where}: {'comparing all replicas' if args.verify else 'healing'}") as line:
+    with progress_shown(volume, f"{where}: {'comparing all replicas' if args.verify else 'healing'}") as line:
         return await volume.heal(where, **how, progress=step, rate=args.rate)
 
 
 @contextmanager
-def _progress_shown(volume: Volume, title: str) -> Iterator[ProgressLine]:
+def progress_shown(volume: Volume, title: str) -> Iterator[ProgressLine]:
     """Show a heal's progress, speed and time left: live on a terminal, otherwise once a minute."""
     over = False
 

@@ -54,7 +54,7 @@ from .disk.health import (
     require_in_place,
 )
 from .disk.lockfile import EjectWatch, Owner, lock_new, unlock_new
-from .disk.open import open_brick
+from .disk.open import check_file_system, open_brick
 from .disk.records import StampTable
 from .disk.recovery import sweep
 from .disk.space import Reserve, percent_or_size
@@ -605,6 +605,9 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable):
         await self._worker.idle()
         await self._run_anyway(self._close_brick, False)
         await self._run(self._open_again)
+
+    def check_file_system(self) -> None:
+        check_file_system(self.seams.blocking.disk, self.directory)
 
     def check_location(self) -> None:
         """Go down now, rather than at the next health check, if the open brick is no longer at its path.

@@ -122,6 +122,7 @@ MODE_FILE = b"volgraph.metadata"
 
 NO_SYMLINKS = frozenset((errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS))
 """The errors of file systems without symlinks."""
+WITH_SYMLINKS = frozenset(("btrfs", "ext2", "ext3", "ext4", "f2fs", "nfs", "nfs4", "overlay", "tmpfs", "xfs", "zfs"))
 
 CONVERT = (
     Remedy("to convert it, create a new brick in an empty directory, and copy the files into it through the volume"),
@@ -387,13 +388,45 @@ def _check_symlinks(disk: Disk, directory: str, root_fd: int, fd: int) -> None:
             raise
         with suppress(OSError):  # fails if an earlier version of volgraph left files in it
             disk.rmdir(RESERVED_IN_ROOT, dir_fd=root_fd)
-        kind = kind_of(disk, directory) or "unknown"
-        raise refusal(
-            errno.EINVAL,
-            f"brick {directory} needs symbolic links, which its file system ({kind}) does not support",
-            Remedy("use a disk with ext4, XFS, Btrfs or NTFS instead of FAT or exFAT"),
-        ) from None
+        raise _no_symlinks(disk, directory) from None
     disk.unlink(probe, dir_fd=fd)
+
+
+def check_file_system(disk: Disk, directory: str) -> None:
+    """Raise EINVAL if a directory that is not a brick yet could not become one, for lack of symlinks.
+
+    A missing directory is judged by its parent. The type of a FUSE file system does not show what it supports, so
+    unless the type is known to have symlinks, one is created and removed again. Other errors are left to `open_brick`.
+    """
+    if kind_of(disk, directory) in WITH_SYMLINKS:
+        return
+    with suppress(OSError):
+        disk.stat(os.path.join(os.fsencode(directory), RESERVED_IN_ROOT, handle_name(ROOT_GFID)), follow_symlinks=False)
+        return
+    for place in (directory, os.path.dirname(directory)):
+        probe = os.path.join(place, f".volgraph-probe-{os.getpid()}")
+        try:
+            before = disk.stat(place)
+            disk.symlink("nowhere", probe)
+        except FileNotFoundError:
+            continue
+        except OSError as error:
+            if error.errno in NO_SYMLINKS:
+                raise _no_symlinks(disk, directory) from None
+        else:
+            disk.unlink(probe)
+            with suppress(OSError):
+                disk.utime(place, ns=(before.st_atime_ns, before.st_mtime_ns))
+        return
+
+
+def _no_symlinks(disk: Disk, directory: str) -> OSError:
+    kind = kind_of(disk, directory) or "unknown"
+    return refusal(
+        errno.EINVAL,
+        f"brick {directory} needs symbolic links, which its file system ({kind}) does not support",
+        Remedy("use a disk with ext4, XFS, Btrfs or NTFS instead of FAT or exFAT"),
+    )
 
 
 def _has_lower_handles(disk: Disk, fd: int) -> bool:
