@@ -6,9 +6,13 @@ import argparse
 import errno
 import os
 import stat as mode_bits
+import sys
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from typing import Any
+
+import anyio.lowlevel
 
 from volgraph.graph import Call, Gfid, Graph, Loc, Translator, children_first
 from volgraph.graph._attrs import define, field
@@ -19,9 +23,9 @@ from volgraph.volspec.reading import YAML_SUFFIXES
 
 from ..admin.membership import children_of_mirrors
 from ..copy import Copy, LocalTree, Tree
-from ..copy.copy import InsideBrick
-from ..copy.trees import VolumeReader, VolumeTree
-from ..text import SpecWords
+from ..copy.copy import CopyCount, InsideBrick
+from ..copy.trees import Identity, VolumeReader, VolumeTree, bytes_in, identity_of
+from ..text import SpecWords, human
 from ..vfs.bricks import bricks_of
 from ..volume import Volume
 from .common import (
@@ -32,6 +36,7 @@ from .common import (
     add_command,
     add_spec_options,
     any_path,
+    at_work,
     complain,
     is_same_spec,
     linked,
@@ -43,6 +48,7 @@ from .common import (
     suggest_similar_path,
     volumes,
     warn_if_new,
+    watched,
     with_colon,
     with_divider,
     with_slash,
@@ -112,6 +118,9 @@ def register(commands: Any) -> None:
         metavar="CHILD",
         help="read from this replica only, even a file in conflict; TO must be outside the volume",
     )
+    parser.add_argument(
+        "--summary", action="store_true", help="print what was copied to stderr, even if that is not a terminal"
+    )
     parser.add_argument("sources", nargs="+", metavar="FROM", help="a local path or SPEC:/path")
     parser.add_argument("target", metavar="TO", help="a local path or SPEC:/path: the new name, or a directory")
     add_spec_options(parser)
@@ -132,7 +141,7 @@ async def cp(args: argparse.Namespace) -> int:
         )
     marks = [key for source in sources if args.copy is not None for key in await _require_copy(args, source, target)]
     copies = argparse.Namespace(**{**vars(args), "top": args.copy})
-    status = 0
+    status, counts, began = 0, list[CopyCount](), time.monotonic()
     async with volumes(args) as volume_of, volumes(copies) as copy_of:
         read_from = volume_of if args.copy is None else copy_of
         there, destination_of = await _target(volume_of, target, len(sources) > 1)
@@ -142,7 +151,7 @@ async def cp(args: argparse.Namespace) -> int:
                 volume = await read_from(source.spec)
                 here = VolumeTree(volume) if args.copy is None else OneCopy(volume, marks)
             try:
-                failed = await _copy(args, here, source, there, destination_of(source))
+                count = await _copy(args, here, source, there, destination_of(source))
             except OSError as error:
                 if isinstance(error, InsideBrick) and isinstance(target, VolumePath) and isinstance(source, str):
                     graph = (await volume_of(target.spec)).graph
@@ -150,9 +159,24 @@ async def cp(args: argparse.Namespace) -> int:
                 if isinstance(source, VolumePath) and error.filename == str(source):
                     await suggest_similar_path(await read_from(source.spec), source, error)
                 complain(error)
-                failed = 1
-            status |= failed > 0 or (args.r and isinstance(here, OneCopy) and here.parts > 0)
+                count = CopyCount(failed=1)
+            counts.append(count)
+            status |= count.failed > 0 or (args.r and isinstance(here, OneCopy) and here.parts > 0)
+    if args.summary or sys.stderr.isatty():  # scripts and cron expect silence on success
+        print(_summary(counts, time.monotonic() - began), file=sys.stderr)
     return status
+
+
+def _summary(counts: Sequence[CopyCount], seconds: float) -> str:
+    """Return a line such as `copied 12 files and 2 directories, 8.2 MiB in 1.4 s (5.9 MiB/s); 1 failed`."""
+    files = sum(each.files + each.links + each.symlinks + each.specials for each in counts)
+    directories, failed = sum(each.directories for each in counts), sum(each.failed for each in counts)
+    size = sum(each.bytes for each in counts)
+    what = f"{files:,} file{'s' * (files != 1)}"
+    if directories:
+        what += f" and {directories:,} director{'y' if directories == 1 else 'ies'}"
+    speed = f" ({human(int(size / seconds))}/s)" if seconds >= 1 else ""
+    return f"copied {what}, {human(size)} in {seconds:.1f} s{speed}{f'; {failed:,} failed' * bool(failed)}"
 
 
 def _meant(target: str, sources: Sequence[VolumePath | str]) -> str:
@@ -261,8 +285,7 @@ def _may_be_there(path: str) -> bool:
 
 async def _copy(
     args: argparse.Namespace, here: Tree, source: VolumePath | str, there: Tree, goal: VolumePath | str
-) -> int:
-    """Copy one source. Return the number of entries that failed."""
+) -> CopyCount:
     path = os.fspath(source)
     st = await here.stat(path, False)
     follow = not mode_bits.S_ISLNK(st.st_mode) or await _follows(args, here, path)
@@ -273,10 +296,27 @@ async def _copy(
         raise OSError(code, f"{kind} (use cp -r)", str(source))
     if str(goal).endswith("/") and not mode_bits.S_ISDIR(st.st_mode):
         raise OSError(errno.ENOENT, NOT_MADE, str(goal))
-    size = st.st_size if mode_bits.S_ISREG(st.st_mode) else None
+    size = await _total_bytes(here, path, st) if watched() else None
     with progress(f"{source} -> {goal}", size) as step:
         copy = Copy(here, there, progress=step, on_error=complain)
-        return (await copy.run(path, os.fspath(goal), follow)).failed
+        return await copy.run(path, os.fspath(goal), follow)
+
+
+async def _total_bytes(tree: Tree, path: str, st: os.stat_result) -> int:
+    """Return the number of bytes that a copy of `path` transfers: without holes, and once for all links to a file."""
+    total, linked_files, todo = 0, set[Identity](), [(path, st)]
+    with at_work(f"measuring {tree.named(path)}"):
+        while todo:
+            path, st = todo.pop()
+            if mode_bits.S_ISDIR(st.st_mode):
+                with suppress(OSError):  # the copy reports it
+                    todo += [(os.path.join(path, name), each) async for name, each in tree.entries(path)]
+                await anyio.lowlevel.checkpoint()
+            elif mode_bits.S_ISREG(st.st_mode) and identity_of(st) not in linked_files:
+                total += bytes_in(st)
+                if st.st_nlink > 1:
+                    linked_files.add(identity_of(st))
+    return total
 
 
 async def _follows(args: argparse.Namespace, tree: Tree, link: str) -> bool:

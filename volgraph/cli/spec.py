@@ -7,16 +7,17 @@ import inspect
 import sys
 import textwrap
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, NamedTuple
 
 from volgraph.graph import Graph, Option, Translator, Types, options_of, render
-from volgraph.graph.admin import Listening, find_all
+from volgraph.graph.admin import Listening, LocalDisk, find_all
 from volgraph.graph.options import nearest
 from volgraph.graph.redaction import secret_options
 from volgraph.graph.registry import also_declared, is_overridden
+from volgraph.graph.status.text import advice, remedies_of
 from volgraph.volspec import Spec, SpecError
 
-from ..vfs.bricks import Overlap, bricks_of, overlaps, same_exports
+from ..vfs.bricks import bricks_of, overlaps, same_exports
 from .common import (
     UsageError,
     add_command,
@@ -41,8 +42,8 @@ def register(commands: Any) -> None:
     check_parser = add_command(
         commands,
         "check",
-        "Each error is printed with file, line and column, and a hint. The exit status is 1 if there are errors;"
-        " warnings do not count.",
+        "Each error is printed with file, line and column, and a hint. Bricks that overlap, or are on a file system"
+        " that cannot hold one, are errors too. The exit status is 1 if there are errors; warnings do not count.",
     )
     check_parser.add_argument("specs", nargs="+", metavar="SPEC", help=SPEC_HELP)
     check_parser.set_defaults(run=lambda args: run(check, args))
@@ -85,8 +86,8 @@ async def check(args: argparse.Namespace) -> int:
             *await _unknown_hosts(graph),
         ]:
             print(f"{spec}: warning: {warning}", file=sys.stderr)
-        if shared := list(overlaps(bricks_of(graph))):
-            print(_refused(await read(args, spec), shared), file=sys.stderr)
+        if unusable := list(_unusable_bricks(graph)):
+            print(_located(await read(args, spec), unusable), file=sys.stderr)
             status = 1
             continue
         count = len(graph.nodes)
@@ -99,13 +100,33 @@ async def _unknown_hosts(graph: Graph) -> list[str]:
     return [f"volume {node.name}: {warning}" for node, server in servers for warning in await server.resolve_hosts()]
 
 
-def _refused(spec: Spec, shared: list[Overlap]) -> SpecError:
+class UnusableBrick(NamedTuple):
+    name: str
+    fact: str
+    """What is wrong with its directory, as the predicate of a sentence."""
+    hint: str
+
+
+def _unusable_bricks(graph: Graph) -> Iterator[UnusableBrick]:
+    for brick, how, other in overlaps(bricks_of(graph)):
+        yield UnusableBrick(
+            brick, f"{how} that of brick '{other}'", "give each brick its own directory, outside the others"
+        )
+    for node, disk in find_all(graph.nodes, LocalDisk).items():
+        try:
+            disk.check_file_system()
+        except OSError as error:
+            hint = "; ".join(map(advice, remedies_of(error)))
+            yield UnusableBrick(node.name, f"is unsuitable: {error.strerror}", hint)
+
+
+def _located(spec: Spec, bricks: list[UnusableBrick]) -> SpecError:
+    """Report each brick at its `directory` option."""
     problems = []
-    for brick, how, other in shared:
-        (directory,) = (option.value for option in spec.volumes[brick].options if option.key.text == "directory")
-        message = f"the directory {directory} {how} that of brick '{other}'"
-        hint = "give each brick its own directory, outside the others"
-        problems.append(spec.problem(message, directory.position, brick, hint))
+    for name, fact, hint in bricks:
+        volume = spec.volumes[name]
+        word = next((option.value for option in volume.options if option.key.text == "directory"), volume.name)
+        problems.append(spec.problem(f"the directory {word} {fact}", word.position, name, hint))
     return SpecError(problems)
 
 

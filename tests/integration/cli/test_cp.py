@@ -4,13 +4,12 @@ import os
 import pty
 import re
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
 import volgraph
-from tests.support.commands import Runner, runner
+from tests.support.commands import VOLGRAPH, Runner, runner
 
 MEMORY = "volume m\n  type storage/posix\n  option directory {directory}\nend-volume\n"
 MEBI = 1 << 20
@@ -22,6 +21,22 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureF
     (tmp_path / "brick").mkdir()
     (tmp_path / "m.vol").write_text(MEMORY.format(directory=tmp_path / "brick"))
     return runner(capsys)
+
+
+def on_a_terminal(*words: str) -> bytes:
+    terminal, theirs = pty.openpty()
+    environment = {**os.environ, "TERM": "xterm", "COLUMNS": "100"}
+    copying = subprocess.Popen([*VOLGRAPH, *words], stdout=theirs, stderr=theirs, env=environment)
+    os.close(theirs)
+    shown = b""
+    try:
+        while piece := os.read(terminal, 65536):
+            shown += piece
+    except OSError:  # a terminal ends with EIO
+        pass
+    os.close(terminal)
+    assert copying.wait(30) == 0
+    return shown
 
 
 def test_several_go_into_a_directory_and_into_nothing_else(run: Runner, tmp_path: Path) -> None:
@@ -72,23 +87,36 @@ def test_a_directory_goes_not_into_its_own_brick_nor_the_brick_into_itself(run: 
 
 def test_progress_is_shown_on_a_terminal_only(run: Runner, tmp_path: Path) -> None:
     (tmp_path / "long").write_bytes(bytes(40 * MEBI))
-    terminal, theirs = pty.openpty()
-    code = "import sys; from volgraph.command import main; sys.exit(main(['cp', 'long', 'm.vol:/']))"
-    environment = {**os.environ, "TERM": "xterm", "COLUMNS": "100"}
-    copying = subprocess.Popen([sys.executable, "-c", code], stdout=theirs, stderr=theirs, env=environment)
-    os.close(theirs)
-    shown = b""
-    try:
-        while piece := os.read(terminal, 65536):
-            shown += piece
-    except OSError:  # a terminal ends with EIO
-        pass
-    os.close(terminal)
+    shown = on_a_terminal("cp", "long", "m.vol:/")
 
-    assert copying.wait(30) == 0
     assert re.search(rb"long -> m\.vol:/long", shown)
     assert b"41.9" in shown
     assert run("cp", "long", "m.vol:/again") == (0, "", "")
+
+
+def test_a_directory_has_a_total_and_a_summary(run: Runner, tmp_path: Path) -> None:
+    (tmp_path / "t/d").mkdir(parents=True)
+    (tmp_path / "t/one").write_bytes(b"1" * 3000)
+    (tmp_path / "t/d/two").write_bytes(b"2" * 4000)
+    os.link("t/one", "t/d/link")
+    shown = on_a_terminal("cp", "-r", "t", "m.vol:/")
+
+    assert b"7.0/7.0 kB" in shown
+    assert b"copied 3 files and 2 directories, 6.8 KiB in " in shown
+    status, out, error = run("cp", "--summary", "t/one", "absent", "m.vol:/")
+    assert (status, out) == (1, "")
+    assert re.search(r"\ncopied 1 file, .*; 1 failed\n$", error)
+
+
+def test_a_spec_with_a_colon_alone_is_its_root(run: Runner) -> None:
+    Path("letter").write_text("text")
+
+    assert run("cp", "letter", "m.vol:") == (0, "", "")
+    assert run("ls", "m.vol:") == run("ls", "./m.vol:") == (0, "letter\n", "")
+    assert run("rm", "-r", "m.vol:")[0] == 1
+    os.mkdir("m.vol:")
+    assert run("cp", "m.vol:/letter", "m.vol:") == (0, "", "")
+    assert os.listdir("m.vol:") == ["letter"]
 
 
 def test_a_copy_of_a_volume_is_the_same_as_its_brick(run: Runner, tmp_path: Path) -> None:
