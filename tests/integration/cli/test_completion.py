@@ -1,0 +1,66 @@
+"""The completion scripts work in real shells, on a terminal."""
+
+import os
+import pty
+import select
+import shutil
+import subprocess
+
+import pytest
+
+from tests.support.commands import command
+from tests.support.waiting import HANG_SECONDS
+from volgraph.cli import COMMANDS
+
+COMPLETIONS = {
+    "unmo": "unmount",
+    "--vers": "--version",
+    "help bala": "help balance",
+    "heal --acc": "heal --accept",
+    "umount --for": "umount --force",
+    "show --format mer": "show --format mermaid",
+    "show --format=mer": "show --format=mermaid",
+    "status pho": "status photos.vol",
+    "init new.vol one my": "init new.vol one my file",
+    "init --mount pho": "init --mount photos.vol",
+    "heal --accept pho": "heal --accept pho",
+    "completion z": "completion zsh",
+    **{name[:-1]: name for name in COMMANDS if sum(each.startswith(name[:-1]) for each in COMMANDS) == 1},
+}
+SHELLS = {
+    "bash": (["bash", "--norc", "-i"], 'eval "$(cat script)"'),
+    "zsh": (["zsh", "-f", "-i"], 'autoload compinit; compinit -u -D; eval "$(cat script)"'),
+    "zsh-fpath": (["zsh", "-f", "-i"], "cp script _volgraph; fpath+=($PWD); autoload compinit; compinit -u -D"),
+}
+
+
+@pytest.mark.parametrize("name", SHELLS)
+def test_tab_completes(name, tmp_path):
+    argv, setup = SHELLS[name]
+    if shutil.which(argv[0]) is None:
+        pytest.skip(f"NOT RUN: {argv[0]} (apt install {argv[0]})")
+    (tmp_path / "script").write_text(command("completion", argv[0]).stdout)
+    (tmp_path / "photos.vol").touch()
+    (tmp_path / "my file").touch()
+    lines = [
+        f'{setup}; volgraph() {{ echo "$*" >>completed; }}',
+        *(f"volgraph {typed}\t" for typed in COMPLETIONS),
+    ]
+    ours, theirs = pty.openpty()
+    environment = {"PATH": os.environ["PATH"], "HOME": str(tmp_path), "TERM": "dumb", "PS1": "ready0> "}
+    with subprocess.Popen(
+        argv, cwd=tmp_path, env=environment, stdin=theirs, stdout=theirs, stderr=theirs, start_new_session=True
+    ) as shell:
+        try:
+            for number, line in enumerate((*lines, "")):
+                shown = b""
+                while f"ready{number}> ".encode() not in shown:
+                    assert select.select([ours], [], [], HANG_SECONDS)[0], shown
+                    shown += os.read(ours, 1 << 16)
+                os.write(ours, f"PS1=ready''{number + 1}'> '; {line}\n".encode())
+        finally:
+            shell.kill()
+            os.close(ours)
+            os.close(theirs)
+
+    assert (tmp_path / "completed").read_text().splitlines() == list(COMPLETIONS.values())
