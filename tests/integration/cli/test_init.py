@@ -1,0 +1,432 @@
+"""`volgraph init` keeps every file, and changes nothing if it refuses."""
+
+import errno
+import os
+import shlex
+import socket
+import stat
+import subprocess
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+import volgraph
+from tests.support.commands import VOLGRAPH, command, shell_environment
+from tests.support.waiting import HANG_SECONDS
+from volgraph.cli.common import UsageError
+from volgraph.cli.init_specs import Member, Specs, parse_member, with_names, with_ports
+from volgraph.graph.runtime.syscalls import Disk
+from volgraph.translators import Posix
+
+FILES = {"letter": "dear", "trip/beach.jpg": "sand"}
+
+
+@pytest.fixture(autouse=True)
+def in_tmp_path(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def fill(directory, files=FILES):
+    for name, text in files.items():
+        Path(directory, name).parent.mkdir(parents=True, exist_ok=True)
+        Path(directory, name).write_text(text)
+
+
+def files_in(directory):
+    paths = [path for path in Path(directory).rglob("*") if path.is_file() and ".glusterfs" not in path.parts]
+    return {str(path.relative_to(directory)): path.read_text() for path in paths}
+
+
+def snapshot():
+    return {path: path.is_file() and path.read_bytes() for path in Path().rglob("*")}
+
+
+def succeeds(*words):
+    done = command(*words)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+def refused(*words, status=1):
+    before, done = snapshot(), command("init", *words)
+    assert (done.returncode, done.stdout) == (status, ""), done.stderr
+    assert snapshot() == before
+    return done.stderr
+
+
+# --- local members ----------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(("members", "source"), [("ab", "a"), ("ab", "b"), ("abc", "b"), ("abc", "c")])
+def test_files_are_copied_to_the_other_members(members, source):
+    fill(source)
+    Path(source).chmod(0o750)
+    succeeds("init", "m.vol", *members)
+
+    assert [files_in(member) for member in members] == [FILES] * len(members)
+    assert {stat.S_IMODE(os.stat(member).st_mode) for member in members} == {0o750}
+    succeeds("status", "--check", "m.vol")
+
+
+def test_empty_directories_may_differ_in_mode():
+    for name, mode in (("a", 0o700), ("b", 0o755), ("c", 0o775)):
+        Path(name).mkdir()
+        Path(name).chmod(mode)
+    succeeds("init", "m.vol", "a", "b", "c")
+
+    assert {stat.S_IMODE(os.stat(member).st_mode) for member in "abc"} == {0o700}
+
+
+@pytest.mark.parametrize("spec", ["-my #1 $spec.vol", "m.yaml"])
+def test_odd_paths(spec):
+    members = ['it\'s "a" #1', "${b} `c` \\", "~", "volume", "./a:b", os.fsdecode(b"caf\xe9")]
+    fill(members[0])
+    succeeds("init", "--", spec, *members)
+
+    assert [files_in(member) for member in members] == [FILES] * len(members)
+
+
+def test_a_symlinked_member_is_resolved():
+    fill("real")
+    os.symlink("real", "link")
+    succeeds("init", "m.vol", "link", "b")
+    os.unlink("link")
+
+    succeeds("status", "--check", "m.vol")
+    assert files_in("b") == FILES
+
+
+def test_a_spec_moves_with_the_members_below_it():
+    fill("old/a")
+    succeeds("init", "old/m.vol", "old/a", "old/b")
+    os.rename("old", "new")
+
+    assert succeeds("cat", "new/m.vol:/letter") == "dear"
+
+
+def test_several_members_with_files_are_merged_only_on_request():
+    fill("a", {"both": "one", "only-a": "a"})
+    fill("b", {"both": "two", "only-b": "b"})
+    for member in "ab":
+        os.utime(f"{member}/both", (1000, 1000))
+    assert "--merge" in refused("m.vol", "a", "b")
+
+    done = command("init", "--merge", "m.vol", "a", "b")
+    assert (done.returncode, "conflict     /both" in done.stdout) == (1, True)
+    assert files_in("a") == {"both": "one", "only-a": "a", "only-b": "b"}
+    assert files_in("b") == {"both": "two", "only-a": "a", "only-b": "b"}
+    succeeds("heal", "--resolve", "source=a", "m.vol")
+    succeeds("init", "--resume", "m.vol")
+
+
+def test_a_pool_adopts_the_files_of_all_members():
+    fill("a")
+    fill("b", {"letter": "other"})
+    assert "letter.from-b" in succeeds("init", "--pool", "p.vol", "a", "b", "c")
+
+    succeeds("cp", "-r", "p.vol:", "out")
+    assert files_in("out") == {**FILES, "letter.from-b": "other"}
+    bricks = volgraph.link(volgraph.load("p.vol")).find(Posix)
+    assert [brick.health_check_interval for brick in bricks] == [0] * 4
+    succeeds("status", "--check", "p.vol")
+
+
+def test_a_local_tree():
+    fill("d")
+    succeeds("init", "--tree", "t.vol", *"abcde")
+
+    top = volgraph.link(volgraph.load("t.vol")).top
+    assert [[leaf.name for leaf in pair.children] for pair in top.children] == [["a", "b"], ["c", "d", "e"]]
+    assert [files_in(member) for member in "abcde"] == [FILES] * 5
+    succeeds("status", "--check", "t.vol")
+
+
+def test_a_dry_run_prints_the_spec_and_changes_nothing():
+    fill("a")
+    before = snapshot()
+    printed = succeeds("init", "--dry-run", "--mount", "mnt", "m.vol", "a", "b")
+
+    assert snapshot() == before
+    succeeds("init", "m.vol", "a", "b")
+    assert Path("m.vol").read_text() == printed
+
+
+KILLED = """
+import os, signal, sys
+from volgraph.cli.heal_output import ProgressLine
+from volgraph.command import main
+
+def healed(self, count):
+    if any(name != ".glusterfs" for name in os.listdir("b")):
+        ProgressLine.healed = lambda self, count: None
+        os.kill(os.getpid(), signal.{signal})
+
+ProgressLine.healed = healed
+sys.exit(main(["init", "m.vol", "a", "b"]))
+"""
+
+
+@pytest.mark.parametrize("signal", ["SIGKILL", "SIGINT"])
+def test_an_interrupted_copy_never_serves_alone_and_resumes(signal):
+    files = {f"{'d/' * depth}f": "text" for depth in range(20)}
+    fill("a", files)
+    done = subprocess.run(
+        [VOLGRAPH[0], "-c", KILLED.format(signal=signal)],
+        env=shell_environment(),
+        capture_output=True,
+        text=True,
+        timeout=HANG_SECONDS,
+    )
+    assert done.returncode != 0
+    assert files_in("b") != files
+    assert signal == "SIGKILL" or "volgraph init --resume m.vol" in done.stderr
+
+    assert command("status", "--check", "m.vol").returncode == 1
+    os.rename("a", "unplugged")
+    assert command("ls", "m.vol").returncode == 1
+    os.rename("unplugged", "a")
+    succeeds("init", "--resume", "m.vol")
+    assert files_in("a") == files_in("b") == files
+    succeeds("status", "--check", "m.vol")
+
+
+def test_resuming_a_volume_in_use_brings_no_deleted_file_back():
+    fill("a", {"f": "text"})
+    succeeds("init", "m.vol", "a", "b")
+    os.rename("a", "unplugged")
+    succeeds("rm", "m.vol:/f")
+    assert command("init", "--resume", "m.vol").returncode == 1
+    os.rename("unplugged", "a")
+    succeeds("init", "--resume", "m.vol")
+
+    assert files_in("a") == files_in("b") == {}
+
+
+# --- refusals ---------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        "taken.vol a b",
+        "dangling a b",
+        "m.vol a a/trip",
+        "m.vol a/new a",
+        "m.vol a link",
+        "m.vol b link/trip a",
+        "m.vol / b",
+        "m.vol a dangling",
+        "m.vol a taken.vol",
+        "m.vol a unmounted/photos",
+        "a/m.vol a b",
+        "link/m.vol a b",
+        "missing/m.vol a b",
+        "m.vol a b --mount a",
+        "m.vol a b --mount link/mnt",
+        "m.vol a b --mount b/mnt",
+        "m.vol a b --mount full",
+        "m.vol a b --mount missing/mnt",
+        "unmounted/m.vol a b --mount unmounted",
+        "m.vol a 127.0.0.1:$PWD/a/trip",
+        "m.vol a 127.0.0.1:$PWD/full",
+        "--pool full.vol a b",
+    ],
+)
+def test_refusals_change_nothing(words):
+    fill("a")
+    fill("full")
+    fill("full.namespace")
+    Path("taken.vol").write_text("mine")
+    Path("unmounted").mkdir()
+    os.symlink("a", "link")
+    os.symlink("nowhere", "dangling")
+
+    refused(*[word.replace("$PWD", os.getcwd()) for word in words.split()])
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        ("m.vol", "a"),
+        (".", "a", "b"),
+        ("--tree", "m.vol", "a", "b", "c"),
+        ("m.vol", "a", ""),
+        ("m.vol", "a", "line\nbreak"),
+        ("m.vol", "a", "localhost:relative"),
+        ("m.vol", "a", "anna@localhost:/b"),
+        ("m.vol", "a", "localhost:70000:/b"),
+        ("m.vol", "localhost:24100:/a", "127.0.0.1:24100:/b"),
+        ("--resume", "m.vol", "a", "b"),
+    ],
+)
+def test_invalid_command_lines(words):
+    refused(*words, status=2)
+
+
+@pytest.mark.parametrize("member", ["disk/deep/a", "disk/deep/a/trip", "disk"])
+def test_a_brick_of_another_volume_is_refused(member):
+    fill("disk/deep/a")
+    succeeds("init", "old.vol", "disk/deep/a", "b")
+
+    for options in ((), ("--merge",), ("--pool",)):
+        assert "another volume" in refused(*options, "new.vol", member, "c")
+
+
+def test_an_unreadable_directory_is_refused_by_name(monkeypatch):
+    def scandir(path, real=os.scandir):
+        if str(path).endswith("/a/trip"):
+            raise PermissionError(errno.EACCES, "denied", path)
+        return real(path)
+
+    fill("a")
+    monkeypatch.setattr(os, "scandir", scandir)
+    assert "a/trip" in refused("m.vol", "a", "b")
+
+
+def as_fuse(monkeypatch):
+    monkeypatch.setattr(Disk, "mounts", lambda self: b"1 0 8:1 / / rw - fuseblk /dev/sda1 rw\n")
+
+
+def test_init_and_check_refuse_a_file_system_without_symlinks(monkeypatch):
+    def symlink(*args, **kwargs):
+        raise OSError(errno.ENOSYS, "not implemented")
+
+    fill("a")
+    Path("m.vol").write_text("volume usb type storage/posix option directory new end-volume\n")
+    as_fuse(monkeypatch)
+    monkeypatch.setattr(Disk, "symlink", symlink)
+
+    assert "(fuseblk)" in refused("new.vol", "a", "b")
+    done = command("check", "m.vol")
+    assert (done.returncode, done.stdout) == (1, "")
+    assert done.stderr.startswith("m.vol:1:48: ")
+    assert "(fuseblk)" in done.stderr
+
+
+def test_check_leaves_no_trace_of_its_probe(monkeypatch):
+    Path("a").mkdir()
+    os.utime("a", (1000, 1000))
+    Path("m.vol").write_text("volume usb type storage/posix option directory a end-volume\n")
+    as_fuse(monkeypatch)
+
+    succeeds("check", "m.vol")
+    assert (os.listdir("a"), os.stat("a").st_mtime) == ([], 1000)
+
+
+# --- remote members ---------------------------------------------------------------------------------------------------
+
+
+def remote(*directories):
+    """Return members on free loopback ports."""
+    with ExitStack() as stack:
+        ports = [stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in directories]
+    return [f"127.0.0.1:{port}:{os.path.abspath(each)}" for port, each in zip(ports, directories, strict=True)]
+
+
+@pytest.fixture
+def follow_steps():
+    """A function that starts the servers as the output of init says, and runs its last command."""
+    servers = []
+
+    def follow(output):
+        *starts, finish = [line.strip() for line in output.splitlines() if line.startswith("    ")]
+        for line in starts:
+            script = line.replace("&& volgraph serve", "&& exec volgraph serve")
+            server = subprocess.Popen(script, shell=True, env=shell_environment(), stdout=subprocess.PIPE, text=True)
+            servers.append(server)
+            assert any(each.startswith("serving ") for each in server.stdout)
+        return command(*shlex.split(finish)[1:])
+
+    yield follow
+    for server in reversed(servers):
+        with server:
+            server.terminate()
+
+
+def test_the_printed_commands_finish_a_mirror_with_a_server(follow_steps):
+    fill("it's $here")
+    output = succeeds("init", "my photos.vol", "it's $here", *remote("far #1"))
+    assert {stat.S_IMODE(path.stat().st_mode) for path in Path().glob("*.vol")} == {0o600}
+    assert volgraph.link(volgraph.load("my photos.vol")).top.children[1].password not in output
+
+    done = follow_steps(output)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert files_in("far #1") == FILES
+    succeeds("status", "--check", "my photos.vol")
+
+
+def test_the_printed_commands_finish_a_pool_with_a_server(follow_steps):
+    fill("far")
+    assert follow_steps(succeeds("init", "--pool", "p.vol", "near", *remote("far"))).returncode == 0
+
+    assert succeeds("cat", "p.vol:/trip/beach.jpg") == "sand"
+
+
+def test_the_printed_commands_finish_a_tree(follow_steps):
+    fill("d")
+    done = follow_steps(succeeds("init", "--tree", "t.vol", *remote(*"abcd")))
+
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert [files_in(member) for member in "abcd"] == [FILES] * 4
+    assert [child.name for child in volgraph.link(volgraph.load("t.vol")).top.children] == ["pair1", "pair2"]
+    succeeds("status", "--check", "t.vol")
+
+
+@pytest.mark.parametrize("shape", ["mirror", "tree"])
+def test_files_on_a_server_are_merged_only_on_request(follow_steps, shape):
+    fill("a")
+    others = ["--tree", "m.vol", "a", "c", *remote("b", "d")] if shape == "tree" else ["m.vol", "a", *remote("b")]
+    output = succeeds("init", *others)
+    fill("b", {"deleted long ago": "old"})  # init cannot see the files of a real server
+
+    done = follow_steps(output)
+    assert (done.returncode, "--merge" in done.stderr) == (1, True)
+    assert (sorted(os.listdir("a")), files_in("b")) == (["letter", "trip"], {"deleted long ago": "old"})
+    succeeds("init", "--resume", "--merge", "m.vol")
+    assert files_in("a") == files_in("b") == {**FILES, "deleted long ago": "old"}
+
+
+@pytest.mark.parametrize("options", [["--merge"], ["--pool"]])
+def test_a_server_with_a_brick_of_another_volume_is_refused(follow_steps, options):
+    fill("a")
+    output = succeeds("init", *options, "m.vol", "a", *remote("b"))
+    fill("b", {"theirs": "text"})
+    succeeds("init", "other.vol", "b", "c")
+
+    done = follow_steps(output)
+    assert (done.returncode, "belongs to" in done.stderr) == (1, True)
+    assert (files_in("a"), files_in("b")) == (FILES, {"theirs": "text"})
+
+
+# --- names and addresses ----------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("members", "names"),
+    [
+        ("/mnt/a/photos /mnt/b/photos", "a b"),
+        ("/srv/photos nas.invalid:/srv/photos", "photos nas"),
+        ("nas.invalid:/one nas.invalid:/two", "one two"),
+        ("/mirror /dirty", "disk1 disk2"),
+        ("/фото /b", "disk1 disk2"),
+    ],
+)
+def test_names(members, names):
+    assert [each.name for each in with_names([*map(parse_member, members.split())])] == names.split()
+
+
+def test_members_on_one_host_get_different_ports():
+    members = map(parse_member, ["localhost:/a", "127.0.0.1:24007:/b", "[::1]:/c", "/d"])
+    assert [each.port for each in with_ports([*members])] == [24008, 24007, 24007, 0]
+    with pytest.raises(UsageError):
+        parse_member("localhost://a")
+
+
+def test_each_server_has_its_own_password_and_listens_on_loopback_if_that_is_its_address():
+    specs = Specs("m.vol")
+    specs.mirror([Member("/a", "localhost", 24007, "a"), Member("/b", "nas.invalid", 24007, "b")])
+
+    servers = [volgraph.link(volgraph.parse(file.text())).top for file in specs.servers]
+    assert [server.bind_address for server in servers] == ["127.0.0.1", "0.0.0.0"]
+    assert len({server.auth_password["volgraph"] for server in servers}) == 2

@@ -1,0 +1,457 @@
+"""init: write the spec of a new volume, and bring the volume into use.
+
+The command has three steps, and changes nothing before the first has passed:
+
+1. Check the members that are on this machine.
+2. Create the missing directories, and write the specs.
+3. Check all members through the spec, copy or adopt their files, and mount the volume.
+
+`--resume` runs the last step alone. It is needed once the servers are running, and after an interruption.
+"""
+
+from __future__ import annotations
+
+import argparse
+import errno
+import os
+import subprocess
+import sys
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, suppress
+from typing import Any, NamedTuple
+
+import anyio
+import attrs
+
+from volgraph.graph import ROOT_GFID, ROOT_LOC, Call, Graph, Translator, children_first
+from volgraph.graph.admin import STATE_DIRECTORY, Checkable, LocalDisk, Membership, find_all, members_of, mirrors_in
+from volgraph.graph.helpers import NO_FILES, entries_of
+from volgraph.graph.runtime.syscalls import Disk
+from volgraph.graph.status import SPEC, Remedy, SpecWords, refusal
+from volgraph.graph.status.text import hints, lines
+from volgraph.translators.common.mountpoints import may_create, missing_by_fstab
+from volgraph.volspec import parse
+from volgraph.volspec.errors import printable
+from volgraph.volspec.reading import YAML_SUFFIXES
+
+from ..fuse.mountpoint import usable
+from ..opening import graph_of, started
+from ..text import quoted
+from ..vfs.bricks import bricks_of, overlaps
+from ..volume import Volume
+from .common import (
+    WAIT_SECONDS,
+    UsageError,
+    add_command,
+    at_work,
+    foreign_owner_hints,
+    linked,
+    report,
+    run,
+    seconds,
+)
+from .heal import SHOWN, opened_to_heal, progress_shown
+from .heal_output import found_lines, is_left, lines_of, obstacles
+from .init_specs import Member, SpecFile, Specs, parse_member, with_names, with_ports
+
+ABOUT = (
+    "The volume is a mirror by default: the files of one member are copied to the others. A missing directory is"
+    " created, and a spec is never overwritten. For each remote member, the command writes the spec of its server and"
+    " prints what to run there. It does not log in anywhere."
+)
+TREE_MEMBERS_MIN = 4
+
+
+def register(commands: Any) -> None:
+    parser = add_command(commands, "init", ABOUT)
+    parser.add_argument("spec", metavar="SPEC", help="the spec file to write, such as photos.vol")
+    parser.add_argument("members", nargs="*", metavar="MEMBER", help="a directory, or HOST[:PORT]:/DIR")
+    shape = parser.add_mutually_exclusive_group()
+    shape.add_argument("--pool", action="store_true", help="make a pool, which stores each file on one member")
+    shape.add_argument(
+        "--tree",
+        action="store_true",
+        help="make a tiered tree: a mirror of pairs of consecutive members, in which the server of the first member of"
+        " each pair replicates to the second",
+    )
+    parser.add_argument("--trash", action="store_true", help="keep deleted files in a trash")
+    parser.add_argument(
+        "--offsite",
+        metavar="URL",
+        help="keep an asynchronous replica in a bucket, such as s3://BUCKET/PREFIX, or in an empty DIR or"
+        " HOST[:PORT]:/DIR",
+    )
+    parser.add_argument("--mount", metavar="DIR", help="mount the volume at DIR, in the background")
+    parser.add_argument(
+        "--merge",
+        action="store_true",
+        help="allow several members of a mirror to have files; different files of the same name become conflicts",
+    )
+    step = parser.add_mutually_exclusive_group()
+    step.add_argument("--dry-run", action="store_true", help="check the members and print the spec, without writing it")
+    step.add_argument(
+        "--resume",
+        action="store_true",
+        help="continue with a SPEC that init has written, once its servers are running or after an interruption",
+    )
+    parser.add_argument(
+        "--wait",
+        type=seconds,
+        default=WAIT_SECONDS,
+        metavar="SECONDS",
+        help=f"with --resume: how long to wait for each server (default {WAIT_SECONDS:g})",
+    )
+    parser.set_defaults(run=init, params=[], plugin=[], dialect="modern", top=None, patient=True)
+
+
+def init(args: argparse.Namespace) -> int:
+    if args.resume:
+        if args.members or args.pool or args.tree or args.trash or args.offsite is not None:
+            raise UsageError("init --resume takes the members and the layout from the spec", "give only SPEC")
+        _check_mount_point(args.mount, graph_of(args.spec, serve=False))
+    else:
+        specs, members = _plan(args)
+        if args.dry_run:
+            print(specs.main.text(), end="")
+            for server in specs.servers:  # on stderr, so that stdout is one valid spec
+                print(f"\n# {quoted(server.path)}\n{server.text()}", end="", file=sys.stderr)
+            return 0
+        _create([*specs.servers, specs.main], [member.directory for member in members if not member.host])
+        if specs.servers:
+            print(*_server_steps(args, specs), sep="\n")
+            return 0
+    if not run(_bring_into_use, args):
+        return 1
+    if args.mount is not None:
+        return _mount(args.spec, args.mount)
+    print(printable(f"{args.spec} is ready"))
+    return 0
+
+
+def _resume(args: argparse.Namespace, purpose: str, merge: bool = False) -> Remedy:
+    options = [*["--merge"] * (merge or args.merge), *([] if args.mount is None else ["--mount", _operand(args.mount)])]
+    return Remedy(purpose, ("volgraph", "init", "--resume", *options, _operand(args.spec)))
+
+
+def _operand(path: str) -> str:
+    """Spell a path so that a command cannot take it for an option, nor scp for a host."""
+    return f"./{path}" if path.startswith("-") or ":" in path.partition("/")[0] else path
+
+
+# --- step 1: planning and checking ------------------------------------------------------------------------------------
+
+POOL_XATTRS = "trusted.volgraph.disk"
+CLUSTER_XATTRS = ("trusted.afr.", POOL_XATTRS)
+"""The prefixes of the xattrs that a mirror or a pool stores on the root of each member, from its first use on."""
+
+
+def _plan(args: argparse.Namespace) -> tuple[Specs, list[Member]]:
+    """Return the specs and every directory that they use. Raise an error if the volume must not be created."""
+    _check_arguments(args)
+    members, target = with_names([parse_member(text) for text in args.members]), args.offsite
+    if target is not None and "://" not in target:
+        *members, target = with_ports([*members, attrs.evolve(parse_member(target), name="remote")])
+    else:
+        members = with_ports(members)
+    specs = Specs(args.spec)
+    top = (specs.pool if args.pool else specs.tree if args.tree else specs.mirror)(members)
+    if target is not None:
+        top = specs.offsite(top, target)
+    if args.trash:
+        specs.trash(top)
+
+    must_be_empty = [*[specs.namespace] * args.pool, *([target] if isinstance(target, Member) else [])]
+    everything = [*members, *must_be_empty]
+    for file in (specs.main, *specs.servers):
+        _check_new_file(file.path)
+    _check_nesting(everything, args.spec, args.mount)
+    for member in (each for each in everything if each.is_here):
+        _check_directory(member, os.path.dirname(os.path.realpath(args.spec)), args.pool)
+    for member in must_be_empty:
+        if member.is_here and _has_files(member.directory):
+            raise refusal(errno.ENOTEMPTY, f"{member} is not empty", Remedy("move its files away"))
+    if not args.pool and not args.merge:
+        filled = [str(member) for member in members if member.is_here and _has_files(member.directory)]
+        _refuse_merge(filled, Remedy("to combine them, add --merge"))
+
+    for file in specs.servers:
+        _check_bricks(_link(file), [member for member in everything if member.is_here])
+    graph = _link(specs.main)
+    _check_bricks(graph, everything)
+    _check_mount_point(args.mount, graph)
+    return specs, everything
+
+
+def _check_arguments(args: argparse.Namespace) -> None:
+    for text in (args.spec, *args.members, args.offsite or ""):
+        if "\n" in text or "\r" in text:
+            raise UsageError(f"{quoted(text)}: a spec cannot contain a line break")
+    if os.path.isdir(args.spec) or not os.path.basename(args.spec):
+        raise UsageError("init: the spec comes first", "write: volgraph init NAME.vol MEMBER...")
+    needed = TREE_MEMBERS_MIN if args.tree else 1 if args.pool or args.trash or args.offsite else 2
+    if len(args.members) < needed:
+        shape = "tree" if args.tree else "pool" if args.pool else "mirror"
+        raise UsageError(f"a {shape} needs at least {needed} member{'s' * (needed > 1)}")
+    for text in args.members:
+        if os.path.islink(text.rstrip("/")) and not os.path.exists(text):
+            raise refusal(errno.ENOENT, f"{text} is a dangling symlink", Remedy("mount its disk, or create its target"))
+
+
+def _check_new_file(path: str) -> None:
+    if os.path.lexists(path):
+        raise refusal(
+            errno.EEXIST,
+            f"{path} exists, and is never overwritten",
+            Remedy("choose another name"),
+            Remedy("to continue an unfinished init", ("volgraph", "init", "--resume", _operand(path))),
+        )
+    if not os.path.isdir(parent := os.path.dirname(path) or "."):
+        raise refusal(errno.ENOENT, f"{parent} is not a directory", Remedy("", ("mkdir", "-p", _operand(parent))))
+
+
+def _check_nesting(members: Sequence[Member], spec: str, mount: str | None) -> None:
+    """Raise EINVAL if two of the members, the spec and the mount point are the same place, or one is inside another."""
+    here = {f"member {member}": member.directory for member in members if member.is_here}
+    here |= {f"the spec {spec}": spec} | ({} if mount is None else {f"the mount point {mount}": mount})
+    found = list(overlaps(here))
+    for index, one in enumerate(members):
+        for other in (each for each in members[:index] if each.host == one.host):
+            inner, outer = sorted((one, other), key=lambda each: len(each.directory), reverse=True)
+            if os.path.commonpath([inner.directory, outer.directory]) == outer.directory:
+                found.append((f"member {inner}", "is" if inner.directory == outer.directory else "", f"member {outer}"))
+    for inner_name, relation, outer_name in found:
+        fact = f"{inner_name} is {'the same directory as' if relation == 'is' else 'inside'} {outer_name}"
+        raise refusal(errno.EINVAL, fact, Remedy("keep the members, the spec and the mount point outside each other"))
+
+
+def _check_directory(member: Member, beside: str, in_pool: bool) -> None:
+    """Raise an error unless a directory of this machine can become a new brick. The spec is in `beside`."""
+    directory, parent = os.path.realpath(member.directory), os.path.dirname(os.path.realpath(member.directory))
+    if point := missing_by_fstab(Disk(), directory):
+        raise refusal(errno.ENODEV, f"{point} is not mounted", Remedy("", ("mount", point)))
+    exists = os.path.lexists(directory)
+    if exists and not os.path.isdir(directory):
+        raise OSError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), directory)
+    if not exists and parent != beside and not may_create(Disk(), directory):
+        create = Remedy("if its disk is mounted", ("mkdir", "-p", directory))
+        raise refusal(errno.ENOENT, f"{directory} does not exist, and its disk may not be mounted", create)
+    if not os.access(place := directory if exists else parent, os.R_OK | os.W_OK | os.X_OK):
+        raise refusal(errno.EACCES, f"{place} is not writable")
+    errors = list[OSError]()
+    with at_work(f"checking {directory}"):
+        brick = next(_bricks_around(directory, errors.append), "")
+    if brick:
+        relation = "is" if brick == directory else "contains" if len(brick) > len(directory) else "is inside"
+        state = os.path.join(brick, STATE_DIRECTORY)
+        raise refusal(
+            errno.EEXIST,
+            f"{directory} {relation} a brick of another volume{f', {brick}' * (brick != directory)}",
+            Remedy("to add a member to that volume, edit its spec"),
+            *[Remedy("only if that volume is no longer used", ("rm", "-r", state))] * os.path.lexists(state),
+            *[Remedy("move its files to a new directory, and use that")] * (not os.path.lexists(state)),
+        )
+    for error in errors:
+        is_skipped = in_pool and error.filename == os.path.join(directory, "lost+found")
+        if isinstance(error, PermissionError) and not is_skipped:
+            remedy = Remedy(f"make it readable, or use a subdirectory of {directory} as the member")
+            raise refusal(errno.EACCES, f"{error.filename} is not readable", remedy)
+
+
+def _bricks_around(directory: str, on_error: Callable[[OSError], object]) -> Iterator[str]:
+    """Yield the bricks at, above and below a directory. A pool's xattrs count even without the brick's own files."""
+    above = directory
+    while True:
+        if os.path.lexists(os.path.join(above, STATE_DIRECTORY)):
+            yield above
+        if above == "/":
+            break
+        above = os.path.dirname(above)
+    with suppress(OSError):
+        yield from (directory for key in os.listxattr(directory) if key.startswith(POOL_XATTRS))
+    yield from (path for path, names, _ in os.walk(directory, onerror=on_error) if STATE_DIRECTORY in names)
+
+
+def _has_files(directory: str) -> bool:
+    return os.path.isdir(directory) and not NO_FILES.issuperset(os.listdir(os.fsencode(directory)))
+
+
+def _refuse_merge(filled: Sequence[str], merge: Remedy) -> None:
+    """Raise ENOTEMPTY if several replicas have files. If one is an old backup, a merge brings deleted files back."""
+    if len(filled) > 1:
+        raise refusal(
+            errno.ENOTEMPTY,
+            f"several members have files: {', '.join(filled)}",
+            Remedy("to mirror one of them, use empty directories for the others"),
+            merge,
+        )
+
+
+def _link(file: SpecFile) -> Graph:
+    """Return the graph of a spec that is not written yet. Raise `SpecError` if, for example, its URL is invalid."""
+    spec = parse(file.text(), file.path, format="yaml" if file.path.lower().endswith(YAML_SUFFIXES) else "vol")
+    spec.folder = os.path.realpath(os.path.dirname(file.path))
+    return graph_of(spec, serve=False)
+
+
+def _check_bricks(graph: Graph, members: Sequence[Member]) -> None:
+    names = {member.name for member in members}
+    for node, disk in find_all(graph.nodes, LocalDisk).items():
+        if node.name in names:
+            disk.check_file_system()
+
+
+def _check_mount_point(directory: str | None, graph: Graph) -> None:
+    if directory is None:
+        return
+    try:
+        usable(graph, directory)
+    except FileNotFoundError:
+        if os.path.lexists(directory) or not os.access(os.path.dirname(os.path.abspath(directory)), os.W_OK):
+            raise
+
+
+# --- step 2: writing --------------------------------------------------------------------------------------------------
+
+
+def _create(files: Sequence[SpecFile], directories: Sequence[str]) -> None:
+    """Create the missing directories and the spec files: all of them, or none."""
+    with ExitStack() as undo:
+        for directory in directories:
+            if not os.path.isdir(directory):
+                os.mkdir(directory)
+                undo.callback(os.rmdir, directory)
+        for file in files:
+            fd = os.open(file.path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600 if file.has_password else 0o666)
+            undo.callback(os.unlink, file.path)
+            with open(fd, "wb") as stream:
+                stream.write(file.text().encode(errors="surrogateescape"))
+                stream.flush()
+                os.fsync(fd)
+        undo.pop_all()
+    for file in files:
+        print(printable(f"wrote {file.path}"), flush=True)
+
+
+def _server_steps(args: argparse.Namespace, specs: Specs) -> Iterator[str]:
+    """Yield the instructions that start the servers and finish the volume. Commands are indented."""
+
+    def command(*argv: Sequence[str]) -> str:
+        return "    " + " && ".join(" ".join(map(quoted, words)) for words in argv)
+
+    for file in specs.servers:
+        member, path = file.served, _operand(file.path)
+        assert member is not None
+        if not member.is_here:
+            yield f"\nCopy the spec of {member.name} to its server:"
+            yield command(("scp", "-p", path, f"{member.host}:"))
+            path = os.path.basename(path)
+        fill = [("volgraph", "init", "--resume", *["--merge"] * args.merge, path)] * file.has_mirror
+        yield f"\nRun this {'here' if member.is_here else f'on {member.host}'}, and leave it running:"
+        yield command(("mkdir", "-p", member.directory), *fill, ("volgraph", "serve", path))
+    yield "\nWhen the servers are running, finish here:"
+    yield command(_resume(args, "").argv)
+
+
+# --- step 3: the first use --------------------------------------------------------------------------------------------
+
+
+class Root(NamedTuple):
+    """What the root directory of a member shows before the volume is opened."""
+
+    has_files: bool
+    in_use: bool
+    """Whether a mirror or a pool has used the member."""
+
+
+async def _bring_into_use(args: argparse.Namespace) -> bool:
+    """Make every member's files part of the volume. Return whether nothing is left for the operator to do.
+
+    Only the cluster is opened, so that an off-site replica does not hold this up.
+    """
+    graph = await linked(args, args.spec)
+    cluster = next(reversed(find_all(graph.nodes, Membership)), None)
+    if cluster is None:
+        raise UsageError(f"{args.spec} has no mirror or pool")
+    nodes = children_first(cluster)
+    roots = {node.name: await _root_of(args, node.name, bricks_of(graph)) for node in nodes if not node.below}
+    used = [name for name, root in roots.items() if root.in_use]
+    if used and len(used) < len(roots) and any(node.remote for node in nodes):
+        fact = f"{', '.join(used)} already belongs to a volume that {', '.join(sorted(roots.keys() - used))} is not in"
+        raise refusal(errno.EEXIST, fact, Remedy("serve a directory that no other volume uses"), _resume(args, "then"))
+    filled = [name for name, root in roots.items() if root.has_files]
+    if not used and not args.merge and cluster in mirrors_in(nodes):
+        _refuse_merge(filled, _resume(args, "to combine them", merge=True))
+    async with opened_to_heal(_with_top(args, cluster.name), args.spec) as volume:
+        try:
+            return await _first_heal(args, volume, [] if used else _replicas_to_fill(nodes, filled))
+        except anyio.get_cancelled_exc_class():
+            report("interrupted: the volume is incomplete", [_resume(args, "to continue")])
+            raise
+
+
+def _with_top(args: argparse.Namespace, name: str) -> argparse.Namespace:
+    return argparse.Namespace(**{**vars(args), "top": name})
+
+
+async def _root_of(args: argparse.Namespace, name: str, directories: Mapping[str, str]) -> Root:
+    """Read the root of one member. A directory that is no brick yet does not become one."""
+    if name in directories and not os.path.lexists(os.path.join(directories[name], STATE_DIRECTORY)):
+        return Root(_has_files(directories[name]), False)
+    async with started(await linked(_with_top(args, name), args.spec), args.wait, brief=True) as graph:
+        names = {entry.name for entry in await entries_of(graph.top, Call(), ROOT_GFID)}
+        xattrs = (await graph.top.lookup(Call(xdata={"list-xattr": 1}), ROOT_LOC)).xdata or {}
+    return Root(bool(names - NO_FILES), any(key.startswith(CLUSTER_XATTRS) for key in xattrs))
+
+
+def _replicas_to_fill(nodes: Sequence[Translator], filled: Sequence[str]) -> list[str]:
+    """Return the empty children of each mirror, from the bottom up.
+
+    If all are empty, the first is the source of the others, since their roots may differ in owner or mode.
+    """
+    found = []
+    for mirror in mirrors_in(nodes):
+        empty = [each.name for each in mirror.children if not any(node.name in filled for node in children_first(each))]
+        found += empty[1:] if len(empty) == len(mirror.children) else empty
+    return found
+
+
+async def _first_heal(args: argparse.Namespace, volume: Volume, empty: Sequence[str]) -> bool:
+    """Fill the empty replicas, compare the others, and adopt the files of a pool. Return whether all went well.
+
+    Accepting a replica marks it as incomplete first, so that it never serves alone after an interruption.
+    """
+    nodes, words = volume.graph.nodes, SpecWords(args.spec)
+    is_pool = bool(find_all(nodes, Checkable))
+    if inactive := [each.name for node in nodes for each in members_of(node).values() if not each.active]:
+        status = Remedy("to see why", ("volgraph", "status", SPEC))
+        raise refusal(errno.ENOTCONN, f"the volume cannot use {', '.join(inactive)}", status)
+    with progress_shown(volume, f"{args.spec}: {'adopting' if is_pool else 'copying'} files") as line:
+        for name in empty:
+            await volume.admin.accept(name)
+        healed = await volume.heal(verify=not is_pool, progress=lambda step: line.healed(len(step.healed)))
+        found = await volume.admin.check(adopt=True) if is_pool else []
+    adopted = {each.path for each in found if each.kind == "adopted"}
+    copied = {item.gfid for item in healed.healed} - {ROOT_GFID}
+    if count := len(adopted or copied):
+        print(f"{'adopted' if is_pool else 'replicated'} {count:,} {'entry' if count == 1 else 'entries'}")
+    notable = [each for each in found if each.kind != "empty" and (each.kind != "adopted" or each.note)]
+    output = list(found_lines(notable, words, limit=SHOWN))
+    if not healed.clean:
+        output += lines_of(healed, words, healed=False, limit=SHOWN)
+        output += (*lines(*obstacles(healed, ()), spec=words), *foreign_owner_hints(volume.graph, healed))
+    is_done = healed.clean and not is_left(found)
+    for text in (*output, *([] if is_done else hints([_resume(args, "when that is resolved")]))):
+        print(text)
+    return is_done
+
+
+def _mount(spec: str, directory: str) -> int:
+    """Mount in a process of its own, which is then the same as one that the operator starts later."""
+    with suppress(FileExistsError):
+        os.mkdir(directory)
+    words = ("volgraph", "mount", "--background", _operand(spec), _operand(directory))
+    sys.stdout.flush()
+    if subprocess.run([sys.executable, "-P", "-m", *words], check=False).returncode:
+        report(f"{spec} is ready, but is not mounted", [Remedy("to try again", words)])
+        return 1
+    return 0

@@ -1,0 +1,229 @@
+"""The specs that `init` writes: one for the volume, and one for the server of each remote member."""
+
+from __future__ import annotations
+
+import ipaddress
+import os
+import re
+import secrets
+from collections.abc import Iterator, Mapping, Sequence
+
+import attrs
+
+from volgraph.graph._attrs import define, field, frozen
+from volgraph.volspec import parse
+from volgraph.volspec.printer import quote
+from volgraph.volspec.reading import YAML_SUFFIXES
+
+from ..opening import PORT
+from .common import UsageError
+
+# --- members ----------------------------------------------------------------------------------------------------------
+
+REMOTE = re.compile(r"(\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9][A-Za-z0-9._-]*)(?::([0-9]{1,5}))?:(/(?!/).*)", re.DOTALL)
+RESERVED_NAME = re.compile(r"mirror|pool|pair\d+|namespace|server|trash|offsite|remote|dirty|above|")
+"""The names of the other nodes, and those that would collide with afr's own changelog keys."""
+NAME_CHARS_MAX = 32
+
+
+@frozen
+class Member:
+    """A directory of the new volume, on this machine or on a server."""
+
+    directory: str
+    """An absolute path. A local one has its symlinks resolved, so that changing a link cannot swap the brick."""
+    host: str = ""
+    port: int = 0
+    name: str = ""
+
+    def __str__(self) -> str:
+        return f"{self.host}:{self.directory}" if self.host else self.directory
+
+    @property
+    def ip(self) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
+        """The host's address, if it is known without a name lookup."""
+        try:
+            return ipaddress.ip_address("127.0.0.1" if self.host == "localhost" else self.host.strip("[]"))
+        except ValueError:
+            return None
+
+    @property
+    def is_here(self) -> bool:
+        """Whether the directory is on this machine, possibly behind a server on a loopback address."""
+        return not self.host or (self.ip is not None and self.ip.is_loopback)
+
+    @property
+    def bind_address(self) -> str:
+        """Any address, unless the host is loopback: the address that clients use may be that of a router."""
+        return str(self.ip) if self.is_here else "::" if ":" in self.host else "0.0.0.0"
+
+
+def parse_member(text: str) -> Member:
+    """Parse `DIR` or `HOST[:PORT]:/DIR`. As with scp, a colon before the first slash means a host."""
+    if text and ":" not in text.partition("/")[0]:
+        return Member(os.path.realpath(text))
+    found = REMOTE.fullmatch(text)
+    if found is None or not 0 < int(found[2] or PORT) < 65536:
+        raise UsageError(
+            f"'{text}' is not a member", "write DIR or HOST[:PORT]:/DIR; begin a DIR that contains a colon with ./"
+        )
+    return Member(os.path.normpath(found[3]), found[1].lower(), int(found[2] or 0))
+
+
+def with_names(members: Sequence[Member]) -> list[Member]:
+    """Name the members by their hosts or by the last path component in which all differ, or else by number."""
+
+    def candidates(member: Member) -> list[str]:
+        host = [member.host.partition(".")[0]] if member.host and member.ip is None else []
+        words = (*host, *reversed(member.directory.split("/")))
+        return [re.sub(r"[^A-Za-z0-9_]+", "-", word)[:NAME_CHARS_MAX].strip("-") for word in words]
+
+    def is_usable(names: Sequence[str]) -> bool:
+        return len(set(names)) == len(names) and not any(map(RESERVED_NAME.fullmatch, names))
+
+    numbered = tuple(f"disk{number}" for number in range(1, len(members) + 1))
+    names = next(filter(is_usable, zip(*map(candidates, members), strict=False)), numbered)
+    return [attrs.evolve(member, name=name) for member, name in zip(members, names, strict=True)]
+
+
+def with_ports(members: Sequence[Member]) -> list[Member]:
+    """Give each remote member without a port the first one, from the default upwards, that no other has on its host."""
+    taken = set[tuple[object, int]]()
+    for member in (each for each in members if each.port):
+        if (member.ip or member.host, member.port) in taken:
+            raise UsageError(f"two members are at {member.host}:{member.port}", "give each its own port")
+        taken.add((member.ip or member.host, member.port))
+    found = []
+    for member in members:
+        port = member.port
+        if member.host and not port:
+            port = next(each for each in range(PORT, 65536) if (member.ip or member.host, each) not in taken)
+            taken.add((member.ip or member.host, port))
+        found.append(attrs.evolve(member, port=port))
+    return found
+
+
+# --- specs ------------------------------------------------------------------------------------------------------------
+
+USER = "volgraph"
+PASSWORD_BYTES = 16
+PRIVATE = "It contains a password, so keep it private. The connection is not encrypted unless you add TLS."
+
+
+@define(eq=False)
+class SpecFile:
+    """A spec that is being composed, children first."""
+
+    path: str
+    about: str
+    served: Member | None = None
+    """For a server's spec, the member on whose machine it runs."""
+    has_mirror: bool = False
+    has_password: bool = False
+    _volumes: list[tuple[str, str]] = field(factory=list)
+    """The comment and the text of each volume."""
+
+    def add(self, comment: str, name: str, type: str, options: Mapping[str, str], *children: str) -> str:
+        """Append a volume, and return its name."""
+        lines = [f"volume {quote(name)}", f"  type {type}"]
+        lines += [f"  option {key} {quote(value)}" for key, value in options.items()]
+        lines += [f"  subvolumes {' '.join(map(quote, children))}"] if children else []
+        self._volumes.append((comment, "\n".join([*lines, "end-volume\n"])))
+        return name
+
+    def text(self) -> str:
+        """Format the spec as a volfile, or as YAML if its path says so."""
+        header = f"# {self.about}\n" + f"# {PRIVATE}\n" * self.has_password
+        if self.path.lower().endswith(YAML_SUFFIXES):
+            return header + parse("".join(text for _, text in self._volumes)).to_yaml()
+        return header + "".join(f"\n# {comment}\n{text}" if comment else f"\n{text}" for comment, text in self._volumes)
+
+
+class Specs:
+    """Composes the specs of a new volume. Each method adds nodes to `main`, and returns the name of their top."""
+
+    def __init__(self, path: str) -> None:
+        self.main = SpecFile(path, "Written by `volgraph init`. Do not rename the volumes: the bricks record names.")
+        self.servers: list[SpecFile] = []
+        """In the order in which to start them."""
+        self._directory = os.path.realpath(os.path.dirname(path))
+        self._stem = re.sub(r"[^\w.-]+", "-", os.path.splitext(os.path.basename(path))[0]).strip("-.") or "volume"
+
+    @property
+    def namespace(self) -> Member:
+        """The namespace of a pool. It is not on one of the disks, so that listing a directory wakes none of them."""
+        return Member(os.path.join(self._directory, f"{self._stem}.namespace"), name="namespace")
+
+    def mirror(self, members: Sequence[Member]) -> str:
+        return self._top_mirror([self._attach(self.main, member) for member in members])
+
+    def pool(self, members: Sequence[Member]) -> str:
+        idle = {"health-check-interval": "0"}
+        disks = [self._attach(self.main, member, idle) for member in members]
+        comment = "The directory tree of the pool. If it is lost, `volgraph heal --adopt` rebuilds it."
+        namespace = self._brick(self.main, self.namespace, idle, comment)
+        comment = "Each file is on one disk. With health-check-interval 0, idle disks can spin down."
+        return self.main.add(comment, "pool", "cluster/unify", {"namespace": namespace}, *disks)
+
+    def tree(self, members: Sequence[Member]) -> str:
+        return self._top_mirror([self._pair(f"pair{n}", pair) for n, pair in enumerate(_pairs(members), 1)])
+
+    def offsite(self, child: str, target: Member | str) -> str:
+        options = {"url": target} if isinstance(target, str) else {"target": self._attach(self.main, target)}
+        comment = "Copies changes off site in the background. To encrypt them, see `volgraph explain follow`."
+        return self.main.add(comment, "offsite", "features/follow", options, child)
+
+    def trash(self, child: str) -> str:
+        return self.main.add("Keeps deleted files; see `volgraph trash --help`.", "trash", "features/trash", {}, child)
+
+    def _top_mirror(self, children: Sequence[str]) -> str:
+        comment = "Every file is on every replica. Change files through the volume, never in the directories above."
+        return self.main.add(comment, "mirror", "cluster/afr", {}, *children)
+
+    def _pair(self, name: str, members: Sequence[Member]) -> str:
+        """Add an inner mirror. It runs on the server of its first member if that can reach the others."""
+        first, *others = members
+        is_served = all(each.host for each in members) and (first.is_here or not any(each.is_here for each in others))
+        file = self._server_file(first) if is_served else self.main
+        replicas = [self._brick(file, first, {}) if is_served else self._attach(file, first)]
+        replicas += [self._attach(file, member) for member in others]
+        comment = "One replica of the top mirror. It stops without a quorum, so it cannot split."
+        file.add(comment, name, "cluster/afr", {"quorum-type": "auto"}, *replicas)
+        file.has_mirror = True
+        return self._export(file, first, name, self.main) if is_served else name
+
+    def _attach(self, file: SpecFile, member: Member, options: Mapping[str, str] | None = None) -> str:
+        """Add a member to a spec: its brick, or a client of its server."""
+        if not member.host:
+            return self._brick(file, member, options or {})
+        server = self._server_file(member)
+        return self._export(server, member, self._brick(server, member, options or {}), file)
+
+    def _brick(self, file: SpecFile, member: Member, options: Mapping[str, str], comment: str = "") -> str:
+        """A directory below that of the spec gets a relative path, so that the two can move together."""
+        directory = member.directory
+        if not member.host and os.path.commonpath([directory, self._directory]) == self._directory:
+            directory = re.sub(r"^~", "./~", os.path.relpath(directory, self._directory))
+        return file.add(comment, member.name, "storage/posix", {"directory": directory, **options})
+
+    def _server_file(self, member: Member) -> SpecFile:
+        path = os.path.join(os.path.dirname(self.main.path), f"{self._stem}.{member.name}.vol")
+        return SpecFile(path, f"Written by `volgraph init`. Run it on {member.host} with `volgraph serve`.", member)
+
+    def _export(self, server: SpecFile, at: Member, name: str, client: SpecFile) -> str:
+        """Serve the volume `name` of one spec to another, with a password of its own."""
+        password = secrets.token_hex(PASSWORD_BYTES)
+        listen = {"bind-address": at.bind_address, "listen-port": str(at.port)}
+        login = {f"auth.login.{name}.allow": USER, f"auth.login.{USER}.password": password}
+        server.add("", "server", "protocol/server", listen | login, name)
+        self.servers.append(server)
+        server.has_password = client.has_password = True
+        address = {"remote-host": f"{at.host}:{at.port}", "remote-subvolume": name}
+        return client.add("", name, "protocol/client", address | {"username": USER, "password": password})
+
+
+def _pairs(members: Sequence[Member]) -> Iterator[Sequence[Member]]:
+    """Yield consecutive members in pairs. An odd one joins the last pair."""
+    last = len(members) // 2 * 2 - 2
+    yield from (members[start : start + 2] for start in range(0, last, 2))
+    yield members[last:]
