@@ -8,11 +8,11 @@ import inspect
 import re
 import textwrap
 from collections.abc import Iterator
-from importlib import import_module
 from pathlib import Path
 
 from volgraph.cli import COMMAND_ALIASES, COMMANDS
 from volgraph.cli import pages as translator_pages
+from volgraph.cli.completion import parsers
 from volgraph.cli.pages import GENERATED, cell
 from volgraph.graph import FOPS, FopKind, fops
 from volgraph.testing.conformance import catalog
@@ -51,6 +51,10 @@ EXIT_STATUS = """\
 """
 
 EXIT_CONDITIONS = {
+    "init": (
+        "the volume is ready, or waits for the servers whose commands were printed",
+        "it was refused, a file could not be copied or is in conflict, or the mount failed",
+    ),
     "check": ("every spec is valid, even with warnings", "one has an error or cannot be read"),
     "show": ("the graph or spec was printed", "the spec has an error or cannot be read"),
     "explain": ("the description was printed", None),
@@ -80,17 +84,11 @@ EXIT_CONDITIONS = {
     "balance": ("every selected file was moved", "one could not be"),
     "eject": ("the disk is released, or `--undo` succeeded", "the volume needs the disk or cannot release it"),
     "demo": ("all checks passed", "one failed, or the demo cannot run on this machine"),
+    "completion": ("the script was printed", None),
 }
 """When each command exits with 0, and when with 1."""
 
 SHARED_GROUP = "spec options"
-
-
-def parsers() -> dict[str, argparse.ArgumentParser]:
-    commands = argparse.ArgumentParser(prog="volgraph").add_subparsers()
-    for module in dict.fromkeys(command.module for command in COMMANDS.values()):
-        import_module(f"volgraph.cli.{module}").register(commands)
-    return {name: commands.choices[name] for name in COMMANDS}
 
 
 def arguments(parser: argparse.ArgumentParser, *, shared: bool) -> list[argparse.Action]:
@@ -136,7 +134,7 @@ def command_section(name: str, parser: argparse.ArgumentParser) -> Iterator[str]
 
 
 def commands_page() -> Iterator[str]:
-    commands = parsers()
+    commands = {name: parser for name, parser in parsers().items() if name in COMMANDS}
     yield COMMANDS_INTRODUCTION
     yield table(("Command", "Summary"), [(f"[`{name}`](#{name})", each.help) for name, each in COMMANDS.items()])
     yield EXIT_STATUS

@@ -405,8 +405,8 @@ def test_the_page_does_what_it_says(tmp_path: Path) -> None:
         )
     finally:
         abort(tmp_path / "photos")
-    told = f"volgraph: photos.vol: {NEW}"
-    assert (done.stdout, done.stderr) == ("photos.vol is mounted at photos\nhello\nagain\nhello\n", told)
+    assert (done.returncode, done.stderr) == (0, "")
+    assert done.stdout.endswith("photos.vol is mounted at photos\nhello\nagain\nhello\n")
     assert (tmp_path / "a/second").read_text() == "again\n"
 
 

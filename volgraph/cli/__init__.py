@@ -6,6 +6,7 @@ The other modules support the commands:
     parser       argument parsers with one-line errors
     common       the event loop, shared arguments, opening specs, output and hints
     heal_output  text, JSON and progress output of `heal`
+    init_specs   the specs that `init` writes
     new_program  templates for `new --program`
     pages        descriptions and reference pages of translator types
 """
@@ -20,6 +21,7 @@ class Command(NamedTuple):
 
 
 COMMANDS = {
+    "init": Command("init", "create a mirror, pool or tree from directories, and write its spec"),
     "check": Command("spec", "validate specs without opening their volumes"),
     "show": Command("spec", "draw the graph of a spec, or print it in another format"),
     "explain": Command("spec", "list the translator types, or describe one and its options"),
@@ -43,6 +45,7 @@ COMMANDS = {
     "balance": Command("rebalance", "move files of a cluster/unify from full disks to emptier ones"),
     "eject": Command("eject", "release one disk of a mirror or unify, so that it can be unplugged"),
     "demo": Command("demo", "demonstrate a mirror that loses a replica during a large copy, and heals"),
+    "completion": Command("completion", "print a completion script for bash or zsh"),
 }
 
 COMMAND_ALIASES = {"umount": "unmount"}

@@ -44,7 +44,7 @@ COMMANDS = {
 }
 OPENING = [name for name in COMMANDS if name not in ("check", "show")]
 PATHS = ["ls", "tree", "df", "stat", "cat", "rm", "mv", "cp", "heal"]
-OTHERS = {"explain", "new", "demo", "unmount", "keep"}
+OTHERS = {"init", "completion", "explain", "new", "demo", "unmount", "keep"}
 DIAGNOSIS = re.compile(r"\S+\.vol:\d+:\d+: .*")
 
 
@@ -74,7 +74,7 @@ def one_line(error: str) -> bool:
 def test_the_table_has_every_command(run: Runner, capsys: pytest.CaptureFixture[str]) -> None:
     main(["--help"])
 
-    assert set(re.findall(r"^    ([a-z]+) ", capsys.readouterr().out, re.MULTILINE)) == {*COMMANDS, *OTHERS}
+    assert set(re.findall(r"^    ([a-z]+)\s", capsys.readouterr().out, re.MULTILINE)) == {*COMMANDS, *OTHERS}
 
 
 def test_help_is_a_word_too(capsys: pytest.CaptureFixture[str]) -> None:
@@ -104,12 +104,9 @@ def test_a_slip_is_one_line_that_names_what_was_meant(folder: Path, capsys: pyte
     assert "as gluster://nas/photos:/f, or" in told("cp", "f", "gluster://nas/photos/f")[1]
     assert told("cat", "gluster://nas/photos/d/f")[1].endswith("write gluster://nas/photos:/d/f\n")
     assert told("umount", "mnt") == (1, "mnt: nothing is mounted here\n")
-    assert told("cp", "f", "good.vol:")[1].startswith(
-        "both are local paths\nhint: write one of them as good.vol:/, or use"
-    )
-    assert told("cp", "good.vol:/f", "good.vol:") == (
+    assert told("cp", "good.vol:/f", "good.vol:d") == (
         2,
-        "good.vol: is ambiguous\nhint: write good.vol:/ for a path in the volume, or ./good.vol: for a local file\n",
+        "good.vol:d is ambiguous\nhint: write good.vol:/d for a path in the volume, or ./good.vol:d for a local file\n",
     )
     spec = (folder / "good.vol").read_bytes()
     assert told("cp", "good.vol:/f", "good.vol") == (

@@ -16,13 +16,16 @@ import pytest
 import volgraph
 from benchmarks import tiers
 from tests.support.cases import soak
+from tests.support.commands import command as run_command
 from tests.support.commands import shell_environment
 from tests.support.docs import FENCE, code_blocks, shown
+from tests.support.gluster.mounts import need_fuse
 from tests.support.paths import ROOT
 
 BUILDING, FAILURES = (ROOT / "docs/guide/stacks.md").read_text().split("\n## Failures in a tree\n")
 LOCAL, TREE = BUILDING.split("\n## A tiered tree\n")
 IN_PYTHON, AS_SPECS = TREE.split("\n### As specs\n")
+QUICKSTART_SPEC = dict(code_blocks("docs/guide/quickstart.md"))[""]
 FOUR_LEAVES = ("east1", "east2", "west1", "west2")
 SIX_LEAVES = (*FOUR_LEAVES, "north1", "north2")
 
@@ -98,8 +101,14 @@ def reader(tmp_path: Path) -> Iterator[Reader]:
 
 
 def test_the_quickstart(reader: Reader) -> None:
-    reader.follow((ROOT / "docs/guide/quickstart.md").read_text())
+    need_fuse()
+    page = (ROOT / "docs/guide/quickstart.md").read_text()
+    try:
+        reader.follow(page)
+    finally:
+        run_command("unmount", "--force", str(reader.directory / "files"))
 
+    assert volgraph.parse(QUICKSTART_SPEC).to_vol() in volgraph.load(reader.directory / "mirror.vol").to_vol()
     assert reader.contents("three.txt", "left", "right") == {"one\n"}
 
 
@@ -112,7 +121,7 @@ def test_the_page_on_specs(reader: Reader) -> None:
 @pytest.mark.parametrize(("page", "written"), [("python", "names.csv"), ("fsspec", "tables/weather.parquet")])
 def test_the_programs_print_what_the_page_shows(reader: Reader, page: str, written: str) -> None:
     blocks = code_blocks(f"docs/guide/{page}.md")
-    reader.save("mirror.vol", code_blocks("docs/guide/quickstart.md")[0][1])
+    reader.save("mirror.vol", QUICKSTART_SPEC)
     reader.save("page.py", "\n".join(text for kind, text in blocks if kind == "python"))
 
     assert reader.run("mkdir left right && python page.py") == "".join(text for kind, text in blocks if kind == "text")
