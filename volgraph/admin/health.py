@@ -372,7 +372,8 @@ def _member(cluster: NodeStatus, child: NodeStatus, volume_is_up: bool) -> Itera
     if child.is_quarantined:
         yield _quarantined(cluster, child)
     elif not child.is_up and cluster.is_up and volume_is_up:
-        yield offline(cluster, child)
+        finding = offline(cluster, child)
+        yield attrs.evolve(finding, remedies=(*finding.remedies, *_replacement(child)))
     elif child.is_up and cluster.progress is None:
         yield from _stale(cluster, child)
     if child.may_be_newer and cluster.is_up and not any(map(child.has, STALE_READS)):  # from an older peer
@@ -380,6 +381,13 @@ def _member(cluster: NodeStatus, child: NodeStatus, volume_is_up: bool) -> Itera
         yield Problem(
             Code.MAY_BE_NEWER, child.name, f"reads may be stale if {child.name} was written on its own{since}"
         )
+
+
+def _replacement(child: NodeStatus) -> Iterator[Remedy]:
+    """Yield how to replace the disk of an offline child, if it may have failed."""
+    if any(cause.code in (Code.UNMOUNTED, Code.DISK_FAILED) for cause in _causes(child)):
+        steps = "mount an empty disk in its place; volgraph status then shows the next step"
+        yield Remedy(f"if the disk of {child.name} has failed, {steps}")
 
 
 def _quarantined(cluster: NodeStatus, child: NodeStatus) -> Problem:
@@ -401,9 +409,6 @@ def offline(cluster: NodeStatus, child: NodeStatus) -> Problem:
         remedies += (_run(f"when {name} is back", "heal"),)
     if cluster.is_mirror and Code.BLANK in codes:
         remedies += (_run(f"if {name} has a new disk, to fill it from the others", "heal", "--accept", name),)
-    elif codes & {Code.UNMOUNTED, Code.DISK_FAILED}:
-        replace = "mount an empty disk in its place; volgraph status then shows the next step"
-        remedies += (Remedy(f"if the disk of {name} has failed, {replace}"),)
     since = "" if child.away_since is None else f" since {moment(child.away_since)}"
     return Problem(Code.OFFLINE, name, f"{_title(cluster, child)} is offline{since}{_because(child)}", remedies)
 

@@ -271,6 +271,7 @@ def test_neither_disk_is_used_alone_once_it_is_seen_that_each_misses_changes(spe
         conflict and conflict(vol, b"tuesday")
 
     assert main(["status", "--check", spec]) == 1
+    main(["heal", "--info", spec])  # unlike status, any other command records what it has seen
     assert [is_used_alone(alone, disk, tmp_path) for disk in "ab"] == [False, False]
 
     assert main(["heal", spec]) == main(["status", "--check", spec]) == (conflict is not None)

@@ -361,6 +361,7 @@ def test_a_copy_of_a_directory_that_was_broken_off_is_finished_in_its_place(run:
 
 def test_the_only_copy_with_files_is_not_forgotten_by_mistake(run: Runner, tmp_path: Path) -> None:
     put(tmp_path, {"a/beach.jpg": "beach"})
+    assert run("df", "m.vol")[0] == 0  # initializes the mirror, without listing it
     assert "b is empty" in run("status", "m.vol")[1]
     (tmp_path / "a").rename(tmp_path / "away")
     status, out, error = run("heal", "--forget", "a", "m.vol")

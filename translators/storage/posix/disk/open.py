@@ -200,13 +200,7 @@ def _open(
         owner.shares = shares
         mode = _metadata_mode(disk, directory, root_fd, fd, metadata)
         _make_layout(disk, fd)
-        if splits_hard_links(disk, directory) and _has_lower_handles(disk, fd):
-            raise refusal(
-                errno.EROFS,
-                f"brick {directory} is in a lower layer of an overlay, where writes would be lost",
-                Remedy("copy it with cp -a to a directory outside the image, or mount the overlay with index=on"),
-                cause=LOWER_LAYER,
-            )
+        _check_layer(disk, directory, fd)
         store = _store(disk, directory, mode)
         undo.callback(store.close)
         index = DiskIndex(disk, fd, new_gfid)
@@ -247,6 +241,8 @@ def _open_dry(
         _check_writable(disk, root_fd, fd)
         if fd is None or not _is_initialized(disk, directory, root_fd, fd):
             return _open_blank(BlankDisk(disk), root_fd, new_gfid)
+        with suppress(FileNotFoundError):  # the layout is incomplete
+            _check_layer(disk, directory, fd, dry_run=True)
         brick = _open_read_only(ReadOnlyDisk(disk), directory, metadata, volume_id, new_gfid, claimed)
         brick.owner.reads = brick.owner.swept = True
         brick.owner.abandon()
@@ -429,24 +425,40 @@ def _no_symlinks(disk: Disk, directory: str) -> OSError:
     )
 
 
-def _has_lower_handles(disk: Disk, fd: int) -> bool:
+def _check_layer(disk: Disk, directory: str, fd: int, dry_run: bool = False) -> None:
+    """Raise EROFS if the brick has files in a lower layer of an overlay."""
+    if splits_hard_links(disk, directory) and _has_lower_handles(disk, fd, dry_run):
+        raise refusal(
+            errno.EROFS,
+            f"brick {directory} is in a lower layer of an overlay, where writes would be lost",
+            Remedy("copy it with cp -a to a directory outside the image, or mount the overlay with index=on"),
+            cause=LOWER_LAYER,
+        )
+
+
+def _has_lower_handles(disk: Disk, fd: int, dry_run: bool) -> bool:
     """Return whether a brick on an overlay has the handle of a file in a lower layer.
 
-    A write through such a handle copies up the handle alone, and the file's name keeps the old contents.
+    A write through such a handle copies up the handle alone, and the file's name keeps the old contents. The search
+    copies directories up, so a dry run finds such a handle only after a real start has.
     """
-    upper = NEW + b"/upper"
-    with suppress(FileExistsError):
-        disk.mkdir(upper, 0o700, dir_fd=fd)
-    try:
-        unmerged = _merge_signs(disk, fd, upper)
-    finally:
-        disk.rmdir(upper, dir_fd=fd)
+    if dry_run:
+        unmerged = _merge_signs(disk, fd, LANDFILL)  # a start that was refused has not copied it up
+    else:
+        upper = NEW + b"/upper"
+        with suppress(FileExistsError):
+            disk.mkdir(upper, 0o700, dir_fd=fd)
+        try:
+            unmerged = _merge_signs(disk, fd, upper)
+        finally:
+            disk.rmdir(upper, dir_fd=fd)
 
     def search(path: bytes, depth: int) -> bool:
         st = disk.stat(path, dir_fd=fd, follow_symlinks=False)
         if depth == 3:
             return not is_directory_handle(st)
-        disk.chmod(path, mode_bits.S_IMODE(st.st_mode), dir_fd=fd)  # copies it up: a lower directory is merged now
+        if not dry_run:
+            disk.chmod(path, mode_bits.S_IMODE(st.st_mode), dir_fd=fd)  # copies it up: a lower directory is merged now
         if _merge_signs(disk, fd, path) == unmerged:
             return False
         directory = disk.open(path, READ_DIRECTORY, dir_fd=fd)
