@@ -1,0 +1,288 @@
+"""`ChangeHook`: one method around every fop that removes a directory entry or changes the contents of a file."""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import AsyncIterator, Awaitable, Callable, Hashable
+from contextlib import asynccontextmanager, nullcontext
+from functools import partial
+from typing import Any, TypeAlias, TypeVar
+
+import attrs
+
+from volgraph.graph import (
+    NULL_GFID,
+    Acknowledged,
+    Buffer,
+    Call,
+    Changed,
+    Copied,
+    Fd,
+    Features,
+    Iatt,
+    Loc,
+    Made,
+    NewAttributes,
+    Removed,
+    Renamed,
+    ReplyFuture,
+    Written,
+)
+from volgraph.graph.features import InlineFile
+from volgraph.graph.xdata import PRE_IMAGE_KEY
+from volgraph.vfs.file import KEEP_SIZE
+
+from .paths import PathTracker
+
+R = TypeVar("R")
+
+
+@attrs.frozen
+class Change:
+    """What a fop is about to do to one object."""
+
+    fop: str
+    """The name of the fop, such as `unlink` or `writev`."""
+    call: Call
+    target: Loc | Fd
+    """The object, as the fop names it. For a rename it is the entry that is replaced."""
+    path: str | None
+    """Its last known path, or None. See `PathTracker.path_of`."""
+    old: Iatt | None
+    """Its attributes before the change. None for a new file, and for an object that cannot be examined."""
+    size: int | None
+    """Its size if the fop succeeds in full. None if the directory entry is removed or replaced."""
+    overwrites: bool = False
+    """Whether existing bytes are overwritten or cut off. An append overwrites none."""
+    source: str | None = None
+    """For a rename: the last known path of the object that takes this one's place."""
+
+    @property
+    def removes(self) -> bool:
+        """Whether the object loses its last name."""
+        return self.size is None and (self.old is None or self.old.is_dir or self.old.nlink <= 1)
+
+    @property
+    def growth(self) -> int:
+        """The number of bytes by which the total size of all regular files grows. Negative if it shrinks.
+
+        A file counts once, however many names it has, and not at all if it has none.
+        """
+        if self.old is None:
+            return self.size or 0
+        if not self.old.is_file or not self.old.nlink or (self.size is None and not self.removes):
+            return 0
+        return (self.size or 0) - self.old.size
+
+    @property
+    def from_mirror(self) -> bool:
+        """Whether a mirror above sends this removal to each of its replicas, and expects the object to be gone."""
+        return self.call.asked(PRE_IMAGE_KEY) is not None
+
+
+Effect: TypeAlias = Callable[[int], tuple[int | None, bool]]
+"""Maps the old size of an object to `Change.size` and `Change.overwrites`."""
+
+
+def _removal(old: int) -> tuple[None, bool]:
+    return None, False
+
+
+def _resize(size: int) -> Effect:
+    return lambda old: (size, size < old)
+
+
+def _write(offset: int, length: int, *, extends: bool = True, overwrites: bool = True) -> Effect:
+    return lambda old: (
+        max(old, offset + length) if extends and length > 0 else old,
+        overwrites and length > 0 and offset < old,
+    )
+
+
+def _append(length: int) -> Effect:
+    return lambda old: (old + length, False)
+
+
+@attrs.define(eq=False)
+class ChangeHook(PathTracker):
+    """A translator that sees, refuses or replaces every change of contents by overriding `around`.
+
+    The changes are `unlink`, `rmdir`, a `rename` that replaces an object, `open` and `create` with O_TRUNC, a `mknod`
+    with inline contents, `setattr` with a size, and every fop that writes, truncates or allocates. Each costs one
+    extra `stat` or `lookup`. The changes of one object pass through `around` one at a time.
+    """
+
+    _last_waiters: dict[Hashable, ReplyFuture[None]] = attrs.field(init=False, factory=dict, repr=False)
+    """For each key that is `locked`, the future that the last task in its queue resolves when it is done."""
+
+    async def around(self, change: Change, apply: Callable[[], Awaitable[R]]) -> R:
+        """Handle a change: `await apply()` sends the fop to the child, and its reply must be returned.
+
+        Raise an `OSError` to refuse the change.
+        """
+        return await apply()
+
+    def watches(self, fop: str, target: Loc | Fd) -> bool:
+        """Return False to send this fop directly to the child, without the `stat` and without `around`."""
+        return True
+
+    @asynccontextmanager
+    async def locked(self, key: Hashable) -> AsyncIterator[None]:
+        """Exclude the other tasks that lock an equal key on this node. The lock is fair and not reentrant.
+
+        `around` runs with the object's gfid locked, so use keys of another type, such as strings.
+        """
+        previous, done = self._last_waiters.get(key), ReplyFuture[None]()
+        self._last_waiters[key] = done
+
+        def unlock() -> None:
+            if self._last_waiters[key] is done:
+                del self._last_waiters[key]
+            done.resolve(None)
+
+        try:
+            if previous is not None:
+                await previous
+            yield
+        finally:
+            if previous is None:
+                unlock()
+            else:  # a cancelled waiter must not let its successor overtake the holder
+                previous.when_settled(unlock)
+
+    def features(self, inherited: Features) -> Features:
+        """Keep the fast paths: none of them changes contents without one of the fops below."""
+        return super().features(inherited)
+
+    # --- from a fop to a `Change` -------------------------------------------------------------------------------------
+
+    def _intercept(self, fop: str, target: Loc | Fd, effect: Effect, call: Call, *args: Any) -> Awaitable[Any]:
+        if not self.watches(fop, target):
+            answer: Awaitable[Any] = getattr(self.child, fop)(call, *args)
+            return answer
+        return self._examine_and_apply(fop, target, effect, call, args)
+
+    async def _examine_and_apply(
+        self, fop: str, target: Loc | Fd, effect: Effect, call: Call, args: tuple[Any, ...]
+    ) -> Any:
+        """Lock the entry and then its object, so that `Change.old` is still true when the fop is applied."""
+        apply = partial(getattr(self.child, fop), call, *args)
+        entry, gfid = _entry_of(fop, target), target.gfid
+        async with self.locked((entry.parent, entry.name)) if entry else nullcontext():
+            while True:
+                async with self.locked(gfid) if gfid != NULL_GFID else nullcontext():
+                    try:
+                        old = await self._attributes(call, entry or target)
+                    except FileNotFoundError:
+                        return await apply()
+                    if entry and old is not None and old.gfid != gfid:
+                        gfid = old.gfid
+                        continue
+                    if fop == "rename" and _is_at(args[0], target, old):  # onto itself
+                        return await apply()
+                    source = await self.path_of(args[0]) if fop == "rename" else None
+                    size, overwrites = effect(0 if old is None else old.size)
+                    change = Change(fop, call, target, await self.path_of(target), old, size, overwrites, source)
+                    return await self.around(change, apply)
+
+    async def _attributes(self, call: Call, target: Loc | Fd) -> Iatt | None:
+        """Return the attributes of an object. Raise ENOENT or ENOTCONN, and return None after any other error.
+
+        A damaged file cannot be examined, but can still be removed or replaced.
+        """
+        call = attrs.evolve(call, xdata=None, attributes=True)
+        try:
+            if isinstance(target, Fd):
+                return (await self.child.fstat(call, target)).iatt
+            if target.gfid == NULL_GFID:
+                return (await self.child.lookup(call, target)).iatt
+            return (await self.child.stat(call, target)).iatt
+        except OSError as error:
+            if error.errno in (errno.ENOENT, errno.ENOTCONN):
+                raise
+            return None
+
+    # --- directory entries --------------------------------------------------------------------------------------------
+
+    def unlink(self, call: Call, loc: Loc, xflags: int = 0) -> Awaitable[Removed]:
+        return self._intercept("unlink", loc, _removal, call, loc, xflags)
+
+    def rmdir(self, call: Call, loc: Loc, xflags: int = 0) -> Awaitable[Removed]:
+        return self._intercept("rmdir", loc, _removal, call, loc, xflags)
+
+    def rename(self, call: Call, old: Loc, new: Loc) -> Awaitable[Renamed]:
+        return self._intercept("rename", new, _removal, call, old, new)
+
+    def create(self, call: Call, loc: Loc, flags: int, mode: int, umask: int, fd: Fd) -> Awaitable[Made]:
+        if not flags & os.O_TRUNC or flags & os.O_EXCL:
+            return self.child.create(call, loc, flags, mode, umask, fd)
+        return self._intercept("create", loc, _resize(0), call, loc, flags, mode, umask, fd)
+
+    def mknod(self, call: Call, loc: Loc, mode: int, rdev: int, umask: int) -> Awaitable[Made]:
+        if self.watches("mknod", loc) and (file := InlineFile.of(call)) is not None:
+            return self._create_inline(call, loc, len(file.contents), mode, rdev, umask)
+        return self.child.mknod(call, loc, mode, rdev, umask)
+
+    async def _create_inline(self, call: Call, loc: Loc, size: int, mode: int, rdev: int, umask: int) -> Made:
+        change = Change("mknod", call, loc, await self.path_of(loc), None, size)
+        return await self.around(change, partial(self.child.mknod, call, loc, mode, rdev, umask))
+
+    # --- file data ----------------------------------------------------------------------------------------------------
+
+    def open(self, call: Call, loc: Loc, flags: int, fd: Fd) -> Awaitable[Acknowledged]:
+        if not flags & os.O_TRUNC:
+            return self.child.open(call, loc, flags, fd)
+        return self._intercept("open", loc, _resize(0), call, loc, flags, fd)
+
+    def truncate(self, call: Call, loc: Loc, size: int) -> Awaitable[Changed]:
+        return self._intercept("truncate", loc, _resize(size), call, loc, size)
+
+    def ftruncate(self, call: Call, fd: Fd, size: int) -> Awaitable[Changed]:
+        return self._intercept("ftruncate", fd, _resize(size), call, fd, size)
+
+    def setattr(self, call: Call, loc: Loc, new: NewAttributes) -> Awaitable[Changed]:
+        if new.size is None:
+            return self.child.setattr(call, loc, new)
+        return self._intercept("setattr", loc, _resize(new.size), call, loc, new)
+
+    def fsetattr(self, call: Call, fd: Fd, new: NewAttributes) -> Awaitable[Changed]:
+        if new.size is None:
+            return self.child.fsetattr(call, fd, new)
+        return self._intercept("fsetattr", fd, _resize(new.size), call, fd, new)
+
+    def writev(self, call: Call, fd: Fd, data: Buffer, offset: int, flags: int = 0) -> Awaitable[Written]:
+        effect = _append(len(data)) if (flags | fd.flags) & os.O_APPEND else _write(offset, len(data))
+        return self._intercept("writev", fd, effect, call, fd, data, offset, flags)
+
+    def fallocate(self, call: Call, fd: Fd, flags: int, offset: int, length: int) -> Awaitable[Changed]:
+        effect = _write(offset, length, extends=not flags & KEEP_SIZE, overwrites=False)
+        return self._intercept("fallocate", fd, effect, call, fd, flags, offset, length)
+
+    def discard(self, call: Call, fd: Fd, offset: int, length: int) -> Awaitable[Changed]:
+        return self._intercept("discard", fd, _write(offset, length, extends=False), call, fd, offset, length)
+
+    def zerofill(self, call: Call, fd: Fd, offset: int, length: int) -> Awaitable[Changed]:
+        return self._intercept("zerofill", fd, _write(offset, length), call, fd, offset, length)
+
+    async def copy_file_range(
+        self, call: Call, fd_in: Fd, offset_in: int, fd_out: Fd, offset_out: int, length: int, flags: int = 0
+    ) -> Copied:
+        source = await self._attributes(call, fd_in)  # callers ask for far more than the source has
+        effect = _write(offset_out, length if source is None else min(length, source.size - offset_in))
+        args = fd_in, offset_in, fd_out, offset_out, length, flags
+        reply: Copied = await self._intercept("copy_file_range", fd_out, effect, call, *args)
+        return reply
+
+
+def _entry_of(fop: str, target: Loc | Fd) -> Loc | None:
+    """Return the directory entry, without a gfid, if the fop acts on whatever object is there."""
+    if isinstance(target, Loc) and (fop in ("unlink", "rmdir", "rename", "create") or target.gfid == NULL_GFID):
+        return Loc(NULL_GFID, target.parent, target.name)
+    return None
+
+
+def _is_at(loc: Loc, entry: Loc | Fd, found: Iatt | None) -> bool:
+    """Return whether `loc` names that entry, or the object that was found there."""
+    is_entry = isinstance(entry, Loc) and (loc.parent, loc.name) == (entry.parent, entry.name)
+    return is_entry or (found is not None and found.gfid == loc.gfid)
