@@ -1,0 +1,137 @@
+"""trash: list, restore or permanently remove what a `features/trash` node has kept."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import re
+import sys
+import time
+from collections.abc import Sequence
+from datetime import datetime
+from typing import Any
+
+import attrs
+
+from volgraph.graph.options import duration
+from volgraph.graph.status import Remedy
+
+from ..text import SpecWords, human, quoted
+from ..trash import TrashItem
+from ..volume import Volume
+from .common import (
+    UsageError,
+    add_command,
+    add_spec_options,
+    complain,
+    name_of,
+    opened,
+    path_or_root,
+    report,
+    run,
+    spec_options_of,
+    table,
+)
+
+FLAGS_OF = {"list": ("as_of",), "restore": ("as_of", "to"), "empty": ("older_than",)}
+"""The options that each action takes, besides --format."""
+TIME_FORMAT = "%Y-%m-%d %H:%M:%S"
+
+
+def register(commands: Any) -> None:
+    parser = add_command(
+        commands,
+        "trash",
+        "Each user has their own items. Restoring a file brings back its latest version, and moves the present one to"
+        " the trash. Restoring a directory brings back only what is missing, unless --as-of is given.",
+    )
+    parser.add_argument("action", choices=FLAGS_OF, help="list the items, move them back, or remove them for good")
+    parser.add_argument("spec", metavar="SPEC", help="the spec of a volume with a trash; SPEC:/path is also accepted")
+    parser.add_argument("path", nargs="?", metavar="PATH", help="only the items at or below this path of the volume")
+    parser.add_argument(
+        "--as-of",
+        "--since",
+        type=moment,
+        metavar="TIME",
+        help="list: only what was lost since then; restore: undo those losses, which is not a snapshot. Write a local"
+        " time such as '2026-12-29 16:00', or an age such as 2h",
+    )
+    parser.add_argument("--to", metavar="DIR", help="restore: put PATH into this directory of the volume instead")
+    parser.add_argument("--older-than", type=age, metavar="AGE", help="empty: only items older than this, such as 7d")
+    parser.add_argument("--format", choices=("table", "json"), default="table", help="output format (default table)")
+    add_spec_options(parser)
+    parser.set_defaults(run=lambda args: run(trash, args))
+
+
+def age(text: str) -> float:
+    try:
+        return float(duration().read(text.strip().removesuffix("ago").replace(" ", "")))
+    except ValueError:
+        raise argparse.ArgumentTypeError(f"'{text}' is not an age: write a number with s, min, h, d or w") from None
+
+
+def moment(text: str) -> float:
+    """Parse an ISO 8601 time, a time of today, or an age with a unit. Return seconds since the epoch."""
+    text = text.strip()
+    try:
+        if re.fullmatch(r"[0-9.]+ ?[a-z]+( ago)?", text):
+            return time.time() - age(text)
+        if re.fullmatch(r"\d?\d:\d\d(:\d\d)?", text):
+            text = f"{datetime.now():%Y-%m-%d} {text.zfill(len(text) + (text[1] == ':'))}"
+        found = datetime.fromisoformat(text).timestamp()
+    except (ValueError, OverflowError, argparse.ArgumentTypeError):
+        message = f"'{text}' is not a time: write '2026-12-29 16:00', 16:00, or an age such as 2h"
+        raise argparse.ArgumentTypeError(message) from None
+    if found > time.time():
+        raise argparse.ArgumentTypeError(f"'{text}' is in the future")
+    return found
+
+
+async def trash(args: argparse.Namespace) -> int:
+    for flag in ("as_of", "to", "older_than"):
+        if getattr(args, flag) is not None and flag not in FLAGS_OF[args.action]:
+            raise UsageError(f"trash {args.action} does not take --{flag.replace('_', '-')}")
+    where = path_or_root(args.spec)
+    if args.path is not None and where.spec != args.spec:
+        raise UsageError("the path is given twice", "write SPEC PATH, or SPEC:/path")
+    if args.path == "":  # an unset shell variable must not select everything
+        raise UsageError("PATH is empty", "write / for the whole volume")
+    if args.action == "restore" and args.path is None and where.spec == args.spec and args.as_of is None:
+        raise UsageError("trash restore needs a PATH or --as-of", "write / to restore everything that is missing")
+    path = args.path or where.path
+    async with opened(args, where.spec) as volume:
+        if args.action == "restore":
+            return await _restore(args, volume, SpecWords(where.spec, spec_options_of(args)), path)
+        if args.action == "list":
+            _print(args, await volume.list_trash(path, since=args.as_of), "in the trash")
+        else:
+            _print(args, await volume.empty_trash(path, older_than=args.older_than), "removed for good")
+    return 0
+
+
+async def _restore(args: argparse.Namespace, volume: Volume, spec: SpecWords, path: str) -> int:
+    errors = list[OSError]()
+    items = await volume.restore_trash(path, as_of=args.as_of, to=args.to, on_error=errors.append)
+    _print(args, items, "restored")
+    for error in errors:
+        complain(error, spec)
+    if not items and not errors:
+        reason = "nothing there is missing" if args.as_of is None else "nothing there was lost since that time"
+        hint = Remedy(f"name a file or choose a time from: {spec.command('trash', 'list', after=path)}")
+        report(f"{quoted(path)}: {reason}", [hint])
+    return 1 if errors or not items else 0
+
+
+def _print(args: argparse.Namespace, items: Sequence[TrashItem], state: str) -> None:
+    if args.format == "json":
+        print(json.dumps([{**attrs.asdict(item), "is_dir": item.is_dir} for item in items], indent=2))
+        return
+    if items and args.action != "empty":
+        table(("TIME", "SIZE", "PATH"), [_row(item) for item in items])
+    count = f"{len(items):,} item{'' if len(items) == 1 else 's'}"
+    sys.stdout.write(f"{count} {state} ({human(sum(item.size for item in items))})\n")
+
+
+def _row(item: TrashItem) -> tuple[str, str, str]:
+    when = time.strftime(TIME_FORMAT, time.localtime(item.time))
+    return (when, "-", name_of(item.path + "/")) if item.is_dir else (when, human(item.size), name_of(item.path))
