@@ -7,6 +7,7 @@ from types import ModuleType
 import anyio
 import pytest
 
+from examples import quota
 from tests.support.commands import command
 from tests.support.docs import code_blocks
 from tests.support.paths import ROOT
@@ -43,8 +44,16 @@ def test_the_page_shows_the_example_package(name):
 
 
 def test_the_meter_counts(meter, capsys):
-    exec(program("open_sync"), {})
+    exec(program("from meter import Meter\nfrom volgraph.translators"), {})
 
+    assert capsys.readouterr().out in blocks("text")
+
+
+def test_the_quota_is_the_example_and_refuses_a_write(monkeypatch, capsys):
+    monkeypatch.setitem(sys.modules, "quota", quota)
+    exec(program("from quota import"), {})
+
+    assert program("class Quota") == (ROOT / "examples/quota.py").read_text()
     assert capsys.readouterr().out in blocks("text")
 
 

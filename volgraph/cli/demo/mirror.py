@@ -1,7 +1,8 @@
 """`volgraph demo`: a mirror of a local directory and one served by another process.
 
-The demo kills the server during a copy and heals it, then edits a file out of band and resolves the conflict. Next
-`volgraph keep` maintains the mirror while others use it. Finally the mirror is mounted and a shell script writes to it.
+The demo kills the server during a copy and heals it, then edits a file out of band and resolves the conflict. It
+restores a deleted file from a trash. Next `volgraph keep` maintains the mirror while others use it. Finally the mirror
+is mounted and a shell script writes to it.
 Each `ok` line is a real check; the exit status is 1 if any fails.
 """
 
@@ -70,6 +71,13 @@ end-volume
 volume mirror
   type cluster/afr
   subvolumes near far
+end-volume
+"""
+
+TRASH = """\
+volume trash
+  type features/trash
+  subvolumes mirror
 end-volume
 """
 
@@ -218,6 +226,7 @@ async def _demo(folder: Path, files_max: int) -> int:
             say()
             say(_indented(tree(volume.graph.top, strokes=strokes())))
             await _lose_and_heal(volume, folder, server, verdicts, files_max)
+        await _undelete(folder, params, verdicts)
         await _keep(folder, server, verdicts)
         await _mount(folder, server, verdicts)
     return verdicts.conclude("`volgraph --help`, or `volgraph demo --tree`")
@@ -268,6 +277,24 @@ async def _lose_and_heal(volume: Volume, folder: Path, server: Server, verdicts:
     verdicts.check("both bricks hold the same", differences(folder / "near", folder / "far"))
     verdicts.check("every file of the copy can be read", await unreadable(volume, library, "/again", chosen))
     await _by_hand(volume, folder, f"/again/{chosen[0].relative_to(library)}", verdicts)
+
+
+async def _undelete(folder: Path, params: Params, verdicts: Verdicts) -> None:
+    step("A mirror also copies mistakes. Put a trash above it, delete a file, and restore it")
+    say(_indented(TRASH.rstrip()))
+    name, text = "thesis.txt", b"three years of work\n"
+    path, replicas = f"/{name}", [folder / brick / name for brick in ("near", "far")]
+    async with open(parse(MIRROR + TRASH, SPEC.name, params=params)) as volume:
+        await volume.write_bytes(path, text)
+        _typed(path=path, command="rm")
+        await volume.unlink(path)
+        verdicts.check("the file is gone from both bricks", [str(each) for each in replicas if each.exists()])
+        _typed("list", command="trash")
+        for item in await volume.list_trash():
+            say(f"   {item.path}  ({item.size} bytes, now at {item.location})")
+        _typed("restore", path=path, command="trash")
+        await volume.restore_trash(path)
+    verdicts.check("the file is back on both bricks", [wrong for each in replicas for wrong in _lacking(each, text)])
 
 
 async def _keep(folder: Path, server: Server, verdicts: Verdicts) -> None:

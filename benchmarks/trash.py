@@ -1,0 +1,61 @@
+"""File operations through a trash, and `stat` through plugins that watch names, against the bare mirror."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable
+from contextlib import AsyncExitStack
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import volgraph
+from benchmarks import afr
+from benchmarks.measure import Scale
+from benchmarks.names import in_memory
+from benchmarks.paths import WORDS, Contender, by_volume
+from benchmarks.tables import Row, Table, at_most
+from volgraph.graph import Call, Features, Loc, LookedUp, Translator
+from volgraph.translators import Trash
+from volgraph.translators.base import PathTracker
+
+BOUND = 1.5
+PEER = "the bare mirror"
+
+
+class ForwardsLookup(Translator):
+    async def lookup(self, call: Call, loc: Loc) -> LookedUp:
+        return await self.child.lookup(call, loc)
+
+
+class KeepsResolve(Translator):
+    def lookup(self, call: Call, loc: Loc) -> Awaitable[LookedUp]:
+        return self.child.lookup(call, loc)
+
+    def features(self, inherited: Features) -> Features:
+        return inherited.only("resolve")
+
+
+PLUGINS = {
+    "a PathTracker": PathTracker,
+    "a plugin that forwards lookup and keeps resolve": KeepsResolve,
+    "a plugin that forwards lookup": ForwardsLookup,
+}
+
+
+async def trash(scale: Scale) -> Table:
+    contenders = {}
+    with TemporaryDirectory(prefix="volgraph-bench-", dir=in_memory()) as folder:
+        async with AsyncExitStack() as stack:
+            for number, (name, cls) in enumerate({PEER: None, "trash": Trash, **PLUGINS}.items()):
+                mirror = afr.mirror(Path(folder) / str(number))
+                volume = await stack.enter_async_context(volgraph.open(cls("top", [mirror]) if cls else mirror))
+                contenders[name] = Contender(by_volume(volume))
+            order = list(contenders.values())
+            for _ in range(scale.turns):
+                for contender in order:
+                    await contender.take_turn(scale.fewer(30).calls)
+                order.reverse()
+    bare, ours = contenders[PEER].found, contenders["trash"].found
+    rows = [at_most(BOUND, "cpu", WORDS[key], ours[key], PEER, bare[key]) for key in ("stat", "create")]
+    rows += [Row(WORDS[key], ours[key], PEER, bare[key]) for key in ("read", "rename", "unlink")]
+    rows += [Row(f"stat, {name}", contenders[name].found["stat"], PEER, bare["stat"]) for name in PLUGINS]
+    return Table("trash", "files in a directory of two local bricks, through features/trash", "cpu", rows)

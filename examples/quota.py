@@ -1,0 +1,36 @@
+"""A quota on `ChangeHook`: volgraph cp --plugin quota:Quota FILE SPEC:/ with `type features/quota` in the spec."""
+
+import errno
+
+import attrs
+
+from volgraph import fail, option
+from volgraph.graph.options import size
+from volgraph.translators.base import ChangeHook
+
+
+@attrs.define(eq=False)
+class Quota(ChangeHook):
+    """Limit the total size of all files. It must see every change, so put it in the server if there are clients."""
+
+    limit: int = option(size(), help="the most bytes that all files may hold")
+    used: int | None = attrs.field(init=False, default=None)
+
+    async def around(self, change, apply):
+        async with self.locked("usage"):
+            if self.used is None:
+                self.used = await self.count()
+            if change.growth > 0 and self.used + change.growth > self.limit:
+                raise fail(errno.EDQUOT, change.path)
+            used, self.used = self.used, None  # a failed change may be partly applied: count again
+            reply = await apply()
+            self.used = used + change.growth
+            return reply
+
+    async def count(self):
+        sizes = {}  # by gfid, so that hard links count once
+        async for directory, _, names in self.files.walk("/"):
+            for name in names:
+                found = await self.files.iatt(f"{directory}/{name}")
+                sizes[found.gfid] = found.size if found.is_file else 0
+        return sum(sizes.values())

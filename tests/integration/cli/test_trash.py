@@ -1,0 +1,81 @@
+"""`volgraph trash`, and the examples of docs/guide/trash.md."""
+
+import json
+import re
+import shlex
+
+import pytest
+
+import volgraph
+from tests.support.commands import command
+from tests.support.docs import code_blocks
+
+BLOCKS = dict(code_blocks("docs/guide/trash.md"))
+
+
+@pytest.fixture
+def notes(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "notes.vol").write_text(BLOCKS["vol"])
+    for name in "ab":
+        (tmp_path / name).mkdir()
+
+
+def trash(*words):
+    return command("trash", *words)
+
+
+def paths(*words):
+    return [item["path"] for item in json.loads(trash(*words, "--format", "json").stdout)]
+
+
+def test_the_examples_of_the_guide(notes, tmp_path):
+    (tmp_path / "todo.txt").write_text("buy milk\n")
+    lines = [shlex.split(line)[1:] for line in BLOCKS["sh"].splitlines() if line.startswith("volgraph")]
+    output = "".join(command(*line).stdout for line in lines)
+
+    assert re.sub(r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d", "2026-12-29 16:55:21", output).endswith(BLOCKS["text"])
+    exec(BLOCKS["python"], {})
+    assert paths("list", "notes.vol") == []
+
+
+def test_items_are_selected_by_path_and_time(notes, tmp_path):
+    with volgraph.open_sync("notes.vol") as vol:
+        vol.mkdir("/my notes")
+        for path in ("/my notes/a", "/my notes/b", "/c"):
+            vol.write_text(path, "old")
+        vol.rmtree("/my notes")
+        vol.write_text("/c", "new")
+
+    assert paths("list", "notes.vol:/my notes/") == ["/my notes", "/my notes/a", "/my notes/b"]
+    assert paths("empty", "notes.vol", "--older-than", "7d") == []
+    assert paths("empty", "notes.vol", "my notes/b") == ["/my notes/b"]
+    assert paths("restore", "notes.vol", "/my notes/a", "--to", "/rescued") == ["/my notes/a"]
+    assert paths("restore", "notes.vol", "/") == ["/my notes"]
+    assert trash("restore", "notes.vol", "/").returncode == 1
+    assert paths("restore", "notes.vol", "--as-of", "2h") == ["/c"]
+    assert paths("list", "notes.vol", "--as-of", "2001-01-01 00:00") == ["/c"]
+    assert [(tmp_path / "b" / path).read_text() for path in ("c", "rescued/a")] == ["old", "old"]
+
+
+@pytest.mark.parametrize(
+    ("words", "status"),
+    [
+        ("restore notes.vol", 2),
+        ("restore notes.vol /never", 1),
+        ("restore notes.vol:/a /b", 2),
+        ("empty notes.vol ''", 2),
+        ("empty notes.vol --as-of 2h", 2),
+        ("list notes.vol --as-of soon", 2),
+        ("list notes.vol --as-of 9999-01-01", 2),
+        ("list notes.vol --as-of 25:00", 2),
+        ("empty notes.vol --older-than old", 2),
+        ("list notes.vol --top mirror", 1),
+        ("shake notes.vol", 2),
+    ],
+)
+def test_a_mistake_gets_a_message(notes, words, status):
+    done = trash(*shlex.split(words))
+
+    assert (done.returncode, done.stdout) == (status, "")
+    assert done.stderr.startswith("volgraph")

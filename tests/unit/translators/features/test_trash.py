@@ -1,0 +1,441 @@
+"""features/trash, with the methods of `Volume` that list, restore and empty it."""
+
+import errno
+import os
+
+import anyio
+import attrs
+import pytest
+
+import volgraph
+from tests.support.mirrors import memory_mirror
+from tests.support.trash import LOSSES, kept, replace
+from volgraph import Graph, Seams, SpecError, Translator, link, parse, testing
+from volgraph.graph import ROOT_GFID, Call, Fd, Loc, fail
+from volgraph.testing.runtime.network import SimNetwork
+from volgraph.translators import Client, Distribute, Memory, Server, Shard, Trash, Unify
+from volgraph.translators.base import Files
+from volgraph.trash import list_items, restore
+
+pytestmark = [pytest.mark.anyio, pytest.mark.virtual_time]
+
+HOUR, DAY = 3600, 86400
+
+
+def opened(child=None, **options):
+    return volgraph.open(Trash("trash", [child or Memory("brick")], **options), seams=testing.simulated(0))
+
+
+async def tree(vol):
+    paths = [os.path.join(above, name) async for above, _, names in vol.walk("/") for name in names]
+    return {path: await vol.read_bytes(path) for path in paths}
+
+
+def now(vol):
+    return vol.graph.seams.clock.time_ns() / 1e9
+
+
+# --- what is kept -----------------------------------------------------------------------------------------------------
+
+
+CHILDREN = {
+    "mirror": memory_mirror,
+    "unify": lambda: Unify("all", [Memory("a"), Memory("b")], namespace=Memory("names")),
+    "distribute": lambda: Distribute("all", [Memory("a"), Memory("b")]),
+    "shard": lambda: Shard("shard", [Memory("a")], shard_block_size=1024),
+}
+
+
+@pytest.mark.parametrize("child", CHILDREN)
+@pytest.mark.parametrize("loss", LOSSES)
+async def test_a_lost_version_is_restored_with_its_attributes(loss, child):
+    old = bytes(range(256)) * 10
+    async with opened(CHILDREN[child]()) as vol:
+        await vol.makedirs("/a/b")
+        await vol.write_bytes("/a/b/f", old)
+        await vol.chmod("/a/b/f", 0o640)
+        await vol.setxattr("/a/b/f", "user.tag", b"blue")
+        await vol.utime("/a/b/f", (1000, 2000))
+        await LOSSES[loss](vol, "/a/b/f")
+        replaced = list((await tree(vol)).items())
+        assert await kept(vol) == [("/a/b/f", old)]
+
+        await vol.restore_trash("a/b/f")
+
+        found = await vol.stat("/a/b/f")
+        assert (found.st_mode & 0o777, found.st_mtime, found.st_nlink) == (0o640, 2000, 1)
+        assert await vol.getxattr("/a/b/f", "user.tag") == b"blue"
+        assert await tree(vol) == {"/a/b/f": old}
+        assert await kept(vol) == replaced
+
+
+async def test_appends_new_files_other_links_and_excluded_names_are_not_kept():
+    async with opened(trash_eliminate_path="/cache, *.tmp, */build", trash_max_filesize=10) as vol:
+        async with vol.open("/log", "wb") as file:
+            await file.write(b"one")
+            await file.pwrite(b"O", 0)
+        async with vol.open("/log", "ab") as file:
+            await file.write(b"two")
+        await vol.link("/log", "/link")
+        await vol.unlink("/link")
+        await vol.write_bytes("/large", bytes(11))
+        await vol.unlink("/large")
+        for path in ("/db-journal", "/cache/a/f", "/src/x.tmp", "/src/build/f", "/my-journal/page", "/cached"):
+            await vol.makedirs(os.path.dirname(path), exist_ok=True)
+            await vol.write_bytes(path, b"x")
+            await vol.unlink(path)
+
+        assert await kept(vol) == [("/cached", b"x"), ("/my-journal/page", b"x")]
+
+
+async def test_copies_are_limited_by_size_and_interval_and_removals_are_not():
+    async with opened(max_copy_size=4) as vol:
+        for contents in (b"1", b"2", b"3"):
+            await vol.write_bytes("/f", contents)
+        await anyio.sleep(601)
+        for contents in (b"large", b"large too"):
+            await vol.write_bytes("/f", contents)
+        await anyio.sleep(601)
+        await vol.write_bytes("/f", b"large again")
+        await vol.unlink("/f")
+
+        assert [contents for _, contents in await kept(vol)] == [b"1", b"3", b"large again"]
+
+
+async def test_a_copy_keeps_holes():
+    async with opened() as vol:
+        async with vol.open("/f", "wb") as file:
+            await file.pwrite(b"middle", 2 << 20)
+            await file.truncate(5 << 20)
+        old = await vol.read_bytes("/f")
+        await vol.truncate("/f", 0)
+
+        (item,) = await vol.list_trash()
+        assert await vol.read_bytes(item.location) == old
+        assert (await vol.stat(item.location)).st_blocks * 512 <= 2 << 20
+
+
+async def test_a_file_with_an_unknown_path_is_kept_under_its_gfid():
+    async with opened() as vol:
+        below = Files(vol.graph.top.child)
+        await below.write_bytes("/f", b"old")
+        gfid = (await below.iatt("/f")).gfid
+        await vol.graph.top.writev(Call(os.geteuid()), Fd(gfid), b"new", 0)
+
+        assert await kept(vol) == [(f"/.unknown/{gfid.text}", b"old")]
+
+
+async def test_a_name_may_be_a_symlink_a_directory_and_a_file_in_turn():
+    async with opened() as vol:
+        await vol.mkdir("/live")
+        await vol.symlink("/live", "/x")
+        await vol.unlink("/x")
+        await vol.mkdir("/x")
+        await vol.write_bytes("/x/f", b"inner")
+        await vol.rmtree("/x")
+        await vol.write_bytes("/x", b"outer")
+        await vol.unlink("/x")
+
+        assert [item.path for item in await vol.list_trash()] == ["/x", "/x", "/x/f", "/x"]
+        assert await kept(vol, "/x/f") == [("/x/f", b"inner")]
+        assert await tree(vol) == {}
+
+
+async def test_a_directory_that_was_moved_out_of_the_open_batch_receives_no_more_items():
+    async with opened() as vol:
+        await vol.mkdir("/d")
+        await vol.write_bytes("/d/f", b"x")
+        await vol.rmtree("/d")
+        await vol.rename((await vol.list_trash("/d"))[0].location, "/d")
+        await vol.unlink("/d/f")
+
+        assert await tree(vol) == {}
+        assert await kept(vol) == [("/d/f", b"x")]
+
+
+async def test_the_directory_is_not_listed_whatever_the_page_size_and_removals_in_it_are_final():
+    async with opened(trash_dir=".bin") as vol:
+        await vol.write_bytes("/f", b"x")
+        await vol.unlink("/f")
+        await vol.mknod("/later")
+        top, fd = vol.graph.top, Fd(ROOT_GFID, is_dir=True)
+        await top.opendir(Call(), Loc(ROOT_GFID), fd)
+
+        assert [entry.name for entry in (await top.readdir(Call(), fd, 1, 0)).entries] == [b"later"]
+        await vol.rmtree("/.bin")
+        assert await Files(top.child).listdir("/") == ["later"]
+        await vol.unlink("/later")
+        assert await kept(vol) == [("/later", b"")]
+
+
+@attrs.define(eq=False)
+class Refusing(Translator):
+    errors: dict = attrs.field(factory=dict, kw_only=True)
+
+    def relay(self, fop, *args):
+        if fop.__name__ in self.errors:
+            raise fail(self.errors[fop.__name__])
+        return super().relay(fop, *args)
+
+
+async def test_without_hard_links_a_replaced_file_is_copied():
+    async with opened(Refusing("no", [Memory("brick")], errors={"link": errno.EOPNOTSUPP})) as vol:
+        await vol.write_bytes("/f", b"old")
+        await replace(vol, "/f")
+
+        assert await kept(vol) == [("/f", b"old")]
+
+
+@pytest.mark.parametrize("loss", LOSSES)
+async def test_a_change_is_refused_if_the_trash_fails(loss):
+    async with opened(Refusing("no", [Memory("brick")], errors={"mkdir": errno.EIO})) as vol:
+        await vol.write_bytes("/f", b"old")
+        with pytest.raises(OSError, match="Input/output"):
+            await LOSSES[loss](vol, "/f")
+
+        assert await vol.read_bytes("/f") == b"old"
+
+
+async def test_a_file_that_cannot_be_read_can_be_overwritten(caplog):
+    async with opened(Refusing("no", [Memory("brick")], errors={"readv": errno.EBADMSG})) as vol:
+        await vol.write_bytes("/f", b"damaged")
+        await vol.write_bytes("/f", b"new")
+
+        assert [name async for _, _, names in vol.walk("/.trashcan") for name in names] == []
+        assert "/f" in caplog.text
+
+
+# --- users ------------------------------------------------------------------------------------------------------------
+
+
+async def test_users_see_only_their_own_items_and_gain_no_rights():
+    async with opened() as vol:
+        top = vol.graph.top
+        root, ann, bob = Files(top, Call(), umask=0), Files(top, Call(1001, 1001)), Files(top, Call(1002, 1002))
+        await root.mkdir("/shared", 0o1777)
+        for name in ("gone", "stays"):
+            await ann.write_bytes(f"/shared/{name}", b"secret")
+        await bob.write_bytes("/shared/own", b"")
+        await ann.unlink("/shared/gone")
+        (item,) = await list_items(ann, "/", None)
+
+        for attempt in (
+            lambda: bob.unlink("/shared/stays"),
+            lambda: bob.rename("/shared/own", "/shared/stays"),
+            lambda: bob.truncate("/shared/stays", 0),
+            lambda: bob.read_bytes(item.location),
+            lambda: bob.listdir("/.trashcan/1001"),
+        ):
+            with pytest.raises(PermissionError):
+                await attempt()
+        assert await list_items(bob, "/", None) == []
+        assert await restore(ann, "/shared", None, None, None) == [item]
+        assert [(await root.iatt(f"/shared/{name}")).nlink for name in ("gone", "stays")] == [1, 1]
+
+
+# --- restoring and emptying -------------------------------------------------------------------------------------------
+
+
+async def test_a_removed_tree_comes_back_whole_and_leaves_the_trash_empty():
+    async with opened(memory_mirror()) as vol:
+        await vol.makedirs("/top/d/empty")
+        await vol.write_bytes(b"/top/d/\xff\n", b"odd")
+        await vol.symlink("nowhere", "/top/link")
+        await vol.chmod("/top/d", 0o750)
+        await vol.rmtree("/top")
+
+        assert len(await vol.restore_trash("/top")) == 5
+
+        assert await vol.read_bytes(b"/top/d/\xff\n") == b"odd"
+        assert await vol.readlink("/top/link") == "nowhere"
+        assert await vol.isdir("/top/d/empty")
+        assert (await vol.stat("/top/d")).st_mode & 0o777 == 0o750
+        assert await vol.listdir(f"/.trashcan/{os.geteuid()}") == []
+        with pytest.raises(FileNotFoundError):
+            await vol.restore_trash("/top")
+
+
+async def test_restoring_a_directory_leaves_present_files_and_can_go_elsewhere():
+    async with opened() as vol:
+        await vol.makedirs("/a/d")
+        for path in ("/a/d/edited", "/a/d/removed"):
+            await vol.write_bytes(path, b"old")
+        await vol.write_bytes("/a/d/edited", b"new")
+        await vol.unlink("/a/d/removed")
+
+        await vol.restore_trash("/a")
+        await vol.restore_trash("/a/d", to="/rescue/here")
+
+        assert await tree(vol) == {"/a/d/edited": b"new", "/a/d/removed": b"old", "/rescue/here/d/edited": b"old"}
+
+
+async def test_as_of_undoes_the_losses_since_then_and_can_be_repeated():
+    async with opened(copy_interval=0) as vol:
+        for path in ("/edited", "/removed", "/removed-before"):
+            await vol.write_bytes(path, b"1")
+        await vol.write_bytes("/edited", b"2")
+        await vol.unlink("/removed-before")
+        await anyio.sleep(5)
+        then = now(vol)
+        await anyio.sleep(5)
+        await vol.unlink("/removed")  # in the batch of /removed-before
+        for contents in (b"3", b"4"):
+            await vol.write_bytes("/edited", contents)
+        await vol.write_bytes("/later", b"stays")
+
+        for _ in range(2):
+            await vol.restore_trash("/", as_of=then)
+            assert await tree(vol) == {"/edited": b"2", "/removed": b"1", "/later": b"stays"}
+        assert [contents for _, contents in await kept(vol, "/edited")] == [b"1", b"3", b"4"]
+
+
+async def test_a_restore_keeps_what_it_replaces_despite_the_limits():
+    async with opened(trash_max_filesize=3) as vol:
+        await vol.write_bytes("/f", b"old")
+        await vol.write_bytes("/f", b"much larger")
+        await vol.restore_trash("/f")
+
+        assert await kept(vol) == [("/f", b"much larger")]
+
+
+async def test_an_item_that_cannot_be_restored_stays_and_is_reported():
+    async with opened() as vol:
+        await vol.mkdir("/d")
+        for path in ("/d/f", "/g"):
+            await vol.write_bytes(path, b"x")
+            await vol.unlink(path)
+        await vol.rename("/d", "/e")
+        await vol.mknod("/d")
+        errors = []
+
+        assert [item.path for item in await vol.restore_trash("/", on_error=errors.append)] == ["/g"]
+        assert [error.errno for error in errors] == [errno.ENOTDIR]
+        assert await kept(vol) == [("/d/f", b"x")]
+
+
+async def test_empty_selects_by_path_and_age():
+    async with opened() as vol:
+        for path in ("/old", "/older", "/new"):
+            await anyio.sleep(DAY if path == "/new" else 0)
+            await vol.write_bytes(path, b"x")
+            await vol.unlink(path)
+
+        assert [item.path for item in await vol.empty_trash("/old")] == ["/old"]
+        assert [item.path for item in await vol.empty_trash(older_than=HOUR)] == ["/older"]
+        assert await kept(vol) == [("/new", b"x")]
+
+
+# --- expiry and space -------------------------------------------------------------------------------------------------
+
+
+async def test_items_expire_by_age_without_following_symlinks():
+    async with opened(keep="2d") as vol:
+        await vol.mkdir("/live")
+        await vol.write_bytes("/live/f", b"x")
+        await vol.symlink("/live", "/link")
+        await vol.unlink("/link")
+        await anyio.sleep(2 * DAY - HOUR)
+        assert len(await vol.list_trash()) == 1
+
+        await anyio.sleep(3 * HOUR)
+        assert await vol.listdir(f"/.trashcan/{os.geteuid()}") == []
+        assert await tree(vol) == {"/live/f": b"x"}
+
+
+async def test_the_oldest_items_expire_by_size_but_not_in_their_first_hour():
+    async with opened(max_size="250KB") as vol:
+        for name in "abcd":
+            await vol.write_bytes(name, b"x" * 100_000)
+            await vol.unlink(name)
+            await anyio.sleep(61)
+        assert len(await vol.list_trash()) == 4
+
+        await anyio.sleep(2 * HOUR)
+        assert [item.path for item in await vol.list_trash()] == ["/c", "/d"]
+
+
+async def fill(vol):
+    with pytest.raises(OSError, match="No space"):
+        async with vol.open("/filler", "ab") as file:
+            await file.write(b"x" * (2 << 20))
+
+
+async def test_a_full_volume_gives_up_its_trash_and_rm_frees_space():
+    async with opened(Memory("brick", size_limit=1 << 20)) as vol:
+        await vol.write_bytes("/old", b"x" * 500_000)
+        await vol.unlink("/old")
+        await fill(vol)
+        assert (await vol.stat("/filler")).st_size > 900_000
+
+        await vol.unlink("/filler")
+        await vol.write_bytes("/new", b"x" * 900_000)
+        await vol.write_bytes("/new", b"no space for a copy")
+
+
+async def test_rm_works_if_the_trash_cannot_grow(caplog):
+    async with opened(Refusing("full", [Memory("brick")], errors={"mkdir": errno.ENOSPC})) as vol:
+        await vol.write_bytes("/f", b"x")
+        await vol.unlink("/f")
+
+        assert await tree(vol) == {}
+        assert "/f" in caplog.text
+
+
+# --- specs and positions ----------------------------------------------------------------------------------------------
+
+
+def linked(*options, above=""):
+    lines = "".join(f"option {each}\n" for each in options)
+    bricks = "".join(f"volume {name}\ntype storage/memory\nend-volume\n" for name in "ab"[: 1 + bool(above)])
+    return link(parse(f"{bricks}volume t\ntype features/trash\n{lines}subvolumes a\nend-volume\n{above}"))
+
+
+@pytest.mark.parametrize(
+    ("options", "is_on"),
+    [((), True), (("trash off",), False), (("brick-path /b",), False), (("brick-path /b", "trash on"), True)],
+)
+async def test_it_is_off_in_a_brick_volfile_unless_switched_on(options, is_on):
+    async with linked(*options) as graph:
+        vol = volgraph.Volume(graph)
+        await vol.write_bytes("/f", b"x")
+        await vol.unlink("/f")
+
+        assert await vol.exists("/.trashcan") == is_on
+        if not is_on:
+            with pytest.raises(OSError, match="no trash"):
+                await vol.list_trash()
+
+
+@pytest.mark.parametrize("option", ["trash-dir a/b", "trash-dir ..", "keep soon", "max-size 200%", "trash maybe"])
+def test_a_bad_option_is_located(option):
+    with pytest.raises(SpecError) as caught:
+        linked(option)
+
+    assert [problem.position.line for problem in caught.value.problems] == [6]
+
+
+def test_it_warns_below_a_cluster():
+    mirror = "volume m\ntype cluster/afr\nsubvolumes t b\nend-volume\n"
+
+    def warnings(*options, above=""):
+        return [text for text in linked(*options, above=above).warnings if text.startswith("volume t:")]
+
+    assert len(warnings(above=mirror)) == 1
+    assert warnings() == warnings("brick-path /b", above=mirror) == []
+
+
+async def test_it_works_in_a_server():
+    network = SimNetwork(seed=1, delay=(0.0, 0.0))
+    server = Server("server", [Trash("trash", [memory_mirror()])], listen_port=24007, auth={"trash": "*"})
+    client = Client("far", remote_host="server", remote_port=24007, remote_subvolume="trash")
+    async with (
+        Graph(server, Seams(network=network.at("server"))),
+        volgraph.open(client, seams=Seams(network=network.at("client"))) as vol,
+    ):
+        await vol.mkdir("/d")
+        for name, loss in LOSSES.items():
+            await vol.write_bytes(f"/d/{name}", b"old")
+            await loss(vol, f"/d/{name}")
+        await vol.restore_trash("/", as_of=0)
+
+        assert await tree(vol) == {f"/d/{name}": b"old" for name in LOSSES}
