@@ -24,6 +24,7 @@ nav:
           - guide/servers.md
           - guide/unify.md
           - guide/glusterfs.md
+          - guide/trash.md
           - guide/operations.md
           - guide/troubleshooting.md
           - upgrading.md
@@ -40,6 +41,7 @@ nav:
           - reference/api/status.md
           - reference/api/specs.md
           - reference/api/translator.md
+          - reference/api/base.md
           - reference/api/types.md
           - reference/api/admin.md
           - reference/api/testing.md
@@ -63,6 +65,7 @@ nav:
           - reference/translators/features-read-only.md
           - reference/translators/features-shard.md
           - reference/translators/features-snapview-client.md
+          - reference/translators/features-trash.md
           - reference/translators/features-utime.md
           - reference/translators/performance-pass-through.md
           - reference/translators/performance-read-ahead.md

@@ -38,6 +38,7 @@ BUILT_IN = {
     "features/read-only": "features.read_only:ReadOnly",
     "features/shard": "features.shard:Shard",
     "features/snapview-client": "features.snapview_client:SnapviewClient",
+    "features/trash": "features.trash:Trash",
     "features/utime": "features.utime:Utime",
     "meta": "performance.pass_through:PassThrough",
     "performance/io-cache": "performance.pass_through:PassThrough",
@@ -71,7 +72,7 @@ KNOWN_TO_GLUSTERFS = frozenset(
         *("features/" + name for name in ("access-control", "bit-rot", "bitrot-stub", "changetimerecorder")),
         *("features/" + name for name in ("filter", "fixed-id", "leases", "mac-compat", "marker", "namespace")),
         *("features/" + name for name in ("quiesce", "quota", "sdfs", "selinux", "simple-quota")),
-        *("features/" + name for name in ("snapview-server", "trash", "upcall", "worm")),
+        *("features/" + name for name in ("snapview-server", "upcall", "worm")),
         *("mgmt/glusterd", "mount/fuse", "nfs/server", "storage/bd", "storage/bdb", "system/posix-acl"),
     )
 )

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from .features.read_only import ReadOnly
     from .features.shard import Shard
     from .features.snapview_client import SnapviewClient
+    from .features.trash import Trash
     from .features.utime import Utime
     from .performance.pass_through import PassThrough
     from .performance.read_ahead import ReadAhead
@@ -47,6 +48,7 @@ _HOMES = {
     "SnapviewClient": ".features.snapview_client",
     "SpecWatch": ".protocol.spec_watch",
     "Trace": ".debug.trace",
+    "Trash": ".features.trash",
     "Unify": ".cluster.unify",
     "Utime": ".features.utime",
     "WriteBehind": ".performance.write_behind",
@@ -70,6 +72,7 @@ __all__ = [
     "SnapviewClient",
     "SpecWatch",
     "Trace",
+    "Trash",
     "Unify",
     "Utime",
     "WriteBehind",

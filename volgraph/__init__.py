@@ -8,6 +8,7 @@ Every exported name is imported on first use, which keeps `import volgraph` fast
     opening, connecting    `open`, `connect` and their blocking variants
     volume, vfs, copy      `Volume`: its path-based file API and tree copies
     sync, fsspec, upath    the same API for blocking code, fsspec and universal_pathlib
+    trash                  listing, restoring and emptying the trash
     admin                  health, heals and membership changes
     sharing                one local volume used by several processes
     fuse, daemon           `volgraph mount`; the background work of `volgraph keep` and `volgraph serve`
@@ -46,6 +47,7 @@ if TYPE_CHECKING:
     from .graph.status.tree import NodeStatus
     from .opening import open
     from .sync.volume import VolumeSync
+    from .trash import TrashItem
     from .volspec import Spec, SpecError, load, parse
     from .volume import Volume
 
@@ -57,6 +59,7 @@ _HOMES = {
     **dict.fromkeys(("ProtocolError", "Seams", "Translator", "fail", "link", "option"), ".graph"),
     **dict.fromkeys(("connect", "connect_sync", "open_sync"), ".connecting"),
     "open": ".opening",
+    "TrashItem": ".trash",
     **dict.fromkeys(("Spec", "SpecError", "load", "parse"), ".volspec"),
     **dict.fromkeys(("HealItem", "HealReport"), ".graph.healing"),
     "Health": ".admin.health",
@@ -84,6 +87,7 @@ __all__ = [
     "Spec",
     "SpecError",
     "Translator",
+    "TrashItem",
     "Volume",
     "VolumeSync",
     "__version__",

@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from .admin import Admin
     from .admin.health import Health
     from .copy import Choose, CopyCount, OnError, Progress
+    from .trash import Time, TrashItem
 
 
 class Volume(VolumeFiles):
@@ -132,6 +133,46 @@ class Volume(VolumeFiles):
             self.graph, place, source=spec, cache=cache, read_only=read_only, allow_other=allow_other
         ) as mount:
             yield mount.point.directory
+
+    # --- trash -----------------------------------------------------------------------------------------------------
+
+    async def list_trash(self, path: StrPath = "/", *, since: Time | None = None) -> list[TrashItem]:
+        """Return the caller's items in the trash that were at or below `path`, oldest batch first.
+
+        `since` is a `datetime` or seconds since the epoch. Raise EOPNOTSUPP if the volume has no `features/trash`.
+        """
+        from . import trash
+
+        return await trash.list_items(self, path, since)
+
+    async def restore_trash(
+        self,
+        path: StrPath,
+        *,
+        as_of: Time | None = None,
+        to: StrPath | None = None,
+        on_error: OnError | None = None,
+    ) -> list[TrashItem]:
+        """Move the caller's items at or below `path` out of the trash, and return them.
+
+        A file gets its latest version back. Below a directory, only missing files do. Whatever is replaced goes to the
+        trash. Raise ENOENT if the trash has nothing for `path`, and EOPNOTSUPP if the volume has no trash.
+
+        - `as_of`: restore each path to the first version that was lost after this time. This is not a snapshot: later
+          files, renames and appends stay.
+        - `to`: a directory of the volume in which to restore `path`, instead of its own.
+        - `on_error(error)` is called for each item that fails, and the others are restored. Without it, the first error
+          is raised.
+        """
+        from . import trash
+
+        return await trash.restore(self, path, as_of, to, on_error)
+
+    async def empty_trash(self, path: StrPath = "/", *, older_than: float | None = None) -> list[TrashItem]:
+        """Remove the caller's items at or below `path` for good, and return them. `older_than` is in seconds."""
+        from . import trash
+
+        return await trash.empty(self, path, older_than)
 
     # --- state -----------------------------------------------------------------------------------------------------
 

@@ -67,6 +67,10 @@ EXIT_CONDITIONS = {
     "rm": ("every path was removed", "one could not be"),
     "mv": ("the entry was moved", "it could not be"),
     "cp": ("everything was copied", "an entry could not be"),
+    "trash": (
+        "the items were listed, restored or removed",
+        "one could not be, nothing was restored, or there is no trash",
+    ),
     "df": ("every volume reported its space", "one did not"),
     "mount": ("the volume was unmounted, or with `--background` is mounted", "it could not be mounted"),
     "unmount": ("the volume was unmounted", "it is in use, or `DIR` is not a volgraph mount"),

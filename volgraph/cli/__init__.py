@@ -34,6 +34,7 @@ COMMANDS = {
     "rm": Command("files", "remove files and directories"),
     "mv": Command("files", "rename or move a file or directory within its volume"),
     "cp": Command("cp", "copy files and directories into, out of, or between volumes"),
+    "trash": Command("trash", "list, restore or empty the removed and overwritten files of a volume"),
     "df": Command("df", "show the size and free space of volumes"),
     "mount": Command("mount", "mount a volume with FUSE"),
     "unmount": Command("unmount", "unmount a volume"),

@@ -287,6 +287,7 @@ def test_the_demo_keeps_its_promises_and_leaves_nothing_behind(tmp_path: Path) -
     assert "BROKEN" not in demo.stdout
     assert "(missed by far)" in demo.stdout
     assert " --resolve source=far mirror.vol:/again/" in demo.stdout
+    assert "ok     the file is back on both bricks" in demo.stdout
     assert "ok     the damage is found, though size and time are the same" in demo.stdout
     assert list(tmp_path.iterdir()) == []
 

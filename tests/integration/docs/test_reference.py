@@ -30,6 +30,7 @@ PUBLIC_MODULES = [
     "volgraph.graph.status",
     "volgraph.testing",
     "volgraph.testing.conformance",
+    "volgraph.translators.base",
     "volgraph.volspec",
 ]
 

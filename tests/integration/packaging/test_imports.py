@@ -27,7 +27,7 @@ LAYERS = """
     volgraph/admin
     translators/common
     translators
-    volgraph/copy
+    volgraph/copy volgraph/trash.py
     volgraph/fuse
     volgraph/volume.py
     volgraph/sharing

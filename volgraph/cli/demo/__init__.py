@@ -24,8 +24,9 @@ def register(commands: Any) -> None:
         commands,
         "demo",
         "The demo copies files into a mirror of a local directory and a served one, kills the server"
-        " halfway, and heals. It then edits a brick out of band and resolves the conflict. Finally it"
-        " mounts the mirror, if FUSE is available. It runs in a temporary directory, and a lower --files shortens it.",
+        " halfway, and heals. It then edits a brick out of band and resolves the conflict, and restores a"
+        " deleted file from a trash. Finally it mounts the mirror, if FUSE is available."
+        " It runs in a temporary directory, and a lower --files shortens it.",
     )
     parser.add_argument(
         "--files",
