@@ -15,6 +15,7 @@ from volgraph.graph import Graph
 from volgraph.graph.admin import DiskBusy
 from volgraph.graph.graph import exported_volume
 from volgraph.graph.status import Remedy, refusal
+from volgraph.graph.status.text import remedies_of, with_remedies
 
 from ..text import spec_words
 from ..vfs.bricks import bricks_of, is_stopped, overlaps, why_unresponsive
@@ -158,7 +159,9 @@ async def attach(graph: Graph, busy: DiskBusy, seconds: float) -> Graph | None:
             return None
         raise
     if what := difference(described(exported_volume(graph.top)), there):
-        raise _refusal(busy, f"it uses another spec: {what}", "use the same spec, or stop that process")
+        refused = _refusal(busy, f"it uses another spec: {what}", "use the same spec, or stop that process")
+        reload = Remedy("if you have edited the spec, to apply it", ("volgraph", "reload", spec_words(graph).name))
+        raise with_remedies(refused, (reload, *remedies_of(refused)))
     warn_of_uncompared(graph.nodes)
     return FailoverClient.instead_of(graph, str(busy.pid))
 
@@ -174,12 +177,17 @@ def refuse_own(graph: Graph, busy: DiskBusy) -> None:
     """
     if busy.pid and not busy.ours:
         return
+    refuse_overlaps(graph)
+    if busy.ours:
+        raise _refusal(busy, *_why_not_shared(graph))
+
+
+def refuse_overlaps(graph: Graph) -> None:
+    """Raise EINVAL if two bricks of a graph would share files."""
     bricks = bricks_of(graph)
     for brick, how, other in overlaps(bricks):
         mistake = f"the directory {bricks[brick]} of brick '{brick}' {how} that of brick '{other}'"
         raise refusal(errno.EINVAL, mistake, Remedy("give each brick a directory of its own, beside the others"))
-    if busy.ours:
-        raise _refusal(busy, *_why_not_shared(graph))
 
 
 def _why_not_shared(graph: Graph) -> tuple[str, str]:
