@@ -5,9 +5,8 @@ from __future__ import annotations
 import errno
 import logging
 import math
-import os
-from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, ClassVar, Concatenate, ParamSpec, TypeVar
+from collections.abc import Sequence
+from typing import Any, ClassVar
 
 import anyio
 import attrs
@@ -21,14 +20,8 @@ from volgraph.graph import (
     ChildDown,
     ChildUp,
     Event,
-    Fd,
-    Flock,
     Graph,
     Loc,
-    LockCommand,
-    Locked,
-    LockType,
-    LookedUp,
     ObjectsChanged,
     ParentUp,
     ProtocolError,
@@ -43,25 +36,15 @@ from volgraph.graph import (
 )
 from volgraph.graph import options as kinds
 from volgraph.graph.admin import Diagnosable
-from volgraph.graph.features import (
-    Features,
-    HintedLoc,
-    PathQuery,
-    Resolved,
-    features_of,
-    lookup_components,
-    resolve,
-    unresolved,
-)
 from volgraph.graph.graph import inherited_fops
 from volgraph.graph.render import options_set
 from volgraph.graph.status import Impact, Problem, Remedy, remedies_of
 from volgraph.volspec import Option, Spec, SpecError, Volume, Word, parse
 from volgraph.volspec.reading import SCHEME
 
+from ..base.exchange import Exchange
 from ..features.read_only import CHANGING_FOPS
 from ..storage.changelog import DIRTY_KEY, XATTROP_KEY
-from ..storage.fd_locks import FdLocks
 from .client.client import Client
 from .client.connection import Calls
 from .client.handshake import ask_for_spec, connect
@@ -69,182 +52,7 @@ from .client.xdata import WITH_KEYS, for_bricks, for_mirror
 from .wire import handshake
 from .wire.xdr import Reader
 
-# --- replacing the child ----------------------------------------------------------------------------------------------
-# A node whose child can be replaced while applications have files open and locked.
-
-R = TypeVar("R")
-P = ParamSpec("P")
-
 log = logging.getLogger("volgraph")
-
-OPENING = frozenset(("open", "create", "opendir"))
-ONE_TIME_FLAGS = os.O_CREAT | os.O_EXCL | os.O_TRUNC
-"""Open flags that must not take effect again when a file is reopened."""
-DRAIN_SECONDS = 10.0
-"""How long in-flight calls may take before the child is replaced. After that they fail with ENOTCONN."""
-LOCKING_SECONDS = 3.0
-"""How long a server may take to notice that the old connection has ended and release its locks."""
-
-
-@attrs.define(eq=False, repr=False, on_setattr=attrs.setters.NO_OP)
-class Exchange(Translator):
-    """Forwards every fop to the current child and counts the calls in flight."""
-
-    exchanges_child: ClassVar[bool] = True
-
-    _in_flight: int = attrs.field(init=False, default=0)
-    _idle: ReplyFuture[None] = attrs.field(init=False, factory=ReplyFuture)
-    """Settled when no call is in flight."""
-    _no_calls: ReplyFuture[None] | None = attrs.field(init=False, default=None)
-    """Set while the child is being replaced. Every call waits for it."""
-    _no_changes: ReplyFuture[None] | None = attrs.field(init=False, default=None)
-    """Set while the current child must not make changes. Modifying fops wait for it."""
-    _fds: dict[Fd, int] = attrs.field(init=False, factory=dict)
-    """Open files and directories, with their flags."""
-    _lost: dict[Fd, int] = attrs.field(init=False, factory=dict)
-    """The fds that could not be reopened on the new child, with the errno that their callers get."""
-    _locks: FdLocks = attrs.field(init=False, factory=FdLocks)
-    _changes_wanted: bool = attrs.field(init=False, default=False)
-
-    # --- calls -------------------------------------------------------------------------------------------------------
-
-    def relay(
-        self, fop: Callable[Concatenate[Any, P], Awaitable[R]], *args: P.args, **kwargs: P.kwargs
-    ) -> Awaitable[R]:
-        return self._forward(fop.__name__, args, kwargs)
-
-    async def _forward(self, name: str, args: Any, kwargs: Any) -> Any:
-        await self._wait_for_child(name, args)
-        self._in_flight += 1
-        try:
-            reply = await getattr(self.child, name)(*args, **kwargs)
-        finally:
-            self._in_flight -= 1
-            if not self._in_flight:
-                self._idle.resolve(None)
-        if name in OPENING:
-            self._fds[args[-1]] = 0 if name == "opendir" else args[2]
-        return reply
-
-    async def _wait_for_child(self, name: str, args: Any) -> None:
-        """Wait until the call may be sent to the child. Raise EBADFD, ENOTCONN or ESTALE if its fd is lost."""
-        while self._no_calls is not None or (self._no_changes is not None and name in CHANGING_FOPS):
-            await (self._no_calls or self._no_changes)  # type: ignore[misc]
-        if self._lost:
-            for fd in args:
-                if isinstance(fd, Fd) and fd in self._lost:
-                    raise fail(self._lost[fd], fd.gfid)
-
-    def features(self, inherited: Features) -> Features:
-        kept = inherited.only("checked_lookup") if self._no_calls is None else inherited.only()
-        return kept._replace(resolve=self._resolve)
-
-    def _resolve(self, call: Call, queries: Sequence[PathQuery], cached: bool) -> Awaitable[Resolved]:
-        """Ask the current child. Callers keep a resolver, so the child's own must not be passed on."""
-        return resolve(self.child, call, queries, cached) if self._no_calls is None else unresolved(queries)
-
-    async def lookup(self, call: Call, loc: Loc) -> LookedUp:
-        await self._wait_for_child("lookup", ())
-        if isinstance(loc, HintedLoc) and not features_of(self.child).checked_lookup:  # the child has been replaced
-            return await lookup_components(self, call, loc.hint)
-        reply: LookedUp = await self._forward("lookup", (call, loc), {})
-        return reply
-
-    async def lk(self, call: Call, fd: Fd, command: LockCommand, flock: Flock) -> Locked:
-        """Forward an fcntl lock request, and retry it on the new child if the child is replaced in the meantime.
-
-        The call is not counted as in flight, because an application may wait hours for a lock.
-        """
-        while True:
-            await self._wait_for_child("lk", (fd,))
-            child = self.child
-            try:
-                reply = await child.lk(call, fd, command, flock)
-            except OSError as error:
-                if error.errno == errno.ENOTCONN and (self.child is not child or self._no_calls is not None):
-                    continue
-                raise
-            if command != LockCommand.GET:
-                if flock.type == LockType.UNLOCK:
-                    self._locks.unlocked(call.client, call.lk_owner, fd.gfid, flock)
-                else:
-                    self._locks.taken(call, call.lk_owner, fd, flock)
-            return reply
-
-    async def flush(self, call: Call, fd: Fd) -> Any:
-        self._locks.unlocked(call.client, call.lk_owner, fd.gfid)
-        return await self._forward("flush", (call, fd), {})
-
-    def release(self, fd: Fd) -> None:
-        self._fds.pop(fd, None)
-        self._lost.pop(fd, None)
-        self._locks.released(fd)
-        super().release(fd)
-
-    def disconnect(self, client: str) -> None:
-        self._locks.disconnected(client)
-        super().disconnect(client)
-
-    # --- replacing the child ------------------------------------------------------------------------------------------
-
-    def notify(self, event: Event) -> None:
-        if event.rises and event.source is not self.child:
-            return  # from the old child stopping or the new one starting
-        self._changes_wanted |= isinstance(event, ChangesWanted)
-        super().notify(event)
-
-    async def _exchange(self, new: Translator) -> None:
-        """Replace the child with `new`, which must be up. No call uses both."""
-        graph, old = self.graph, self.child
-        assert isinstance(graph, Graph)
-        self._no_calls = ReplyFuture()
-        try:
-            with anyio.move_on_after(DRAIN_SECONDS):
-                while self._in_flight:
-                    self._idle = ReplyFuture()
-                    await self._idle
-            for fd, flags in list(self._fds.items()):
-                await self._open_below(new, fd, flags)
-            graph.exchange_child(self, new)
-            for fd in self._fds:
-                old.release(fd)
-            await graph.stop_below(old)
-            await self._lock_again()
-        finally:
-            waiting, self._no_calls = self._no_calls, None
-            waiting.resolve(None)
-        if self._changes_wanted:
-            new.notify(ChangesWanted(self))
-        if self.state is not State.UP:
-            self.rise(ChildUp(self))
-        self.rise(ObjectsChanged(self))
-
-    async def _open_below(self, new: Translator, fd: Fd, flags: int) -> None:
-        """Reopen an fd on the new child. A directory fd is lost, because its offsets are not valid there."""
-        if fd.is_dir:
-            self._lost[fd] = errno.ENOTCONN
-        elif fd not in self._lost:
-            try:
-                await new.open(Call(pid=-1, attributes=False), Loc(fd.gfid), flags & ~ONE_TIME_FLAGS, fd)
-            except OSError as error:
-                self._lost[fd] = error.errno or errno.EIO
-            if fd not in self._fds:  # closed in the meantime
-                self._lost.pop(fd, None)
-                new.release(fd)
-
-    async def _lock_again(self) -> None:
-        """Reacquire the fcntl locks. If another client has taken one, its fd fails with EBADFD from then on."""
-        deadline = self.seams.clock.monotonic() + LOCKING_SECONDS
-        for lock in self._locks:
-            while lock.fd not in self._lost:
-                try:
-                    await self.child.lk(lock.call, lock.fd, LockCommand.SET, lock.flock)
-                    break
-                except OSError as error:
-                    if error.errno != errno.EAGAIN or self.seams.clock.monotonic() > deadline:
-                        self._lost[lock.fd] = errno.EBADFD
-                await self.seams.clock.sleep(0.1)
-
 
 # --- validating and completing fetched specs --------------------------------------------------------------------------
 
@@ -345,6 +153,9 @@ class SpecWatch(Exchange, Diagnosable):
 
     has_other_users: ClassVar[bool] = True
 
+    _no_changes: ReplyFuture[None] | None = attrs.field(init=False, default=None)
+    """Set while the current child must not make changes. Modifying fops wait for it."""
+    _changes_wanted: bool = attrs.field(init=False, default=False)
     _watching: bool = attrs.field(init=False, default=False)
     _read_only: str = attrs.field(init=False, default="")
     """Why the volume is currently read-only, or ""."""
@@ -362,11 +173,16 @@ class SpecWatch(Exchange, Diagnosable):
             spec = self.graph.spec if isinstance(self.graph, Graph) else None
             self._watching, self._confirmed = True, spec is not None and spec.filename.startswith(SCHEME)
             self.tasks.start_daemon(self._watch())
-        if self._confirmed or not event.rises:
+        self._changes_wanted |= isinstance(event, ChangesWanted)
+        # Other sources are the old child as it stops, and the new one as it starts.
+        if not event.rises or (self._confirmed and event.source is self.child):
             super().notify(event)
 
     async def _wait_for_child(self, name: str, args: Any) -> None:
         await super()._wait_for_child(name, args)
+        while self._no_changes is not None and name in CHANGING_FOPS:
+            await self._no_changes
+            await super()._wait_for_child(name, args)
         if not self._confirmed:
             raise fail(errno.ENOTCONN, self.name)
         if self._read_only and name in CHANGING_FOPS:
@@ -528,6 +344,27 @@ class SpecWatch(Exchange, Diagnosable):
             if self._no_changes is not None:
                 waiting, self._no_changes = self._no_changes, None
                 waiting.resolve(None)
+
+    async def _exchange(self, new: Translator) -> None:
+        """Replace the child with `new`, which must be up. Calls that do not finish in time fail with ENOTCONN."""
+        graph, old = self.graph, self.child
+        assert isinstance(graph, Graph)
+        try:
+            await self.hold()
+            await self.flush_files()
+            lost = await self.open_files(new)
+            graph.exchange_child(self, new)
+            self.switch_to(new, lost)
+            self.close_files(old)
+            await graph.stop_below(old)
+            await self.lock_again()
+        finally:
+            self.resume()
+        if self._changes_wanted:
+            new.notify(ChangesWanted(self))
+        if self.state is not State.UP:
+            self.rise(ChildUp(self))
+        self.rise(ObjectsChanged(self))
 
     def _refuse_changes(self, why: str) -> None:
         if not self._confirmed:

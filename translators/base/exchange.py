@@ -1,0 +1,445 @@
+"""Replacing a node while its callers have files open and locked.
+
+An `Exchange` forwards fops to its child, and records what a replacement must restore. protocol/spec-watch is one, and
+starts the new child beside the old one. A `Gate` is one that stands outside the graph, for a reload, which stops the
+old nodes first. Both take the same steps:
+
+    hold, flush_files, close_files, open_files, switch_to, lock_again, resume
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from types import CoroutineType
+from typing import Any, ClassVar, Concatenate, ParamSpec, TypeVar
+
+import anyio
+import attrs
+
+from volgraph.graph import (
+    FOPS,
+    Call,
+    Fd,
+    Flock,
+    Loc,
+    LockCommand,
+    Locked,
+    LockType,
+    ObjectsChanged,
+    ReadyReply,
+    ReplyFuture,
+    State,
+    Translator,
+    fail,
+)
+from volgraph.graph.errors import errno_of
+from volgraph.graph.features import (
+    Features,
+    HintedLoc,
+    PathQuery,
+    Resolved,
+    features_of,
+    lookup_components,
+    resolve,
+    unresolved,
+)
+from volgraph.graph.helpers import subscribe_changes
+from volgraph.graph.xdata import CHECKED_CREATE_KEY, CONTENTS_KEY, WITHDRAW_KEY
+
+from ..storage.fd_locks import FdLocks
+
+R = TypeVar("R")
+P = ParamSpec("P")
+
+OPENING = frozenset(("open", "create", "opendir"))
+LISTING = frozenset(("readdir", "readdirp"))
+FLUSHING = frozenset(("flush", "fsync"))
+ONE_TIME_FLAGS = os.O_CREAT | os.O_EXCL | os.O_TRUNC
+"""Open flags that must not take effect again when a file is reopened."""
+DRAIN_SECONDS = 10.0
+"""How long `hold` waits for the calls in flight."""
+POLL_SECONDS = 0.002
+LOCKING_SECONDS = 3.0
+"""How long a server may take to notice that the old connection has ended and release its locks."""
+TRACKED_MIN = 64
+"""Finished coroutines are dropped in batches of at least this size."""
+
+
+def _own_call() -> Call:
+    """Return the caller that flushes and reopens fds. Permissions were checked at the first open."""
+    return Call(pid=-1)
+
+
+@attrs.define(eq=False, repr=False, on_setattr=attrs.setters.NO_OP)
+class Exchange(Translator):
+    """Forwards every fop to the current child, and tracks the calls in flight, the open fds and the fcntl locks."""
+
+    exchanges_child: ClassVar[bool] = True
+
+    _no_calls: ReplyFuture[None] | None = attrs.field(init=False, default=None)
+    """Set from `hold` to `resume`. Every call waits for it."""
+    _postponed: list[Callable[[], None]] | None = attrs.field(init=False, default=None)
+    """The releases and disconnects that arrived while the child is being replaced. `resume` runs them."""
+    _epoch: int = attrs.field(init=False, default=0)
+    """The number of times that the fds were closed below. A lock granted in an earlier epoch is void."""
+    _futures: int = attrs.field(init=False, default=0)
+    _coroutines: list[CoroutineType[Any, Any, Any]] = attrs.field(init=False, factory=list)
+    """The calls in flight: a count of the futures, and the coroutines, including some that have finished."""
+    _prune_at: int = attrs.field(init=False, default=TRACKED_MIN)
+    _fds: dict[Fd, int] = attrs.field(init=False, factory=dict)
+    """Open files and directories, with their flags."""
+    _lost: dict[Fd, int] = attrs.field(init=False, factory=dict)
+    """The fds that are not open on the child, with the errno that their callers get. ENOTCONN is retried on use."""
+    _reopening: anyio.Lock = attrs.field(init=False, factory=anyio.Lock)
+    _interrupted: set[Fd] = attrs.field(init=False, factory=set)
+    """The directory fds whose offsets are those of an earlier child."""
+    _write_errors: dict[Fd, OSError] = attrs.field(init=False, factory=dict)
+    """The errors of `flush_files`. The application gets each at its next flush or fsync."""
+    _locks: FdLocks = attrs.field(init=False, factory=FdLocks)
+    _lockers: set[str] = attrs.field(init=False, factory=set)
+    """The clients that may hold or wait for a lock."""
+
+    # --- calls -------------------------------------------------------------------------------------------------------
+
+    def relay(
+        self, fop: Callable[Concatenate[Any, P], Awaitable[R]], *args: P.args, **kwargs: P.kwargs
+    ) -> Awaitable[R]:
+        return self._forward(fop.__name__, args, kwargs)
+
+    async def _forward(self, name: str, args: Any, kwargs: Any) -> Any:
+        await self._wait_for_child(name, args)
+        return await self._send(name, args, kwargs)
+
+    async def _wait_for_child(self, name: str, args: Any) -> None:
+        """Wait until the call may be sent to the child. Raise EBADFD, ENOTCONN or ESTALE if its fd is lost."""
+        while True:
+            while self._no_calls is not None:
+                await self._no_calls
+            if (fd := self._lost_among(args)) is None:
+                return
+            if self._lost[fd] != errno.ENOTCONN:
+                raise fail(self._lost[fd], fd.gfid)
+            await self._track(self._open_late(fd))
+
+    def _lost_among(self, args: Any) -> Fd | None:
+        return next((each for each in args if type(each) is Fd and each in self._lost), None) if self._lost else None
+
+    def _send(self, name: str, args: Any, kwargs: Any) -> Awaitable[Any]:
+        """Send a call to the child now."""
+        child = self.children[0]
+        if name == "lk":
+            return self._lock(*args)
+        if name == "flush":
+            self._locks.unlocked(args[0].client, args[0].lk_owner, args[1].gfid)
+        elif name in LISTING and args[1] in self._interrupted:
+            if args[3]:
+                raise fail(errno.ENOTCONN, "the volume was reconfigured during the listing")
+            self._interrupted.remove(args[1])
+        elif name == "lookup" and isinstance(args[1], HintedLoc) and not features_of(child).checked_lookup:
+            return self._track(lookup_components(child, args[0], args[1].hint))
+        answer = getattr(child, name)(*args, **kwargs)
+        if name in OPENING:
+            answer = _on_success(answer, partial(self._fds.__setitem__, args[-1], 0 if name == "opendir" else args[2]))
+        elif name in FLUSHING and args[1] in self._write_errors:
+            answer = _raise_after(answer, self._write_errors.pop(args[1]))
+        return self._track(answer)
+
+    def _track(self, answer: Awaitable[R]) -> Awaitable[R]:
+        """Count a call as in flight until it has finished. A coroutine is not wrapped, which would slow it down."""
+        if type(answer) is CoroutineType:
+            self._coroutines.append(answer)
+            if len(self._coroutines) > self._prune_at:
+                self._prune()
+        elif not isinstance(answer, ReadyReply):
+            answer = self.tasks.coming(answer)
+            self._futures += 1
+            answer.when_settled(self._settled)
+        return answer
+
+    def _settled(self) -> None:
+        self._futures -= 1
+
+    def _prune(self) -> int:
+        """Drop the finished coroutines, and return the number of calls in flight."""
+        self._coroutines = [each for each in self._coroutines if each.cr_frame is not None]
+        self._prune_at = TRACKED_MIN + 2 * len(self._coroutines)
+        return self._futures + len(self._coroutines)
+
+    def _lock(self, call: Call, fd: Fd, command: LockCommand, flock: Flock) -> Awaitable[Locked]:
+        if command == LockCommand.GET or flock.type == LockType.UNLOCK:
+            if command != LockCommand.GET and call.asked(WITHDRAW_KEY) is None:
+                self._locks.unlocked(call.client, call.lk_owner, fd.gfid, flock)
+            return self._track(self.child.lk(call, fd, command, flock))
+        self._lockers.add(call.client)
+        answer = self.child.lk(call, fd, command, flock)
+        if command == LockCommand.WAIT and not isinstance(answer, ReadyReply):
+            return self._await_lock(answer, self._epoch, call, fd, flock)
+        return self._track(_on_success(answer, partial(self._locks.taken, call, call.lk_owner, fd, flock)))
+
+    async def _await_lock(self, answer: Awaitable[Locked], epoch: int, call: Call, fd: Fd, flock: Flock) -> Locked:
+        """Wait for a lock, and ask again if the child is replaced in the meantime.
+
+        The request does not count as in flight, because it may wait for hours. The old child may grant it only because
+        `close_files` has closed the holder's fd.
+        """
+        try:
+            reply = await answer
+        except OSError:
+            if epoch == self._epoch:
+                raise
+        if epoch != self._epoch:
+            return await self.lk(call, fd, LockCommand.WAIT, flock)
+        self._locks.taken(call, call.lk_owner, fd, flock)
+        return reply
+
+    def features(self, inherited: Features) -> Features:
+        kept = inherited.only("checked_lookup") if self._no_calls is None else inherited.only()
+        return kept._replace(resolve=self._resolve)
+
+    def _resolve(self, call: Call, queries: Sequence[PathQuery], cached: bool) -> Awaitable[Resolved]:
+        """Ask the current child. Callers keep a resolver, so the child's own must not be passed on."""
+        return resolve(self.children[0], call, queries, cached) if self._no_calls is None else unresolved(queries)
+
+    def release(self, fd: Fd) -> None:
+        if self._postponed is not None:
+            self._postponed.append(partial(self.release, fd))
+            return
+        self._fds.pop(fd, None)
+        if self._epoch or self._write_errors or self._lost:
+            self._lost.pop(fd, None)
+            self._write_errors.pop(fd, None)
+            self._interrupted.discard(fd)
+        if self._lockers:
+            self._locks.released(fd)
+        self.children[0].release(fd)
+
+    def disconnect(self, client: str) -> None:
+        if self._postponed is not None:
+            self._postponed.append(partial(self.disconnect, client))
+            return
+        self._locks.disconnected(client)
+        self._lockers.discard(client)
+        super().disconnect(client)
+
+    # --- replacing the child ------------------------------------------------------------------------------------------
+
+    async def hold(self) -> bool:
+        """Make new calls wait until `resume`. Return whether those in flight have finished in time."""
+        self._no_calls = ReplyFuture()
+        with anyio.move_on_after(DRAIN_SECONDS):
+            while self._prune():
+                await self.seams.clock.sleep(POLL_SECONDS)
+        self._postponed = []
+        return not self._prune()
+
+    async def flush_files(self) -> OSError | None:
+        """Write the data that nodes below have acknowledged and still buffer.
+
+        Return the first error that a later attempt may not have. If the child is down or has lost the fd, none helps.
+        """
+        failed = None
+        for fd, flags in list(self._fds.items()):
+            is_locked = bool(self._locks.through(fd))
+            if fd in self._lost or (flags & os.O_ACCMODE == os.O_RDONLY and not is_locked):
+                continue
+            try:
+                await self.child.flush(_own_call(), fd)
+            except OSError as error:
+                if error.errno == errno.EBADFD or (is_locked and error.errno == errno.ENOTCONN):
+                    self._lost[fd] = errno.EBADFD  # another client may have had its lock
+                    continue
+                self._write_errors.setdefault(fd, error)
+                if self.child.state is State.UP and error.errno != errno.ESTALE:
+                    failed = failed or error
+        return failed
+
+    async def linked_files(self) -> set[Fd]:
+        """Return the open files that still have a name, so that they can be reopened."""
+        linked = set[Fd]()
+        for fd in [each for each in self._fds if not each.is_dir and each not in self._lost]:
+            with suppress(OSError):
+                if (await self.child.stat(_own_call(), Loc(fd.gfid))).iatt.st.st_nlink:
+                    linked.add(fd)
+        return linked
+
+    def close_files(self, node: Translator) -> None:
+        """Release all fds, locks and lock requests on a node that is about to stop."""
+        self._epoch += 1
+        for client in self._lockers:
+            node.disconnect(client)
+        for fd in self._fds:
+            node.release(fd)
+
+    async def open_files(self, new: Translator) -> dict[Fd, int]:
+        """Open all fds on the next child. Return those that are lost there, each with its errno."""
+        lost = {fd: code for fd, code in self._lost.items() if code != errno.ENOTCONN}
+        for fd in [each for each in self._fds if each not in lost]:
+            if code := await self._open(new, fd):
+                lost[fd] = code
+        return lost
+
+    async def _open(self, node: Translator, fd: Fd) -> int:
+        """Reopen an fd by its gfid. Return 0 or the errno."""
+        try:
+            if fd.is_dir:
+                self._interrupted.add(fd)
+                await node.opendir(_own_call(), Loc(fd.gfid), fd)
+            else:
+                await node.open(_own_call(), Loc(fd.gfid), self._fds[fd] & ~ONE_TIME_FLAGS, fd)
+        except OSError as error:
+            return errno.ESTALE if error.errno == errno.ENOENT else errno_of(error)
+        return 0
+
+    async def _open_late(self, fd: Fd) -> None:
+        """Reopen an fd that could not be reopened because the child was down. Raise ENOTCONN if it still is."""
+        async with self._reopening:
+            if self._lost.get(fd) != errno.ENOTCONN:
+                return
+            code = await self._open(self.child, fd)
+            if fd not in self._fds:  # closed in the meantime
+                self.child.release(fd)
+            elif code:
+                self._lost[fd] = code
+                raise fail(code, fd.gfid)
+            else:
+                del self._lost[fd]
+
+    def switch_to(self, new: Translator, lost: Mapping[Fd, int]) -> None:
+        """Make `new` the child. `lost` is the result of `open_files`."""
+        self.children, self._lost = (new,), dict(lost)
+
+    async def lock_again(self) -> None:
+        """Reacquire the fcntl locks. If another client has taken one, its fd fails with EBADFD from then on."""
+        deadline = self.seams.clock.monotonic() + LOCKING_SECONDS
+        for lock in self._locks:
+            while lock.fd not in self._lost:
+                try:
+                    await self.child.lk(lock.call, lock.fd, LockCommand.SET, lock.flock)
+                    break
+                except OSError as error:
+                    if error.errno != errno.EAGAIN or self.seams.clock.monotonic() > deadline:
+                        self._lost[lock.fd] = errno.EBADFD
+                await self.seams.clock.sleep(0.1)
+            if self._lost.get(lock.fd) == errno.ENOTCONN:
+                self._lost[lock.fd] = errno.EBADFD
+
+    def resume(self) -> None:
+        """Let the calls continue."""
+        postponed, waiting, self._postponed, self._no_calls = self._postponed, self._no_calls, None, None
+        for callback in postponed or ():
+            callback()
+        if waiting is not None:
+            waiting.resolve(None)
+
+
+def _on_success(answer: Awaitable[R], then: Callable[[], None]) -> Awaitable[R]:
+    """Return `answer`, or an equivalent. Call `then` once it has succeeded, before its caller continues."""
+    if isinstance(answer, ReadyReply):
+        then()
+    elif isinstance(answer, ReplyFuture):
+        future = answer
+        future.when_settled(lambda: None if future.error else then())
+    else:
+        return _await_then(answer, then)
+    return answer
+
+
+async def _await_then(answer: Awaitable[R], then: Callable[[], None]) -> R:
+    reply = await answer
+    then()
+    return reply
+
+
+async def _raise_after(answer: Awaitable[object], error: OSError) -> None:
+    await answer
+    raise error
+
+
+# --- gates ------------------------------------------------------------------------------------------------------------
+
+RECORDED = frozenset((*OPENING, *LISTING, *FLUSHING, "lk", "mknod"))
+"""The fops that a gate inspects. It passes the others straight on."""
+
+
+@attrs.define(eq=False, repr=False, on_setattr=attrs.setters.NO_OP)
+class Gate(Exchange):
+    """The stable entry to one node of a reloadable graph.
+
+    A gate is not part of the graph, and its child does not list it as a parent. So it receives no events and has no
+    state of its own: ask `behind(gate)`. It keeps its child's fast paths, including synchronous replies.
+    """
+
+    def __attrs_post_init__(self) -> None:
+        self.__dict__.update({name: self._forwarder(name) for name in FOPS.keys() - RECORDED})
+
+    def _forwarder(self, name: str) -> Callable[..., Awaitable[Any]]:
+        def forward(*args: Any, **kwargs: Any) -> Awaitable[Any]:
+            if self._no_calls is not None or (self._lost and self._lost_among(args)):
+                return self._forward(name, args, kwargs)
+            answer: Awaitable[Any] = getattr(self.children[0], name)(*args, **kwargs)
+            return answer if type(answer) is ReadyReply else self._track(answer)
+
+        return forward
+
+    def relay(
+        self, fop: Callable[Concatenate[Any, P], Awaitable[R]], *args: P.args, **kwargs: P.kwargs
+    ) -> Awaitable[R]:
+        if self._no_calls is not None or (self._lost and self._lost_among(args)):
+            return self._forward(fop.__name__, args, kwargs)
+        return self._send(fop.__name__, args, kwargs)
+
+    def _send(self, name: str, args: Any, kwargs: Any) -> Awaitable[Any]:
+        if self._epoch and name in ("mknod", "create"):
+            self._decline_lost_fast_paths(args[0])
+        return Exchange._send(self, name, args, kwargs)
+
+    def _decline_lost_fast_paths(self, call: Call) -> None:
+        """Raise EOPNOTSUPP if the caller chose a fast path that only an earlier child had. It then falls back."""
+        inline, checked = (call.asked(key) is not None for key in (CONTENTS_KEY, CHECKED_CREATE_KEY))
+        if inline or checked:
+            features = features_of(self.child)
+            if (inline and not features.inline_contents) or (checked and not features.checked_create):
+                raise fail(errno.EOPNOTSUPP, self.name)
+
+    def features(self, inherited: Features) -> Features:
+        return inherited._replace(resolve=self._resolve, compound=None, local_locks=False)
+
+    def switch_to(self, new: Translator, lost: Mapping[Fd, int]) -> None:
+        """Also move the subscriptions to cache invalidations, and invalidate everything."""
+        subscribers = dict(self.child._change_subscribers)
+        self.child._change_subscribers.clear()
+        super().switch_to(new, lost)
+        self.name = new.name
+        for callback, client in subscribers.items():
+            subscribe_changes(new, callback, client)
+            callback(ObjectsChanged(new))
+
+
+def behind(node: Translator) -> Translator:
+    """Return the node of the graph that a gate stands for now. Any other node stands for itself."""
+    return node.child if isinstance(node, Gate) else node
+
+
+class Frontend(ABC):
+    """A server at the top of a graph, or above it, that keeps its listener and its clients during a reload."""
+
+    @abstractmethod
+    def fixed_option(self, new: Translator) -> str:
+        """Return the key of an option that differs in `new` and cannot change while this node runs, or ""."""
+
+    @abstractmethod
+    async def adopt_options(self, new: Translator) -> None:
+        """Take the options of `new`, the node of the same type in the next spec. That node never starts."""
+
+    @abstractmethod
+    async def before_reload(self) -> None:
+        """Disconnect the clients that have state below which a gate does not restore."""
+
+    @abstractmethod
+    def after_reload(self) -> None:
+        """Continue with the graph's present nodes. Disconnect the clients that may no longer use them."""
