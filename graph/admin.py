@@ -29,7 +29,7 @@ import errno
 import os
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
 from typing import ClassVar, TypeAlias, TypeVar
 
 from ._attrs import define, field, frozen
@@ -525,6 +525,10 @@ class LocalDisk(ABC):
     def check_file_system(self) -> None:
         """Raise a `status.refusal` if the directory's file system cannot hold the brick. This needs no start."""
         return
+
+    def reserved(self) -> AbstractContextManager[object]:
+        """Return a context in which the disk stays locked after the node stops, for another node of this process."""
+        return nullcontext()
 
     def check_location(self) -> None:
         """Go down now if the directory was removed, replaced or unmounted. This never blocks."""

@@ -1,21 +1,23 @@
 """`Graph`: linked translators that are started, used and stopped together.
 
 Nodes start children first and stop in reverse order. Nothing outside the process is touched before the graph is
-entered. A `Branch` is a subtree that can be replaced while the rest keeps running.
+entered. A `Branch` is a subtree that can be replaced while the rest keeps running. `volgraph.reloading`
+has the subclass that replaces all nodes; the members under "reloads" let other code work with both.
 """
 
 from __future__ import annotations
 
 import copy
 import errno
-from collections.abc import Callable, Coroutine, Iterator
-from contextlib import suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext, suppress
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import anyio
+import attrs
 
-from ._attrs import define, field
+from ._attrs import define, field, frozen
 from .compat import RetiredOptions, fop_wrapper, hinted_lookup_wrapper
 from .errors import fail
 from .fops import FOPS
@@ -210,6 +212,23 @@ def intercept(node: Translator, wrap: Callable[[FopTable], FopTable]) -> None:
     node._fop_interceptors += (wrap,)
 
 
+@frozen
+class Origin:
+    """The spec of a graph, and how to read and link another one with the same parameters and types."""
+
+    spec: Spec
+    source: str
+    """The absolute path of its file, with symlinks unresolved, or its URL. Empty if it cannot be read again."""
+    read: Callable[[Any], Awaitable[Spec]]
+    """Takes the path, text or URL of a spec, or a `Spec`."""
+    link: Callable[[Spec, str | None], Graph]
+    """Takes a spec and the name of its top volume, or None to choose that as before."""
+
+    def has(self, spec: Spec) -> bool:
+        """Return whether a spec has the same meaning as this one. Comments and layout do not count."""
+        return spec == self.spec and spec.folder == self.spec.folder
+
+
 @define(eq=False)
 class Graph(RetiredOptions):
     """Linked translators, used as an async context manager.
@@ -228,16 +247,30 @@ class Graph(RetiredOptions):
     """Until this is true nothing outside the process is touched, so a spec can be linked and checked on any machine."""
     spec: Spec | None = field(default=None, init=False)
     """The spec with which another process can open the same volume. None if it uses classes local to this process."""
+    origin: Origin | None = field(default=None, init=False, repr=False)
+    """None if the graph was not opened from a spec."""
+    front: Translator = field(init=False, repr=False)
+    """The target of an application's fops: `front_of(top)`."""
+    reloading: ReplyFuture[None] | None = field(default=None, init=False, repr=False)
+    """Set during a reload, in which the nodes may be stopped."""
+    reload_checks: list[Callable[[Graph], Awaitable[None]]] = field(factory=list, init=False, repr=False)
+    """Each is called with the linked graph of the next spec, and raises OSError to refuse it."""
     _started: list[Translator] = field(factory=list, init=False)
     _top_reported: ReplyFuture[None] = field(factory=ReplyFuture, init=False)
     _watchers: list[ReplyFuture[None]] = field(factory=list, init=False)
 
     def __attrs_post_init__(self) -> None:
-        self.nodes = children_first(self.top)
+        self.nodes, self.front = children_first(self.top), self.top
         for node in self.nodes:
             if node._graph is not None:
                 raise fail(errno.EBUSY, f"{node.name} already belongs to a graph; a Translator can be opened only once")
         self._connect()
+
+    def _init_like(self, other: Graph) -> None:
+        """Initialize a subclass with the nodes and settings of a graph that has not started, but with its own tasks."""
+        for each in attrs.fields(Graph):
+            setattr(self, each.name, getattr(other, each.name))
+        self.tasks, self._started = Tasks(), []
 
     def _connect(self) -> None:
         """Set each node's graph and parents, and bind its fops. Children come first, as parents reuse their methods."""
@@ -257,23 +290,40 @@ class Graph(RetiredOptions):
         return branch
 
     async def __aenter__(self) -> Graph:
+        await self._begin(self.nodes)
+        self.top.notify(ParentUp(self.top))
+        return self
+
+    async def _begin(self, nodes: Sequence[Translator]) -> None:
         await self.tasks.__aenter__()
         try:
             self.claim()
-            for node in self.nodes:
-                self._started.append(node)  # before `start`, because `stop` also undoes a partial start
-                try:
-                    await node.start()
-                except FileNotFoundError as error:
-                    if self.spec is not None and (place := self.spec.place_of_path(node.name, error.filename)):
-                        error.__notes__ = [place, *getattr(error, "__notes__", [])]
-                    raise
+            await self._start(nodes)
         except BaseException as error:
             self.unclaim()
             await self._end(type(error), error, error.__traceback__)
             raise
-        self.top.notify(ParentUp(self.top))
-        return self
+
+    async def _start(self, nodes: Sequence[Translator]) -> None:
+        for node in nodes:
+            self._started.append(node)  # before `start`, because `stop` also undoes a partial start
+            try:
+                await node.start()
+            except FileNotFoundError as error:
+                if self.spec is not None and (place := self.spec.place_of_path(node.name, error.filename)):
+                    error.__notes__ = [place, *getattr(error, "__notes__", [])]
+                raise
+
+    @asynccontextmanager
+    async def running(self, nodes: Sequence[Translator]) -> AsyncIterator[None]:
+        """Like entering the graph, but start only these nodes, and leave `ParentUp` and `ParentDown` to the caller."""
+        await self._begin(nodes)
+        try:
+            yield
+        except BaseException as error:
+            await self._end(type(error), error, error.__traceback__)
+            raise
+        await self._end(None, None, None)
 
     def claim(self) -> None:
         """Lock all local disks in spec order, or none. The caller must then enter the graph or call `unclaim`.
@@ -391,7 +441,7 @@ class Graph(RetiredOptions):
     def subgraph(self, top: Translator) -> Graph:
         """Return a view of this running graph with another top. The view is not entered or stopped itself."""
         view = copy.copy(self)
-        view.top, view.nodes = top, children_first(top)
+        view.top, view.front, view.nodes = top, top, children_first(top)
         return view
 
     def find(self, kind: type[T]) -> list[T]:
@@ -404,6 +454,39 @@ class Graph(RetiredOptions):
             if node.name == name:
                 return node
         raise KeyError(name)
+
+    # --- reloads ------------------------------------------------------------------------------------------------------
+
+    @property
+    def is_reloadable(self) -> bool:
+        return False
+
+    async def reconfigure(self, spec: Spec, top: str | None = None) -> bool:
+        """Switch to another spec, as `Volume.reconfigure` does. Return False if the graph already has this one."""
+        raise OSError(errno.EOPNOTSUPP, "the process that has the volume open did not open it with reloadable=True")
+
+    def front_of(self, node: Translator) -> Translator:
+        """Return the target of a client's fops for a node. If the graph is reloadable, it outlives the node."""
+        return node
+
+    def each_generation(self, start: Callable[[Graph], object]) -> None:
+        """Call `start` now and after each reload, with a graph whose tasks end together with the present nodes."""
+        start(self)
+
+    def stable(self) -> AbstractAsyncContextManager[None]:
+        """Return a context in which no reload happens, for code that uses the nodes directly."""
+        return nullcontext()
+
+    def share_changes_with(self, other: Graph) -> None:
+        """Make this graph's `node_changed` wake the tasks that wait in the other one, too."""
+        self._watchers = other._watchers
+
+    def replace_top(self, node: Translator) -> None:
+        """Before the start: put a running node of another graph in the place of the top, over the same children."""
+        node.children = self.top.children
+        for child in node.children:
+            child.parents[child.parents.index(self.top)] = node
+        self.top = self.front = self.nodes[-1] = node
 
     # --- replacing the child of a node that `exchanges_child` ---------------------------------------------------------
 
@@ -428,7 +511,7 @@ class Graph(RetiredOptions):
         node.child.parents.remove(node)
         node.children = (new,)
         new.parents.append(node)
-        self.nodes = children_first(self.top)
+        self.nodes[:] = children_first(self.top)  # in place: a reloadable graph shares the list
         self.node_changed()
 
     async def stop_below(self, top: Translator) -> None:

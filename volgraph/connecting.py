@@ -87,12 +87,17 @@ class Keeper:
         with _lock:
             for keeper in _graph_holders:
                 here = keeper.loop is loop if thread is None else keeper.thread is not None
-                if here and (keeper.graph is graph or (disks is not None and keeper.disks == disks)):
+                if here and (keeper.graph is graph or (disks is not None and keeper.current_disks == disks)):
                     if keeper.graph is not graph:
                         warn_of_uncompared(graph.nodes)
                     return keeper
             _graph_holders.append(cls(graph, wait, loop, thread, disks))
             return _graph_holders[-1]
+
+    @property
+    def current_disks(self) -> Use | None:
+        """`disks`, or the key of the spec that a reload has put in its place."""
+        return disks_of(self.graph) if self.disks is not None and self.graph.is_reloadable else self.disks
 
     async def volume(self) -> Volume | None:
         """Return a new volume once the graph is open. If it is closing, wait for that and return None."""
@@ -234,6 +239,8 @@ async def connect(
     types: Types | None = None,
     dialect: Dialect = "modern",
     seams: Seams | None = None,
+    *,
+    reloadable: bool = False,
 ) -> Volume:
     """Open a volume without a context manager: `vol = await volgraph.connect("mirror.vol")`.
 
@@ -245,7 +252,8 @@ async def connect(
     """
     unused = None  # kept while another graph closes, since translators cannot be linked twice
     while True:
-        graph = unused or graph_in_use(source) or await linked(source, top, wait, params, types, dialect, seams)
+        graph = unused or graph_in_use(source)
+        graph = graph or await linked(source, top, wait, params, types, dialect, seams, reloadable)
         keeper = Keeper.of(graph, seconds(wait), shared=seams is None)
         volume = await keeper.volume()
         if volume is not None:
@@ -261,6 +269,8 @@ def connect_sync(
     types: Types | None = None,
     dialect: Dialect = "modern",
     seams: Seams | None = None,
+    *,
+    reloadable: bool = False,
 ) -> VolumeSync:
     """Open a volume for blocking use: `vol = volgraph.connect_sync("mirror.vol")`.
 
@@ -275,7 +285,7 @@ def connect_sync(
         thread, keeper = LoopThread(), None
         try:
             graph = unused or graph_in_use(source)
-            graph = graph or thread.wait(linked, source, top, wait, params, types, dialect, seams)
+            graph = graph or thread.wait(linked, source, top, wait, params, types, dialect, seams, reloadable)
             keeper = Keeper.of(graph, seconds(wait), shared=seams is None, thread=thread)
             assert keeper.thread is not None
             volume = keeper.thread.wait(keeper.volume)
@@ -316,12 +326,14 @@ def open_sync(
     types: Types | None = None,
     dialect: Dialect = "modern",
     seams: Seams | None = None,
+    *,
+    reloadable: bool = False,
 ) -> OpenedSync:
     """Open a volume for blocking use, as a context manager: `with volgraph.open_sync("mirror.vol") as vol`.
 
     The event loop runs in its own thread. The arguments and errors are those of `open`.
     """
-    return OpenedSync(lambda: connect_sync(source, top, wait, params, types, dialect, seams))
+    return OpenedSync(lambda: connect_sync(source, top, wait, params, types, dialect, seams, reloadable=reloadable))
 
 
 _volumes: WeakSet[VolumeSync] = WeakSet()

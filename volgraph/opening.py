@@ -9,11 +9,12 @@ import os
 import re
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, ExitStack, asynccontextmanager
-from functools import wraps
+from functools import partial, wraps
 from types import TracebackType
 from typing import NoReturn, ParamSpec, TypeAlias
 
 from volgraph.graph import Graph, Seams, State, Translator, all_that_is_wrong, fail, link
+from volgraph.graph.graph import Origin
 from volgraph.graph.link import check
 from volgraph.graph.status.diagnosis import absences, not_up
 from volgraph.graph.status.text import lines
@@ -168,6 +169,8 @@ async def open(
     dialect: Dialect = "modern",
     seams: Seams | None = None,
     label: str = "",
+    *,
+    reloadable: bool = False,
 ) -> AsyncIterator[Volume]:
     """Open a volume, as an async context manager: `async with volgraph.open("mirror.vol") as vol`.
 
@@ -183,15 +186,16 @@ async def open(
     - `dialect`: the volfile grammar, `"modern"` or `"1.3"`.
     - `seams`: replacements for the clock, randomness, blocking calls and network, for tests.
     - `label`: if set, errors name paths as `label:path`.
+    - `reloadable`: allow `Volume.reconfigure`, and reloads by the processes that use the volume through this one.
 
     Errors are raised on entering the block:
 
     - `SpecError` if the spec is invalid, and `OSError` if it cannot be read or fetched.
     - ENOTCONN if the top is not up in time. The message names the nodes that are down, and why.
     - EBUSY if the local bricks are in use and cannot be shared, for example because the specs differ.
-    - TypeError if `source` or `wait` has the wrong type, or if `top` or `params` is given with a translator.
+    - TypeError if `source` or `wait` has the wrong type, or `top`, `params` or `reloadable` comes with a translator.
     """
-    graph = await linked(source, top, wait, params, types, dialect, seams)
+    graph = await linked(source, top, wait, params, types, dialect, seams, reloadable)
     async with volume_on(graph, seconds(wait), label) as volume:
         yield volume
 
@@ -228,6 +232,7 @@ async def linked(
     types: Types | None = None,
     dialect: Dialect = "modern",
     seams: Seams | None = None,
+    reloadable: bool = False,
 ) -> Graph:
     """Return a source's graph, not started. A spec on a server is fetched first, within `wait` seconds."""
     if isinstance(source, str) and source.startswith(SCHEME):
@@ -235,7 +240,14 @@ async def linked(
         source = await fetch(source, seconds(wait), params, types, dialect, seams)
     graph = graph_of(source, top, params, types, dialect, seams)
     graph.options.wait_for_servers = wait is not None
-    return graph
+    return made_reloadable(graph) if reloadable else graph
+
+
+def made_reloadable(graph: Graph) -> Graph:
+    """Return the graph to enter in place of one that was linked from a spec, so that it can be reloaded."""
+    from .reloading import ReloadableGraph
+
+    return ReloadableGraph(graph)
 
 
 @asynccontextmanager
@@ -287,15 +299,42 @@ def graph_of(
         return graph
     if not isinstance(source, Spec | str | bytes | os.PathLike):
         raise TypeError(f"a volume is opened from a spec, or from a translator such as Memory('a'), not {source!r:.80}")
-    if not isinstance(source, Spec):
-        try:
-            if isinstance(source, str) and SPEC_TEXT.search(source):
-                source = parse(source, params=params, dialect=dialect, format="yaml" if YAML.search(source) else "vol")
-            else:
-                source = load(os.fsdecode(source), params=params, dialect=dialect)
-        except SpecError as error:
-            raise all_that_is_wrong(error, types) from None
-    return link(source, types=types, top=top, seams=seams, serve=serve)
+    spec = _spec_of(source, params, types, dialect)
+
+    def link_like_first(spec: Spec, other_top: str | None) -> Graph:
+        return link(spec, types=types, top=other_top or top, seams=seams, serve=serve)
+
+    graph = link_like_first(spec, None)
+    graph.origin = Origin(spec, _location(source, spec), partial(_read, params, types, dialect, seams), link_like_first)
+    return graph
+
+
+def _spec_of(source: StrPath | Spec, params: Params | None, types: Types | None, dialect: Dialect) -> Spec:
+    if isinstance(source, Spec):
+        return source
+    try:
+        if isinstance(source, str) and SPEC_TEXT.search(source):
+            return parse(source, params=params, dialect=dialect, format="yaml" if YAML.search(source) else "vol")
+        return load(os.fsdecode(source), params=params, dialect=dialect)
+    except SpecError as error:
+        raise all_that_is_wrong(error, types) from None
+
+
+async def _read(
+    params: Params | None, types: Types | None, dialect: Dialect, seams: Seams | None, source: StrPath | Spec
+) -> Spec:
+    if isinstance(source, str) and source.startswith(SCHEME):
+        return await fetched(source, WAIT_SECONDS, params, types, dialect, seams)
+    return _spec_of(source, params, types, dialect)
+
+
+def _location(source: StrPath | Spec, spec: Spec) -> str:
+    """Return `Origin.source`. A symlink is kept, since it may be pointed at the next spec."""
+    if spec.filename.startswith(SCHEME):
+        return spec.filename
+    if source is spec or spec.folder is None or not os.path.isfile(spec.filename):
+        return ""
+    return spec.filename if os.path.isabs(spec.filename) else os.path.join(os.getcwd(), spec.filename)
 
 
 async def warn_of_missing_replicas(graph: Graph) -> None:

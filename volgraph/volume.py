@@ -14,6 +14,8 @@ from functools import cached_property
 from stat import S_ISLNK
 from typing import TYPE_CHECKING
 
+import attrs
+
 from volgraph.graph import Graph
 from volgraph.graph.runtime.futures import running_loop
 
@@ -26,6 +28,7 @@ if TYPE_CHECKING:
     from volgraph.graph.healing import HealReport
     from volgraph.graph.healing import Progress as HealSteps
     from volgraph.graph.status.tree import NodeStatus
+    from volgraph.volspec import Spec
 
     from .admin import Admin
     from .admin.health import Health
@@ -174,6 +177,34 @@ class Volume(VolumeFiles):
 
         return await trash.empty(self, path, older_than)
 
+    # --- reloads ---------------------------------------------------------------------------------------------------
+
+    async def reconfigure(self, spec: StrPath | Spec | None = None) -> None:
+        """Switch to another spec while the volume is in use. This needs `volgraph.open(..., reloadable=True)`.
+
+        `spec` is a path, a text, a URL or a `Spec`, and is read with the parameters and types given to `open`. By
+        default the volume's own spec file is read again. Relative paths in a text mean what they do in that file. If
+        another process owns the bricks, that process reloads.
+
+        Calls wait while the nodes are replaced. Open files stay open and keep their locks, with these limits: a file
+        that has been unlinked fails with ESTALE, and locks are free for a moment.
+
+        After any of these errors the old spec is still in use:
+
+        - `SpecError` if the spec is invalid, and the errors of `open` if it cannot start, such as ENOTCONN.
+        - ESTALE if the new volume lacks a file that is open.
+        - EBUSY if a heal or a call does not finish within ten seconds.
+        - EOPNOTSUPP if the volume is not reloadable, or keeps files in memory.
+        """
+        origin = self.graph.origin
+        if origin is None or not self.graph.is_reloadable:
+            raise OSError(errno.EOPNOTSUPP, "to reconfigure a volume, open its spec with reloadable=True")
+        if spec is None and not origin.source:
+            raise TypeError("the volume was not opened from a file: pass the new spec")
+        new = await origin.read(origin.source if spec is None else spec)
+        await self.graph.reconfigure(attrs.evolve(new, folder=new.folder or origin.spec.folder))
+        self._caller.inspect_graph()
+
     # --- state -----------------------------------------------------------------------------------------------------
 
     async def heal(
@@ -214,30 +245,33 @@ class Volume(VolumeFiles):
         """
         if rate is not None and not rate > 0:
             raise OSError(errno.EINVAL, f"rate={rate}: use a number of bytes above 0")
-        return await self.admin.heal(
-            os.fsdecode(path),
-            verify=verify or full,
-            resolve=resolve,
-            accept=accept,
-            discard=discard,
-            join=join,
-            rate=rate,
-            progress=progress,
-        )
+        async with self.graph.stable():
+            return await self.admin.heal(
+                os.fsdecode(path),
+                verify=verify or full,
+                resolve=resolve,
+                accept=accept,
+                discard=discard,
+                join=join,
+                rate=rate,
+                progress=progress,
+            )
 
     async def pending(self, path: StrPath = "/") -> HealReport:
         """Report what needs healing at or below `path`, with paths and the versions of each conflict.
 
         Nothing is changed. Raise ENOENT if no replica has the path.
         """
-        return await self.admin.pending(os.fsdecode(path))
+        async with self.graph.stable():
+            return await self.admin.pending(os.fsdecode(path))
 
     async def probe(self) -> NodeStatus:
         """Measure the latency and space of every online brick, then return `status()`.
 
         Values that a brick does not deliver within five seconds are None.
         """
-        return await self.admin.probe()
+        async with self.graph.stable():
+            return await self.admin.probe()
 
     def status(self) -> NodeStatus:
         """Return the status tree of the graph, without any I/O.
@@ -255,7 +289,8 @@ class Volume(VolumeFiles):
         from .admin.health import judge
         from .text import spec_words
 
-        return judge(await self.admin.status(), spec_words(self.graph, spec or self._caller.label))
+        async with self.graph.stable():
+            return judge(await self.admin.status(), spec_words(self.graph, spec or self._caller.label))
 
 
 # --- a move that rename(2) allows but mv(1) refuses, because it would lose a file -------------------------------------

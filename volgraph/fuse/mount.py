@@ -32,7 +32,7 @@ from volgraph.graph.net.sockopts import drop_on_fork, unregister_socket
 from ..text import SpecWords
 from . import CACHE_SECONDS, abi
 from .channel import Device
-from .mountpoint import TYPE, MountPoint, mount, mounted_at, unmount, usable
+from .mountpoint import TYPE, MountPoint, mount, mounted_at, refuse_overlaps, unmount, usable
 from .session import Place, Session
 from .status import liveness_socket
 
@@ -76,11 +76,11 @@ class Invalidator:
         self._thread = threading.Thread(target=self._work, name="volgraph mount", daemon=True)
         self._thread.start()
         self._session.outdated = self
-        subscribe_changes(self._session.top, self._heard, self._session.callers.client)
+        subscribe_changes(self._session.graph.top, self._heard, self._session.callers.client)
 
     async def stop(self) -> None:
         """Stop the thread. Call this while the event loop still serves requests, or the thread may block forever."""
-        unsubscribe_changes(self._session.top, self._heard)
+        unsubscribe_changes(self._session.graph.top, self._heard)
         self._session.outdated = None
         self._queue.put(None)
         await anyio.to_thread.run_sync(self._thread.join)
@@ -209,6 +209,8 @@ async def mounted(
     file = mount(place, source, all_flags, allow_other=allow_other)
     drop_on_fork(file)  # if a child inherited it, the kernel would wait for replies after this process exits
     _disable_vfork()
+    check = partial(anyio.to_thread.run_sync, partial(refuse_overlaps, place, directory))  # it may access the mount
+    graph.reload_checks.append(check)
     try:
         point = mounted_at(place) or MountPoint("", place, TYPE, source)
         device = Device(session, file)
@@ -224,6 +226,7 @@ async def mounted(
                     await outdated.stop()
                     await device.stop()
     finally:
+        graph.reload_checks.remove(check)
         unregister_socket(file)
         os.close(file)
         session.end()

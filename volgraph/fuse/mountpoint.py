@@ -203,8 +203,7 @@ def usable(graph: Graph, directory: str) -> str:
     if there is not None and there.type == TYPE:
         remedy = Remedy("", ("volgraph", "unmount", directory))
         raise _unusable(errno.EBUSY, directory, f"{there.source} is mounted here", remedy)
-    for name, brick in bricks_of(graph).items():
-        _refuse_overlap(place, directory, name, os.path.realpath(brick))
+    refuse_overlaps(place, directory, graph)
     if not os.path.lexists(place):
         raise _unusable(errno.ENOENT, directory, "no such directory", Remedy("", ("mkdir", directory)))
     if not os.path.isdir(place):
@@ -214,13 +213,14 @@ def usable(graph: Graph, directory: str) -> str:
     return place
 
 
-def _refuse_overlap(place: str, directory: str, name: str, brick: str) -> None:
-    """Raise EINVAL if the brick is inside the mount point or vice versa, because the mount would deadlock."""
-    shared = os.path.commonpath([place, brick])
-    if shared == brick:
-        raise _unusable(errno.EINVAL, directory, f"is inside the brick '{name}'", USE_OTHER_DIRECTORY)
-    if shared == place:
-        raise _unusable(errno.EINVAL, directory, f"the mount would hide the brick '{name}'", USE_OTHER_DIRECTORY)
+def refuse_overlaps(place: str, directory: str, graph: Graph) -> None:
+    """Raise EINVAL if a brick is inside the mount point or vice versa, because the mount would deadlock."""
+    for name, path in bricks_of(graph).items():
+        shared = os.path.commonpath([place, brick := os.path.realpath(path)])
+        if shared == brick:
+            raise _unusable(errno.EINVAL, directory, f"is inside the brick '{name}'", USE_OTHER_DIRECTORY)
+        if shared == place:
+            raise _unusable(errno.EINVAL, directory, f"the mount would hide the brick '{name}'", USE_OTHER_DIRECTORY)
 
 
 def _unusable(code: int, directory: str, fact: str, remedy: Remedy) -> OSError:

@@ -98,9 +98,10 @@ async def packed_health(graph: Graph, spec: SpecWords, size: int) -> bytes:
     """
     if size < BYTES_MAX:
         raise fail(errno.ERANGE)
-    for disk in find_all(graph.nodes, LocalDisk).values():
-        disk.check_location()  # so that a disk that was just removed is not reported as healthy
-    return zlib.compress(json.dumps(judge(await admin_of(graph).status(), spec).as_json()).encode())
+    async with graph.stable():
+        for disk in find_all(graph.nodes, LocalDisk).values():
+            disk.check_location()  # so that a disk that was just removed is not reported as healthy
+        return zlib.compress(json.dumps(judge(await admin_of(graph).status(), spec).as_json()).encode())
 
 
 async def ask(directory: str) -> Health:

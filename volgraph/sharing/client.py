@@ -41,17 +41,18 @@ from volgraph.graph.admin import Attached
 from volgraph.graph.errors import ReplicasDiffer
 from volgraph.graph.graph import exported_volume
 from volgraph.graph.runtime.syscalls import Disk
-from volgraph.graph.status import SPEC, Problem, Remedy
+from volgraph.graph.status import SPEC, Problem, Remedy, refusal
 from volgraph.graph.status.text import lines
 from volgraph.translators.common.mountpoints import diagnose_missing
 from volgraph.translators.protocol import Calls, Client, Reader
+from volgraph.volspec import Spec, SpecError
 
 from ..text import spec_words
 from ..vfs.bricks import bricks_of, why_unresponsive
 from .address import on_network_filesystem
 from .fingerprint import Description, described, difference
 from .remote_admin import RemoteAdmin
-from .rpc import STALE, Progress, ask, connect_to_owner
+from .rpc import RELOADED, STALE, Progress, ask, connect_to_owner
 from .successor import Successor
 
 log = logging.getLogger("volgraph")
@@ -78,6 +79,7 @@ class OwnerClient(Client):
     """The name of the owner's top volume. This process may have opened only a subvolume, such as one replica."""
     _stale: Any = attrs.field(init=False, default=None)
     """The stale replicas, as the last owner reported them. The next owner gets them before any fop."""
+    on_reload: Callable[[], None] | None = attrs.field(init=False, default=None)
 
     @classmethod
     def of(cls, graph: Graph, pid: str) -> OwnerClient:
@@ -144,11 +146,17 @@ class OwnerClient(Client):
         super().notify(event)
 
     def called_back(self, procedure: int, reader: Reader) -> None:
-        if procedure != STALE:
+        if procedure not in (STALE, RELOADED):
             super().called_back(procedure, reader)
             return
-        with suppress(ValueError, RecursionError):
-            self._stale = json.loads(bytes(reader.rest()))
+        with suppress(ValueError, RecursionError, LookupError, TypeError):
+            value = json.loads(bytes(reader.rest()))
+            if procedure == STALE:
+                self._stale = value
+            elif self.remote_subvolume == self.whole and self.on_reload is not None:
+                self.whole = self.remote_subvolume = str(value[-1]["name"])
+                self.description = value
+                self.on_reload()
 
     async def _log_unresponsive(self) -> None:
         """Log why the owner does not respond, once per owner and reason.
@@ -222,8 +230,10 @@ class FailoverClient(Translator, Attached):
         client = OwnerClient.of(graph, pid)
         node = cls(client.remote_subvolume, [client])
         node.type_name, node._successor = "attached", Successor.of(graph)
-        attached = Graph(node, graph.seams)
+        attached = AttachedGraph(node, graph.seams)
         attached.spec, attached.options.spec_options = graph.spec, graph.options.spec_options
+        attached.origin, attached.may_reload = graph.origin, graph.is_reloadable
+        client.on_reload = attached.follow_owner
         return attached
 
     @property
@@ -387,6 +397,52 @@ class FailoverClient(Translator, Attached):
         """Look up an entry, and return it as a reply if it has the gfid `wanted`."""
         found = await self.client.lookup(call.with_xdata(None), Loc(parent=loc.parent, name=loc.name))
         return Made(found.iatt, None, found.postparent) if found.iatt.gfid == wanted else None
+
+
+class AttachedGraph(Graph):
+    """The graph of a process that uses another one's volume. A reload happens in the owner, and its clients follow."""
+
+    top: FailoverClient
+    may_reload = False
+
+    @property
+    def is_reloadable(self) -> bool:
+        return self.may_reload
+
+    async def reconfigure(self, spec: Spec, top: str | None = None) -> bool:
+        if not self.may_reload or self.origin is None:
+            return await super().reconfigure(spec, top)
+        if self.origin.has(spec):
+            return False
+        if self.top.why_read_only:
+            raise refusal(errno.EROFS, self.top.why_read_only)
+        new = self.origin.link(spec, top)
+        for check in self.reload_checks:
+            await check(new)
+        request = {"text": spec.to_vol(), "folder": spec.folder, "top": exported_volume(new.top).name}
+        await self.top.client.ask("reconfigure", request)
+        self._adopt(spec, new)
+        return True
+
+    def follow_owner(self) -> None:
+        """React to the owner's reload. A successor must not start with the old spec, which may lack a replica."""
+        self.top.name, self.top._successor = self.top.client.whole, None
+        self.tasks.start(self._read_again())
+
+    async def _read_again(self) -> None:
+        """Adopt this process's own spec file if it matches the owner's. No spec is taken from a peer."""
+        with suppress(OSError, SpecError):
+            if (origin := self.origin) is not None:
+                spec = await origin.read(origin.source or origin.spec)
+                new = origin.link(spec, None)
+                ours = described(exported_volume(new.top))
+                if ours[-1]["name"] == self.top.name and not difference(ours, self.top.client.description):
+                    self._adopt(spec, new)
+
+    def _adopt(self, spec: Spec, new: Graph) -> None:
+        assert self.origin is not None
+        self.origin, self.spec = attrs.evolve(self.origin, spec=spec), new.spec
+        self.top.client.bricks, self.top._successor = bricks_of(new), Successor.of(new)
 
 
 def _is_retryable(fop: str, args: tuple[Any, ...]) -> bool:

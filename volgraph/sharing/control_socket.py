@@ -53,7 +53,8 @@ class ControlSockets:
 
     def __init__(self, graph: Graph) -> None:
         self._graph = graph
-        self._control_sockets: dict[LocalDisk, ControlSocket] = {}
+        self._control_sockets: dict[str, ControlSocket] = {}
+        """By brick directory, which a reload keeps while it replaces the node."""
         self._server: ControlServer | None = None
         self._process = os.getpid()
 
@@ -71,8 +72,9 @@ class ControlSockets:
             with anyio.move_on_after(HEAL_SECONDS):
                 await self._finish_interrupted()
             while True:
-                self._close_ejected()
-                await self._open_missing()
+                async with self._graph.stable():
+                    self._close_unused()
+                    await self._open_missing()
                 await self._graph.next_change()
         finally:
             self._close()
@@ -90,24 +92,26 @@ class ControlSockets:
 
     async def _open_missing(self) -> None:
         for node, brick in find_all(self._graph.nodes, LocalDisk).items():
-            if brick in self._control_sockets or node.state is not State.UP:
+            if brick.directory in self._control_sockets or node.state is not State.UP:
                 continue
             try:
-                self._control_sockets[brick] = await self._open_socket(brick)
+                self._control_sockets[brick.directory] = await self._open_socket(brick)
             except OSError as error:
                 log.info("%s: other processes cannot attach through %s: %s", node.name, brick.directory, error)
 
-    def _close_ejected(self) -> None:
-        """Close the socket of each ejected brick, provided another socket remains.
+    def _close_unused(self) -> None:
+        """Close the socket of each brick that was ejected or has left the spec, provided another socket remains.
 
-        A socket prevents unmounting, as does every connection through it. The clients reconnect through another brick.
+        A socket prevents unmounting, as does every connection through it. After an eject, the clients reconnect through
+        another brick. After a reload they stay, because they would lose their locks.
         """
-        left = [brick for brick in self._control_sockets if not brick.holds_disk]
-        if len(left) < len(self._control_sockets):
-            for brick in left:
-                control = self._control_sockets.pop(brick)
+        bricks = {brick.directory: brick for brick in find_all(self._graph.nodes, LocalDisk).values()}
+        left = [each for each in self._control_sockets if each not in bricks or not bricks[each].holds_disk]
+        if len(left) < len(self._control_sockets) or not bricks:
+            for directory in left:
+                control = self._control_sockets.pop(directory)
                 control.close()
-                for session in control.sessions:
+                for session in control.sessions if directory in bricks else ():
                     session.use_other_socket()
 
     async def _open_socket(self, brick: LocalDisk) -> ControlSocket:

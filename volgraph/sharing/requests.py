@@ -9,6 +9,7 @@ versions. A client states its version (`rpc.FORMAT`), and the owner replies in t
 
 from __future__ import annotations
 
+import errno
 import os
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
@@ -30,10 +31,12 @@ from volgraph.graph.status.tree import (
     remedy_as_json,
     remedy_from_json,
 )
+from volgraph.volspec import SpecError, parse
 
 from ..admin import LocalAdmin
 from ..admin.encoding import report_as_json, report_from_json
 from ..admin.membership import children_of_mirrors
+from ..text import spec_file
 from ..vfs.client import down_reasons
 from .fingerprint import described
 from .successor import make_way
@@ -166,6 +169,16 @@ async def _make_way(admin: LocalAdmin) -> None:
     make_way(admin.graph)
 
 
+async def _reconfigure(admin: LocalAdmin, text: str, folder: str | None, top: str) -> bool:
+    try:
+        spec = parse(text.encode(errors="surrogateescape"), spec_file(admin.graph) or "<reload>")
+        spec.folder = folder
+        return await admin.graph.reconfigure(spec, top)
+    except SpecError as error:  # the client has linked it, but may have other plugins
+        why = error.problems[0].message
+        raise OSError(errno.EINVAL, f"the owner of the bricks cannot use the spec: {why}") from None
+
+
 # --- the table --------------------------------------------------------------------------------------------------------
 
 
@@ -178,6 +191,8 @@ class Request:
     """If set, the handler also takes `progress`, whose calls are forwarded to the client."""
     step_seconds: float = 0.0
     """The minimum interval between forwarded steps. Those in between are dropped."""
+    reloads: bool = False
+    """The request replaces the nodes. A spec can name any file, so only the owner's user and root may send it."""
 
 
 REQUESTS: Mapping[str, Request] = {
@@ -192,6 +207,7 @@ REQUESTS: Mapping[str, Request] = {
     "drain": Request(LocalAdmin.drain, MIGRATION, MIGRATION_STEP, 0.5),
     "undo_drain": Request(LocalAdmin.undo_drain),
     "balance": Request(LocalAdmin.balance, MIGRATION, MIGRATION_STEP, 0.5),
+    "reconfigure": Request(_reconfigure, Codec(decode=bool), reloads=True),
     # attaching and failover
     "volume": Request(_fingerprint),
     "missing": Request(_absences, Codec(_problems_as_json, _problems_from_json, _sentences)),

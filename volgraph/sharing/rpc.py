@@ -34,6 +34,8 @@ PROGRESS, PART = 1001, 1002
 """Callbacks: a progress report, and the next chunk of a reply that is too long for one message."""
 STALE = 1003
 """Callback to an attached client: the stale replicas, as JSON (see `server.stale_replicas`)."""
+RELOADED = 1004
+"""Callback to an attached client: the owner has another spec now. It carries the new fingerprint, as JSON."""
 PART_BYTES = 1 << 20
 
 FORMAT = 2

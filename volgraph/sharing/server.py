@@ -6,7 +6,9 @@ import errno
 import json
 import logging
 import math
+import os
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext
 from typing import Any, ClassVar
 
 import anyio
@@ -15,7 +17,7 @@ import attrs
 from volgraph.graph import Event, Graph, Translator, children_first, fail
 from volgraph.graph.admin import Handover, LocalDisk, find_all
 from volgraph.graph.errors import errno_of
-from volgraph.graph.graph import exported_volume
+from volgraph.graph.graph import Origin, exported_volume
 from volgraph.graph.net.base import Connection
 from volgraph.graph.status import one_line, remedies_of
 from volgraph.graph.status.text import cause_of
@@ -25,8 +27,9 @@ from volgraph.translators.features.read_only import ReadOnly
 from volgraph.translators.protocol import CallHeader, Reader, Server, Session, old_text
 
 from ..admin import LocalAdmin
+from .fingerprint import described
 from .requests import REQUESTS
-from .rpc import ASK, PART, PART_BYTES, PROGRAM, PROGRESS, STALE
+from .rpc import ASK, PART, PART_BYTES, PROGRAM, PROGRESS, RELOADED, STALE
 
 log = logging.getLogger("volgraph")
 
@@ -70,6 +73,10 @@ class ControlSession(Session):
         self._report_stale()
         super().stop()
 
+    def report_reload(self, fingerprint: bytes) -> None:
+        if self.serving is not None:
+            self._call_back(RELOADED, fingerprint)
+
     def answer_other(self, header: CallHeader, reader: Reader) -> None:
         if (header.program, header.procedure) != (PROGRAM, ASK) or self._answering:
             super().answer_other(header, reader)
@@ -103,9 +110,14 @@ class ControlSession(Session):
         assert isinstance(graph, Graph)
         if request.step is not None:
             arguments["progress"] = self._forwarding(request.step.encoder(version), request.step_seconds)
-        self._server.check_disks()
         try:
-            return {"answer": request.result.encoder(version)(await request.handler(LocalAdmin(graph), **arguments))}
+            peer = self.connection.process
+            if request.reloads and (peer is None or peer.uid not in (0, os.geteuid())):
+                raise OSError(errno.EACCES, "another user runs the process that owns the bricks")
+            async with nullcontext() if request.reloads else graph.stable():
+                self._server.check_disks()
+                result = await request.handler(LocalAdmin(graph), **arguments)
+            return {"answer": request.result.encoder(version)(result)}
         except OSError as error:
             return _error_as_json(error, version)
 
@@ -157,15 +169,35 @@ class ControlServer(Server):
     listens: ClassVar[bool] = False
 
     mirrors: Mapping[Translator, Handover] = attrs.field(init=False, factory=dict)
+    _origin: Origin | None = attrs.field(init=False, default=None)
+    """The spec that the clients know the owner to have."""
 
     @classmethod
     def above(cls, graph: Graph) -> ControlServer:
         server = cls("door", [exported_volume(graph.top)])
-        server.mirrors = find_all(graph.nodes, Handover)
+        server.mirrors, server._origin = find_all(graph.nodes, Handover), graph.origin
         graph.put_above(server)
         server.process_uuid = graph.seams.new_gfid().text
         server.start_daemons()
         return server
+
+    def front_of(self, volume: Translator) -> Translator:
+        """Only the clients of the whole volume stay attached during a reload. The readers of a part reconnect."""
+        return super().front_of(volume) if volume is self.child else volume
+
+    def still_admits(self, connection: Connection, options: Mapping[str, bytes], volume: Translator) -> bool:
+        return volume is self.child
+
+    def after_reload(self) -> None:
+        graph = self.graph
+        assert isinstance(graph, Graph)
+        self.children, self.mirrors = (exported_volume(graph.top),), find_all(graph.nodes, Handover)
+        if self._origin is not graph.origin:
+            self._origin, fingerprint = graph.origin, json.dumps(described(self.child)).encode()
+            for session in self._sessions:
+                assert isinstance(session, ControlSession)
+                session.report_reload(fingerprint)
+        super().after_reload()
 
     def check_disks(self) -> None:
         """Check immediately whether any brick directory was removed or replaced.

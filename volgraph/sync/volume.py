@@ -250,6 +250,7 @@ class VolumeSync(Unpicklable, Blocking):
     empty_trash = blocking(Volume.empty_trash)
     mounted = entering(Volume.mounted)
     heal = calling_back(Volume.heal)
+    reconfigure = blocking(Volume.reconfigure)
     pending = blocking(Volume.pending)
     probe = blocking(Volume.probe)
     health = blocking(Volume.health)

@@ -86,15 +86,19 @@ class Caller:
         random = self.graph.seams.random
         self._now = monotonic_here(self.graph.seams.clock)
         self.checkpoint = anyio.lowlevel.checkpoint if running_loop() is None else partial(asyncio.sleep, 0)
-        self.has_remote = any(node.remote for node in self.graph.nodes)
-        self.all_remote = all(node.remote or node.below for node in self.graph.nodes)
+        self.inspect_graph()
         self.client = f"volume-{random.getrandbits(64):016x}"
         self.call = Call(os.geteuid(), os.getegid(), tuple(os.getgroups()), os.getpid(), self.new_owner(), self.client)
         self.call.attributes = False  # no method here needs pre-op or post-op attributes
 
+    def inspect_graph(self) -> None:
+        """Set the hints that depend on the nodes. They affect only speed and fairness."""
+        self.has_remote = any(node.remote for node in self.graph.nodes)
+        self.all_remote = all(node.remote or node.below for node in self.graph.nodes)
+
     @property
     def top(self) -> Translator:
-        return self.graph.top
+        return self.graph.front
 
     def named(self, path: StrPath) -> str | bytes:
         """Return a path as errors should name it."""

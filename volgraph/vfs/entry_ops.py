@@ -252,7 +252,7 @@ class VolumeEntries(VolumeAttributes):
             if (await paths.place(old)).found.gfid != source.found.gfid:  # ENOENT if another client just moved it
                 raise fail(errno.ESTALE)
             return  # The same file. A GlusterFS brick would lose its gfid handle in this rename.
-        await caller.graph.top.rename(caller.call, source.loc, target.loc)
+        await caller.graph.front.rename(caller.call, source.loc, target.loc)
 
     async def replace(self, old: StrPath, new: StrPath) -> None:
         """An alias of `rename`, as in `os`."""
@@ -271,7 +271,7 @@ class VolumeEntries(VolumeAttributes):
         place = await self._paths.place_to_remove(path)
         if place.found.is_dir:
             raise fail(errno.EISDIR)
-        await caller.graph.top.unlink(caller.call, place.loc)
+        await caller.graph.front.unlink(caller.call, place.loc)
 
     @retry_stale
     async def rmdir(self, path: StrPath) -> None:

@@ -368,7 +368,7 @@ class File(Unpicklable):
 
     @property
     def _top(self) -> Translator:
-        return self._caller.graph.top
+        return self._caller.graph.front
 
     def _check(self, allowed: bool, *amounts: int) -> None:
         if self.closed:

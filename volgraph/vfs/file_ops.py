@@ -223,8 +223,8 @@ class VolumeFiles(Unpicklable, VolumeEntries):
         for file in self._files:
             file.drop()
         while self._caller.leaked:
-            self.graph.top.release(self._caller.leaked.popleft()[1])
-        self.graph.top.disconnect(self._caller.client)
+            self.graph.front.release(self._caller.leaked.popleft()[1])
+        self.graph.front.disconnect(self._caller.client)
 
     async def __aenter__(self) -> Self:
         return self

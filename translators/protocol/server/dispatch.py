@@ -64,6 +64,7 @@ LOCKS_WAITING_MAX = 65536
 """Maximum number of blocked lock requests per client."""
 SPECIAL = {**HEALER_FOPS, "mknod": make_file, "getxattr": serve_virtual_xattr, "lookup": serve_hinted_lookup}
 """Special-case handlers by fop. Each returns None for an ordinary call."""
+INTERNAL_LOCKS = frozenset(("inodelk", "finodelk", "entrylk", "fentrylk"))
 EMPTY_DIRECTORY_OFFSET = 1
 """The offset after `.` and `..` in an empty directory."""
 SUCCESS = RESULT.pack(0, 0) + codecs.NULL_DICT
@@ -94,12 +95,17 @@ class Dispatcher:
     fds: ServedFds = field(init=False)
     names: NestedKeyMap | None = field(init=False)
     supports_resolve: bool = field(init=False)
+    serves_cluster: bool = field(init=False, default=False)
+    """The client is a cluster translator: it has taken an internal lock, or looked something up for itself."""
 
     def __attrs_post_init__(self) -> None:
         self.fds = ServedFds(self.volume.release)
+        self.inspect_volume()
+        attached.setdefault(self.volume, {})[self.client] = set()
+
+    def inspect_volume(self) -> None:
         self.names = nested_names(self.volume)
         self.supports_resolve = self.names is None and supports_resolve(self.volume)
-        attached.setdefault(self.volume, {})[self.client] = set()
 
     def end(self) -> None:
         """Release the locks and fds of a disconnected client. In-flight calls finish, but their replies are dropped."""
@@ -166,6 +172,8 @@ class Dispatcher:
         """Call the fop of a decoded request."""
         if self.locks_waiting >= LOCKS_WAITING_MAX and procedure.blocks(args):
             raise fail(errno.ENOLCK)
+        if procedure.fop in INTERNAL_LOCKS or (call.pid < 0 and procedure.fop == "lookup"):
+            self.serves_cluster = True
         if self.names is not None:
             self.names.rename_request(call, args, procedure.locks)
         if procedure.asks_for_bytes:

@@ -54,6 +54,7 @@ from volgraph.graph.xdata import (
     STATUS_KEY,
     WAY_KEY,
 )
+from volgraph.translators.base.exchange import behind
 
 from ..gluster_compat import HEALER_FOPS, NestedKeyMap
 from ..wire import rpc
@@ -289,6 +290,7 @@ def serve_virtual_xattr(volume: Translator, call: Call, args: Sequence[Any]) -> 
         if str(args[1]).startswith(prefix):
             replicas = set(args[1].removeprefix(prefix).split(" "))
             return ReadyReply(Xattrs({args[1]: b"%d" % count(attached[volume], call.client, replicas)}))
+    volume = behind(volume)
     if args[1] == HEAL_KEY and heals_on_request(volume):
         return _heal(volume, call)
     if args[1] == CLOCKS_KEY:
@@ -379,11 +381,11 @@ class ChangeNotifier:
     _ended: bool = field(init=False, default=False)
 
     def __attrs_post_init__(self) -> None:
-        subscribe_changes(self.volume, self._on_change, self.client)
+        subscribe_changes(behind(self.volume), self._on_change, self.client)
 
     def end(self) -> None:
         self._ended = True
-        unsubscribe_changes(self.volume, self._on_change)
+        unsubscribe_changes(behind(self.volume), self._on_change)
 
     def _on_change(self, event: ObjectsChanged) -> None:
         self._waiting.update(dict.fromkeys(event.objects))

@@ -18,6 +18,7 @@ from volgraph.graph import (
     ChildUp,
     Contention,
     Event,
+    Graph,
     ParentDown,
     ParentUp,
     ReplyFuture,
@@ -32,6 +33,7 @@ from volgraph.graph import options as kinds
 from volgraph.graph.admin import Listening
 from volgraph.graph.net.base import Connection, Listener, Receiver, Resolver
 from volgraph.graph.redaction import secret_options
+from volgraph.translators.base.exchange import Frontend
 from volgraph.volspec import SpecError, parse
 
 from ..auth import (
@@ -66,11 +68,20 @@ RESOLVE_SECONDS = 5.0
 """Time limit for resolving the host names in the address rules."""
 REPLY_OVERHEAD = 64 * 1024
 """Space in a reply for everything other than the data that was read."""
+FIXED_OPTIONS = frozenset(
+    (
+        *("listen_port", "bind_address", "record_size_max"),
+        *("ssl_enabled", "ssl_own_cert", "ssl_private_key", "ssl_ca_list", "ssl_cipher_list"),
+    )
+)
+"""The options of the listener and of open connections, which a reload cannot change."""
+LEAVING_SECONDS = 10.0
+"""How long a reload waits for the calls of the clients that it disconnects."""
 _PARAMETER = r"\$\{([^}\s]+)\}"
 
 
 @attrs.define(eq=False, repr=False)
-class Server(Translator, Listening):
+class Server(Translator, Listening, Frontend):
     """Export the volumes below to other processes and machines, over the GlusterFS 4.x protocol.
 
         volume server
@@ -366,6 +377,48 @@ class Server(Translator, Listening):
                 await closed
         for session in list(self._closing):
             session.connection.close()
+
+    # --- reloads -----------------------------------------------------------------------------------------------------
+
+    @property
+    def reloading(self) -> ReplyFuture[None] | None:
+        return self._graph.reloading if isinstance(self._graph, Graph) else None
+
+    def front_of(self, volume: Translator) -> Translator:
+        return self._graph.front_of(volume) if isinstance(self._graph, Graph) else volume
+
+    def fixed_option(self, new: Translator) -> str:
+        fixed = (each for each in kinds.options_of(type(self)) if each.field in FIXED_OPTIONS)
+        return next((each.key for each in fixed if getattr(self, each.field) != getattr(new, each.field)), "")
+
+    async def adopt_options(self, new: Translator) -> None:
+        assert isinstance(new, Server)
+        for warning in await new.resolve_hosts():
+            log.warning("volume %s: %s", self.name, warning)
+        for each in kinds.options_of(type(self)):
+            setattr(self, each.field, getattr(new, each.field))
+        self._rules = new._rules
+
+    async def before_reload(self) -> None:
+        leaving = [session for session in self._sessions if not session.survives_reload]
+        for session in leaving:
+            session.stop()
+        with anyio.move_on_after(LEAVING_SECONDS):
+            while not all(session.ended for session in leaving):
+                await self.seams.clock.sleep(0.002)
+        for session in leaving:
+            session.end("the server is reloading")
+
+    def after_reload(self) -> None:
+        for session in list(self._sessions):
+            session.reloaded()
+
+    def still_admits(self, connection: Connection, options: Mapping[str, bytes], volume: Translator) -> bool:
+        """Return whether an attached client may continue to use its volume after a reload."""
+        try:
+            return self.admitted(connection, options) is volume
+        except OSError as error:
+            return error.errno == errno.EUSERS
 
     # --- clients -----------------------------------------------------------------------------------------------------
 

@@ -18,6 +18,7 @@ from volgraph.graph import (
     Gfid,
     LockType,
     ProtocolError,
+    ReplyFuture,
     State,
     Translator,
     children_first,
@@ -28,6 +29,7 @@ from volgraph.graph.net.base import Connection
 from volgraph.graph.runtime.seams import Seams, monotonic_here
 from volgraph.graph.runtime.tasks import Tasks
 from volgraph.graph.xdata import OUT_OF_BAND
+from volgraph.translators.base.exchange import behind
 
 from ..wire import codecs, handshake, rpc
 from ..wire.procedures import RESULT
@@ -77,7 +79,11 @@ class Owner(Protocol):
     def seams(self) -> Seams: ...
     @property
     def tasks(self) -> Tasks: ...
+    @property
+    def reloading(self) -> ReplyFuture[None] | None: ...
     def admitted(self, connection: Connection, options: Mapping[str, bytes]) -> Translator: ...
+    def still_admits(self, connection: Connection, options: Mapping[str, bytes], volume: Translator) -> bool: ...
+    def front_of(self, volume: Translator) -> Translator: ...
     def spec(self, key: str, peer: str | None = None) -> str: ...
     def session_ended(self, session: Session) -> None: ...
     def connection_closed(self, session: Session) -> None: ...
@@ -109,6 +115,10 @@ class Session:
         self._lease_seconds = handshake.NO_LIMIT
         """How long the client may ignore probes before it is disconnected."""
         self._probed_seconds = 0.0
+        self._options: Mapping[str, bytes] = {}
+        """The options with which the client attached."""
+        self._may_skip_flush = False
+        self._asked_to_attach = False
 
     # --- receiving ----------------------------------------------------------------------------------------------------
 
@@ -241,6 +251,12 @@ class Session:
                 self._refuse(header.xid, Accept.PROCEDURE_UNKNOWN)
 
     def _attach(self, xid: int, options: dict[str, bytes]) -> None:
+        if self._server.reloading is not None:
+            if self._asked_to_attach:  # otherwise a peer could queue any number of requests
+                raise ProtocolError("a second SETVOLUME")
+            self._asked_to_attach = True
+            self._server.reloading.when_settled(lambda: None if self.ended else self._attach(xid, options))
+            return
         answer: dict[str, str | int | bytes]
         try:
             if self.serving is not None:
@@ -258,7 +274,7 @@ class Session:
         if _is_below_a_mirror(volume):
             self.client = f"{OUT_OF_BAND}/{self.client}"
         self.serving = Dispatcher(
-            volume,
+            self._server.front_of(volume),
             self.client,
             self._server.tasks,
             self.connection.send,
@@ -270,6 +286,7 @@ class Session:
         self._records.limit = self._server.record_size_max
         self._reported_state = _state_of(volume)
         features = features_of(volume)
+        self._options, self._may_skip_flush = options, features.noop_flush
         limits = handshake.Limits(
             self._server.record_size_max,
             FDS_MAX,
@@ -319,9 +336,9 @@ class Session:
 
     def notify_state(self) -> None:
         """Notify the client if the volume has come up, gone down or failed to start."""
-        if self.serving is None:
+        if self.serving is None or self._server.reloading is not None:
             return
-        volume = self.serving.volume
+        volume = behind(self.serving.volume)
         now = _state_of(volume) if self._reported_state is State.UNKNOWN else volume.state
         if now is not self._reported_state and now is not State.UNKNOWN:
             self._reported_state = now
@@ -342,6 +359,30 @@ class Session:
     def _call_back(self, procedure: int, body: bytes) -> None:
         program, version = rpc.CALLBACK_PROGRAM, rpc.CALLBACK_VERSION
         self.connection.send((rpc.plain_call(1, program, version, procedure, body, rpc.AUTH_NULL),))
+
+    # --- reloads ------------------------------------------------------------------------------------------------------
+
+    @property
+    def survives_reload(self) -> bool:
+        """Whether a gate restores all of the client's state.
+
+        That is not so for a cluster translator. It holds internal locks, and checks which disk it has reached only when
+        it connects. It must see a reload as a restart of the server.
+        """
+        serving = self.serving
+        return serving is None or (behind(serving.volume) is not serving.volume and not serving.serves_cluster)
+
+    def reloaded(self) -> None:
+        """Continue after a reload, or disconnect the client if the terms of its handshake no longer hold."""
+        if self.serving is None:
+            return
+        volume = behind(self.serving.volume)
+        if not self._server.still_admits(self.connection, self._options, volume):
+            self.end("the new spec does not admit it")
+        elif self._may_skip_flush and not features_of(volume).noop_flush:
+            self.stop()
+        else:
+            self.serving.inspect_volume()
 
     # --- timeouts and shutdown ----------------------------------------------------------------------------------------
 

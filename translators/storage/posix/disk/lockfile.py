@@ -11,8 +11,8 @@ import fcntl
 import os
 import sys
 import weakref
-from collections.abc import Mapping
-from contextlib import suppress
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
 
 from volgraph.graph._attrs import define
 from volgraph.graph.admin import STATE_DIRECTORY, DiskBusy
@@ -63,6 +63,8 @@ class Owner:
     """Whether this owner is read-only. If so, it does not even write the owner file."""
     shares: bool = False
     """Whether other processes may use the brick through this one once its volume is up."""
+    is_reservation: bool = False
+    """Whether this only holds the lock for the next owner in this process."""
 
     @classmethod
     def claim(cls, disk: Disk, directory: str) -> Owner | None:
@@ -96,7 +98,11 @@ class Owner:
             try:
                 disk.flock(fd, lock | fcntl.LOCK_NB)
             except BlockingIOError as error:
-                raise _busy(_read(disk, fd), directory, _has(disk, fd)) from error
+                ours = _holders(disk, fd)
+                if not ours or not all(each.is_reservation for each in ours):
+                    raise _busy(_read(disk, fd), directory, bool(ours)) from error
+                unlocked, fd = fd, disk.dup(ours[0].fd)  # a duplicate shares the lock
+                disk.close(unlocked)
             last = _read(disk, fd)
             ended_cleanly = last.get("clean") == "1"
             unclean = bool(last) and not ended_cleanly  # a torn record counts as an unclean shutdown
@@ -107,6 +113,17 @@ class Owner:
             raise
         _held.add(owner)
         return owner
+
+    @contextmanager
+    def reserved(self) -> Iterator[None]:
+        """Keep the brick locked after `release`, so that only this process can take it again."""
+        spare = Owner(self.disk, -1 if self.reads or self.fd < 0 else self.disk.dup(self.fd), is_reservation=True)
+        _held.add(spare)
+        try:
+            yield
+        finally:
+            with suppress(OSError):
+                spare.abandon()
 
     def begin(self) -> None:
         """Record the new owner. Call this before the first change.
@@ -193,10 +210,10 @@ def unlock_new(disk: Disk, fd: int) -> None:
         disk.close(fd)
 
 
-def _has(disk: Disk, fd: int) -> bool:
-    """Return whether this process holds the lock on the owner file that is open as `fd`."""
+def _holders(disk: Disk, fd: int) -> list[Owner]:
+    """Return the owners in this process that hold the lock on the owner file that is open as `fd`."""
     there = disk.fstat(fd)
-    return any(owner.fd >= 0 and os.path.samestat(os.fstat(owner.fd), there) for owner in list(_held))
+    return [owner for owner in list(_held) if owner.fd >= 0 and os.path.samestat(os.fstat(owner.fd), there)]
 
 
 def _read(disk: Disk, fd: int) -> Mapping[str, str]:
