@@ -287,7 +287,6 @@ def test_status_tells_a_mount_that_waits_for_a_server_from_one_that_was_stopped(
 def test_status_takes_the_directory_of_the_mount(folder: Path) -> None:
     with mounted(folder) as mount:
         assert volgraph("status", mount.path).stdout.startswith("healthy\n")
-        assert f"name its spec instead: {mount.spec}" in volgraph("heal", mount.path).stderr
         (folder / "b").rename(folder / "lost")
         status = volgraph("status", mount.path).stdout
         assert status.startswith("degraded: ")

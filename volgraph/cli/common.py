@@ -336,20 +336,28 @@ async def read(args: argparse.Namespace, spec: str) -> Spec:
 
 async def linked(args: argparse.Namespace, spec: str, serve: bool = False) -> Graph:
     """Return a spec's graph, not started. Unless `serve`, it binds no port and its top is the exported volume."""
-    source = await read(args, spec) if spec.startswith(SCHEME) else spec
-    try:
-        graph = graph_of(source, args.top, params(args), plugins(args), args.dialect, serve=serve)
-    except IsADirectoryError as error:
-        from ..fuse.mountpoint import TYPE, mounted_at, real_path
-
-        point = mounted_at(real_path(spec))
-        if point is not None and point.type == TYPE:
-            error.strerror = "is a mount point, not a spec"
-            with_remedies(error, [Remedy(f"name its spec instead: {quoted(point.source)}")])
-        raise
+    source = await read(args, spec) if spec.startswith(SCHEME) else await _file_or_running_spec(spec)
+    graph = graph_of(source, args.top, params(args), plugins(args), args.dialect, serve=serve)
     graph.options.wait_for_servers, graph.options.spec_options = patient(args), spec_options_of(args)
     args.opened = SpecWords(spec, spec_options_of(args))  # for the hints of an error that ends the command
     return graph
+
+
+async def _file_or_running_spec(name: str) -> str | Spec:
+    """Return the name of a spec file as it is. For a mount point, return the spec that the mount runs."""
+    if os.path.isfile(name):
+        return name
+    from ..fuse.mountpoint import TYPE, mounted_at, real_path
+
+    point = mounted_at(real_path(name))
+    if point is None or point.type != TYPE:
+        return name
+    from ..daemon.reloads import running_spec
+
+    if (spec := await running_spec(name)) is None:
+        error = IsADirectoryError(errno.EISDIR, "is a mount point whose process does not share its spec", name)
+        raise with_remedies(error, [Remedy(f"name its spec instead: {quoted(point.source)}")])
+    return spec
 
 
 def from_stdin(args: argparse.Namespace) -> Graph:

@@ -23,7 +23,7 @@ def register(commands: Any) -> None:
         "Clients continue with the other replicas. The command returns when all data is flushed and no"
         " file on the disk is open. When the disk returns, the replica is healed.",
     )
-    parser.add_argument("spec", metavar="SPEC", help="a volume with a mirror or a unify")
+    parser.add_argument("spec", metavar="SPEC", help="the spec or mount point of a volume with a mirror or a unify")
     parser.add_argument("copy", metavar="COPY", help="the replica's name in the spec, as `volgraph status` shows it")
     parser.add_argument("--undo", action="store_true", help="use the replica again, if its disk was not unplugged")
     add_spec_options(parser)

@@ -331,7 +331,7 @@ def register(commands: Any) -> None:
     parser.add_argument(
         "spec",
         metavar="SPEC[:/path]",
-        help="the volume; with a path, only that file or directory tree",
+        help="the volume's spec or mount point; with a path, only that file or directory tree",
     )
     parser.add_argument(
         "--info", action="store_true", help="list pending heals and conflicts without changing anything"

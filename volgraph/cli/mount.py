@@ -13,9 +13,12 @@ from typing import Any
 
 import anyio
 
+from volgraph.graph import Graph
+
 from ..fuse import CACHE_SECONDS
-from .common import add_command, add_spec_options, require_spec_first, run, seconds, spec_options_of
+from .common import add_command, add_spec_options, require_spec_first, seconds, spec_options_of
 from .parser import close_to
+from .reload import run_service
 
 # --- -o: options in the syntax of mount(8), such as ro,cache=5 --------------------------------------------------------
 # Options accumulate over repeated `-o`, and the later of two opposites wins. An unknown option is refused, because a
@@ -113,19 +116,20 @@ def start(args: argparse.Namespace) -> int:
     if not args.background:
         from ..daemon.daemon import ServiceManager
 
-        return int(run(mount, args, ServiceManager().ready))
+        return int(run_service(mount, args, ServiceManager().ready))
     from ..fuse.mount import in_background
 
-    return in_background(lambda ready: int(run(mount, args, ready)))
+    return in_background(lambda ready: int(run_service(mount, args, ready)))
 
 
 async def mount(args: argparse.Namespace, ready: Callable[[], None]) -> int:
     """Serve the mount until it is unmounted or a signal arrives."""
     from ..daemon.daemon import log_state_changes
+    from ..daemon.reloads import accepting_reloads
     from ..daemon.schedule import start_heal_triggers
     from ..fuse.mount import mounted
     from ..fuse.mountpoint import usable
-    from ..opening import SCHEME, volume_on
+    from ..opening import SCHEME, made_reloadable, volume_on
     from ..text import SpecWords
     from .common import linked, one_volume, warn_if_new
 
@@ -134,16 +138,19 @@ async def mount(args: argparse.Namespace, ready: Callable[[], None]) -> int:
     usable(graph, args.directory)  # fail early, not after waiting for the volume
     source = args.spec if args.spec.startswith(SCHEME) else os.path.abspath(args.spec)
     how = {"cache": args.cache, "read_only": args.read_only, "allow_other": args.allow_other, "flags": args.flags}
+
+    def start_daemons(current: Graph) -> None:
+        start_heal_triggers(current)
+        current.tasks.start_daemon(log_state_changes(current, SpecWords(args.spec, spec_options_of(args))))
+
     with ExitStack() as last:
-        async with volume_on(graph, args.wait, args.spec) as volume:
+        async with volume_on(made_reloadable(graph), args.wait, args.spec) as volume:
             await warn_if_new(volume.graph, args.spec)
-            start_heal_triggers(volume.graph)
-            volume.graph.tasks.start_daemon(
-                log_state_changes(volume.graph, SpecWords(args.spec, spec_options_of(args)))
-            )
+            volume.graph.each_generation(start_daemons)
             with anyio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
                 async with (
                     mounted(volume.graph, args.directory, source=source, options=spec_options_of(args), **how) as mount,
+                    accepting_reloads(volume.graph),
                     anyio.create_task_group() as ends,
                 ):
                     last.enter_context(mount.sign.dup())  # hold the liveness socket until the volume is closed

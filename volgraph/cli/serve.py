@@ -15,8 +15,10 @@ from volgraph.graph import Graph
 from volgraph.graph.admin import Listening, Remote, find_all
 from volgraph.graph.redaction import redacted
 
-from .common import UsageError, add_command, add_spec_options, linked, run, spec_options_of
+from ..opening import made_reloadable
+from .common import UsageError, add_command, add_spec_options, linked, spec_options_of
 from .keep import add_daemon_options, keeping
+from .reload import run_service
 
 log = logging.getLogger("volgraph")
 
@@ -32,7 +34,7 @@ def register(commands: Any) -> None:
     parser.add_argument("spec", metavar="SPEC", help="a spec file, or gluster://HOST[:PORT]/ID")
     add_daemon_options(parser)
     add_spec_options(parser, waits=False)
-    parser.set_defaults(run=lambda args: run(serve, args))
+    parser.set_defaults(run=lambda args: run_service(serve, args))
 
 
 async def serve(args: argparse.Namespace) -> int:
@@ -51,7 +53,7 @@ async def serve(args: argparse.Namespace) -> int:
         for server in servers.values():
             server.spec_words = (args.spec, *redacted(spec_options_of(args)))
     with logging_to_stderr(), anyio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
-        async with keeping(args, graph):
+        async with keeping(args, made_reloadable(graph)):
             for warning in unlogged_warnings(graph):  # only now, so that they cannot obscure a startup error
                 log.warning("%s", _abridged(warning))
             for node, server in servers.items():

@@ -63,7 +63,7 @@ async def require_known_to_all(afr: ReplicaSet, others: Collection[int], new: in
             count = await _number(afr, node, CLIENTS_KEY)
         if count:  # None for a local disk, which has one owner process that all others go through
             clients = "another client uses" if count == 1 else f"{count} other clients use"
-            stop = Remedy(f"on all hosts, stop the clients whose spec lacks {name}, and try again")
+            stop = Remedy(f"on all hosts, reload or stop the clients whose spec lacks {name}, and try again")
             raise refusal(errno.EBUSY, f"{clients} {node.name} and may not know replica {name}", stop)
 
 
@@ -85,7 +85,7 @@ async def require_known_to_none(afr: ReplicaSet, others: Collection[int], replic
                 errno.EBUSY,
                 f"replica {name} is in use: another client has it in its spec",
                 Remedy("if this spec is out of date, get the current one"),
-                Remedy(f"to remove {name}, first stop all clients whose spec has it"),
+                Remedy(f"to remove {name}, first reload or stop all clients whose spec has it"),
             )
 
 

@@ -1,0 +1,106 @@
+"""reload: apply an edited spec to the processes that run it. Those processes are started with `run_service`."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import errno
+import logging
+import os
+import signal
+import sys
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Any
+
+import anyio
+
+from volgraph.graph.status import Remedy, refusal
+from volgraph.volspec.errors import printable
+from volgraph.volspec.reading import SCHEME, not_found
+
+from .common import EndedBySignal, add_command, complain, report, run
+
+if TYPE_CHECKING:
+    from ..daemon.reloads import Runner
+
+log = logging.getLogger("volgraph")
+
+ABOUT = (
+    "Each process reads its spec again, with the options that it was started with. Applications wait for a moment,"
+    " and keep their open files and locks. A spec that cannot start is refused: the old one stays in use, and the"
+    " exit status is 1. A process without a controlling terminal also reloads on SIGHUP."
+)
+
+
+def register(commands: Any) -> None:
+    parser = add_command(commands, "reload", ABOUT)
+    parser.add_argument(
+        "spec", metavar="SPEC|DIR", help="a spec, for all processes on this machine that run it, or a mount point"
+    )
+    parser.set_defaults(run=lambda args: run(reload, args))
+
+
+async def reload(args: argparse.Namespace) -> int:
+    from ..daemon.reloads import runners_of
+
+    runners = runners_of(args.spec)
+    if not runners:
+        raise _nothing_to_reload(args.spec)
+    return max([await _reload(runner) for runner in runners])
+
+
+async def _reload(runner: Runner) -> int:
+    try:
+        reply = await runner.ask("reload")
+    except OSError as error:
+        complain(error)
+        return 1
+    if not isinstance(reply, dict) or not isinstance(reply.get("lines"), list):
+        report(f"pid {runner.pid} sent a malformed reply")
+        return 1
+    if refused := bool(reply.get("refused")):
+        report(f"{runner.name}: pid {runner.pid} has refused the spec, and continues with the old one")
+    else:
+        outcome = "has reloaded the spec" if reply.get("reloaded") else "already runs this spec"
+        print(printable(f"{runner.name}: pid {runner.pid} {outcome}"))
+    for line in reply["lines"]:
+        print(printable(str(line)), file=sys.stderr if refused else sys.stdout)
+    return int(refused)
+
+
+def _nothing_to_reload(name: str) -> OSError:
+    from ..fuse.mountpoint import is_mount
+
+    if is_mount(name):
+        fact = "it was not mounted by volgraph mount from a spec file, or that process has exited"
+        return refusal(errno.ESRCH, f"{name}: {fact}", Remedy("in Python, call reconfigure on the volume"))
+    if os.path.isdir(name):
+        return refusal(errno.EINVAL, f"{name}: no volume is mounted here", Remedy("name the volume's spec"))
+    if not name.startswith(SCHEME) and not os.path.exists(name):
+        return OSError(errno.ENOENT, not_found(name), name)
+    later = Remedy("processes that start from now on use it as it is")
+    return refusal(errno.ESRCH, f"{name}: no mount, keeper or server runs this spec", later)
+
+
+# --- SIGHUP in long-running commands ----------------------------------------------------------------------------------
+
+
+def run_service(work: Callable[..., Awaitable[Any]], *args: object) -> Any:
+    """Like `run`, for a command that uses `accepting_reloads`. SIGHUP stops it only if it has a terminal."""
+    return run(_until_hangup, work, *args)
+
+
+async def _until_hangup(work: Callable[..., Awaitable[Any]], *args: object) -> Any:
+    from ..daemon.reloads import ignore_hangups, reloads_on_hangup
+
+    def stop() -> None:
+        log.warning("stopping on SIGHUP, because this process has a terminal; to reload, run: volgraph reload")
+        scope.cancel()
+
+    with anyio.CancelScope() as scope:
+        if reloads_on_hangup():
+            ignore_hangups()
+        elif signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
+            asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, stop)
+        return await work(*args)
+    raise EndedBySignal(signal.SIGHUP)

@@ -1,0 +1,275 @@
+"""Reloading a mount, keeper or server from outside: on SIGHUP, or on a request to its reload socket.
+
+The control socket does not serve for this: a volume without local bricks has none, and an edited spec may name other
+bricks. So each process listens on an abstract socket that is named after its spec file, and is listed in
+/proc/net/unix. A request and its reply are one line of JSON each. No request carries a spec: the process reads its own.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import hashlib
+import json
+import logging
+import os
+import re
+import secrets
+import signal
+import socket
+import struct
+from collections.abc import AsyncIterator, Callable, Mapping
+from contextlib import ExitStack, asynccontextmanager, closing, suppress
+from typing import Any
+
+import anyio
+
+from volgraph.graph import Graph
+from volgraph.graph._attrs import frozen
+from volgraph.graph.graph import Origin, exported_volume
+from volgraph.graph.status import Code, Impact, Problem, Remedy, SpecWords, refusal
+from volgraph.graph.status.probe import with_problems
+from volgraph.graph.status.text import lines, other_notes, remedies_of
+from volgraph.graph.status.tree import NodeStatus
+from volgraph.volspec import Spec, SpecError, parse
+from volgraph.volspec.reading import SCHEME
+from volgraph.volspec.source import FILE_SIZE_MAX
+
+from ..admin import admin_of
+from ..admin.health import Health, judge
+from ..vfs.bricks import is_stopped, why_unresponsive
+
+log = logging.getLogger("volgraph")
+
+PREFIX = "volgraph-reload"
+NAME = re.compile(rf"@({PREFIX}-(\d+)-([0-9a-f]+)-([0-9a-f]+)-[0-9a-f]+)$".encode(), re.MULTILINE)
+"""A socket's name: the pid, the two keys of the spec, and a random part."""
+LINE_BYTES_MAX = 8 * FILE_SIZE_MAX
+QUERY_SECONDS = 15.0
+CREDENTIALS = struct.Struct("iII")
+
+
+def _keys(source: str) -> tuple[str, ...]:
+    """Return digests of a spec's path as it is named and as it resolves now. Two names match if they share a key."""
+    paths = (source, source) if source.startswith(SCHEME) else (os.path.abspath(source), os.path.realpath(source))
+    return tuple(hashlib.sha256(os.fsencode(path)).hexdigest()[:20] for path in paths)
+
+
+def _abstract_socket(attach: Callable[[socket.socket, bytes], None], name: bytes) -> socket.socket:
+    """Return a socket that is bound or connected to a name. uvloop does not take abstract addresses itself."""
+    with ExitStack() as on_error:
+        made = on_error.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK))
+        attach(made, b"\0" + name)
+        on_error.pop_all()
+    return made
+
+
+def _peer_uid(writer: asyncio.StreamWriter) -> int:
+    packed = writer.get_extra_info("socket").getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, CREDENTIALS.size)
+    return int(CREDENTIALS.unpack(packed)[1])
+
+
+def _is_trusted(uid: int) -> bool:
+    return uid in (0, os.geteuid())
+
+
+# --- the running process ----------------------------------------------------------------------------------------------
+
+
+def reloads_on_hangup() -> bool:
+    """Return whether SIGHUP means "reload". With a controlling terminal it means that the terminal is gone."""
+    try:
+        os.close(os.open("/dev/tty", os.O_RDONLY | os.O_NOCTTY | os.O_NONBLOCK))
+    except OSError:
+        return signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN  # as under nohup
+    return False
+
+
+def ignore_hangups() -> None:
+    message = "SIGHUP is ignored: this process does not run its volume now"
+    asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, log.warning, message)
+
+
+@asynccontextmanager
+async def accepting_reloads(graph: Graph) -> AsyncIterator[None]:
+    """Reload a running graph on request and on SIGHUP. This does nothing if its spec cannot be read again."""
+    if graph.origin is None or not graph.origin.source:
+        yield
+        return
+    reloader, on_hangup = Reloader(graph), reloads_on_hangup()
+    await reloader.listen()
+    if on_hangup:
+        asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, lambda: graph.tasks.start(reloader.reload()))
+    try:
+        yield
+    finally:
+        reloader.close()
+        if on_hangup:
+            ignore_hangups()
+
+
+class Reloader:
+    """Serves the reload socket of one graph."""
+
+    def __init__(self, graph: Graph) -> None:
+        self._graph = graph
+        self._server: asyncio.Server | None = None
+
+    @property
+    def _origin(self) -> Origin:
+        assert self._graph.origin is not None
+        return self._graph.origin
+
+    async def listen(self) -> None:
+        name = "-".join((PREFIX, str(os.getpid()), *_keys(self._origin.source), secrets.token_hex(4)))
+        server = await asyncio.start_unix_server(self._serve, sock=_abstract_socket(socket.socket.bind, name.encode()))
+        self.close()
+        self._server = server
+
+    def close(self) -> None:
+        if self._server is not None:
+            self._server.close()
+            self._server = None
+
+    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer), suppress(OSError, ValueError, LookupError, TypeError, RecursionError):
+            if _is_trusted(_peer_uid(writer)):
+                with anyio.fail_after(QUERY_SECONDS):
+                    request = json.loads(await reader.readline())
+                writer.write(json.dumps(await self._reply(request)).encode() + b"\n")
+                await writer.drain()
+
+    async def _reply(self, request: Mapping[str, Any]) -> Any:
+        graph, origin = self._graph, self._origin
+        if request["request"] == "spec":
+            return {"text": origin.spec.to_vol(), "folder": origin.spec.folder, "top": exported_volume(graph.top).name}
+        name = str(request["name"])
+        words = SpecWords(name, () if request["is_mount"] else tuple(graph.options.spec_options))
+        if request["request"] == "reload":
+            outcome = await self.reload(words)
+            with suppress(OSError):
+                if outcome["reloaded"]:
+                    findings = judge(await self._status(), words).findings  # every start briefly looks for heals
+                    outcome["lines"] = list(lines(*(each for each in findings if each.code != Code.HEALING)))
+            return outcome
+        if (problem := await self._edit(name)) is None:
+            return None
+        tree = await self._status()
+        return judge(with_problems(tree, (*tree.problems, problem)), words).as_json()
+
+    async def _status(self) -> NodeStatus:
+        await self._graph.heard_from_top(QUERY_SECONDS)  # a keeper may have only just started
+        async with self._graph.stable():
+            return await admin_of(self._graph).status()
+
+    async def reload(self, words: SpecWords | None = None) -> dict[str, Any]:
+        """Apply the spec's file, and log the outcome. Return it as the reply to a request."""
+        source = self._origin.source
+        words = words or SpecWords(source)
+        try:
+            changed = await self._graph.reconfigure(await self._origin.read(source))
+        except Exception as error:
+            why = _explained(error, words)
+            is_bug = not isinstance(error, OSError | SpecError)
+            log.warning("%s is refused, and the old spec stays in use:\n%s", source, "\n".join(why), exc_info=is_bug)
+            return {"reloaded": False, "refused": True, "lines": why}
+        log.warning("%s is reloaded" if changed else "%s is unchanged", source)
+        if self._server is not None:
+            await self.listen()  # a symlink may lead to another file now
+        return {"reloaded": changed, "refused": False, "lines": []}
+
+    async def _edit(self, name: str) -> Problem | None:
+        """Return the problem to report if the spec's file differs from the running spec."""
+        source, pid = self._origin.source, os.getpid()
+        if source.startswith(SCHEME):
+            return None
+        try:
+            if self._origin.has(await self._origin.read(source)):
+                return None
+            fact = f"the spec {source} differs from the one that pid {pid} runs"
+            remedy = Remedy("to apply it", ("volgraph", "reload", name))
+        except (OSError, SpecError):
+            fact = f"the spec {source} is missing or invalid; pid {pid} runs an earlier version"
+            remedy = Remedy("to see why", ("volgraph", "check", source))
+        return Problem("spec-edited", self._graph.top.name, fact, (remedy,), Impact.NOTICE)
+
+
+def _explained(error: Exception, words: SpecWords) -> list[str]:
+    """Return the lines that describe why a spec was refused, with hints."""
+    if not isinstance(error, OSError):
+        return (str(error) or repr(error)).splitlines()
+    fact = ": ".join(str(part) for part in (error.filename, error.strerror or error) if part)
+    fact += "".join(f" ({note})" for note in other_notes(error))
+    return list(lines(Problem("spec-refused", "", fact, tuple(remedies_of(error))), spec=words))
+
+
+# --- other processes --------------------------------------------------------------------------------------------------
+
+
+@frozen
+class Runner:
+    """A process that runs a spec and accepts reloads."""
+
+    pid: int
+    address: bytes
+    name: str
+    """The spec or mount point by which it was found."""
+    is_mount: bool
+
+    async def ask(self, request: str) -> Any:
+        """Send a request and return the reply. Raise EACCES, EPROTO or a connection error.
+
+        Root may reload any user's process, but takes a spec or a status only from its own.
+        """
+        if is_stopped(self.pid):
+            raise refusal(errno.ETIMEDOUT, f"pid {self.pid} does not reply", Remedy(why_unresponsive(self.pid)))
+        connection = _abstract_socket(socket.socket.connect, self.address)
+        reader, writer = await asyncio.open_unix_connection(sock=connection, limit=LINE_BYTES_MAX)
+        with closing(writer):
+            uid = _peer_uid(writer)
+            if uid != os.geteuid() and (os.geteuid() or request != "reload"):
+                raise refusal(
+                    errno.EACCES, f"another user runs pid {self.pid}", Remedy("run this command as that user")
+                )
+            message = {"request": request, "name": self.name, "is_mount": self.is_mount}
+            writer.write(json.dumps(message).encode() + b"\n")
+            try:
+                return json.loads(await reader.readline())
+            except (ValueError, RecursionError):
+                raise refusal(errno.EPROTO, f"pid {self.pid} has exited, or sent a malformed reply") from None
+
+
+def runners_of(name: str) -> list[Runner]:
+    """Return the process that serves a mount point, or all processes that run a spec."""
+    from ..fuse.mountpoint import TYPE, mounted_at, real_path
+    from ..fuse.status import servers
+
+    point = None if name.startswith(SCHEME) else mounted_at(real_path(name))
+    pids = servers(point) if point is not None and point.type == TYPE else None
+    keys = set() if pids is not None else {key.encode() for key in _keys(os.path.expanduser(name))}
+    with open("/proc/net/unix", "rb") as table:
+        sockets = sorted(set(NAME.findall(table.read())))  # a connection is listed under its listener's name
+    return [
+        Runner(int(pid), address, name, pids is not None)
+        for address, pid, *its_keys in sockets
+        if int(pid) in (pids or ()) or keys.intersection(its_keys)
+    ]
+
+
+async def running_spec(directory: str) -> Spec | None:
+    """Return the spec that the mount at a directory runs, or None if no `volgraph mount` serves it."""
+    for runner in runners_of(directory):
+        reply = await runner.ask("spec")
+        spec = parse(reply["text"].encode(errors="surrogateescape"), directory)
+        spec.folder, spec.top = reply["folder"], reply["top"]
+        return spec
+    return None
+
+
+async def health_if_edited(name: str) -> Health | None:
+    """Return the health as seen by a process whose spec file has been edited, with that fact. None if there is none."""
+    for runner in runners_of(name):
+        with suppress(OSError), anyio.move_on_after(QUERY_SECONDS):
+            if (reply := await runner.ask("health")) is not None:
+                return Health.from_json(reply)
+    return None
