@@ -26,6 +26,7 @@ nav:
           - guide/glusterfs.md
           - guide/trash.md
           - guide/operations.md
+          - guide/reload.md
           - guide/troubleshooting.md
           - upgrading.md
       - What to expect:
@@ -85,6 +86,7 @@ nav:
       - design/failures.md
       - design/fast-paths.md
       - design/sharing.md
+      - design/reloading.md
   - Contributing: repository/CONTRIBUTING.md
 
 exclude_docs: /tools/

@@ -40,6 +40,7 @@ COMMANDS = {
     "unmount": Command("unmount", "unmount a volume"),
     "serve": Command("serve", "export volumes over the network until SIGTERM or SIGINT"),
     "keep": Command("keep", "monitor and heal a volume until SIGTERM or SIGINT"),
+    "reload": Command("reload", "apply an edited spec to a running mount, keeper or server"),
     "status": Command("status", "show the health of a volume, and the next steps if there is a problem"),
     "heal": Command("heal", "bring every replica of a mirror up to date"),
     "drain": Command("rebalance", "move all files of one disk of a cluster/unify to the others"),

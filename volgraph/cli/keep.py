@@ -21,6 +21,7 @@ from volgraph.graph.options import duration
 from volgraph.graph.translator import is_server
 from volgraph.volspec import SpecError
 
+from ..opening import made_reloadable
 from .common import (
     WAIT_SECONDS,
     add_command,
@@ -29,9 +30,9 @@ from .common import (
     from_stdin,
     linked,
     plugins,
-    run,
     spec_options_of,
 )
+from .reload import run_service
 
 if TYPE_CHECKING:
     from ..daemon.daemon import Monitor, Plan
@@ -58,7 +59,7 @@ def register(commands: Any) -> None:
         help="exit when no client has been attached for TIME",
     )
     add_spec_options(parser)
-    parser.set_defaults(run=lambda args: run(keep, args))
+    parser.set_defaults(run=lambda args: run_service(keep, args))
 
 
 def add_daemon_options(parser: argparse.ArgumentParser) -> None:
@@ -109,6 +110,7 @@ async def keep(args: argparse.Namespace) -> int:
                 if not isinstance(acquired, Graph):
                     return 0
                 graph = acquired
+            graph = made_reloadable(graph)
             async with keeping(args, graph, monitor):
                 print(f"keeping {graph.top.name}", flush=True)
                 idle = [] if args.until_idle is None else [partial(until_idle, graph, args.until_idle)]
@@ -191,13 +193,14 @@ def _announce(monitor: Monitor) -> None:
 async def keeping(args: argparse.Namespace, graph: Graph, monitor: Monitor | None = None) -> AsyncIterator[None]:
     """Open a graph as its owner and run the daemon tasks. Other processes attach to this one."""
     from ..daemon.daemon import kept, monitored
+    from ..daemon.reloads import accepting_reloads
     from ..sharing.acquire import owned
 
     async with AsyncExitStack() as stack:
         monitor = monitor or await stack.enter_async_context(monitored(_plan(args), graph.seams))
         async with owned(graph, getattr(args, "wait", WAIT_SECONDS)):
             _announce(monitor)
-            async with kept(graph, _plan(args), monitor):
+            async with kept(graph, _plan(args), monitor), accepting_reloads(graph):
                 yield
 
 

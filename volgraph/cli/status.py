@@ -147,8 +147,11 @@ async def _list_mounts(args: argparse.Namespace) -> int:
 
 
 async def _health(args: argparse.Namespace) -> Health:
+    from ..daemon.reloads import health_if_edited
     from ..fuse.mountpoint import is_mount
 
+    if (health := await health_if_edited(args.spec)) is not None:
+        return health
     if is_mount(args.spec):
         from ..fuse.status import ask
 

@@ -175,15 +175,21 @@ async def kept(graph: Graph, plan: Plan, monitor: Monitor | None = None) -> Asyn
     Enter this right after the graph, with no `await` in between, or the first heals go unreported. Starting a status
     page awaits too, so pass a `monitor` that is already running.
     """
-    manager = ServiceManager()
+    manager, heals = ServiceManager(), list[HealReporter]()
+
+    def start(current: Graph) -> None:
+        if heals:
+            heals.pop().log_remaining()
+        heals.append(_start_tasks(current, plan, manager, running))
+
     async with AsyncExitStack() as stack:
-        monitor = monitor or await stack.enter_async_context(monitored(plan, graph.seams))
-        heals = _start_tasks(graph, plan, manager, monitor)
+        running = await stack.enter_async_context(monitored(plan, graph.seams)) if monitor is None else monitor
+        graph.each_generation(start)
         try:
-            yield monitor.url
+            yield running.url
         finally:
             manager.stopping()
-            heals.log_remaining()
+            heals[0].log_remaining()
 
 
 def _start_tasks(graph: Graph, plan: Plan, manager: ServiceManager, monitor: Monitor) -> HealReporter:

@@ -399,7 +399,7 @@ class Session:
 
     def __attrs_post_init__(self) -> None:
         random = self.graph.seams.random
-        self.top, self.now = self.graph.top, self.graph.seams.clock.monotonic
+        self.top, self.now = self.graph.front, self.graph.seams.clock.monotonic
         client = f"mount-{os.getpid()}-{random.getrandbits(64):016x}"
         self.nodes = Nodes(self.top.forget)
         self.callers = Callers(client, random.getrandbits(64).to_bytes(8, "big"), self.now)

@@ -31,6 +31,7 @@ LAYERS = """
     volgraph/fuse
     volgraph/volume.py
     volgraph/sharing
+    volgraph/reloading.py
     volgraph/opening.py
     volgraph/sync volgraph/daemon
     volgraph/connecting.py

@@ -10,7 +10,7 @@ import errno
 import logging
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from contextlib import ExitStack, asynccontextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, asynccontextmanager, suppress
 from typing import Any, ClassVar, ParamSpec, Protocol, TypeAlias, TypeVar, cast
 
 import anyio
@@ -390,6 +390,9 @@ class PosixLifecycle(PosixSettings, LocalDisk, Diagnosable):
         if claimed is not None:
             claimed.abandon()
         self._unlock_new()
+
+    def reserved(self) -> AbstractContextManager[object]:
+        return super().reserved() if self._opened is None else self._opened.owner.reserved()
 
     def _unlock_new(self) -> None:
         fd, self._new_fd = self._new_fd, -1

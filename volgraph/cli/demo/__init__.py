@@ -25,7 +25,8 @@ def register(commands: Any) -> None:
         "demo",
         "The demo copies files into a mirror of a local directory and a served one, kills the server"
         " halfway, and heals. It then edits a brick out of band and resolves the conflict, and restores a"
-        " deleted file from a trash. Finally it mounts the mirror, if FUSE is available."
+        " deleted file from a trash. It mounts the mirror if FUSE is available, and adds a third replica"
+        " under a running writer."
         " It runs in a temporary directory, and a lower --files shortens it.",
     )
     parser.add_argument(

@@ -1,8 +1,8 @@
 """`volgraph demo`: a mirror of a local directory and one served by another process.
 
 The demo kills the server during a copy and heals it, then edits a file out of band and resolves the conflict. It
-restores a deleted file from a trash. Next `volgraph keep` maintains the mirror while others use it. Finally the mirror
-is mounted and a shell script writes to it.
+restores a deleted file from a trash. Next `volgraph keep` maintains the mirror while others use it. The mirror is
+mounted and a shell script writes to it. Finally a third replica is added while a writer continues.
 Each `ok` line is a real check; the exit status is 1 if any fails.
 """
 
@@ -79,6 +79,14 @@ volume trash
   type features/trash
   subvolumes mirror
 end-volume
+"""
+
+THIRD = """\
+volume third
+  type storage/posix
+  option directory ${dir}/third
+end-volume
+
 """
 
 ABOUT = """\
@@ -229,6 +237,7 @@ async def _demo(folder: Path, files_max: int) -> int:
         await _undelete(folder, params, verdicts)
         await _keep(folder, server, verdicts)
         await _mount(folder, server, verdicts)
+        await _add_replica(folder, server, verdicts)
     return verdicts.conclude("`volgraph --help`, or `volgraph demo --tree`")
 
 
@@ -348,6 +357,45 @@ async def _mount(folder: Path, server: Server, verdicts: Verdicts) -> None:
     diary = b"".join(b"day %d\n" % day for day in range(1, DAYS + 1))
     both = [*_lacking(folder / "near/diary", diary), *_lacking(folder / "far/diary", diary)]
     verdicts.check("both bricks have every line", both)
+
+
+async def _add_replica(folder: Path, server: Server, verdicts: Verdicts) -> None:
+    """Add a third replica to a running keeper, while this process writes to an open file through it."""
+    step("Add a third replica while a process keeps writing")
+    params: Params = {"dir": folder, "port": server.port}
+    spec, lines, errors, done = folder / SPEC.name, list[bytes](), list[str](), anyio.Event()
+
+    async def write() -> None:
+        try:
+            async with open(spec, params=params, wait=START_SECONDS) as volume, volume.open("/journal", "a") as file:
+                while not done.is_set():
+                    await file.write(line := b"line %d\n" % len(lines))
+                    lines.append(line)
+                    await anyio.sleep(0.02)
+        except OSError as error:
+            errors.append(str(error))
+
+    async def command(name: str, *options: str, settings: Sequence[str] = ()) -> None:
+        _typed(*options, command=name)
+        line = [sys.executable, "-m", "volgraph", name, *options, *settings, SPEC.name]
+        result = await anyio.run_process(line, cwd=folder, stderr=subprocess.STDOUT, check=False)
+        say(_indented("\n".join(os.fsdecode(result.stdout).splitlines()[-NAMES_SHOWN:])))
+        verdicts.check(f"volgraph {name} has succeeded", [f"exit status {result.returncode}"] * bool(result.returncode))
+
+    async with _staying(folder, server.port, "keep") as keeper, anyio.create_task_group() as tasks:
+        await keeper.until("keeping")
+        tasks.start_soon(write)
+        while not lines and not errors:  # noqa: ASYNC110
+            await anyio.sleep(0.02)
+        (folder / "third").mkdir()
+        spec.write_text(THIRD + MIRROR.replace("near far", "near far third"))
+        say("   the spec now has a brick `third`, and `subvolumes near far third`")
+        await command("reload")
+        await command("heal", "--accept", "third", settings=[f"--set={key}={value}" for key, value in params.items()])
+        done.set()
+    verdicts.check(f"the writer saw no error in {len(lines)} writes", errors)
+    verdicts.check("the new replica has every line", _lacking(folder / "third/journal", b"".join(lines)))
+    verdicts.check("it holds the same as the first", differences(folder / "near", folder / "third"))
 
 
 @asynccontextmanager

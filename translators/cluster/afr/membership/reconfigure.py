@@ -600,7 +600,7 @@ def require_removable(afr: ReplicaSet, name: str) -> int:
             errno.EPERM, fact, Remedy("if its disk is lost, on a server of the cluster", (*remote.replace_command,))
         )
     if replica in members.online:
-        first = Remedy(f"remove it from {SPEC}, restart all clients of the mirror, and try again")
+        first = Remedy(f"remove it from {SPEC}, reload all clients of the mirror, and try again")
         raise refusal(errno.EBUSY, f"replica {name} is online and in use", first)
     present = members.admitted | members.quarantined  # the counters on a rejected child do not count
     if offline := [member.name for member in members if member.index not in present | {replica}]:
