@@ -1,0 +1,18 @@
+"""features/follow: a one-way, asynchronous copy of a volume. docs/design/follow.md has the design and the format.
+
+follow    the translator and its options
+follower  when rounds run, and what `status`, `heal` and `restore` get
+changes   the hook that records which objects the callers change
+scanner   keeps a picture of the volume's tree up to date
+sender    rounds: sends what differs between that tree and the index
+restore   rebuilds files from the target
+store     the format on the target: owner record, index segments, object keys
+state     the volume's id and the summary of the last round, on the volume's root
+catalog   the temporary SQLite tables that all of these work on
+target    the interface of a target; `volume` and `bucket` implement it
+helpers   bounded concurrency, and a few fop sequences
+"""
+
+from .follow import Follow
+
+__all__ = ["Follow"]

@@ -1,0 +1,338 @@
+"""The working state, in a temporary SQLite database, so that memory does not grow with the number of files.
+
+| table | contents |
+|---|---|
+| `tree` | the volume, as last scanned |
+| `rows` | the index: what the target has, or is about to be told |
+| `objects` | the listing of the target |
+| `todo` | the paths at which `tree` and `rows` may differ |
+| `unsaved` | the paths whose row is not in an index segment yet |
+| `garbage` | the objects that may have become unused |
+
+Paths are bytes without a leading slash, and the root is empty. No statement visits more than a page of rows, because it
+runs on the event loop. The iterators tolerate changes to their table.
+"""
+
+from __future__ import annotations
+
+import json
+import sqlite3
+import stat
+from collections.abc import Iterator
+from enum import IntEnum
+from typing import Any, NamedTuple
+
+from volgraph.graph import Gfid, Iatt
+
+from .helpers import parent_of
+
+PAGE_ROWS = 200
+SMALL_BYTES = 256 * 1024
+SETTLE_NS = 2 * 10**9
+"""The tolerance for coarse timestamps, and for the difference between the clocks of replicas."""
+TIME_MAX = (1 << 63) - 1
+
+SCHEMA = """
+PRAGMA journal_mode = OFF;
+PRAGMA synchronous = OFF;
+PRAGMA temp_store = FILE;
+PRAGMA cache_size = -16000;
+CREATE TABLE tree (path PRIMARY KEY, gfid, mode, size, mtime, ctime, parent, listing, stamp) WITHOUT ROWID;
+CREATE INDEX tree_gfid ON tree (gfid);
+CREATE INDEX tree_parent ON tree (parent);
+CREATE INDEX tree_listing ON tree (listing) WHERE listing > 0;
+CREATE TABLE rows (path PRIMARY KEY, gfid, key, fields) WITHOUT ROWID;
+CREATE INDEX rows_gfid ON rows (gfid);
+CREATE INDEX rows_key ON rows (key);
+CREATE TABLE objects (key PRIMARY KEY, etag) WITHOUT ROWID;
+CREATE TABLE todo (path PRIMARY KEY, lane, size, since, stamp, forced, attempts, retry_at, reason) WITHOUT ROWID;
+CREATE INDEX todo_lane ON todo (lane);
+CREATE INDEX todo_since ON todo (since);
+CREATE INDEX todo_skipped ON todo (path) WHERE reason != '';
+CREATE TABLE unsaved (path PRIMARY KEY) WITHOUT ROWID;
+CREATE TABLE garbage (key PRIMARY KEY, stamp, is_ours) WITHOUT ROWID;
+BEGIN;
+"""
+
+
+class Entry(NamedTuple):
+    """An object of the volume at one path. Times are in nanoseconds."""
+
+    path: bytes
+    gfid: bytes
+    mode: int
+    size: int
+    """0 for anything but a regular file."""
+    mtime: int
+    ctime: int
+
+    @classmethod
+    def of(cls, path: bytes, iatt: Iatt) -> Entry:
+        size = iatt.size if iatt.is_file else 0
+        return cls(path, bytes(iatt.gfid), iatt.mode, size, _clamped(iatt.mtime_ns), _clamped(iatt.ctime_ns))
+
+    @property
+    def is_dir(self) -> bool:
+        return stat.S_ISDIR(self.mode)
+
+
+def _clamped(time_ns: int) -> int:
+    return max(-TIME_MAX, min(time_ns, TIME_MAX))
+
+
+class Row(NamedTuple):
+    """The index's record of one path. docs/design/follow.md describes the fields."""
+
+    gfid: str
+    mode: int
+    uid: int
+    gid: int
+    mtime: int
+    seen: int
+    size: int = 0
+    rdev: int = 0
+    xattrs: tuple[tuple[str, str], ...] = ()
+    target: str = ""
+    sha256: str = ""
+    key: str = ""
+    etag: str = ""
+
+    @property
+    def is_dir(self) -> bool:
+        return stat.S_ISDIR(self.mode)
+
+    def resembles(self, entry: Entry) -> bool:
+        """Return whether a listing shows no difference. Each replica has slightly different times."""
+        is_same = (self.gfid, self.mode, self.size) == (entry.gfid.hex(), entry.mode, entry.size)
+        return is_same and abs(_clamped(self.mtime) - entry.mtime) < SETTLE_NS
+
+    def is_current(self, entry: Entry) -> bool:
+        """Return whether the object is known to be unchanged: its last change lies well before the row was made."""
+        return self.resembles(entry) and entry.ctime < self.seen - SETTLE_NS
+
+
+class Listing(IntEnum):
+    """The state of a directory in `tree`."""
+
+    DONE = 0
+    DUE = 1
+    FAILED = 2
+
+
+class Lane(IntEnum):
+    """The kind of work for a path. Each kind has its own workers."""
+
+    REMOVED = 0
+    SMALL = 1
+    LARGE = 2
+
+
+class Todo(NamedTuple):
+    path: bytes
+    lane: int
+    size: int
+    since: int
+    """When the target began to lack this change."""
+    stamp: int
+    """Orders the calls of `mark`. It shows whether the path was marked again during its upload."""
+    forced: bool = False
+    """Compare the contents, whatever the timestamps suggest."""
+    attempts: int = 0
+    retry_at: float = 0.0
+    reason: str = ""
+    """Why the last attempt was given up."""
+
+
+class Catalog:
+    def __init__(self) -> None:
+        self._db = sqlite3.connect("", isolation_level=None, check_same_thread=False)
+        self._db.executescript(SCHEMA)
+        self._run = self._db.execute
+        self.stamp = 0
+        self.row_count = self.todo_count = self.todo_bytes = 0
+
+    def close(self) -> None:
+        self._db.close()
+
+    def next_stamp(self) -> int:
+        self.stamp += 1
+        return self.stamp
+
+    def _one(self, sql: str, *values: object) -> Any:
+        return self._run(sql, values).fetchone()
+
+    def _pages(self, select: str, where: str = "1", *values: object, start: bytes | str = b"") -> Iterator[Any]:
+        """Yield rows in the order of their first column, which is the primary key, beginning at `start`."""
+        compare = ">="
+        while True:
+            sql = f"{select} WHERE {where} AND {'key' if isinstance(start, str) else 'path'} {compare} ? ORDER BY 1"
+            page = self._run(f"{sql} LIMIT {PAGE_ROWS}", (*values, start)).fetchall()
+            yield from page
+            if len(page) < PAGE_ROWS:
+                return
+            start, compare = page[-1][0], ">"
+
+    # --- tree ---------------------------------------------------------------------------------------------------------
+
+    _ENTRIES = "SELECT path, gfid, mode, size, mtime, ctime FROM tree"
+
+    def entry(self, path: bytes) -> Entry | None:
+        found = self._one(f"{self._ENTRIES} WHERE path = ?", path)
+        return found and Entry(*found)
+
+    def entries(self) -> Iterator[Entry]:
+        return map(Entry._make, self._pages(self._ENTRIES))
+
+    def entries_reversed(self) -> Iterator[Entry]:
+        """Yield all entries, each directory after its entries."""
+        page = self._run(f"{self._ENTRIES} ORDER BY 1 DESC LIMIT 1").fetchall()
+        while page:
+            yield from map(Entry._make, page)
+            page = self._run(
+                f"{self._ENTRIES} WHERE path < ? ORDER BY 1 DESC LIMIT {PAGE_ROWS}", page[-1][:1]
+            ).fetchall()
+
+    def entries_of(self, gfid: Gfid | bytes) -> Iterator[Entry]:
+        return map(Entry._make, self._pages(self._ENTRIES, "gfid = ?", bytes(gfid)))
+
+    def entries_below(self, path: bytes) -> Iterator[Entry]:
+        return map(Entry._make, self._pages(self._ENTRIES, "path < ?", path + b"0", start=path + b"/"))
+
+    def children(self, directory: bytes) -> Iterator[tuple[bytes, int]]:
+        """Yield the path of each entry of a directory, and the stamp of its last `set_entry`."""
+        return self._pages("SELECT path, stamp FROM tree", "parent = ?", directory)
+
+    def set_entry(self, entry: Entry, listing: Listing | None = Listing.DONE) -> None:
+        """Add or replace an entry. With None, a directory keeps its listing state."""
+        if listing is None:
+            (listing,) = self._one("SELECT listing FROM tree WHERE path = ?", entry.path)
+        values = (*entry, parent_of(entry.path) if entry.path else None, int(listing), self.next_stamp())
+        self._run("REPLACE INTO tree VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)", values)
+
+    def drop_entry(self, path: bytes) -> None:
+        self._run("DELETE FROM tree WHERE path = ?", (path,))
+
+    def set_listing(self, path: bytes, listing: Listing) -> None:
+        self._run("UPDATE tree SET listing = ? WHERE path = ?", (int(listing), path))
+
+    def end_listing(self, path: bytes) -> None:
+        """Note that a directory has been listed, unless one of its entries has failed."""
+        self._run(f"UPDATE tree SET listing = {Listing.DONE} WHERE path = ? AND listing = {Listing.DUE}", (path,))
+
+    def next_directory(self, listing: Listing) -> Entry | None:
+        found = self._one(f"{self._ENTRIES} WHERE listing > 0 AND listing = ? LIMIT 1", int(listing))
+        return found and Entry(*found)
+
+    # --- rows and objects ---------------------------------------------------------------------------------------------
+
+    def row(self, path: bytes) -> Row | None:
+        found = self._one("SELECT fields FROM rows WHERE path = ?", path)
+        return found and _row(found[0])
+
+    def rows(self, top: bytes = b"") -> Iterator[tuple[bytes, Row]]:
+        """Yield the rows at and below a path, each directory before its entries."""
+        if top and (row := self.row(top)):
+            yield top, row
+        bounds = ("path < ?", top + b"0") if top else ()
+        for path, fields in self._pages("SELECT path, fields FROM rows", *bounds, start=top and top + b"/"):
+            yield path, _row(fields)
+
+    def rows_of(self, gfid: str) -> Iterator[tuple[bytes, Row]]:
+        return ((path, _row(fields)) for path, fields in self._pages("SELECT path, fields FROM rows", "gfid = ?", gfid))
+
+    def set_row(self, path: bytes, row: Row | None) -> None:
+        self.row_count -= self._run("DELETE FROM rows WHERE path = ?", (path,)).rowcount
+        if row is not None:
+            self._run("INSERT INTO rows VALUES (?, ?, ?, ?)", (path, row.gfid, row.key, json.dumps(row)))
+            self.row_count += 1
+
+    def is_used(self, key: str) -> bool:
+        return self._one("SELECT 1 FROM rows WHERE key = ? LIMIT 1", key) is not None
+
+    def etag(self, key: str) -> str | None:
+        found = self._one("SELECT etag FROM objects WHERE key = ?", key)
+        return None if found is None else str(found[0])
+
+    def is_intact(self, row: Row) -> bool:
+        """Return whether the target has the object that a row describes, if it describes one."""
+        return not row.key or self.etag(row.key) == row.etag
+
+    def is_obstructed(self, key: str) -> bool:
+        """Return whether another object is at an ancestor of a key, or below it. A file system cannot have both."""
+        above = [key[:at] for at, char in enumerate(key) if char == "/"]
+        below = self._one("SELECT 1 FROM objects WHERE key >= ? AND key < ? LIMIT 1", key + "/", key + "0")
+        return below is not None or any(self.etag(each) is not None for each in above)
+
+    def keys(self) -> Iterator[str]:
+        return (key for (key,) in self._pages("SELECT key FROM objects", start=""))
+
+    def set_object(self, key: str, etag: str | None) -> None:
+        if etag is None:
+            self._run("DELETE FROM objects WHERE key = ?", (key,))
+        else:
+            self._run("REPLACE INTO objects VALUES (?, ?)", (key, etag))
+
+    def forget_target(self) -> Iterator[None]:
+        """Empty the tables that describe the target, one page for each step of the iterator."""
+        for table, column in (("rows", "path"), ("unsaved", "path"), ("objects", "key"), ("garbage", "key")):
+            while self._run(f"DELETE FROM {table} WHERE {column} IN (SELECT {column} FROM {table} LIMIT 500)").rowcount:
+                yield
+        self.row_count = 0
+
+    # --- unsaved and garbage ------------------------------------------------------------------------------------------
+
+    def set_unsaved(self, path: bytes, is_unsaved: bool = True) -> None:
+        self._run("REPLACE INTO unsaved VALUES (?)" if is_unsaved else "DELETE FROM unsaved WHERE path = ?", (path,))
+
+    def unsaved(self) -> Iterator[bytes]:
+        return (path for (path,) in self._pages("SELECT path FROM unsaved"))
+
+    def add_garbage(self, key: str, is_ours: bool = True) -> None:
+        self._run("REPLACE INTO garbage VALUES (?, ?, ?)", (key, self.next_stamp(), is_ours))
+
+    def garbage(self) -> Iterator[tuple[str, int, bool]]:
+        """Yield each key, the stamp of its `add_garbage`, and whether a follower is known to have written it."""
+        return self._pages("SELECT * FROM garbage", start="")
+
+    def drop_garbage(self, key: str) -> None:
+        self._run("DELETE FROM garbage WHERE key = ?", (key,))
+
+    # --- todo ---------------------------------------------------------------------------------------------------------
+
+    def todo(self, path: bytes) -> Todo | None:
+        found = self._one("SELECT * FROM todo WHERE path = ?", path)
+        return found and Todo(*found)
+
+    def todos(self, lane: Lane) -> Iterator[Todo]:
+        return map(Todo._make, self._pages("SELECT * FROM todo", "lane = ?", int(lane)))
+
+    def skipped(self) -> Iterator[Todo]:
+        return map(Todo._make, self._pages("SELECT * FROM todo INDEXED BY todo_skipped", "reason != ''"))
+
+    def oldest_todo(self) -> int | None:
+        since: int | None = self._one("SELECT min(since) FROM todo")[0]
+        return since
+
+    def mark(self, path: bytes, entry: Entry | None, since: int, forced: bool = False) -> None:
+        """Note that a path, which has this entry now, may differ on the target."""
+        size = entry.size if entry else 0
+        lane = Lane.REMOVED if entry is None else Lane.SMALL if size <= SMALL_BYTES else Lane.LARGE
+        new = Todo(path, int(lane), size, since, self.next_stamp(), forced)
+        if (old := self.todo(path)) is not None:
+            new = new._replace(since=min(since, old.since), forced=forced or old.forced)
+            if entry is not None:
+                new = new._replace(attempts=old.attempts, retry_at=old.retry_at, reason=old.reason)
+        self.set_todo(path, new)
+
+    def set_todo(self, path: bytes, todo: Todo | None) -> None:
+        if (old := self._one("SELECT size FROM todo WHERE path = ?", path)) is not None:
+            self._run("DELETE FROM todo WHERE path = ?", (path,))
+            self.todo_count, self.todo_bytes = self.todo_count - 1, self.todo_bytes - old[0]
+        if todo is not None:
+            self._run("INSERT INTO todo VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)", todo)
+            self.todo_count, self.todo_bytes = self.todo_count + 1, self.todo_bytes + todo.size
+
+
+def _row(fields: str) -> Row:
+    row = Row(*json.loads(fields))
+    return row._replace(xattrs=tuple((name, value) for name, value in row.xattrs))

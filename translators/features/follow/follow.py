@@ -1,0 +1,213 @@
+"""The translator and its options."""
+
+from __future__ import annotations
+
+import json
+import math
+import re
+from collections.abc import Iterator, Sequence
+from functools import partial
+from importlib.util import find_spec
+from typing import TypeVar, cast
+
+import attrs
+
+from volgraph.graph import (
+    Capability,
+    ChangesWanted,
+    ChildChanged,
+    ChildDown,
+    ChildUp,
+    Event,
+    Features,
+    ObjectsChanged,
+    Translator,
+    children_first,
+    cluster_above,
+    option,
+)
+from volgraph.graph import options as kinds
+from volgraph.graph.admin import Diagnosable, Following, LocalDisk, find_all
+from volgraph.graph.render import options_set
+from volgraph.graph.translator import FopTable
+from volgraph.translators.common.encryption import read_secret, secret_problems
+
+from .bucket import PREFIX_BYTES_MAX, URL, BucketSettings, BucketTarget
+from .changes import Changes
+from .follower import Follower, Settings
+from .target import Target
+from .volume import VolumeTarget
+
+P = TypeVar("P")
+
+
+def _url(value: str) -> str:
+    """The messages do not quote the value, which may hold a key."""
+    found = URL.fullmatch(value)
+    if found is None:
+        raise ValueError("write s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX, without credentials")
+    if len(found[3].encode(errors="replace")) > PREFIX_BYTES_MAX:
+        raise ValueError(f"the prefix is longer than {PREFIX_BYTES_MAX} bytes")
+    return value.rstrip("/")
+
+
+def _endpoint(value: str) -> str:
+    if not re.fullmatch(r"https?://[A-Za-z0-9._:\[\]-]+(/[A-Za-z0-9._/-]*)?", value):
+        raise ValueError("write https://HOST or https://HOST:PORT, without credentials")
+    return value.rstrip("/")
+
+
+@attrs.define(eq=False)
+class Follow(Translator):
+    """Keep a one-way, asynchronous copy of the volume on another server or in a bucket. No caller waits for it.
+
+        volume offsite
+          type features/follow
+          option url s3://bucket/prefix
+          subvolumes mirror
+        end-volume
+
+    Put it above all clusters. The target is either `url`, which needs the extra `bucket`, or `target`, another volume
+    of the spec. It must be empty at first, and then belongs to this volume. Files are stored whole under their own
+    paths, unless they are encrypted. Reads never go to the target; only `volgraph restore` copies files back.
+
+    Each file on the target is a version that really existed. There is no ordering between files, and a changed file is
+    sent whole. Deletions follow within seconds, unless a node below is offline or stale, so the copy is not a backup.
+
+    Any process that keeps the volume open sends changes, such as `volgraph keep`, `mount` and `serve`. `volgraph heal`
+    sends them once, and `volgraph status` shows the lag.
+    """
+
+    needs = frozenset((Capability.XATTRS,))
+
+    target: Translator | None = option(kinds.volume, default=None, help="the volume that receives the copy")
+    url: str | None = option(
+        kinds.OptionType("url", _url),
+        default=None,
+        help="the bucket that receives the copy: s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX",
+    )
+    endpoint: str | None = option(
+        kinds.OptionType("url", _endpoint), default=None, help="the address of a service other than the cloud's own"
+    )
+    region: str | None = option(kinds.text, default=None, help="the region of an S3 bucket")
+    credentials_file: str | None = option(
+        kinds.path,
+        default=None,
+        help="a file with lines such as AWS_ACCESS_KEY_ID=VALUE; by default these are read from the environment",
+    )
+    instance_credentials: bool = option(
+        kinds.boolean, default=False, help="on: without credentials, ask the metadata service of this cloud machine"
+    )
+    key_file: str | None = option(
+        kinds.path, default=None, help="encrypt contents, names and attributes on the target with this key"
+    )
+    passphrase_file: str | None = option(kinds.path, default=None, help="like `key-file`, with a passphrase")
+    delay: float = option(kinds.duration(0), default=5.0, help="the time from a change to the round that sends it")
+    max_lag: float = option(kinds.duration(0), default=3600.0, help="the lag beyond which the volume is degraded")
+    scan_interval: float = option(
+        kinds.duration(1), default=3600.0, help="the interval between full scans, which find changes made out of band"
+    )
+    rate: int | None = option(kinds.size(1), default=None, help="the limit on uploads, in bytes per second")
+    exclude: tuple[str, ...] = option(
+        kinds.words(),
+        default=("/.trashcan",),
+        help="comma-separated globs of the paths that are not copied; one without a leading slash matches at any depth",
+    )
+
+    _changes: Changes = attrs.field(init=False, repr=False)
+    _follower: Follower | None = attrs.field(init=False, default=None, repr=False)
+
+    def __attrs_post_init__(self) -> None:
+        self._changes = Changes(lambda: self.seams.clock)
+
+    # --- validation ---------------------------------------------------------------------------------------------------
+
+    def problems(self) -> Sequence[tuple[str | None, str, str]]:
+        return [*self._target_problems(), *secret_problems(self.key_file, self.passphrase_file)]
+
+    def warnings(self) -> Sequence[str]:
+        cluster = cluster_above(self)
+        return [] if cluster is None else [f"it copies only a part of {cluster.name}: move it above all clusters"]
+
+    def _target_problems(self) -> Iterator[tuple[str | None, str, str]]:
+        if self.url and self.target:
+            yield "url", "both url and target are given", "keep one; for two copies, use two features/follow volumes"
+        elif self.url:
+            if find_spec("obstore") is None:
+                yield "url", "a bucket needs the package obstore", "run: pip install 'volgraph[bucket]'"
+        elif self.target:
+            for key in {"endpoint", "region", "credentials-file", "instance-credentials"} & options_set(self).keys():
+                yield key, f"option '{key}' applies only to a bucket", "remove it"
+            own, theirs = children_first(self), children_first(self.target)
+            if shared := [node.name for node in theirs if node in own]:
+                yield "target", f"'{shared[0]}' is part of the volume that is copied", "give the target its own brick"
+            for disk in find_all(theirs, LocalDisk).values():
+                for node, other in find_all(own, LocalDisk).items() if not shared else ():
+                    if _is_nested(disk.directory, other.directory):
+                        yield "target", f"the directories of the target and of '{node.name}' overlap", "use another one"
+        else:
+            yield None, "features/follow needs a target", "add: option url s3://BUCKET/PREFIX, or: option target VOLUME"
+
+    # --- lifecycle ----------------------------------------------------------------------------------------------------
+
+    def wrap_fops(self, fops: FopTable) -> FopTable:
+        return self._changes.hook(fops)
+
+    def features(self, inherited: Features) -> Features:
+        """A compound request would bypass the hook. All other fast paths use the fops that it wraps."""
+        return inherited.without("compound")
+
+    async def start(self) -> None:
+        self._follower = Follower(self, self.open_target(), self._changes, self._settings())
+        if not self.graph.options.one_shot:
+            self.tasks.start_daemon(self._follow(self._follower))
+
+    async def _follow(self, follower: Follower) -> None:
+        self.child.notify(ChangesWanted(self))  # those of other clients of the same servers
+        await follower.run()
+
+    async def stop(self) -> None:
+        if self._follower is not None:
+            follower, self._follower = self._follower, None
+            follower.close()
+
+    def open_target(self) -> Target:
+        """Return the target. This does no I/O."""
+        if self.target is not None:
+            return VolumeTarget(self.target, self)
+        assert self.url is not None
+        settings = BucketSettings(
+            self.url, self.endpoint, self.region, self.credentials_file, self.instance_credentials
+        )
+        return BucketTarget(settings, self)
+
+    def _settings(self) -> Settings:
+        nodes = [] if self.target is None else children_first(self.target)
+        is_encrypted = self.key_file or self.passphrase_file
+        return Settings(
+            location=self.url or nodes[-1].name,
+            identity=json.dumps([self.url, self.endpoint, *map(options_set, nodes)]),
+            read_secret=partial(read_secret, self.key_file, self.passphrase_file) if is_encrypted else None,
+            exclude=self.exclude,
+            delay=self.delay,
+            max_lag=self.max_lag,
+            scan_interval=self.scan_interval,
+            rate=self.rate or math.inf,
+        )
+
+    def notify(self, event: Event) -> None:
+        if isinstance(event, ObjectsChanged):
+            self._changes.record(event.objects) if event.objects else self._changes.record_everything()
+        elif isinstance(event, ChildUp | ChildDown | ChildChanged) and self._follower is not None:
+            self._follower.state_changed()
+        super().notify(event)
+
+    def implementation(self, protocol: type[P]) -> P | None:
+        if cast(type, protocol) in (Following, Diagnosable):
+            return cast("P | None", self._follower)
+        return super().implementation(protocol)
+
+
+def _is_nested(one: str, other: str) -> bool:
+    one, other = one.rstrip("/") + "/", other.rstrip("/") + "/"
+    return one.startswith(other) or other.startswith(one)

@@ -1,0 +1,329 @@
+"""The running part of a `Follow` node: when rounds run, and what `status`, `heal` and `restore` get from it."""
+
+from __future__ import annotations
+
+import errno
+import hashlib
+import logging
+import sqlite3
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import asynccontextmanager, closing, suppress
+from itertools import islice
+
+import anyio
+import attrs
+
+from volgraph.graph import (
+    NULL_GFID,
+    ROOT_LOC,
+    Call,
+    Flock,
+    LockCommand,
+    LockType,
+    ObjectsChanged,
+    ReplyFuture,
+    State,
+    Translator,
+    children_first,
+)
+from volgraph.graph.admin import Diagnosable, Following
+from volgraph.graph.following import Lag, RestoreProgress, RestoreReport, RestoreRequest
+from volgraph.graph.healing import HealItem, HealProgress, HealReport, HealRequest, NamedPath
+from volgraph.graph.helpers import STEP_NS
+from volgraph.graph.status import SPEC, Impact, Problem, Remedy, cause_of, one_line, remedies_of
+from volgraph.graph.status.text import duration, lag_text
+from volgraph.translators.common.encryption import Secret
+
+from .catalog import Catalog, Lane
+from .changes import Changes
+from .helpers import paced, reason_of
+from .restore import Restore
+from .sender import Sender, retry_seconds
+from .state import SUMMARY_PREFIX, Summary
+from .store import NOT_OWNER, RESTORE, Store, text_of
+from .target import Target
+
+log = logging.getLogger("volgraph")
+
+POLL_SECONDS = 30.0
+"""The pause between rounds while something is left that no change will wake the follower for."""
+MEASURE_SECONDS = 3.0
+"""The time that `status` may spend on a scan. If that is not enough, the lag is a lower bound."""
+LISTED_MAX = 10_000
+"""The number of paths that a heal report names."""
+NAMED_MAX = 3
+"""The number of skipped files that `status` names."""
+
+SEND = Remedy("to send the changes now", ("volgraph", "heal", SPEC))
+RETRY = Remedy("to try again now", ("volgraph", "heal", SPEC))
+
+
+@attrs.frozen
+class Settings:
+    location: str
+    """How messages name the target."""
+    identity: str
+    """Differs between targets, even if the spec gives them the same name."""
+    read_secret: Callable[[], Secret] | None
+    exclude: Sequence[str]
+    delay: float
+    max_lag: float
+    scan_interval: float
+    rate: float
+
+
+@attrs.define(eq=False)
+class _Heal:
+    """A heal that waits for a round. It also gets the results of the background round that precedes its own."""
+
+    request: HealRequest
+    report: HealReport = attrs.field(factory=HealReport)
+
+
+class Follower(Following, Diagnosable):
+    def __init__(self, node: Translator, target: Target, changes: Changes, settings: Settings) -> None:
+        self._node, self._child, self._clock = node, node.child, node.seams.clock
+        self._target, self._changes, self._settings = target, changes, settings
+        self._summary_key = SUMMARY_PREFIX + hashlib.sha256(settings.identity.encode()).hexdigest()[:12]
+        self._summary: Summary | None = None
+        self._stored: Summary | None = None
+        self._has_finished_a_round = False
+        self._remedies: Sequence[Remedy] = ()
+        self._turn = anyio.Lock()
+        """Held during a scan, a round or a restore."""
+        self._background = anyio.CancelScope()
+        self._heals: list[_Heal] = []
+        self._scanned_at = self._clock.monotonic()
+        self._begin()
+
+    def _begin(self) -> None:
+        self._catalog = Catalog()
+        self._sender = Sender(self._child, self._store(self._catalog), self._changes, self._settings.exclude)
+        self._sender.rate = lambda: min([self._settings.rate, *(heal.request.rate for heal in self._heals)])
+        self._sender.on_sent = self._report_sent
+
+    def _store(self, catalog: Catalog) -> Store:
+        return Store(self._target, self._settings.location, catalog, self._node.seams, self._settings.read_secret)
+
+    def close(self) -> None:
+        self._target.close()
+        self._catalog.close()
+
+    def state_changed(self) -> None:
+        self._sender.state_changed()
+        self._changes.news.resolve(None)
+
+    # --- rounds -------------------------------------------------------------------------------------------------------
+
+    async def run(self) -> None:
+        """Run rounds until cancelled: after each change, and with growing pauses after failures."""
+        failures = 0
+        while True:
+            await self._clock.sleep(max(self._settings.delay, retry_seconds(failures - 1) if failures else 0))
+            self._changes.news = ReplyFuture()
+            has_run = False
+            if self._child.state is State.UP:
+                with anyio.CancelScope() as self._background:
+                    async with self._turn:
+                        has_run = await self._round()
+            failures = failures + 1 if self._summary and self._summary.error and has_run else 0
+            if not failures and self._changes.since is None:
+                is_done = has_run and not self._catalog.todo_count and not self._sender.doubt
+                until_scan = self._scanned_at + self._settings.scan_interval - self._clock.monotonic()
+                await self._clock.within(max(until_scan, 0) if is_done else POLL_SECONDS, self._changes.news)
+
+    async def _round(self, request: HealRequest | None = None) -> bool:
+        """Run one round and record its outcome. Return False if another client of the volume is running one."""
+        try:
+            summary = await self._load_summary()
+            async with self._exclusively() as is_ours:
+                if is_ours:
+                    await self._send(summary, request)
+                return is_ours
+        except OSError as error:
+            await self._failed(reason_of(error), cause_of(error), remedies_of(error))
+        except sqlite3.Error as error:
+            self._catalog.close()
+            self._begin()
+            await self._failed(f"cannot use a temporary file: {error}", "", [Remedy("free some space, or set TMPDIR")])
+        except Exception:  # whatever goes wrong with the copy, the volume stays available
+            log.exception("%s: a round failed", self._node.name)
+            await self._failed("unexpected error; see the log", "", ())
+        return True
+
+    async def _load_summary(self) -> Summary:
+        if self._summary is None:
+            self._summary = self._stored = await Summary.read(self._child, self._summary_key)
+        self._sender.scanner.sent_until = self._summary.began
+        return self._summary
+
+    @asynccontextmanager
+    async def _exclusively(self) -> AsyncIterator[bool]:
+        """Take turns with the other clients of the same servers. Local bricks have only one process."""
+        if not any(node.remote for node in children_first(self._child)):
+            yield True
+            return
+        call = Call(lk_owner=bytes(self._node.seams.new_gfid()[8:]), client=self._summary_key)
+
+        async def lock(kind: LockType) -> None:
+            await self._child.inodelk(call, self._summary_key, ROOT_LOC, LockCommand.SET, Flock(kind))
+
+        is_ours = False
+        try:
+            with suppress(BlockingIOError):
+                await lock(LockType.WRITE)
+                is_ours = True
+            yield is_ours
+        finally:
+            unlocked = self._node.tasks.start(lock(LockType.UNLOCK))  # also after a cancelled request for the lock
+        with suppress(OSError):
+            await unlocked
+
+    async def _send(self, before: Summary, request: HealRequest | None) -> None:
+        sender, catalog, now = self._sender, self._catalog, self._clock.monotonic()
+        is_full = request is not None or now >= self._scanned_at + self._settings.scan_interval
+        if is_full:
+            sender.scanner.start_over()
+            self._scanned_at = now
+        if request is not None:
+            sender.is_loaded = False
+        began = self._clock.time_ns()
+        await self._clock.sleep(STEP_NS / 1e9)  # any change that the scan misses then has a ctime after `began`
+        await sender.round(verify=request is not None and request.verify, retry=request is not None)
+        if sender.scanner.failure:
+            raise OSError(errno.EIO, sender.scanner.failure)
+        async for todo in paced(catalog.skipped() if before.since and not self._has_finished_a_round else ()):
+            catalog.set_todo(todo.path, todo._replace(since=min(todo.since, before.since)))
+        if before.error:
+            log.warning("%s: %s is reachable again", self._node.name, self._settings.location)
+        left = (catalog.todo_count, catalog.todo_bytes, catalog.oldest_todo() or 0, next(self._obstacles(), ""))
+        self._summary, self._remedies, self._has_finished_a_round = Summary(began, *left), (), True
+        # An idle round writes nothing. The write would wake the followers of other clients, and theirs this one.
+        if is_full or sender.done or self._stored != attrs.evolve(self._summary, began=(self._stored or before).began):
+            await self._save_summary()
+
+    async def _failed(self, error: str, cause: str, remedies: Sequence[Remedy]) -> None:
+        before = self._summary or Summary()
+        if not before.error or cause != before.cause:
+            log.warning("%s", one_line(self._failure_text(error), remedies))
+        failed_at = before.failed_at or self._clock.time_ns()
+        self._summary, self._remedies = attrs.evolve(before, error=error, cause=cause, failed_at=failed_at), remedies
+        if self._summary != self._stored:
+            await self._save_summary()
+
+    async def _save_summary(self) -> None:
+        """With a replica offline the write could end in a conflict on the root, so the old summary stays."""
+        if self._summary is not None and not self._sender.is_degraded:
+            with suppress(OSError):
+                await self._summary.write(self._child, self._summary_key)
+                self._stored = self._summary
+
+    # --- status -------------------------------------------------------------------------------------------------------
+
+    async def investigate(self) -> Sequence[Problem]:
+        """Scan, so that `lag` is current. This never contacts the target."""
+        if self._child.state is State.UP and not self._turn.locked():
+            with anyio.move_on_after(MEASURE_SECONDS), suppress(sqlite3.Error):
+                async with self._turn:
+                    await self._load_summary()
+                    await self._sender.survey()
+        return ()
+
+    def lag(self) -> Lag:
+        catalog, summary, scanner = self._catalog, self._summary or Summary(), self._sender.scanner
+        left = Summary() if self._has_finished_a_round else summary  # the catalog has what this process has left
+        objects = max(catalog.todo_count, left.objects, len(self._changes.recorded))
+        times = (catalog.oldest_todo(), self._changes.since, left.since, summary.failed_at)
+        now = self._clock.time_ns()
+        is_known = scanner.is_complete and (self._has_finished_a_round or not self._sender.doubt)
+        return Lag(
+            target=self._settings.location,
+            in_sync=is_known and not (objects or any(times) or self._sender.has_unsaved_rows),
+            seconds=max(now - min(filter(None, times), default=now), 0) / 1e9,
+            bytes=max(catalog.todo_bytes, left.bytes),
+            objects=objects,
+        )
+
+    def diagnose(self) -> Sequence[Problem]:
+        name, summary, lag = self._node.name, self._summary or Summary(), self.lag()
+        problems = []
+        if summary.error:
+            remedies = (*(self._remedies or [RESTORE] * (summary.cause == NOT_OWNER)), RETRY)
+            impact = Impact.DEGRADED if summary.cause else Impact.NOTICE
+            problems.append(
+                Problem(summary.cause or "not-sent", name, self._failure_text(summary.error), remedies, impact)
+            )
+        if lag.seconds > self._settings.max_lag:
+            message = f"{name} is {lag_text(lag)}, more than its max-lag of {duration(self._settings.max_lag)}"
+            problems.append(Problem("lagging", name, message, () if summary.error else (SEND,)))
+        for obstacle in self._obstacles() if self._sender.is_loaded else filter(None, [summary.note]):
+            problems.append(Problem("held-back", name, f"{name} {obstacle}", impact=Impact.NOTICE))
+        return problems
+
+    def _failure_text(self, error: str) -> str:
+        location = self._settings.location
+        return f"{self._node.name} cannot send{'' if location in error else f' to {location}'}: {error}"
+
+    def _obstacles(self) -> Iterator[str]:
+        """Yield why changes are left although the target works."""
+        for todo in islice(self._catalog.skipped(), NAMED_MAX):
+            yield f"has not sent /{text_of(todo.path)}: {todo.reason}"
+        if self._sender.doubt and next(self._catalog.todos(Lane.REMOVED), None):
+            yield f"holds deletions back: {self._sender.doubt}"
+
+    # --- heal ---------------------------------------------------------------------------------------------------------
+
+    def progress(self) -> HealProgress | None:
+        if not self._heals:
+            return None
+        done, sent, waiting = self._sender.done, self._sender.sent_bytes, self._catalog.todo_count
+        return HealProgress(done, done + waiting, bytes=sent) if done + waiting else HealProgress(0, 1)
+
+    async def catch_up(self, request: HealRequest) -> HealReport:
+        self._heals.append(heal := _Heal(request))
+        try:
+            async with self._turn:
+                while not await self._round(request):
+                    await self._clock.sleep(1.0)
+        finally:
+            self._heals.remove(heal)
+        report, summary = heal.report, self._summary or Summary()
+        if report.unlisted:
+            report.healed.append(self._item(b"", f"and {report.unlisted:,} more"))
+            report.unlisted = 0
+        if summary.error:
+            report.failed.append(self._item(b"", one_line(summary.error, self._remedies)))
+        report.pending += [self._item(each.path, each.reason) for each in islice(self._catalog.skipped(), LISTED_MAX)]
+        held = islice(self._catalog.todos(Lane.REMOVED), LISTED_MAX if self._sender.doubt else 0)
+        report.pending += [self._item(each.path, f"not deleted: {self._sender.doubt}") for each in held]
+        return report
+
+    def _report_sent(self, path: bytes) -> None:
+        for heal in self._heals if path else ():
+            if len(heal.report.healed) < LISTED_MAX:
+                heal.report.healed.append(item := self._item(path))
+                heal.request.progress(HealReport([item]))
+            else:
+                heal.report.unlisted += 1
+
+    def _item(self, path: bytes, reason: str = "") -> HealItem:
+        return HealItem(NULL_GFID, (self._node.name,), reason=reason, path=NamedPath(b"/" + path))
+
+    # --- restore ------------------------------------------------------------------------------------------------------
+
+    async def restore(self, request: RestoreRequest, progress: RestoreProgress) -> RestoreReport:
+        self._background.cancel()  # the round may take days, or be about to delete what is wanted
+        async with self._turn:
+            try:
+                with closing(Catalog()) as catalog:
+                    report = await Restore(self._child, self._store(catalog), request, progress).run()
+            except sqlite3.Error as error:
+                raise OSError(errno.EIO, f"cannot use a temporary file: {error}") from None
+            finally:
+                self._changes.record_everything()
+                self._node.rise(ObjectsChanged(self._node))
+            if report.took_over:
+                self._sender.is_loaded, self._remedies = False, ()
+                self._summary = Summary()
+                await self._save_summary()
+            return report

@@ -1,0 +1,130 @@
+"""Bounded concurrency, and the fop sequences that several modules of this package need.
+
+They address objects by gfid and name. Unlike a path, that never follows a symlink, which a target may have planted.
+"""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
+from typing import Generic, TypeVar
+
+import anyio
+import anyio.lowlevel
+
+from volgraph.graph import Call, Fd, Gfid, Iatt, Loc, Translator, Xdata
+
+T = TypeVar("T")
+
+GONE = (errno.ENOENT, errno.ESTALE)
+PAGE_BYTES = 16 * 1024
+"""The size of one readdirp. A local brick blocks all callers while it fills the page."""
+
+
+async def together(*works: Callable[[], Awaitable[object]]) -> None:
+    """Run functions concurrently. The first exception cancels the others, and is raised without a group around it."""
+    errors = list[Exception]()
+
+    async def run(work: Callable[[], Awaitable[object]]) -> None:
+        try:
+            await work()
+        except Exception as error:
+            errors.append(error)
+            tasks.cancel_scope.cancel()
+
+    async with anyio.create_task_group() as tasks:
+        for work in works:
+            tasks.start_soon(run, work)
+    if errors:
+        raise errors[0]
+
+
+async def for_each(items: Iterable[T], work: Callable[[T], Awaitable[object]], concurrency: int = 1) -> None:
+    """Call `work` for each item, with at most `concurrency` calls in flight. Other tasks run between the items."""
+    rest = iter(items)
+
+    async def worker(first: T) -> None:
+        await work(first)
+        for item in rest:
+            await anyio.lowlevel.checkpoint()
+            await work(item)
+
+    await together(*[partial(worker, first) for _, first in zip(range(concurrency), rest, strict=False)])
+
+
+class paced(Generic[T]):
+    """Iterate asynchronously over items that take no I/O, and let other tasks run after each `batch` of them."""
+
+    def __init__(self, items: Iterable[T], batch: int = 100) -> None:
+        self._items, self._batch = enumerate(items, 1), batch
+        self._is_due = False
+
+    def __aiter__(self) -> paced[T]:
+        return self
+
+    async def __anext__(self) -> T:
+        if self._is_due:
+            await anyio.lowlevel.checkpoint()
+        for count, item in self._items:
+            self._is_due = count % self._batch == 0
+            return item
+        raise StopAsyncIteration
+
+
+def parent_of(path: bytes) -> bytes:
+    return path.rpartition(b"/")[0]
+
+
+def name_of(path: bytes) -> bytes:
+    return path.rpartition(b"/")[2]
+
+
+def joined(directory: bytes, name: bytes) -> bytes:
+    return directory + b"/" + name if directory else name
+
+
+def ancestors_of(path: bytes) -> list[bytes]:
+    """Return the directories above a path, innermost first. The last is the root, which is empty."""
+    found = []
+    while path:
+        found.append(path := parent_of(path))
+    return found
+
+
+def making(node: Translator, call: Call, xdata: Xdata | None = None) -> Call:
+    """Return the call for a fop that creates an object, or may find one that has no gfid yet."""
+    return call.with_xdata({"gfid-req": node.seams.new_gfid(), **(xdata or {})})
+
+
+async def look_up(node: Translator, call: Call, directory: Gfid, name: bytes) -> Iatt | None:
+    """Return the attributes of a directory entry, or None if it or its directory does not exist."""
+    try:
+        return (await node.lookup(making(node, call), Loc(parent=directory, name=name))).iatt
+    except OSError as error:
+        if error.errno not in GONE:
+            raise
+        return None
+
+
+async def list_directory(
+    node: Translator, call: Call, directory: Gfid, visit: Callable[[bytes, Iatt | None], Awaitable[object]]
+) -> None:
+    """Call `visit` with each name and, if the listing has them, its attributes. One page is in memory at a time."""
+    fd, offset = Fd(directory, is_dir=True), 0
+    await node.opendir(call, Loc(directory), fd)
+    try:
+        while True:
+            await anyio.lowlevel.checkpoint()
+            page = await node.readdirp(call, fd, PAGE_BYTES, offset)
+            for entry in page.entries:
+                await visit(entry.name, entry.iatt if entry.iatt and any(entry.iatt.gfid) else None)
+            if page.end or not page.entries:
+                return
+            offset = page.entries[-1].offset
+    finally:
+        node.release(fd)
+
+
+def reason_of(error: OSError) -> str:
+    return error.strerror or str(error)

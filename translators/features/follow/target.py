@@ -1,0 +1,71 @@
+"""The interface of a target: a store of whole objects by key."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import ClassVar, TypeAlias
+
+Metadata: TypeAlias = Mapping[str, str]
+"""A few short ASCII values that are stored with an object."""
+Source: TypeAlias = Callable[[], Awaitable[bytes]]
+"""Returns the next piece of an object, or nothing at its end. An exception aborts the upload."""
+Sink: TypeAlias = Callable[[bytes], Awaitable[object]]
+
+PIECE_BYTES = 1 << 20
+
+RESERVED = ".volgraph"
+"""The directory on the target for everything but the files that are stored under their own paths."""
+STAGING = f"{RESERVED}/tmp/"
+"""The prefix of incomplete objects, for a target that cannot hide them."""
+
+
+class KeyRefused(OSError):
+    """The target works, but cannot store an object under this key."""
+
+
+class Target(ABC):
+    """A store of objects. Each change of one object is atomic. Errors are `OSError`.
+
+    An *etag* is a text that changes whenever an object is written.
+    """
+
+    concurrency: ClassVar[int]
+    """The number of small objects to transfer at a time."""
+
+    @abstractmethod
+    async def list(self, prefix: str, visit: Callable[[str, str], object]) -> None:
+        """Call `visit` with the key and etag of every object. `prefix` is empty, or ends with a slash."""
+
+    @abstractmethod
+    async def get(self, key: str, sink: Sink | None) -> Metadata:
+        """Pass an object to `sink` in pieces, if there is one, and return its metadata. Errors: ENOENT."""
+
+    @abstractmethod
+    async def put(self, key: str, source: Source, size: int, metadata: Metadata) -> str:
+        """Create or replace an object of about `size` bytes, and return its etag. Errors: `KeyRefused`."""
+
+    @abstractmethod
+    async def create(self, key: str, data: bytes) -> str:
+        """Create an object and return its etag. It is durable then, like all earlier ones. Errors: EEXIST."""
+
+    @abstractmethod
+    async def copy(self, old: str, new: str, size: int) -> str:
+        """Copy an object within the target to an unused key, and return its etag. Errors: `KeyRefused`."""
+
+    @abstractmethod
+    async def delete(self, keys: Sequence[str]) -> None:
+        """Delete objects. One that does not exist counts as deleted."""
+
+    def close(self) -> None:
+        """Release all resources, without waiting for requests in flight."""
+        return
+
+
+def source_of(data: bytes) -> Source:
+    pieces = [data]
+
+    async def read() -> bytes:
+        return pieces.pop() if pieces else b""
+
+    return read
