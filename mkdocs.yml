@@ -61,6 +61,7 @@ nav:
           - reference/translators/debug-delay-gen.md
           - reference/translators/debug-error-gen.md
           - reference/translators/debug-trace.md
+          - reference/translators/features-follow.md
           - reference/translators/features-index.md
           - reference/translators/features-locks.md
           - reference/translators/features-read-only.md

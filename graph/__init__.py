@@ -9,6 +9,7 @@ In reading order:
     helpers                     complete reads, writes and listings; inode contexts; invalidation; clock skew
     features, xdata             optional fast paths; the table of xdata keys
     admin, status, healing      the protocols of the control plane; problems and heal reports as data
+    following                   the lag of an off-site copy; restore requests and reports
     walk                        reading the replicas below a node directly
     registry, link, graph       type names; from a spec to nodes; the lifecycle
     class_checks, reply_checks  diagnostics for plugin authors

@@ -19,6 +19,7 @@ The other protocols are for special nodes:
 |---|---|
 | `SelfHealing`, `Replicating` | a mirror with its own background healer; a mirror that a pool may be built on |
 | `Checkable`, `Rebalancing` | a pool with a namespace to check; one that moves files for `drain` and `balance` |
+| `Following` | a node that keeps an asynchronous copy of the volume, which `restore` reads |
 | `Handover`, `Attached`, `EagerLocking` | nodes of a volume that several processes share |
 | `Remote`, `Listening`, `LocalDisk` | a client, a server, a brick |
 """
@@ -33,6 +34,7 @@ from contextlib import AbstractAsyncContextManager, AbstractContextManager, null
 from typing import ClassVar, TypeAlias, TypeVar
 
 from ._attrs import define, field, frozen
+from .following import Lag, RestoreProgress, RestoreReport, RestoreRequest
 from .healing import Backlog, HealHistory, HealProgress, HealReport, HealRequest
 from .status import Problem, Remedy
 from .translator import State, Translator, implementation_of
@@ -383,6 +385,29 @@ class Rebalancing(ABC):
 
         With `fewer_copies`, files may also move to children that keep fewer replicas.
         """
+
+
+# --- asynchronous copies ----------------------------------------------------------------------------------------------
+
+
+class Following(ABC):
+    """A node that keeps a one-way copy of the volume below it, which may lag. The copy is not one of its children."""
+
+    @abstractmethod
+    def lag(self) -> Lag:
+        """Return how far the copy is behind, without I/O. `Diagnosable.investigate` may bring this up to date."""
+
+    @abstractmethod
+    async def catch_up(self, request: HealRequest) -> HealReport:
+        """Send every change, and report what is left. `heal` calls this once, after it has healed the mirrors."""
+
+    def progress(self) -> HealProgress | None:
+        """Return the progress of a running `catch_up`, if there is one."""
+        return None
+
+    @abstractmethod
+    async def restore(self, request: RestoreRequest, progress: RestoreProgress) -> RestoreReport:
+        """Copy files back into the volume."""
 
 
 # --- several processes on one volume ----------------------------------------------------------------------------------

@@ -154,10 +154,21 @@ def link(
     graph.warnings = [text for name, text in linker.without_effect if name not in fetched]
     graph.warnings += [f"volume {name}: {text}" for name, node in linker.nodes.items() for text in node.warnings()]
     graph.spec = None if types else spec
-    unused = set(spec.volumes) - {node.name for node in graph.nodes}
+    unused = set(spec.volumes) - _used_names(graph.nodes)
     graph.warnings += spec.warnings()
     graph.warnings += [f"volume {name}: not used below {chosen}" for name in spec.volumes if name in unused]
     return graph
+
+
+def _used_names(nodes: Sequence[Translator]) -> set[str]:
+    """Return the names of these nodes, and of the volumes that their options name, which a node may run separately."""
+    used = {node.name for node in nodes}
+    for node in nodes:
+        for declared in options.options_of(type(node)):
+            named = getattr(node, declared.field)
+            if declared.type is options.volume and named is not None and named.name not in used:
+                used |= _used_names(children_first(named))
+    return used
 
 
 def all_that_is_wrong(error: SpecError, types: Mapping[str, type[Translator]] | None = None) -> SpecError:

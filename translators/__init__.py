@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from .debug.delay_gen import DelayGen
     from .debug.error_gen import ErrorGen
     from .debug.trace import Trace
+    from .features.follow import Follow
     from .features.index import Index
     from .features.locks import Locks
     from .features.read_only import ReadOnly
@@ -36,6 +37,7 @@ _HOMES = {
     "DelayGen": ".debug.delay_gen",
     "Distribute": ".cluster.distribute",
     "ErrorGen": ".debug.error_gen",
+    "Follow": ".features.follow",
     "Index": ".features.index",
     "Locks": ".features.locks",
     "Memory": ".storage.memory",
@@ -60,6 +62,7 @@ __all__ = [
     "DelayGen",
     "Distribute",
     "ErrorGen",
+    "Follow",
     "Index",
     "Locks",
     "Memory",

@@ -84,6 +84,7 @@ EXIT_CONDITIONS = {
         "nothing is left to do",
         "something is pending, in conflict, failed or offline, or if `--accept` or `--forget` is refused",
     ),
+    "restore": ("everything was restored", "something was not restored"),
     "drain": ("the disk is empty, or `--undo` succeeded", "files remain on it"),
     "balance": ("every selected file was moved", "one could not be"),
     "eject": ("the disk is released, or `--undo` succeeded", "the volume needs the disk or cannot release it"),

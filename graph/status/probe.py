@@ -15,7 +15,7 @@ import anyio
 import attrs
 
 from .._attrs import frozen
-from ..admin import Checkable, Diagnosable, Healable, Rebalancing, Remote, find_all, members_of
+from ..admin import Checkable, Diagnosable, Following, Healable, Rebalancing, Remote, find_all, members_of
 from ..features import features_of
 from ..graph import children_first
 from ..healing import Backlog, HealHistory
@@ -121,6 +121,7 @@ def status_of(top: Translator, backlogs: Mapping[str, Backlog], probes: Mapping[
         backlog, probed = backlogs.get(name), probes.get(name) or Probe()
         history = probed.history or HealHistory()
         healer, remote = implementation_of(node, Healable), implementation_of(node, Remote)
+        follower = implementation_of(node, Following)
         is_pool = implementation_of(node, Rebalancing) is not None
         status = NodeStatus(
             name=name,
@@ -140,7 +141,7 @@ def status_of(top: Translator, backlogs: Mapping[str, Backlog], probes: Mapping[
             removes=removes[name],
             damaged=damaged.get(name, ()),
             away_since=None if is_up else since.get(name),
-            progress=None if healer is None else healer.progress(),
+            progress=None if (worker := healer or follower) is None else worker.progress(),
             healed_at=history.healed_at,
             compared_at=history.compared_at,
             last_change=history.last_change,
@@ -150,6 +151,7 @@ def status_of(top: Translator, backlogs: Mapping[str, Backlog], probes: Mapping[
             standbys=() if remote is None else tuple(map(str, remote.standbys)),
             is_pool=is_pool,
             namespace=next((each.name for each in node.below if is_pool and each not in node.children), ""),
+            lag=None if follower is None else follower.lag(),
         )
         made[node] = with_problems(status, problems[name])
     return made[top]

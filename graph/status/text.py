@@ -17,6 +17,7 @@ from time import localtime, strftime, time
 from volgraph.volspec.errors import printable
 
 from .._attrs import frozen
+from ..following import Lag
 from ..redaction import redacted
 from .problems import SPEC, Problem, Remedy
 
@@ -55,6 +56,13 @@ def human(size: int) -> str:
             break
         number /= 1024
     return f"{number:.0f} {unit}" if unit == "B" or number >= 99.95 else f"{number:.1f} {unit}"
+
+
+def lag_text(lag: Lag) -> str:
+    """Format the state of an asynchronous copy: `in sync`, or `40 s and 12.0 MiB behind`."""
+    if lag.objects:
+        return f"{duration(lag.seconds)} and {human(lag.bytes)} behind"
+    return "in sync" if lag.in_sync else "unconfirmed" + f" for {duration(lag.seconds)}" * bool(lag.seconds)
 
 
 # --- suggested command lines ------------------------------------------------------------------------------------------

@@ -13,11 +13,12 @@ import attrs
 from volgraph.volspec.errors import printable
 
 from .._attrs import frozen
+from ..following import Lag
 from ..healing import HealProgress
 from ..render import Strokes, drawn
 from .compat import POOL_TYPES, problems_from_text
 from .problems import FLAGS, Code, Impact, Problem, Remedy
-from .text import human, missed
+from .text import human, lag_text, missed
 
 
 @frozen
@@ -63,6 +64,10 @@ class NodeStatus:
     - `is_pool`: true, meaning that each file is on one child, and that `balance` can move it.
     - `namespace`: the child that holds only the directory tree, if there is one.
 
+    For a node that keeps an off-site copy:
+
+    - `lag`: how far that copy is behind.
+
     For a protocol client:
 
     - `behind`: the status of the served volume, if the server reported it.
@@ -106,6 +111,7 @@ class NodeStatus:
     is_pool: bool = False
     namespace: str = ""
     problems: tuple[Problem, ...] = ()
+    lag: Lag | None = None
 
     def __repr__(self) -> str:
         """Return a short form for notebooks: `<mirror up: a up, b down>`."""
@@ -195,6 +201,8 @@ def row_text(node: NodeStatus, brief: bool = False) -> str:
         facts.append(f"via {node.server} (standby: {' '.join(node.standbys)})")
     if node.pending is not None:
         facts.append(f"{node.pending} to be healed")
+    if node.lag is not None:
+        facts.append(f"{node.lag.target} is {lag_text(node.lag)}")
     if node.latency is not None:
         facts.append(f"{node.latency * 1000:.1f} ms" if node.latency >= LATENCY_SECONDS_MIN else "<0.1 ms")
     if node.size is not None and node.free is not None:
@@ -229,6 +237,7 @@ def node_as_json(node: NodeStatus) -> dict[str, Any]:
         "children": [node_as_json(child) for child in node.children],
         "behind": None if node.behind is None else node_as_json(node.behind),
         "progress": None if node.progress is None else attrs.asdict(node.progress),
+        "lag": None if node.lag is None else attrs.asdict(node.lag),
         "problems": [problem_as_json(problem) for problem in node.problems],
     }
 
@@ -285,6 +294,7 @@ def node_from_json(value: object) -> NodeStatus:
         is_pool=fields.get("is_pool", bool, False),
         namespace=fields.get("namespace", str, ""),
         problems=tuple(map(problem_from_json, fields.all("problems", dict))),
+        lag=None if (lag := fields.get("lag", dict, None)) is None else _lag_from_json(Fields(lag)),
     )
     return _from_older_peer(node) if fields.get("problems", list, None) is None else node
 
@@ -327,6 +337,11 @@ def _progress_from_json(fields: Fields) -> HealProgress:
     done, total = fields.count("done") or 0, fields.count("total") or 0
     left, begun = fields.number("seconds_left"), fields.number("begun") or 0.0
     return HealProgress(done, total, left, begun, fields.count("bytes") or 0, fields.get("fills", bool, False))
+
+
+def _lag_from_json(fields: Fields) -> Lag:
+    amounts = fields.number("seconds") or 0.0, fields.count("bytes") or 0, fields.count("objects") or 0
+    return Lag(fields.get("target", str, ""), fields.get("in_sync", bool, False), *amounts)
 
 
 class Fields:

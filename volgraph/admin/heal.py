@@ -27,7 +27,7 @@ from volgraph.graph import (
     fan_out,
 )
 from volgraph.graph._attrs import define, field, frozen
-from volgraph.graph.admin import Checkable, Healable, SelfHealing, find_all, members_of, mirrors_in
+from volgraph.graph.admin import Checkable, Following, Healable, SelfHealing, find_all, members_of, mirrors_in
 from volgraph.graph.healing import (
     HealCode,
     HealItem,
@@ -155,6 +155,8 @@ async def _heal(
     verified = await _located(graph, path) if verify else None
     for healable in healables_up(graph.nodes).values():
         await healable.finish(report, verified)
+    for follower in find_all(graph.nodes if scope is None else (), Following).values():
+        report.add(await follower.catch_up(HealRequest(verify=verify, rate=rate, progress=progress)))
     subtrees.add_to(report)
     report.failed += unhealable(graph)
     return report

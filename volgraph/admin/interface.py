@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from typing import ClassVar
 
 from volgraph.graph.admin import Finding, MigrationProgress, MigrationReport, Remaining
+from volgraph.graph.following import RestoreProgress, RestoreReport
 from volgraph.graph.healing import HealReport, Progress
 from volgraph.graph.status import Problem
 from volgraph.graph.status.tree import NodeStatus
@@ -118,6 +119,24 @@ class Admin(ABC):
 
         Raise EINVAL if no cluster has this child or its disk is behind a server, and EBUSY if no complete replica, or
         too few replicas, would remain.
+        """
+
+    # --- off-site copies ---------------------------------------------------------------------------------------------
+
+    @abstractmethod
+    async def restore(
+        self,
+        path: str = "/",
+        *,
+        source: str = "",
+        overwrite: bool = False,
+        take_over: bool = True,
+        anyway: bool = False,
+        progress: RestoreProgress | None = None,
+    ) -> RestoreReport:
+        """Copy a file, a directory tree or the whole volume back from an off-site copy. See `RestoreRequest`.
+
+        `source` names the node that keeps the copy, or its target. Raise EINVAL unless that selects exactly one.
         """
 
     # --- rebalancing -------------------------------------------------------------------------------------------------

@@ -8,6 +8,7 @@ from functools import cached_property
 
 from volgraph.graph import Graph
 from volgraph.graph.admin import Finding, MigrationProgress, MigrationReport, Remaining, find_all
+from volgraph.graph.following import RestoreProgress, RestoreReport
 from volgraph.graph.healing import Backlog, HealReport, Progress
 from volgraph.graph.status import Problem
 from volgraph.graph.status.diagnosis import needs_decision
@@ -16,7 +17,7 @@ from volgraph.graph.status.tree import NodeStatus
 
 from ..errors import at_path
 from ..vfs.attr_ops import VolumeAttributes
-from . import membership, pools, report
+from . import membership, offsite, pools, report
 from .heal import OldDiskEntries, add_restored_entries, entries_only_on, heal, parse_resolution
 from .interface import Admin
 
@@ -109,6 +110,11 @@ class LocalAdmin(Admin):
 
     async def eject(self, name: str, undo: bool = False) -> list[str]:
         return await membership.eject(self.graph, name, undo)
+
+    async def restore(
+        self, path: str = "/", *, source: str = "", progress: RestoreProgress | None = None, **options: bool
+    ) -> RestoreReport:
+        return await offsite.restore(self.graph, path, source, progress, **options)
 
     async def drain(self, name: str, progress: MigrationProgress | None = None) -> MigrationReport:
         return await pools.pool_of(self.graph, name).drain(name, progress or _ignore)

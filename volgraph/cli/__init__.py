@@ -43,6 +43,7 @@ COMMANDS = {
     "reload": Command("reload", "apply an edited spec to a running mount, keeper or server"),
     "status": Command("status", "show the health of a volume, and the next steps if there is a problem"),
     "heal": Command("heal", "bring every replica of a mirror up to date"),
+    "restore": Command("restore", "copy files, or the whole volume, back from its off-site copy"),
     "drain": Command("rebalance", "move all files of one disk of a cluster/unify to the others"),
     "balance": Command("rebalance", "move files of a cluster/unify from full disks to emptier ones"),
     "eject": Command("eject", "release one disk of a mirror or unify, so that it can be unplugged"),

@@ -295,6 +295,18 @@ NODE_METRICS: dict[str, tuple[str, Callable[[NodeStatus], float | None]]] = {
     "volgraph_free_bytes": ("free space of a brick", lambda node: node.free),
     "volgraph_healed_timestamp_seconds": ("end of the last heal", lambda node: node.healed_at),
     "volgraph_compared_timestamp_seconds": ("end of the last comparison of all files", lambda node: node.compared_at),
+    "volgraph_lag_seconds": (
+        "age of the oldest change that an off-site copy lacks",
+        lambda node: node.lag.seconds if node.lag else None,
+    ),
+    "volgraph_lag_bytes": (
+        "size of the files that an off-site copy lacks",
+        lambda node: node.lag.bytes if node.lag else None,
+    ),
+    "volgraph_in_sync": (
+        "1 if an off-site copy is known to have every change",
+        lambda node: int(node.lag.in_sync) if node.lag else None,
+    ),
 }
 """The help text and getter of each metric. Nodes without a value are omitted."""
 

@@ -7,6 +7,7 @@ from typing import Any, ClassVar, TypeAlias, TypeVar
 
 from volgraph.graph import State, Translator
 from volgraph.graph.admin import Finding, MigrationProgress, MigrationReport, Remaining
+from volgraph.graph.following import RestoreProgress, RestoreReport
 from volgraph.graph.healing import HealReport, Progress
 from volgraph.graph.status import Problem
 from volgraph.graph.status.probe import status_of
@@ -85,6 +86,11 @@ class RemoteAdmin(Admin):
 
     async def eject(self, name: str, undo: bool = False) -> list[str]:
         return await self._request("eject", name=name, undo=undo)
+
+    async def restore(
+        self, path: str = "/", *, progress: RestoreProgress | None = None, **options: Any
+    ) -> RestoreReport:
+        return await self._request("restore", progress, path=path, **options)
 
     async def drain(self, name: str, progress: MigrationProgress | None = None) -> MigrationReport:
         return await self._request("drain", progress, name=name)

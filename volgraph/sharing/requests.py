@@ -36,6 +36,7 @@ from volgraph.volspec import SpecError, parse
 from ..admin import LocalAdmin
 from ..admin.encoding import report_as_json, report_from_json
 from ..admin.membership import children_of_mirrors
+from ..admin.offsite import restore_as_json, restore_from_json
 from ..text import spec_file
 from ..vfs.client import down_reasons
 from .fingerprint import described
@@ -125,6 +126,8 @@ def _sentences_by_node(problems: Sequence[Problem]) -> dict[str, str]:
 
 
 PLAIN = Codec()
+RESTORE = Codec(restore_as_json, restore_from_json)
+RESTORE_STEP = Codec(partial(restore_as_json, with_notes=False), restore_from_json)
 REPORT = Codec(report_as_json, report_from_json, partial(report_as_json, with_codes=False))
 FINDINGS = Codec(_findings_as_json, _findings_from_json, partial(_findings_as_json, version=1))
 MIGRATION = Codec(_migration_as_json, _migration_from_json, partial(_migration_as_json, version=1))
@@ -204,6 +207,7 @@ REQUESTS: Mapping[str, Request] = {
     "accept": Request(LocalAdmin.accept, REPORT),
     "forget": Request(LocalAdmin.forget, Codec(_remaining_as_json, _remaining_from_json)),
     "eject": Request(LocalAdmin.eject, Codec(decode=lambda points: list(map(str, points)))),
+    "restore": Request(LocalAdmin.restore, RESTORE, RESTORE_STEP, 0.5),
     "drain": Request(LocalAdmin.drain, MIGRATION, MIGRATION_STEP, 0.5),
     "undo_drain": Request(LocalAdmin.undo_drain),
     "balance": Request(LocalAdmin.balance, MIGRATION, MIGRATION_STEP, 0.5),

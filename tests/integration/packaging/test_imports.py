@@ -47,6 +47,7 @@ TRANSLATOR_PACKAGES = (
     "translators/cluster/afr",
     "translators/cluster/distribute",
     "translators/cluster/unify",
+    "translators/features/follow",
     "translators/features/shard",
     "translators/protocol",
     "translators/storage/memory",

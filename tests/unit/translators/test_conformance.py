@@ -20,6 +20,7 @@ from volgraph.translators import (
     DelayGen,
     Distribute,
     ErrorGen,
+    Follow,
     Index,
     Locks,
     Memory,
@@ -51,6 +52,7 @@ LAYERS: dict[str, Callable[[str], Translator]] = {
     "write-behind-and-read-ahead": lambda _: WriteBehind(
         "w", [ReadAhead("r", [Memory("brick")], active=True)], active=True
     ),
+    "off-site-copy-of-memory": lambda _: Follow("f", [Memory("brick")], target=Memory("far")),
     "times-of-this-client-over-posix": lambda folder: Utime("u", [Posix("brick", directory=folder)]),
 }
 

@@ -57,6 +57,8 @@ function lines(node) {
   const facts = [];
   if (node.progress) facts.push(`healing ${node.progress.done} of ${node.progress.total}`);
   else if (node.pending) facts.push(`${node.pending} to be healed`);
+  if (node.lag?.objects) facts.push(`${duration(node.lag.seconds)}, ${bytes(node.lag.bytes)} behind`);
+  else if (node.lag) facts.push(node.lag.in_sync ? "in sync" : "unconfirmed");
   if (node.latency !== null) facts.push(node.latency < 1e-4 ? "<0.1 ms" : `${(node.latency * 1000).toFixed(1)} ms`);
   if (node.size !== null && node.free !== null) facts.push(`${bytes(node.free)} free`);
   return [state, facts.join(", ")];
