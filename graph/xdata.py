@@ -11,6 +11,7 @@ These are volgraph's own, without the prefix `volgraph.`. A GlusterFS brick know
     clocks                 getxattr of the root       packed times    afr               server
     contents               mknod                      bytes           vfs, afr          brick
     drift                  stat, fstat, lookup        yes or no       afr               brick
+    encoded                lookup of a file           1               (unasked)         block transform
     free-path              create, mknod              path            vfs               server
     handle-time            getxattr                   decimal         afr               posix
     heal                   getxattr of the root       JSON            admin             server
@@ -72,6 +73,12 @@ SUSPECT_KEY = "volgraph.suspect"
 """In the reply to a root lookup: 1 if the brick's machine crashed while it was in use, so changes may be lost.
 
 An internal call (negative pid) sets it to `0` on the root once a heal has restored them.
+"""
+
+ENCODED_KEY = "volgraph.encoded"
+"""In the reply to an internal lookup (negative pid) of a file: its contents are stored in encoded blocks.
+
+A crash can tear such a block, so that it fails with EBADMSG. That error then means that the data is gone for good.
 """
 
 SYNC_DIR_ONLY_KEY = "volgraph.itself"

@@ -14,9 +14,10 @@ from typing import Any
 
 import anyio.lowlevel
 
-from volgraph.graph import Call, Fd, Gfid, Iatt, Loc, Translator, Xdata, children_first, fan_out
+from volgraph.graph import SEEK_DATA, SEEK_HOLE, Call, Fd, Gfid, Iatt, Loc, Translator, Xdata, children_first, fan_out
 from volgraph.graph._attrs import frozen
 from volgraph.graph.errors import DAMAGED
+from volgraph.graph.xdata import ENCODED_KEY
 from volgraph.translators.common.baseline import CHECKSUM_BYTES
 from volgraph.translators.common.cluster import UPPER_LAYER_XATTRS, range_checksums
 from volgraph.translators.storage.changelog import AFR_PREFIX, XATTROP, index_of, marked
@@ -30,6 +31,8 @@ from .context import HealContext
 
 BLOCK_BYTES = 1 << 20
 PATH_MAX = 65536
+CANNOT = frozenset((errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL))
+"""Errors that mean that the file system does not support holes."""
 
 
 @frozen
@@ -106,6 +109,24 @@ async def checksums(afr: ReplicaSet, call: Call, files: Mapping[int, Iatt]) -> M
         for child, of_piece in (await sums_of_piece(afr, call, files, files, offset, BLOCK_BYTES)).items():
             sums[child].update(of_piece)
     return {child: each.digest() for child, each in sums.items()}
+
+
+async def next_extent(healing: HealContext, child: int, offset: int) -> tuple[int, int]:
+    """Return the start and end of a copy's next data extent; without support for holes, the rest of the file."""
+    iatt, node, fd = healing.copies[child].iatt, healing.child(child), Fd(healing.gfid)
+    size = iatt.size
+    if iatt.blocks * 512 >= size:
+        return offset, size
+    try:
+        start = (await node.seek(healing.call, fd, offset, SEEK_DATA)).offset
+        end = (await node.seek(healing.call, fd, start, SEEK_HOLE)).offset
+    except OSError as error:
+        if error.errno == errno.ENXIO:
+            return size, size
+        if error.errno not in CANNOT:
+            raise
+        return offset, size
+    return min(start, size), min(end, size)
 
 
 def _split_by(values: Mapping[int, object], group: frozenset[int]) -> Sequence[frozenset[int]]:
@@ -223,6 +244,43 @@ async def unreadable_copies(healing: HealContext, error: OSError) -> frozenset[i
     if not found or found == healing.copies.keys():
         raise error
     return frozenset(found)
+
+
+async def is_torn(healing: HealContext, child: int) -> bool:
+    """Return whether a copy is stored in encoded blocks, as below a cipher, and one of them is unreadable."""
+    end, files = 0, {child: healing.copies[child].iatt}
+    try:
+        while ENCODED_KEY in healing.xattrs[child] and end < files[child].size:
+            start, end = await next_extent(healing, child, end)
+            for offset in range(start, end, BLOCK_BYTES):
+                await anyio.lowlevel.checkpoint()  # yield, since local bricks may never suspend
+                await sums_of_piece(healing.afr, healing.call, files, files, offset, BLOCK_BYTES)
+    except OSError as error:
+        if error.errno != errno.EBADMSG:
+            raise
+        return True
+    return False
+
+
+async def has_only_damage(healing: HealContext, child: int, good: int) -> bool:
+    """Return whether a copy is encoded and equals the `good` one wherever it can be read, so that it is no version.
+
+    The size and mtime of such a copy say nothing, since whatever damaged it may have changed them.
+    """
+    if ENCODED_KEY not in healing.xattrs[child]:
+        return False
+    files = {each: healing.copies[each].iatt for each in (child, good)}
+    for offset in range(0, files[child].size, BLOCK_BYTES):
+        await anyio.lowlevel.checkpoint()  # yield, since local bricks may never suspend
+        try:
+            groups = await group_by_contents(healing.afr, healing.call, files, frozenset(files), offset, BLOCK_BYTES)
+        except OSError as error:
+            if error.errno != errno.EBADMSG:
+                raise
+        else:
+            if len(groups) > 1:
+                return False
+    return True
 
 
 def is_disk(healing: HealContext, child: int) -> bool:

@@ -20,8 +20,6 @@ import anyio
 import anyio.lowlevel
 
 from volgraph.graph import (
-    SEEK_DATA,
-    SEEK_HOLE,
     Buffer,
     Fd,
     Fop,
@@ -60,12 +58,15 @@ from ..replica_set import ReplicaSet
 from ..report import NOWHERE_WHOLE, on_replicas
 from .compare import (
     BLOCK_BYTES,
+    CANNOT,
     compare_bytes,
     copy_journal_from_above,
     device,
     group_by_contents,
     is_disk,
+    is_torn,
     keep_keys_from_above,
+    next_extent,
     targets,
     xattrs_to_share,
 )
@@ -142,8 +143,6 @@ DIFFERING_BLOCKS_MAX, UNCOMPARED_MAX = 4, 64
 SLOW_BYTES = 16 << 20
 """Assumed disk throughput in bytes per second, until the real one has been measured."""
 PROGRAM_BITS = stat.S_ISUID | stat.S_ISGID
-CANNOT = frozenset((errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL))
-"""Errors that mean that the file system does not support holes."""
 
 
 async def heal_data(healing: HealContext, found: Callable[[Gfid], None]) -> bool:
@@ -155,7 +154,8 @@ async def heal_data(healing: HealContext, found: Callable[[Gfid], None]) -> bool
     2. Some copies are not blamed, and no change is in doubt: those copies.
     3. Some copies are not blamed, but a change is in doubt: the one among them that `best_file` chooses.
 
-    All other copies are overwritten. An out-of-band edit in one of them is first saved as a conflict copy.
+    A copy that a crash has torn is never a source. All other copies are overwritten. An out-of-band edit in one of
+    them is first saved as a conflict copy.
     """
     if healing.compares:
         await examine_contents(healing)
@@ -168,7 +168,8 @@ async def heal_data(healing: HealContext, found: Callable[[Gfid], None]) -> bool
         raise HealDeferred(f"{healing.names(healing.away)} must be online first: no online replica has all the data")
     require_time(healing, judged)
     direction = await _decided(healing, found) if judged.split else judged
-    sources, sinks = set(direction.sources), set(direction.sinks)
+    torn = await _torn_sources(healing, direction.sources)
+    sources, sinks = set(direction.sources - torn), set(direction.sinks | torn)
     source = min(sources)
     unkept = () if judged.split else direction.sinks  # `_decided` has already dealt with the losers
     await require_same_name(healing, source, unkept, found)
@@ -199,6 +200,16 @@ async def heal_data(healing: HealContext, found: Callable[[Gfid], None]) -> bool
     healing.seconds_left = math.inf
     _raise_for_unhealed(healing, rewriting.errors)
     return True
+
+
+async def _torn_sources(healing: HealContext, sources: frozenset[int]) -> frozenset[int]:
+    """Return the `sources` that a crash has left unreadable. Raise EBADMSG if all are, before any sink is touched."""
+    crashed = sources if healing.in_doubt(Kind.DATA, sources) else sources & healing.afr.unclean.children
+    torn = frozenset([child for child in sorted(crashed) if await is_torn(healing, child)])
+    if torn == sources:
+        error = OSError(errno.EBADMSG, f"cannot read the file on {healing.names(sorted(torn))}: a write was torn")
+        raise on_replicas(error, [(healing.name(child), errno.EBADMSG) for child in sorted(torn)])
+    return torn
 
 
 async def _decided(healing: HealContext, found: Callable[[Gfid], None]) -> Direction:
@@ -284,6 +295,8 @@ async def _check_edited_sinks(healing: HealContext, source: int, sinks: Collecti
     for child in sorted(sinks):
         files = {each: healing.copies[each].iatt for each in (source, child)}
         if not await matches_journal(healing.afr, child, healing.copies, pre_images.get(child)):
+            if await is_torn(healing, child):
+                continue  # a crash explains the mismatch, and the copy could not be saved
             compared = await compare_bytes(healing.afr, healing.call, files)
             if compared.alike:
                 equal.add(child)
@@ -400,7 +413,7 @@ class DataCopier:
         await self._flag_partial()
         await self._on_each(self.sinks, Translator.ftruncate, self.healing.call, self.fd, self._size)
         while self.sinks and end < self._size:
-            start, after = await self._next_data(end, self._size)
+            start, after = await next_extent(self.healing, self.source, end)
             await self._clear(end, start)
             end = await self._copy(start, after)
             if overwrites:
@@ -474,22 +487,6 @@ class DataCopier:
         healing.found = {child: Copy(copy.iatt, before[child].record) for child, copy in healing.found.items()}
         healing.turn_to(Kind.DATA)
         self._locked_until = self._now() + max(LOCKED_SECONDS, waited)  # the heal gets at least half of the time
-
-    async def _next_data(self, offset: int, size: int) -> tuple[int, int]:
-        """Return the start and end of the next data extent; without support for holes, the rest of the file."""
-        iatt, child, call = self.healing.copies[self.source].iatt, self.healing.child(self.source), self.healing.call
-        if iatt.blocks * 512 >= size:
-            return offset, size
-        try:
-            start = (await child.seek(call, self.fd, offset, SEEK_DATA)).offset
-            end = (await child.seek(call, self.fd, start, SEEK_HOLE)).offset
-        except OSError as error:
-            if error.errno == errno.ENXIO:
-                return size, size
-            if error.errno not in CANNOT:
-                raise
-            return offset, size
-        return min(start, size), min(end, size)
 
     async def _copy(self, offset: int, end: int) -> int:
         """Copy up to `end`, or until it is time to let clients write. Return the offset reached."""

@@ -35,7 +35,7 @@ from volgraph.graph import (
 )
 from volgraph.graph._attrs import define, field
 from volgraph.graph.graph import own_nodes
-from volgraph.graph.xdata import SUSPECT_KEY
+from volgraph.graph.xdata import ENCODED_KEY, SUSPECT_KEY
 
 from ..changelog import Changelog, Kind, about, clear, flag, only
 from ..listing import list_directory
@@ -176,7 +176,8 @@ async def _flag_if_different(afr: ReplicaSet, gfid: Gfid) -> None:
         if _differ(names):
             different.add(Kind.ENTRY)
     elif first.is_file:
-        if await _bytes_differ(afr, {child: copies[child].iatt for child in good(Kind.DATA)}):
+        is_encoded = any(ENCODED_KEY in (reply.xdata or {}) for reply in found.values())
+        if await _bytes_differ(afr, {child: copies[child].iatt for child in good(Kind.DATA)}, is_encoded):
             different.add(Kind.DATA)
     elif first.is_symlink and len(set(await targets(afr.replicas.own_call(), _nodes(afr, copies), gfid))) > 1:
         different.add(Kind.METADATA)
@@ -205,8 +206,13 @@ def _attributes(afr: ReplicaSet, copy: LookedUp) -> object:
     return iatt.kind, iatt.mode, device(iatt), iatt.uid, iatt.gid, xattrs
 
 
-async def _bytes_differ(afr: ReplicaSet, iatts: Mapping[int, Iatt]) -> bool:
-    return len(iatts) > 1 and not (await compare_bytes(afr, afr.replicas.own_call(), iatts)).alike
+async def _bytes_differ(afr: ReplicaSet, iatts: Mapping[int, Iatt], is_encoded: bool) -> bool:
+    try:
+        return len(iatts) > 1 and not (await compare_bytes(afr, afr.replicas.own_call(), iatts)).alike
+    except OSError as error:
+        if error.errno != errno.EBADMSG or not is_encoded:
+            raise
+        return True  # the power loss has torn a block
 
 
 async def _mark_outcome_unknown(

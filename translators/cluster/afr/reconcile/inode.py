@@ -19,7 +19,7 @@ from contextlib import suppress
 from itertools import product
 
 from volgraph.graph import Acknowledged, Answers, Gfid, Iatt, NewAttributes, Translator, fail
-from volgraph.graph.xdata import BASELINE_KEY, BYPASS_KEY
+from volgraph.graph.xdata import BASELINE_KEY, BYPASS_KEY, ENCODED_KEY
 from volgraph.translators.common.baseline import QUIESCENT_NS, Baseline, BaselineState
 from volgraph.translators.common.missed_changes import (
     CLOCKS_DIFFER_NS,
@@ -39,6 +39,8 @@ from ..heal.compare import (
     differ_only_in_afr_keys,
     difference_of_xattrs,
     has_all,
+    has_only_damage,
+    is_torn,
     new_checksum,
     sums_of_piece,
     targets,
@@ -280,7 +282,8 @@ async def examine_contents(healing: HealContext, quick: bool = False) -> None:
         return
     longest = max(iatts, key=lambda child: iatts[child].size)
     shorter = {child for child, iatt in iatts.items() if iatt.size < iatts[longest].size}
-    if quick and shorter and min(iatt.size for iatt in iatts.values()) > QUICK_BYTES_MAX:
+    is_large = min(iatt.size for iatt in iatts.values()) > QUICK_BYTES_MAX
+    if quick and shorter and is_large and ENCODED_KEY not in healing.xattrs[longest]:
         right = await sources_by_baseline(healing, [frozenset((child,)) for child in iatts], reads=False)
         if right is None and shorter.isdisjoint(healing.afr.choice.shared):
             # The file is probably still being copied. If not, the heal will notice and keep both versions.
@@ -289,9 +292,13 @@ async def examine_contents(healing: HealContext, quick: bool = False) -> None:
     else:
         try:
             compared = await compare_bytes(healing.afr, healing.call, iatts)
+            if not compared.alike and any([await is_torn(healing, child) for child in iatts]):
+                raise fail(errno.EBADMSG, healing.gfid)  # beyond the part that was compared
         except OSError as error:
             unreadable = await unreadable_copies(healing, error)
-            if not _seem_alike(iatts):  # it may be a newer version that is still partly readable
+            good = min(iatts.keys() - unreadable)
+            if not _seem_alike(iatts) and not all([await has_only_damage(healing, each, good) for each in unreadable]):
+                # It may be a newer version that is still partly readable.
                 raise fail(error.errno or errno.EIO, f"cannot read the file on {healing.names(unreadable)}") from error
             await _blame(healing, iatts.keys() - unreadable, unreadable, ours(healing.gfid))
             healing.because = f"unreadable on {healing.names(unreadable)}; check that disk"
