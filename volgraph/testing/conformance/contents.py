@@ -335,14 +335,16 @@ async def discard_and_zerofill_leave_zeros(bench: FopBench) -> None:
 
 @sizes(optional=True)
 async def seek_finds_data_and_holes(bench: FopBench) -> None:
-    """Some file systems report only the implicit hole at the end of the file."""
+    """A hole may be reported as data, entirely or at its edges. Some file systems know only the one at the end."""
     fd = await bench.created()
     await bench.top.writev(bench.call(), fd, DIGITS, 1 << 20)
     end = (1 << 20) + 10
     same((await bench.top.seek(bench.call(), fd, 1 << 20, SEEK_DATA)).offset, 1 << 20, "data at the data")
     same((await bench.top.seek(bench.call(), fd, 1 << 20, SEEK_HOLE)).offset, end, "hole behind the data")
-    holds((await bench.top.seek(bench.call(), fd, 0, SEEK_DATA)).offset in (0, 1 << 20), "data from the beginning")
-    holds((await bench.top.seek(bench.call(), fd, 0, SEEK_HOLE)).offset in (0, end), "hole from the beginning")
+    data, hole = [(await bench.top.seek(bench.call(), fd, 0, what)).offset for what in (SEEK_DATA, SEEK_HOLE)]
+    holds(0 <= data <= 1 << 20, "data from the beginning")
+    holds(0 <= hole < 1 << 20 or hole == end, "hole from the beginning")
+    holds((data == 0) != (hole == 0), "the beginning is either data or a hole")
     await bench.refuses(errno.ENXIO, bench.top.seek, bench.call(), fd, end, SEEK_DATA)
     await bench.refuses(errno.EINVAL, bench.top.seek, bench.call(), fd, 0, 9)
 
