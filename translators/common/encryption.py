@@ -24,7 +24,9 @@ import attrs
 from volgraph.graph import Buffer
 
 if TYPE_CHECKING:
+    from cryptography.hazmat.primitives.ciphers import Cipher
     from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+    from cryptography.hazmat.primitives.ciphers.modes import ECB
 
 Random: TypeAlias = Callable[[int], bytes]
 """A source of random bytes. Only test vectors replace `os.urandom`: a seeded source would repeat nonces."""
@@ -73,6 +75,12 @@ class Key:
         if len(header) != HEADER_BYTES or not header.startswith(MAGIC + self.id):
             raise OSError(errno.EBADMSG, "the header is damaged, or belongs to another key")
         return FileKey(self.derive(purpose, header), self._random)
+
+    def checksum_cipher(self, salt: bytes) -> Cipher[ECB]:
+        """Return AES for one block of 16 bytes: a checksum of plaintext, which must stay that long."""
+        from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
+
+        return Cipher(algorithms.AES(self.derive(b"checksum", salt)), modes.ECB())
 
     def seal(self, plain: Buffer, purpose: bytes = CONTENTS) -> bytes:
         """Encrypt contents that fit in memory."""

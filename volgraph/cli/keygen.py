@@ -1,0 +1,49 @@
+"""keygen: create a key file."""
+
+from __future__ import annotations
+
+import argparse
+import errno
+import os
+from typing import Any
+
+from ..translators.common.encryption import new_key_file
+from .common import add_command, run
+
+
+def register(commands: Any) -> None:
+    parser = add_command(
+        commands,
+        "keygen",
+        "The file gets a random 256-bit key and mode 0600. Name it in a spec with `option key-file`. An existing file "
+        "is never overwritten.",
+    )
+    parser.add_argument("file", metavar="FILE", help="the key file to create")
+    parser.set_defaults(run=lambda args: run(keygen, args))
+
+
+async def keygen(args: argparse.Namespace) -> None:
+    create_key_file(args.file)
+    print(f"created {args.file}\nKeep a copy in another place: without this key the data cannot be read.")
+
+
+def create_key_file(path: str) -> None:
+    """Write a new key durably. Raise EEXIST if anything is at `path`, even a dangling symlink."""
+    try:
+        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+    except FileExistsError:
+        raise OSError(errno.EEXIST, f"{path} exists, and a key is never overwritten") from None
+    try:
+        with open(descriptor, "wb") as file:
+            os.fchmod(descriptor, 0o600)  # whatever the umask
+            file.write(new_key_file())
+            file.flush()
+            os.fsync(descriptor)
+    except BaseException:
+        os.unlink(path)
+        raise
+    directory = os.open(os.path.dirname(path) or ".", os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        os.fsync(directory)
+    finally:
+        os.close(directory)
