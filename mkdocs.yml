@@ -13,6 +13,7 @@ nav:
       - The library:
           - guide/stacks.md
           - guide/writing-translators.md
+          - guide/block-transform.md
           - guide/testing-kit.md
           - guide/crash-testing.md
       - Using a volume:
@@ -23,6 +24,7 @@ nav:
       - Running a volume:
           - guide/servers.md
           - guide/unify.md
+          - guide/encryption.md
           - guide/glusterfs.md
           - guide/trash.md
           - guide/operations.md
@@ -61,6 +63,7 @@ nav:
           - reference/translators/debug-delay-gen.md
           - reference/translators/debug-error-gen.md
           - reference/translators/debug-trace.md
+          - reference/translators/features-cipher.md
           - reference/translators/features-follow.md
           - reference/translators/features-index.md
           - reference/translators/features-locks.md
@@ -83,6 +86,7 @@ nav:
       - design/healing.md
       - design/bricks.md
       - design/unify.md
+      - design/cipher.md
       - design/wire.md
       - design/failures.md
       - design/fast-paths.md

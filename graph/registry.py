@@ -32,6 +32,7 @@ BUILT_IN = {
     "debug/trace": "debug.trace:Trace",
     "features/barrier": "performance.pass_through:PassThrough",
     "features/changelog": "performance.pass_through:PassThrough",
+    "features/cipher": "features.cipher:Cipher",
     "features/follow": "features.follow:Follow",
     "features/index": "features.index:Index",
     "features/locks": "features.locks:Locks",

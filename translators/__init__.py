@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from .debug.delay_gen import DelayGen
     from .debug.error_gen import ErrorGen
     from .debug.trace import Trace
+    from .features.cipher import Cipher
     from .features.follow import Follow
     from .features.index import Index
     from .features.locks import Locks
@@ -33,6 +34,7 @@ __path__[:] = map(os.path.realpath, __path__)
 
 _HOMES = {
     "Afr": ".cluster.afr",
+    "Cipher": ".features.cipher",
     "Client": ".protocol.client",
     "DelayGen": ".debug.delay_gen",
     "Distribute": ".cluster.distribute",
@@ -58,6 +60,7 @@ _HOMES = {
 
 __all__ = [
     "Afr",
+    "Cipher",
     "Client",
     "DelayGen",
     "Distribute",

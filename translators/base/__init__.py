@@ -1,7 +1,8 @@
 """Base classes for writing translators."""
 
+from .block_transform import BlockTransform
 from .changes import Change, ChangeHook
 from .files import Files
 from .paths import PathTracker
 
-__all__ = ["Change", "ChangeHook", "Files", "PathTracker"]
+__all__ = ["BlockTransform", "Change", "ChangeHook", "Files", "PathTracker"]

@@ -26,6 +26,7 @@ COMMANDS = {
     "show": Command("spec", "draw the graph of a spec, or print it in another format"),
     "explain": Command("spec", "list the translator types, or describe one and its options"),
     "new": Command("new", "generate a package for a new translator, with tests"),
+    "keygen": Command("keygen", "create a key file for encryption"),
     "ls": Command("files", "list directories"),
     "tree": Command("files", "list directories recursively"),
     "cat": Command("files", "print the contents of files"),
