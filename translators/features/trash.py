@@ -213,7 +213,8 @@ class Trash(ChangeHook):
     async def start(self) -> None:
         if self.active:
             self._as_root = Files(self.child, ROOT)
-            self.tasks.start_daemon(self._expire_periodically())
+            if not self.graph.options.dry_run:
+                self.tasks.start_daemon(self._expire_periodically())
 
     def features(self, inherited: Features) -> Features:
         return super().features(inherited) if self.active else inherited

@@ -45,7 +45,9 @@ def register(commands: Any) -> None:
         "Each user has their own items. Restoring a file brings back its latest version, and moves the present one to"
         " the trash. Restoring a directory brings back only what is missing, unless --as-of is given.",
     )
-    parser.add_argument("action", choices=FLAGS_OF, help="list the items, move them back, or remove them for good")
+    parser.add_argument(
+        "action", choices=tuple(FLAGS_OF), help="list the items, move them back, or remove them for good"
+    )
     parser.add_argument("spec", metavar="SPEC", help="the spec of a volume with a trash; SPEC:/path is also accepted")
     parser.add_argument("path", nargs="?", metavar="PATH", help="only the items at or below this path of the volume")
     parser.add_argument(

@@ -125,6 +125,17 @@ async def test_a_file_with_an_unknown_path_is_kept_under_its_gfid():
         assert await kept(vol) == [(f"/.unknown/{gfid.text}", b"old")]
 
 
+@pytest.mark.parametrize("child", CHILDREN)
+async def test_the_bricks_supply_the_path_of_a_directory_that_was_never_looked_up(child):
+    async with opened(CHILDREN[child]()) as vol:
+        below = Files(vol.graph.top.child)
+        await below.makedirs("/a/b")
+        await below.write_bytes("/a/b/f", b"old")
+        await vol.graph.top.unlink(Call(os.geteuid(), os.getegid()), await below.locate("/a/b/f"))
+
+        assert await kept(vol) == [("/a/b/f", b"old")]
+
+
 async def test_a_name_may_be_a_symlink_a_directory_and_a_file_in_turn():
     async with opened() as vol:
         await vol.mkdir("/live")
@@ -340,6 +351,29 @@ async def test_items_expire_by_age_without_following_symlinks():
         await anyio.sleep(3 * HOUR)
         assert await vol.listdir(f"/.trashcan/{os.geteuid()}") == []
         assert await tree(vol) == {"/live/f": b"x"}
+
+
+async def test_a_dry_run_expires_nothing():
+    graph = Graph(Trash("trash", [Memory("brick")], keep=HOUR), testing.simulated(0))
+    graph.options.dry_run = True
+    async with graph:
+        vol = volgraph.Volume(graph)
+        await vol.makedirs("/.trashcan/0/2001-01-01T00.00.00.000000Z-00000000")
+        await anyio.sleep(2 * HOUR)
+
+        assert len(await vol.listdir("/.trashcan/0")) == 1
+
+
+async def test_a_short_lived_process_expires_old_items_when_it_adds_one():
+    async with opened() as vol:
+        old = f"/.trashcan/{os.geteuid()}/2001-01-01T00.00.00.000000Z-00000000"
+        await vol.makedirs(old)
+        await vol.mknod("/f")
+        await vol.unlink("/f")
+        await anyio.sleep(1)
+
+        assert not await vol.exists(old)
+        assert await kept(vol) == [("/f", b"")]
 
 
 async def test_the_oldest_items_expire_by_size_but_not_in_their_first_hour():

@@ -112,6 +112,23 @@ async def test_so_does_an_edit_on_a_replica_that_goes_offline_during_the_removal
         assert ("/f", b"old") in await kept(vol)
 
 
+async def test_the_trashes_of_replicas_that_were_used_separately_are_merged(tmp_path):
+    for name in "ab":
+        (tmp_path / name).mkdir()
+    async with disks(tmp_path, True) as vol:
+        for name in ("a", "b", "both", "later"):
+            await vol.write_bytes(name, name.encode())
+    for name in "ab":
+        async with disks(tmp_path, True, without=name) as vol:
+            await vol.unlink(name)
+            await vol.unlink("both")
+    async with disks(tmp_path, True) as vol:
+        await vol.unlink("later")
+
+        assert await outcome(vol) == ([], {})
+        assert [contents for _, contents in await kept(vol)] == [b"a", b"both", b"b", b"both", b"later"]
+
+
 async def test_a_file_in_conflict_is_not_removed(tmp_path):
     for name in "ab":
         (tmp_path / name).mkdir()
