@@ -122,6 +122,10 @@ FREE_SHARE = Share(percent=5)
 """Below this much free space, old batches are removed."""
 FREE_BYTES = 4 << 20
 """The least that a full volume frees, so that the failed write fits."""
+CHECK_BYTES = 64 << 20
+"""The most that is written between two checks of the free space, and the most that they keep in reserve."""
+ENTRY_BYTES = 256 << 10
+"""The space that any allocating fop but a write is assumed to take, as a file with inline contents may."""
 COPY_BYTES = 1 << 20
 
 FULL = (errno.ENOSPC, errno.EDQUOT)
@@ -182,6 +186,8 @@ class Trash(ChangeHook):
     _copied: dict[Gfid, float] = attrs.field(init=False, factory=dict, repr=False)
     """When each file was last copied, in monotonic time, oldest first."""
     _last_name_us: int = attrs.field(init=False, default=0, repr=False)
+    _unchecked_bytes: int = attrs.field(init=False, default=0, repr=False)
+    """How much may still be written before the free space is checked."""
     _as_root: Files = attrs.field(init=False, repr=False)
 
     @property
@@ -222,7 +228,7 @@ class Trash(ChangeHook):
     def wrap_fops(self, fops: FopTable) -> FopTable:
         if not self.active:
             return {name: getattr(self.child, name) for name in FOPS}
-        retrying = {name: partial(self._retry_if_full, fops[name]) for name in ALLOCATING_FOPS}
+        retrying = {name: partial(self._allocating, fops[name]) for name in ALLOCATING_FOPS}
         return {**retrying, **super().wrap_fops({**fops, **retrying})}
 
     # --- the trash directory ------------------------------------------------------------------------------------------
@@ -549,8 +555,16 @@ class Trash(ChangeHook):
     # --- expiry -------------------------------------------------------------------------------------------------------
     # It runs as root in directories that users own, so it goes by gfids: a path could lead through a symlink.
 
-    async def _retry_if_full(self, fop: Callable[..., Awaitable[R]], /, *args: Any, **kwargs: Any) -> R:
-        """Run a fop that needs space. Items must not keep the volume full after their removal."""
+    async def _allocating(self, fop: Callable[..., Awaitable[R]], /, *args: Any, **kwargs: Any) -> R:
+        """Run a fop that needs space. The trash gives way shortly before the volume is full, or else after ENOSPC.
+
+        The error alone would come too late: a mirror reports none if only one replica is full, and degrades instead.
+        """
+        data = args[2] if len(args) > 2 else None
+        needed = len(data) if isinstance(data, bytes | bytearray | memoryview) else ENTRY_BYTES
+        self._unchecked_bytes -= needed
+        if self._unchecked_bytes < 0:
+            await self._check_space(needed)
         try:
             return await fop(*args, **kwargs)
         except OSError as error:
@@ -558,6 +572,14 @@ class Trash(ChangeHook):
                 raise
         await self._free_space()
         return await fop(*args, **kwargs)
+
+    async def _check_space(self, needed: int) -> None:
+        with suppress(OSError):
+            space = await self.child.statfs(ROOT, ROOT_LOC)
+            spare = space.room - needed - min(space.blocks * space.frsize // 100, CHECK_BYTES)
+            self._unchecked_bytes = min(spare, CHECK_BYTES) if space.blocks else CHECK_BYTES
+            if self._unchecked_bytes < 0:
+                await self._free_space()
 
     async def _free_space(self) -> None:
         """Remove the oldest batches, however recent, until `FREE_SHARE` is free."""

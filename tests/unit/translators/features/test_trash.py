@@ -13,7 +13,7 @@ from tests.support.trash import LOSSES, kept, replace
 from volgraph import Graph, Seams, SpecError, Translator, link, parse, testing
 from volgraph.graph import ROOT_GFID, Call, Fd, Loc, fail
 from volgraph.testing.runtime.network import SimNetwork
-from volgraph.translators import Client, Distribute, Memory, Server, Shard, Trash, Unify
+from volgraph.translators import Afr, Client, Distribute, Memory, Server, Shard, Trash, Unify
 from volgraph.translators.base import Files
 from volgraph.trash import list_items, restore
 
@@ -404,6 +404,19 @@ async def test_a_full_volume_gives_up_its_trash_and_rm_frees_space():
         await vol.unlink("/filler")
         await vol.write_bytes("/new", b"x" * 900_000)
         await vol.write_bytes("/new", b"no space for a copy")
+
+
+async def test_the_trash_gives_way_before_the_smaller_replica_misses_a_write():
+    mirror = Afr("mirror", [Memory("large"), Memory("small", size_limit=8 << 20)], self_heal_daemon=False)
+    async with opened(mirror) as vol:
+        await vol.write_bytes("/old", b"x" * (5 << 20))
+        await vol.unlink("/old")
+        await vol.write_bytes("/fits", b"x" * (1 << 20))
+        assert len(await vol.list_trash()) == 1
+
+        await vol.write_bytes("/new", b"x" * (5 << 20))
+        assert await vol.list_trash() == []
+        assert (await vol.pending()).clean
 
 
 async def test_rm_works_if_the_trash_cannot_grow(caplog):
