@@ -42,15 +42,8 @@ def parsers() -> Parsers:
     return {name: commands.choices[name] for name in (*COMMANDS, *COMMAND_ALIASES)}
 
 
-def _actions(parser: argparse.ArgumentParser) -> Iterator[argparse.Action]:
-    """Yield the visible arguments. A command with subcommands offers the options of all of them."""
-    seen = set[str]()
-    below = [each for action in parser._actions if isinstance(action.choices, dict) for each in action.choices.values()]
-    options_below = [action for each in below for action in each._actions if action.option_strings]
-    for action in (*parser._actions, *options_below):
-        if action.help != argparse.SUPPRESS and seen.isdisjoint(action.option_strings):
-            seen.update(action.option_strings)
-            yield action
+def _actions(parser: argparse.ArgumentParser) -> list[argparse.Action]:
+    return [action for action in parser._actions if action.help != argparse.SUPPRESS]
 
 
 def _choices(action: argparse.Action) -> str:
@@ -83,14 +76,14 @@ complete -F _volgraph volgraph"""
 def _bash(commands: Parsers) -> Iterator[str]:
     cases = [f"'' | help) options='--help --version' words={shlex.quote(' '.join(commands))} ;;"]
     for name, parser in commands.items():
-        actions = list(_actions(parser))
+        actions = _actions(parser)
         options = " ".join(option for action in actions for option in action.option_strings)
         cases += [f"{name})", f"    options={shlex.quote(options)}", "    case $previous in"]
         for action in actions:
             if action.option_strings and action.nargs != 0:
                 value = "paths=1" if _takes_path(action) else f"words={shlex.quote(_choices(action))}"
                 cases.append(f"    {' | '.join(action.option_strings)}) {value} ;;")
-            elif action.choices:  # a positional argument, such as a subcommand
+            elif action.choices:  # a positional argument, such as the action of `trash`
                 cases.append(f"    {name}) words={shlex.quote(_choices(action))} ;;")
         cases += ["    *) paths=1 ;;", "    esac ;;"]
     yield BASH % "\n".join(f"    {line}" for line in cases)
@@ -133,8 +126,6 @@ def _zsh_specs(action: argparse.Action) -> Iterator[str]:
     value = f":{_zsh_text(str(action.metavar or action.dest))}:{values}"
     if not action.option_strings:
         yield "*" * (action.nargs in ("*", "+")) + value
-        if action.nargs == argparse.PARSER:
-            yield "*:argument:_files"
     for option in action.option_strings:
         about = f"[{_zsh_text(action.help or '')}]"
         yield f"*{option}{about}" if action.nargs == 0 else f"*{option}{'=' if option[1] == '-' else '+'}{about}{value}"

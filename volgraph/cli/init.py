@@ -117,6 +117,9 @@ def init(args: argparse.Namespace) -> int:
                 print(f"\n# {quoted(server.path)}\n{server.text()}", end="", file=sys.stderr)
             return 0
         _create([*specs.servers, specs.main], [member.directory for member in members if not member.host])
+        if args.offsite is not None and args.mount is None:
+            fill = Remedy("a mount or keep fills the off-site replica; without one", ("volgraph", "heal", SPEC))
+            print(*hints([fill], SpecWords(_operand(args.spec))))
         if specs.servers:
             print(*_server_steps(args, specs), sep="\n")
             return 0

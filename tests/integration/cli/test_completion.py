@@ -24,6 +24,8 @@ COMPLETIONS = {
     "init new.vol one my": "init new.vol one my file",
     "init --mount pho": "init --mount photos.vol",
     "heal --accept pho": "heal --accept pho",
+    "trash res": "trash restore",
+    "trash list pho": "trash list photos.vol",
     "completion z": "completion zsh",
     **{name[:-1]: name for name in COMMANDS if sum(each.startswith(name[:-1]) for each in COMMANDS) == 1},
 }

@@ -12,7 +12,8 @@ from pathlib import Path
 import pytest
 
 import volgraph
-from tests.support.commands import VOLGRAPH, command, shell_environment
+from tests.support.commands import VOLGRAPH, command, shell, shell_environment
+from tests.support.docs import code_blocks
 from tests.support.waiting import HANG_SECONDS
 from volgraph.cli.common import UsageError
 from volgraph.cli.init_specs import Member, Specs, parse_member, with_names, with_ports
@@ -152,6 +153,32 @@ def test_a_dry_run_prints_the_spec_and_changes_nothing():
     assert Path("m.vol").read_text() == printed
 
 
+@pytest.mark.parametrize("shape", [[], ["--pool"], ["--tree"]])
+def test_trash_and_offsite(shape):
+    fill("a")
+    succeeds("init", *shape, "--trash", "--offsite", "far", "m.vol", *"abcd")
+    succeeds("heal", "m.vol")
+    assert {name: Path("far", name).read_text() for name in FILES} == FILES
+
+    succeeds("rm", "m.vol:/letter")
+    succeeds("trash", "restore", "m.vol", "/letter")
+    assert succeeds("cat", "m.vol:/letter") == "dear"
+
+
+def test_a_bucket_is_written_to_the_spec_below_the_trash():
+    pytest.importorskip("obstore")
+    printed = succeeds("init", "--dry-run", "--trash", "--offsite", "s3://bucket/my photos", "m.vol", "a")
+
+    *_, mirror, offsite, trash = volgraph.link(volgraph.parse(printed.replace("directory a", "directory /a"))).nodes
+    assert ([*trash.children], [*offsite.children], offsite.url) == ([offsite], [mirror], "s3://bucket/my photos")
+
+
+def test_the_examples_of_the_guide(tmp_path):
+    shell(dict(code_blocks("docs/guide/command-line.md"))["sh"], tmp_path)
+
+    assert {path.stem for path in Path().glob("*.vol")} == {"photos", "films", "big", "work"}
+
+
 KILLED = """
 import os, signal, sys
 from volgraph.cli.heal_output import ProgressLine
@@ -231,6 +258,9 @@ def test_resuming_a_volume_in_use_brings_no_deleted_file_back():
         "m.vol a 127.0.0.1:$PWD/a/trip",
         "m.vol a 127.0.0.1:$PWD/full",
         "--pool full.vol a b",
+        "m.vol a b --offsite full",
+        "m.vol a b --offsite a/far",
+        "m.vol a b --offsite unknown://bucket",
     ],
 )
 def test_refusals_change_nothing(words):
@@ -361,6 +391,15 @@ def test_the_printed_commands_finish_a_pool_with_a_server(follow_steps):
     assert follow_steps(succeeds("init", "--pool", "p.vol", "near", *remote("far"))).returncode == 0
 
     assert succeeds("cat", "p.vol:/trip/beach.jpg") == "sand"
+
+
+def test_the_printed_commands_finish_an_offsite_server(follow_steps):
+    fill("a")
+    done = follow_steps(succeeds("init", "--offsite", *remote("far"), "m.vol", "a"))
+
+    assert done.returncode == 0, done.stdout + done.stderr
+    succeeds("heal", "m.vol")
+    assert {name: Path("far", name).read_text() for name in FILES} == FILES
 
 
 def test_the_printed_commands_finish_a_tree(follow_steps):
