@@ -50,7 +50,7 @@ def as_dry_run(graph: Graph) -> Graph:
 def _guarded(fops: FopTable) -> FopTable:
     root = HeldRoot(fops)
     refused = {name: partial(_refuse, name) for name in MODIFYING}
-    return {**refused, "lookup": root.lookup, "setxattr": root.setxattr, "xattrop": root.xattrop}
+    return {**refused, **{name: getattr(root, name) for name in ("lookup", "setxattr", "removexattr", "xattrop")}}
 
 
 async def _refuse(fop: str, *args: Any, **keywords: Any) -> None:
@@ -61,7 +61,7 @@ class HeldRoot:
     """The xattrs that were set on the root of one leaf. Lookups return them as if they were stored."""
 
     def __init__(self, fops: FopTable) -> None:
-        self._lookup = fops["lookup"]
+        self._lookup, self._removexattr = fops["lookup"], fops["removexattr"]
         self._held: dict[str, bytes] = {}
 
     async def lookup(self, call: Call, loc: Loc) -> LookedUp:
@@ -77,6 +77,13 @@ class HeldRoot:
             await _refuse("setxattr")
         self._held.update(values)
         return Acknowledged()
+
+    async def removexattr(self, call: Call, loc: Loc, name: str) -> Acknowledged:
+        """Forward only the removal of an absent key, which is how a client learns whether a server is read-only."""
+        if loc.gfid != ROOT_GFID or name in ((await self.lookup(call.with_xdata({name: 0}), loc)).xdata or {}):
+            await _refuse("removexattr")
+        reply: Acknowledged = await self._removexattr(call, loc, name)
+        return reply
 
     async def xattrop(self, call: Call, loc: Loc, kind: XattropKind, values: Mapping[str, bytes]) -> Xattrs:
         """Return the counters unchanged. A mirror needs this for its transaction when a cluster above sets an xattr."""

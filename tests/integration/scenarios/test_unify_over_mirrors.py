@@ -316,7 +316,7 @@ def test_a_twin_that_was_first_used_without_the_disk_is_put_right_by_the_command
     put(a_txt=b"a")
     write_spec(single="second", more=volume("second", "cluster/afr", {}, "black", "white"))
     os.system("mv black black.away; mkdir black")
-    run("status", "home.vol")
+    run("heal", "--info", "home.vol")
     os.system("rm -r black; mv black.away black")
 
     assert "heal --accept black" in run("status", "home.vol")[1]
