@@ -487,6 +487,8 @@ async def _holders(
             await afr.healer.settle(loc.parent, loc.name)
             return None
         versions = selection.versions
+        if versions and not directory.sources <= versions.keys():
+            await _confirm(afr, call, loc, versions)
         settled = settled or parent.may_change  # the change is in progress, or its dirty flag brings the healer
         if call.pid >= 0:
             _record_lacking(afr, parent, loc, outcomes, list(versions))
@@ -509,6 +511,16 @@ async def _holders(
     if not versions:
         raise _absent(afr, outcomes, voters)
     return frozenset(versions)
+
+
+async def _confirm(afr: ReplicaSet, call: Call, loc: Loc, versions: Mapping[int, Iatt]) -> None:
+    """Raise `Overtaken` if a replica no longer has the object that looks as if it was added out of band.
+
+    A removed object looks like that if a heal deleted it, and then its journal entry, after the replica had replied.
+    """
+    outcomes = await look(afr, call, loc)
+    if any(child in outcomes and outcomes[child].errno in ABSENT for child in versions):
+        raise Overtaken
 
 
 async def _select(

@@ -83,6 +83,8 @@ class JoinedListing:
     """Their entries so far. A distributed volume with an offline brick lists the other bricks and then fails."""
     _journal: Journal | None = None
     """The directory's journal, once it has been read."""
+    _good_at_start: frozenset[int] | None = None
+    """The replicas that were good when the pass started. Another may be healed after it has been listed."""
 
     async def page(
         self,
@@ -97,6 +99,8 @@ class JoinedListing:
         """Return the next page. `reply` is given if the first replica has already been asked."""
         if offset and not self._last_offset:
             self._seen = None
+        if self._good_at_start is None:
+            self._good_at_start = self.afr.replicas.last_readable(fd.gfid)
         reply = reply or await self._next(fd, offset, ask)
         while reply.entries:
             last = reply.entries[-1].offset
@@ -242,17 +246,18 @@ class JoinedListing:
         ]
 
     async def _not_removed(self, call: Call, gfid: Gfid, found: dict[bytes, tuple[int, Entry]]) -> dict[bytes, Entry]:
-        """Return the entries in `found` that exist: all, if the directory has no entry counters."""
-        afr = self.afr
+        """Return the entries in `found` that exist: all, if they are from good replicas and no change is pending."""
+        afr, good = self.afr, self._good_at_start or ()
         parent = await inspect(afr, afr.replicas.own_call(), gfid)
-        if not any(copy.record.has_counters(Kind.ENTRY) for copy in parent.copies.values()):
+        is_pending = any(copy.record.has_counters(Kind.ENTRY) for copy in parent.copies.values())
+        if not is_pending and all(child in good for child, _ in found.values()):
             return {name: entry for name, (_, entry) in found.items()}
         self._journal = None  # it must not be older than the listings
         directory, journal = reader_view(afr, gfid, parent, afr.replicas.up), await self._read_journal(gfid)
         existing = {}
         for name, (child, entry) in found.items():
             is_safe = entry.kind == FILE and DirEntry(directory, name, {}, journal.get(name, {})).is_safe(child)
-            if checked := entry if is_safe else await _checked(afr, call, gfid, entry):
+            if checked := entry if is_safe and child in good else await _checked(afr, call, gfid, entry):
                 existing[name] = checked
         return existing
 
