@@ -44,7 +44,7 @@ def problems_of(node: Translator, known: Mapping[Translator, Capabilities]) -> I
     """Yield a node's problems, each as (offending option or None, message, hint)."""
     yield from node.problems()
     for child in node.below:
-        if lacking := node.needs - known[child]:
+        if lacking := node.needs - known[child] - {Capability.JOURNAL}:  # a mirror only warns of that
             listed = ", ".join(sorted(each.value for each in lacking))
             yield (
                 None,

@@ -16,6 +16,7 @@ from volgraph.graph import (
     Attributes,
     Buffer,
     Call,
+    Capability,
     Changed,
     Checksums,
     ChildChanged,
@@ -166,6 +167,7 @@ class Distribute(Translator):
     """True until every child has reported its state, or `INITIAL_STATE_SECONDS` have passed."""
 
     children_allowed: ClassVar[tuple[int, int | None]] = (1, None)
+    loses: ClassVar[frozenset[Capability]] = frozenset((Capability.JOURNAL,))  # see `xattrop`
     ignored_options: ClassVar[frozenset[str]] = frozenset(("*",))
 
     def __attrs_post_init__(self) -> None:
